@@ -7,7 +7,6 @@ at its next start; without one, each start is a new node.
 from __future__ import annotations
 
 import hashlib
-import os
 import secrets
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -15,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from meshnode.errors import ConfigError
+from meshnode.host.atomic_files import write_atomic
 from meshnode.in_use import refuse_if_in_use
 
 if TYPE_CHECKING:
@@ -83,11 +83,11 @@ def load_identity(data_dir: Path | None) -> Identity:
         return make_identity()
     path = data_dir / KEY_FILE
     try:
-        data_dir.mkdir(parents=True, exist_ok=True)
+        data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
         if not path.exists():
             refuse_if_in_use(data_dir)
             identity = make_identity()
-            _write_private(path, identity.secret)
+            write_atomic(path, identity.secret)
             return identity
         secret = path.read_bytes()
     except OSError as error:
@@ -112,7 +112,7 @@ def load_mesh_id(data_dir: Path | None) -> str | None:
 def begin_founding(data_dir: Path | None) -> None:
     """Remember that this node founds a mesh whose log does not exist yet; a restart has to go on with that."""
     if data_dir is not None:
-        _write_private(data_dir / FOUNDING_FILE, b"")
+        write_atomic(data_dir / FOUNDING_FILE, b"")
 
 
 def is_founding(data_dir: Path | None) -> bool:
@@ -129,7 +129,7 @@ def end_founding(data_dir: Path | None) -> None:
 def keep_mesh_id(data_dir: Path | None, mesh_id: str) -> None:
     """Remember the mesh, so that a restart never slips into another one."""
     if data_dir is not None and load_mesh_id(data_dir) != mesh_id:
-        _write_private(data_dir / MESH_FILE, mesh_id.encode())
+        write_atomic(data_dir / MESH_FILE, mesh_id.encode())
 
 
 def _identity(secret: bytes) -> Identity:
@@ -137,14 +137,3 @@ def _identity(secret: bytes) -> Identity:
 
     public_key = Ed25519PrivateKey.from_private_bytes(secret).public_key().public_bytes_raw()
     return Identity(secret, public_key, node_id_of(public_key))
-
-
-def _write_private(path: Path, content: bytes) -> None:
-    # Written aside and renamed: a crash leaves the old file or the new one, never half of it.
-    aside = path.with_suffix(".new")
-    descriptor = os.open(aside, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
-    with os.fdopen(descriptor, "wb") as file:
-        file.write(content)
-        file.flush()
-        os.fsync(file.fileno())
-    aside.replace(path)

@@ -124,7 +124,7 @@ async def _run(node: Node, told: asyncio.Event) -> None:
 
     with registered(node.ready, node.token, node.model_key if node.ready["http"] else None):
         if node.config.ready_file is not None:
-            _write_whole(node.config.ready_file, node.ready)
+            _write_ready_file(node.config.ready_file, node.ready)
         _greet(node)
         _reload_on_hangup(node)
         # What is loaded by now stays: without this each full collection walks all of it, and holds the loop for 10 ms,
@@ -206,14 +206,13 @@ def _tell_doubts(node: Node) -> None:
         log.info("only nodes of this machine can join; for others start it with --bind 0.0.0.0")
 
 
-def _write_whole(path: Path, value: dict[str, Any]) -> None:
+def _write_ready_file(path: Path, value: dict[str, Any]) -> None:
     import json
 
     from meshnode.errors import MeshError
+    from meshnode.host.atomic_files import write_atomic
 
-    aside = path.with_name(f".{path.name}.{os.getpid()}")
     try:
-        aside.write_text(json.dumps(value) + "\n")
-        aside.replace(path)
+        write_atomic(path, f"{json.dumps(value)}\n".encode(), mode=None, durable=False)
     except OSError as error:
         raise MeshError(f"ready file {path}: {error.strerror}") from None

@@ -18,7 +18,8 @@ import structlog
 from meshnode.controllers.proposals import Value
 from meshnode.controllers.settings import Kind
 from meshnode.decoding import UNDECODABLE
-from meshnode.host.whole_files import replace
+from meshnode.host.atomic_files import write_atomic
+from meshnode.host.private_files import private_opener
 
 FILE = "decisions.jsonl"
 KEPT = 500
@@ -108,7 +109,7 @@ class Book:
             if self._lines >= LINES or self._unwritten:
                 self._write_anew(self._path)
             else:
-                with self._path.open("ab") as file:
+                with open(self._path, "ab", opener=private_opener) as file:
                     file.write(_encode(decision) + b"\n")
                 self._lines += 1
             self._unwritten = False
@@ -138,5 +139,5 @@ class Book:
         self._decisions = dict(sorted(self._decisions.items()))
 
     def _write_anew(self, path: Path) -> None:
-        replace(path, b"".join(_encode(one) + b"\n" for one in self._decisions.values()))
+        write_atomic(path, b"".join(_encode(one) + b"\n" for one in self._decisions.values()), durable=False)
         self._lines = len(self._decisions)

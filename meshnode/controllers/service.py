@@ -21,7 +21,7 @@ from meshnode.controllers.engine import Engine
 from meshnode.controllers.settings import checked, kind_of, read
 from meshnode.decoding import UNDECODABLE
 from meshnode.errors import ConfigError, InvalidInput
-from meshnode.host.whole_files import replace
+from meshnode.host.atomic_files import write_atomic
 from meshnode.mesh import Caller, Mesh, Request
 
 LOOK_S = 5.0
@@ -119,7 +119,7 @@ class Controllers:
         if self._folder is None or not self.demand.learned.at:
             return
         try:
-            replace(self._folder / DEMAND_FILE, msgspec.json.encode(self.demand.learned))
+            write_atomic(self._folder / DEMAND_FILE, msgspec.json.encode(self.demand.learned), durable=False)
         except OSError as error:
             log.warning("the pattern of demand is not kept", error=error.strerror)
 

@@ -24,7 +24,8 @@ from consensus.machines.rounds import Submit
 from consensus.selection.scores import Reveal
 from meshnode.decoding import UNDECODABLE
 from meshnode.demos.task import Task
-from meshnode.host.whole_files import sync_folder
+from meshnode.host.atomic_files import sync_folder, write_atomic
+from meshnode.host.private_files import private_opener
 
 KEPT_ROUNDS = 32
 
@@ -118,8 +119,8 @@ class Journal:
         if self._folder is None:
             return
         saved = _Saved(task, time.time() + task.deadline_s)
-        self._folder.mkdir(parents=True, exist_ok=True)
-        (self._folder / f"{task.round_id}.task").write_bytes(msgspec.msgpack.encode(saved))
+        self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        write_atomic(self._folder / f"{task.round_id}.task", msgspec.msgpack.encode(saved), durable=False)
         for old in sorted(self._folder.glob("*.signed"), key=lambda path: path.stat().st_mtime)[:-KEPT_ROUNDS]:
             if not old.with_suffix(".task").exists():
                 old.unlink(missing_ok=True)
@@ -146,8 +147,8 @@ class Journal:
 
 def _append(path: Path, line: bytes) -> None:
     is_new = not path.exists()
-    path.parent.mkdir(parents=True, exist_ok=True)
-    with path.open("ab") as file:
+    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    with open(path, "ab", opener=private_opener) as file:
         file.write(line)
         file.flush()
         os.fsync(file.fileno())

@@ -7,13 +7,13 @@ do so again after each start.
 from __future__ import annotations
 
 import contextlib
-import os
 import secrets
 from pathlib import Path
 
 import structlog
 
 from meshnode.errors import ConfigError
+from meshnode.host.atomic_files import write_atomic
 from meshnode.host.local_nodes import node_token
 from meshnode.host.user_places import state_dir
 
@@ -45,12 +45,5 @@ def model_key(path: Path | None) -> str:
 def _make(path: Path, key: str) -> None:
     """Write the file, whole and for its owner only. Another node may be first: then it stays that one's."""
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    aside = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
-    descriptor = os.open(aside, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-    try:
-        with os.fdopen(descriptor, "w") as file:
-            file.write(key + "\n")
-        with contextlib.suppress(FileExistsError):
-            os.link(aside, path)
-    finally:
-        aside.unlink()
+    with contextlib.suppress(FileExistsError):
+        write_atomic(path, f"{key}\n".encode(), overwrite=False)

@@ -4,7 +4,8 @@ local_nodes    the nodes that run here: how the command line finds them
 user_places    folders of the user that a node runs as
 socket_places  folders for the sockets between a node and its workers
 local_door     such a socket, for one worker process: frames go in, frames come out
-whole_files    files that are never half written
+atomic_files   atomic file replacement
+private_files  owner-only data files
 descriptors    how many a process may hold
 log_setup      how to log, told to worker processes
 printing       standard output that fails nobody

@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
 from meshnode.errors import ConfigError, MeshError
+from meshnode.host.atomic_files import write_atomic
 from meshnode.host.user_places import home
 from meshnode.text.files import read_text
 
@@ -131,16 +132,7 @@ def cache_dir() -> Path:
 
 def write_private(path: Path, value: Mapping[str, Any]) -> None:
     """Write a JSON file, readable by the owner only, whole: aside and renamed."""
-    aside = path.with_name(f".{path.name}.{os.urandom(4).hex()}")
-    descriptor = os.open(aside, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-    try:
-        with os.fdopen(descriptor, "w") as file:
-            json.dump(value, file)
-            file.write("\n")
-        aside.replace(path)
-    except BaseException:
-        aside.unlink(missing_ok=True)
-        raise
+    write_atomic(path, f"{json.dumps(value)}\n".encode(), durable=False)
 
 
 def read_private(path: Path) -> dict[str, Any] | None:

@@ -17,6 +17,7 @@ import uvicorn
 
 from meshnode.addresses import join_address
 from meshnode.errors import ConfigError
+from meshnode.host.atomic_files import write_atomic
 from meshnode.lm.api import application
 from meshnode.lm.limits import Settings, Statistics
 
@@ -83,9 +84,8 @@ def run_server(
 
     def ready(base: str) -> None:
         if ready_file is not None:
-            partial = ready_file.with_name(ready_file.name + ".partial")
-            partial.write_text(json.dumps({"base": base, "pid": os.getpid()}) + "\n")
-            partial.replace(ready_file)
+            content = json.dumps({"base": base, "pid": os.getpid()}) + "\n"
+            write_atomic(ready_file, content.encode(), mode=None, durable=False)
         if announce is not None:
             announce(base)
         else:

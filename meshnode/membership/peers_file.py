@@ -12,7 +12,7 @@ import msgspec
 import structlog
 
 from meshnode.decoding import UNDECODABLE
-from meshnode.host.whole_files import replace
+from meshnode.host.atomic_files import write_atomic
 
 log = structlog.get_logger("meshnode.membership")
 
@@ -47,6 +47,6 @@ def load_peers(path: Path, mesh_id: str) -> list[KeptPeer]:
 def save_peers(path: Path, mesh_id: str, peers: list[KeptPeer]) -> None:
     """Keep these instead of those kept before."""
     try:
-        replace(path, msgspec.json.encode(_File(mesh_id, peers[:_KEPT])))
+        write_atomic(path, msgspec.json.encode(_File(mesh_id, peers[:_KEPT])), durable=False)
     except OSError as error:
         log.warning("known peers can't be kept", path=str(path), error=str(error))

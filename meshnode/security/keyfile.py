@@ -22,6 +22,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from meshnode.errors import ConfigError
+from meshnode.host.atomic_files import write_atomic
 from meshnode.text.files import decode
 
 HEAD = "meshnode-mesh-key 1"
@@ -152,20 +153,8 @@ def save_keys(path: Path, content: KeyFile, *, new: bool = False) -> None:
 
 def write_secret(path: Path, content: bytes, *, new: bool) -> None:
     """Write 0600, whole and durable; raises ConfigError, also if `new` and something is there."""
-    aside = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
     try:
-        descriptor = os.open(aside, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-        try:
-            with os.fdopen(descriptor, "wb") as file:
-                file.write(content)
-                file.flush()
-                os.fsync(file.fileno())
-            if new:
-                os.link(aside, path)  # unlike a rename it fails if the name is taken
-            else:
-                aside.replace(path)
-        finally:
-            aside.unlink(missing_ok=True)
+        write_atomic(path, content, overwrite=not new)
     except FileExistsError:
         raise ConfigError(f"{path} exists already; it is not overwritten: choose another name with --out") from None
     except OSError as error:

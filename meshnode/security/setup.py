@@ -12,6 +12,7 @@ import structlog
 
 from channels.transport import Channels
 from meshnode.errors import ConfigError
+from meshnode.host.atomic_files import write_atomic
 from meshnode.identity import Identity
 from meshnode.membership.messages import Revoked, encode
 from meshnode.membership.service import Membership
@@ -146,7 +147,4 @@ def _revocations(statements: Iterable[bytes], authority: bytes | None) -> list[b
 
 
 def _keep_revocations(data_dir: Path, revoked: Iterable[Revoked]) -> None:
-    path = data_dir / REVOKED_FILE
-    aside = path.with_suffix(".new")
-    aside.write_text("".join(f"{encode(claim).hex()}\n" for claim in revoked))
-    aside.replace(path)
+    write_atomic(data_dir / REVOKED_FILE, "".join(f"{encode(claim).hex()}\n" for claim in revoked).encode())

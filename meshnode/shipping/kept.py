@@ -25,7 +25,7 @@ import msgspec
 
 from meshnode.decoding import UNDECODABLE
 from meshnode.errors import ConfigError, InvalidInput, MeshError
-from meshnode.host.whole_files import replace_durably, sync_folder
+from meshnode.host.atomic_files import sync_folder, write_atomic
 from meshnode.shipping.files import File, check, digest_of
 
 STATE = "state.json"
@@ -118,7 +118,7 @@ class KeptApps:
             for one in files:
                 self._write_file(folder, one, before.get(one.path))
             listing = msgspec.json.encode([msgspec.structs.replace(one, data=None) for one in files])
-            replace_durably(self._listing_of(arrived.folder), listing)
+            write_atomic(self._listing_of(arrived.folder), listing)
             for place, _, _ in os.walk(folder):
                 sync_folder(Path(place))
         except BaseException as error:
@@ -140,7 +140,7 @@ class KeptApps:
         is_same = self.state.current is not None and self.state.current.digest == arrived.digest
         state = State(arrived, self.state.previous if is_same else self.state.current)
         try:
-            replace_durably(self.root / STATE, msgspec.json.encode(state))
+            write_atomic(self.root / STATE, msgspec.json.encode(state))
         except OSError as error:
             raise MeshError(f"{self.root}: {error.strerror}") from None
         self.state = state

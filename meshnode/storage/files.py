@@ -26,7 +26,8 @@ import msgspec
 
 from meshnode.decoding import UNDECODABLE
 from meshnode.errors import InvalidInput
-from meshnode.host.whole_files import replace_durably, sync_folder
+from meshnode.host.atomic_files import sync_folder, write_atomic
+from meshnode.host.private_files import private_opener
 from meshnode.storage.runs import (
     MAX_INDEX,
     Checkpoint,
@@ -63,7 +64,7 @@ class FileRuns(Runs):
         # Each run's finished examples by index, and how much of its file was read for that.
         self._places: dict[str, tuple[int, dict[int, _Place]]] = {}
         try:
-            directory.mkdir(parents=True, exist_ok=True)
+            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         except OSError as error:
             raise _storage_error(directory, error) from None
 
@@ -74,7 +75,7 @@ class FileRuns(Runs):
         run = new_run(program, kind, settings, run_id)
         folder = self._directory / run.run_id
         try:
-            folder.mkdir()
+            folder.mkdir(mode=0o700)
         except FileExistsError:
             raise InvalidInput(f"there is a run {run.run_id!r} already; resume it, or choose another id") from None
         except OSError as error:
@@ -225,7 +226,7 @@ class FileRuns(Runs):
         if not data:
             return
         try:
-            with self._lock, file.open("a+b") as opened:
+            with self._lock, open(file, "a+b", opener=private_opener) as opened:
                 fcntl.flock(opened, fcntl.LOCK_EX)
                 _cut_torn_line(opened)
                 opened.write(data)
@@ -281,7 +282,7 @@ def _cut_torn_line(opened: BinaryIO) -> None:
 
 def _replace(file: Path, data: bytes) -> None:
     try:
-        replace_durably(file, data)
+        write_atomic(file, data)
     except OSError as error:
         raise _storage_error(file, error) from None
 

@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING
 
 import structlog
 
+from meshnode.host.private_files import create_database_file
+
 if TYPE_CHECKING:
     import sqlite3  # loaded when a book is opened: many a node has nothing to remember
 
@@ -77,6 +79,8 @@ class Book:
     def _open(self) -> sqlite3.Connection:
         import sqlite3
 
+        if self._path is not None:
+            create_database_file(self._path)
         database = sqlite3.connect(self._path or ":memory:", timeout=0.5)
         try:
             database.execute("PRAGMA journal_mode = WAL")
