@@ -11,6 +11,7 @@ file, what a replica did not have yet) shows by the marks; `meshnode.homes.state
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import re
 import ssl
 from collections.abc import Awaitable, Sequence
@@ -82,6 +83,7 @@ redis.call('HSET', KEYS[2], 'home', ARGV[3], 'index', ARGV[4], 'mark', ARGV[5], 
   'snapshot', ARGV[6])
 return 1
 """
+_DIGESTS = {one: hashlib.sha1(one.encode(), usedforsecurity=False).hexdigest() for one in (_EXCHANGE, _KEEP, _BEGIN)}
 _QUOTED = re.compile(r"'\w+'")
 _FIELDS = ("home", "index", "mark", "kept", "kept_mark", "snapshot")
 
@@ -94,12 +96,12 @@ class RedisLog(Log):
         self.name = url.name
         self._keys = (f"{{{url.prefix}}}:log", f"{{{url.prefix}}}:state")
         self._asking, self._waiting = _client(url.server), _client(url.server)
-        self._exchange, self._keep, self._begin = map(self._asking.register_script, (_EXCHANGE, _KEEP, _BEGIN))
+        self._unsupported: set[str] = set()  # administrative commands that the server has rejected
 
     async def exchange(self, at: Place, entries: Sequence[bytes], *, above: int = 0) -> Page:
         """Append, and tell what follows `at`."""
         await self._connected(self._asking)
-        found = await self._told(self._exchange(self._keys, (at.index, at.mark, above, *entries)))
+        found = await self._told(self._run_script(_EXCHANGE, at.index, at.mark, above, *entries))
         if found is None:
             raise Parted
         newest, first, kept, told = found
@@ -118,14 +120,14 @@ class RedisLog(Log):
     async def keep(self, at: Place, snapshot: bytes) -> None:
         """Let a snapshot stand for what is old."""
         await self._connected(self._asking)
-        await self._told(self._keep(self._keys, (at.index, at.mark, snapshot)))
+        await self._told(self._run_script(_KEEP, at.index, at.mark, snapshot))
 
     async def begin(self, instead_of: Place | None, whole: Whole) -> bool:
         """Begin, or begin anew."""
         await self._connected(self._asking)
         present = ("", "") if instead_of is None else (instead_of.index, instead_of.mark)
         begun = (*present, whole.home, whole.at.index, whole.at.mark, whole.snapshot)
-        return bool(await self._told(self._begin(self._keys, begun)))
+        return bool(await self._told(self._run_script(_BEGIN, *begun)))
 
     async def wait(self, index: int) -> int:
         """Until there is more."""
@@ -151,6 +153,8 @@ class RedisLog(Log):
             async with asyncio.timeout(CONNECT_S):
                 await client.initialize()
                 await client.connection.connect()
+                self._unsupported.clear()  # after a failover this is another server
+                await self._optional(client, "CLIENT SETNAME", "meshnode")
                 await self._check_role(client)
         except TimeoutError:
             why = "it does not answer; does it speak TLS there?" if self.name.startswith(_TLS) else "it does not answer"
@@ -158,17 +162,44 @@ class RedisLog(Log):
         except (exceptions.RedisError, OSError) as error:
             raise _not_connected(error, self.name) or _as_ours(error, self.name, is_sure=True) from None
 
+    async def _optional(self, client: Any, command: str, *args: str) -> Any:
+        """Run a command that managed services remove and ACLs deny. Returns None if it is unavailable."""
+        if command in self._unsupported:
+            return None
+        try:
+            return await client.execute_command(command, *args)
+        except exceptions.ResponseError as error:
+            # Every service words its rejection differently, so anything but a known transient error counts as one.
+            if not isinstance(_as_ours(error, self.name, is_sure=True), ConfigError):
+                raise
+            self._unsupported.add(command)
+            return None
+
+    async def _run_script(self, script: str, *args: bytes | str | int) -> Any:
+        client, digest, args = self._asking, _DIGESTS[script], (len(self._keys), *self._keys, *args)
+        try:
+            return await client.evalsha(digest, *args)
+        except exceptions.NoScriptError:
+            if await self._optional(client, "SCRIPT LOAD", script) is None:
+                return await client.eval(script, *args)  # also caches the script
+            return await client.evalsha(digest, *args)
+
+    async def _is_replica(self, client: Any) -> bool:
+        """False if the server has neither ROLE nor INFO: a replica is then detected when it rejects a write."""
+        if role := await self._optional(client, "ROLE"):
+            return role[0] in (b"slave", "slave")
+        info = await self._optional(client, "INFO", "replication")
+        return bool(info and info.get("role") == "slave")
+
     async def _check_role(self, client: Any) -> None:
         try:
             async with asyncio.timeout(ANSWER_S):
-                role = await client.execute_command("ROLE")
-        except exceptions.NoPermissionError:
-            return
+                is_replica = await self._is_replica(client)
         except TimeoutError:
             raise Trouble("it does not answer", is_sure=True) from None
         except (exceptions.RedisError, OSError) as error:
             raise _as_ours(error, self.name, is_sure=True) from None
-        if role[0] in (b"slave", "slave"):
+        if is_replica:
             await self._leave()
             raise Trouble(_REPLICA, is_sure=True)
 
@@ -211,7 +242,6 @@ def _client(server: str) -> Any:
             socket_timeout=None,
             retry=Retry(NoBackoff(), 0),
             protocol=2,
-            client_name="meshnode",
         )
         client.connection_pool.make_connection()  # connects to nothing, but looks at what stands behind the "?"
     except (TypeError, ValueError) as error:
