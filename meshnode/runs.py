@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from meshnode.decoding import UNDECODABLE
+from meshnode.evaluation import forward_rows
 from meshnode.evaluation.comparison import Comparison, compare, diff_of
 from meshnode.evaluation.journal import SPAN
 from meshnode.evaluation.kept import KeptRow, account_of, to_kept
@@ -83,6 +84,11 @@ class KeptRun:
     def settings(self) -> dict[str, Any]:
         """What it was begun with."""
         return self.run.settings
+
+    @property
+    def is_scored(self) -> bool:
+        """False for a named DSPy run: it stores forwards, and no metric's result."""
+        return self.run.kind != forward_rows.KIND
 
     @property
     def score(self) -> float:
@@ -179,6 +185,8 @@ class KeptRun:
             "metric": (str(self.settings.get("metric", "")), str(later.settings.get("metric", ""))),
         }
         apart = {what: names for what, names in both.items() if all(names) and names[0] != names[1]}
+        if not (self.is_scored and later.is_scored):
+            apart["metric"] = (both["metric"][0] or "none", both["metric"][1] or "none")
         return msgspec.structs.replace(compare(self.scores(), later.scores()), apart=apart)
 
     def diff(self, later: KeptRun) -> list[str]:
@@ -202,7 +210,8 @@ class KeptRun:
         self.close()
 
     def __repr__(self) -> str:
-        return f"<run {self.run_id}: {self.run.kind} of {self.program}, {standing(self.run)}, score {self.score:.2f}>"
+        score = f", score {self.score:.2f}" if self.is_scored else ""
+        return f"<run {self.run_id}: {self.run.kind} of {self.program}, {standing(self.run)}{score}>"
 
     def _repr_html_(self) -> str:
         return html_table(repr(self)[1:-1], self.rows(worst=10))

@@ -16,11 +16,16 @@ if TYPE_CHECKING:
 
 
 def print_rows(
-    rows: Iterable[KeptRow], *, as_json: bool, predicted: Collection[str] = (), none: str = "there is no row"
+    rows: Iterable[KeptRow],
+    *,
+    as_json: bool,
+    predicted: Collection[str] = (),
+    none: str = "there is no row",
+    scored: bool = True,
 ) -> None:
     """Rows as a table, or as one JSON value written as they are read: there may be many.
 
-    predicted: see `split`. none: what to say if there is no row.
+    predicted: see `split`. none: what to say if there is no row. scored: whether the rows have scores.
     """
     from meshnode.evaluation.kept import ANSWER, split
     from meshnode.text.json_text import to_json
@@ -32,7 +37,8 @@ def print_rows(
     for row in rows:
         asked, wanted, came = split(row.example, row.prediction, predicted or (ANSWER,))
         output = error_line(row) or line_of(came, CELL)
-        told.append((row.index, f"{row.score:g}", line_of(asked, CELL), line_of(wanted, CELL), output, row.node))
+        score = f"{row.score:g}" if scored else None
+        told.append((row.index, score, line_of(asked, CELL), line_of(wanted, CELL), output, row.node))
     if not told:
         say(none)
         return
@@ -44,6 +50,10 @@ def print_rows(
 
 def print_comparison(before: KeptRun, after: KeptRun, most: int) -> None:
     """The difference, what it is worth, the rows that changed most, and what differs in the programs."""
+    if unscored := next((run for run in (before, after) if not run.is_scored), None):
+        difference = f"unknown: {unscored.run_id} is a named DSPy run, which stores forwards and no scores"
+        print_pairs({"before": before.run_id, "after": after.run_id, "difference": difference})
+        return
     found = before.compare(after)
     apart = {f"{what}s": f"{first}, then {second}" for what, (first, second) in found.apart.items()}
     scores = {"before": f"{found.before:.2f}  {before.run_id}", "after": f"{found.after:.2f}  {after.run_id}"}

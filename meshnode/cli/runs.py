@@ -82,7 +82,9 @@ def show(run: str, rows: bool, failed: bool, worst: int | None, url: str | None,
 
             none = "no row failed" if failed else "no row is kept"
             asked = kept.rows(failed=failed, worst=worst)
-            print_rows(asked, as_json=as_json, predicted=() if as_json else kept.predicted(), none=none)
+            print_rows(
+                asked, as_json=as_json, predicted=() if as_json else kept.predicted(), none=none, scored=kept.is_scored
+            )
             return
         found, run = kept.run, kept.run_id
         trials = _trials(store, found)

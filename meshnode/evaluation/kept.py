@@ -12,7 +12,9 @@ from typing import Any
 import msgspec
 
 from meshnode.account import Account
+from meshnode.decoding import UNDECODABLE
 from meshnode.errors import MeshError
+from meshnode.evaluation.forward_rows import read_forward
 from meshnode.evaluation.messages import TaskError
 from meshnode.evaluation.results import Row
 from meshnode.storage.runs import Finished
@@ -74,7 +76,10 @@ def to_row(finished: Finished, first: int) -> Row:
 
 def to_kept(finished: Finished, first: int = 0) -> KeptRow:
     """All that is known. A value that can't be read any more is told as such: the other rows go on being shown."""
-    outcome = _decode(finished.outcome)
+    try:
+        outcome = _decode(finished.outcome)
+    except UNDECODABLE:
+        return _forward_row(finished, first)
     details = outcome.details
     return KeptRow(
         index=finished.index - first,
@@ -91,7 +96,20 @@ def to_kept(finished: Finished, first: int = 0) -> KeptRow:
 
 def account_of(finished: Finished) -> Account | None:
     """What a row did, without its values."""
-    return _decode(finished.outcome).details.account
+    try:
+        return _decode(finished.outcome).details.account
+    except UNDECODABLE:
+        return _forward_row(finished, 0).account
+
+
+def _forward_row(finished: Finished, first: int) -> KeptRow:
+    """A row in the other stored format, that of named DSPy runs; a placeholder if it is in neither."""
+    index, score = finished.index - first, finished.score
+    try:
+        inputs, prediction, account = read_forward(finished.outcome)
+    except (MeshError, AttributeError, LookupError, TypeError, ValueError):
+        return KeptRow(index=index, score=score, prediction="<can't be read: unknown row format>")
+    return KeptRow(index=index, score=score, example=inputs, prediction=prediction, account=account)
 
 
 def _read(packed: bytes) -> Any:

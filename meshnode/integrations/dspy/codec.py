@@ -31,10 +31,10 @@ from pydantic import BaseModel
 from meshnode import carried
 from meshnode.carried import StandIn
 from meshnode.errors import InvalidInput
+from meshnode.evaluation.forward_rows import TAG as TAG
 from meshnode.integrations.dspy import exact
 from meshnode.values import pack, unpack
 
-TAG = "\0mesh"
 MAX_DEPTH = 60
 
 _JSON = (str, int, float, bool, type(None))

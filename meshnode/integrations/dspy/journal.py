@@ -14,13 +14,13 @@ from collections.abc import Mapping
 from typing import Any
 
 from meshnode.errors import InvalidInput
+from meshnode.evaluation.forward_rows import KIND
 from meshnode.storage import default_url, open_runs
 from meshnode.storage.runs import Finished
 from meshnode.storage.standing import SignsOfLife, take_up
 from meshnode.values import pack, unpack
 
 PAGE = 500
-KIND = "dspy"
 
 
 def key_of(example: bytes, state: bytes) -> bytes:
@@ -43,6 +43,7 @@ class Journal:
         self._lock = threading.Lock()
         self._seen: Counter[bytes] = Counter()
         self._kept: dict[bytes, bytes] = {}
+        self._unsaved: list[Finished] = []  # after a failed write; retried with the next one
         self._next = 0
         self.resumed = 0
         try:
@@ -79,13 +80,23 @@ class Journal:
                 return
             data = self._kept[key] = pack(dict(reply), name="reply")
             index, self._next = self._next, self._next + 1
-            self._runs.add_finished(self._run, [Finished(index, key, 0.0, False, data)])
+            self._unsaved.append(Finished(index, key, 0.0, False, data))
+            self._flush()
 
     def close(self, *, done: bool) -> None:
         """Say how the run ended, and close the store."""
         self._signs.end()
-        self._runs.end_run(self._run, "done" if done else "stopped", {"forwards": self._next, "resumed": self.resumed})
-        self._runs.close()
+        try:
+            with self._lock:
+                self._flush()
+            summary = {"forwards": self._next, "resumed": self.resumed}
+            self._runs.end_run(self._run, "done" if done else "stopped", summary)
+        finally:
+            self._runs.close()
+
+    def _flush(self) -> None:
+        self._runs.add_finished(self._run, self._unsaved)
+        self._unsaved = []
 
     def _load(self) -> None:
         after = -1

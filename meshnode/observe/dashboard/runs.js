@@ -84,9 +84,14 @@ const askedOf = (models) => models.map((one) => `${own(one.model)}: ${whole(one.
 
 // --- one run ----------------------------------------------------------------------------------------------------
 
+// A named DSPy run stores forwards, and no scores.
+function isScored(run) {
+  return run.kind !== "dspy";
+}
+
 async function showRun(id) {
   let run = await ask(`/runs/${id}`), scores = null, hits = null, bar = null, trial = 0, drawn = -1;
-  document.title = `${run.program} ${run.score.toFixed(1)} · meshnode`;
+  document.title = isScored(run) ? `${run.program} ${run.score.toFixed(1)} · meshnode` : `${run.run_id} · meshnode`;
   for (const section of ["about", "rows"]) $(section).hidden = false;
   showSame(`meshnode runs show ${run.run_id} --rows`, `meshnode.runs.load("${run.run_id}")`);
   const rows = new Rows((at) => ask(`/runs/${id}/rows`, { at: at.join(","), trial }), labelRow);
@@ -95,7 +100,7 @@ async function showRun(id) {
     if (!row) return;
     const parts = [["What went in", row.input], ...(row.error ? [[row.error.said, row.error.traceback || "no traceback"]] : []), ["What came out", row.output], ...row.steps.map(([name, inputs, outputs], i) => [`Step ${i + 1}: ${name}`, { in: readable(inputs), out: readable(outputs) }])];
     const asked = askedOf(row.models);
-    showRow(`Example ${row.index}`, [["score", scoreText(row.score)], ["time", seconds(row.seconds)], ["node", row.node || "–"], ["done", row.at ? new Date(row.at * 1000).toLocaleString() : "–"], ...(asked ? [["models", asked]] : [])], parts);
+    showRow(`Example ${row.index}`, [["score", isScored(run) ? scoreText(row.score) : "–"], ["time", seconds(row.seconds)], ["node", row.node || "–"], ["done", row.at ? new Date(row.at * 1000).toLocaleString() : "–"], ...(asked ? [["models", asked]] : [])], parts);
   };
 
   const select = () => {
@@ -122,7 +127,7 @@ async function showRun(id) {
     if (run.done !== drawn || run.trials.length) {
       drawn = run.done;
       scores = await ask(`/runs/${id}/scores`, { trial });
-      $("spread").hidden = !scores.index.length;
+      $("spread").hidden = !scores.index.length || !isScored(run);
       say($("spread-count"), `${whole(scores.index.length)} examples`);
       select();
     }
@@ -194,7 +199,7 @@ function drawAbout(run) {
   $("about-go-on").hidden = !run.go_on;
   say($("about-go-on"), run.go_on ? `To go on with this run, ${run.go_on}.` : "");
   set($("about-state"), "data-state", { done: "good", failed: "bad" }[standingOf(run)]);
-  const told = [["score", run.score.toFixed(2)]];
+  const told = [["score", isScored(run) ? run.score.toFixed(2) : "–"]];
   if (run.trials.length) told.push(["from", String(run.summary.base_score ?? "–")], ["trials", String(run.trials.length)]);
   else told.push(["examples", whole(run.done)], ["failed", String(run.failed)]);
   told.push(["metric", run.metric ?? "–"], ["took", run.summary.seconds === undefined ? "–" : seconds(run.summary.seconds)], ["begun", new Date(run.created * 1000).toLocaleString()]);

@@ -15,8 +15,11 @@ from typing import Any
 
 import dspy
 import pytest
+from click.testing import CliRunner
 
 import meshnode
+from meshnode.cli.runs import runs
+from meshnode.observe import kept_answers
 from tests.e2e.conftest import ROOT, Cluster
 from tests.meshnode.integrations.dspy.app import app
 from tests.meshnode.integrations.dspy.conftest import a_model, exact, examples
@@ -207,3 +210,29 @@ def test_a_killed_optimizer_resumes_where_it_was(
     assert told["state"] == json.loads(json.dumps(state(expected)))
     assert told["resumed"] >= killed_at - THREADS, "all but what was under way"
     assert asked <= whole + THREADS, "nothing finished was asked again"
+
+
+def test_every_runs_command_and_route_reads_a_named_run(
+    mesh: meshnode.BlockingMesh, tmp_path: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("MESHNODE_RUNS", f"sqlite:///{tmp_path / 'runs.db'}")
+    with mesh.session(run="monday"):
+        prediction = mesh.remote("two_steps")(question="list named runs").toDict()
+
+    def output(command: str) -> str:
+        result = CliRunner().invoke(runs, command.split(), catch_exceptions=False)
+        assert result.exit_code == 0, result.output
+        return result.output
+
+    for command in ("list", "show", "prune --max-size 0 --dry-run"):
+        assert "monday" in output(command)
+        assert "monday" in output(f"{command} --json")
+    assert "named" in output("show monday --worst 1")
+    assert json.loads(output("show monday --rows --json"))[0]["prediction"] == prediction
+    assert "no scores" in output("diff monday monday")
+    query = {"run": "monday", "other": "monday", "at": "0", "text": "named runs"}
+    assert [model["answered"] for model in kept_answers.describe(query)["models"]] == [2]
+    assert "list named runs" in kept_answers.rows(query)[0]["input"]
+    assert len(kept_answers.rows({**query, "whole": "1"})[0]["steps"]) == 2
+    assert kept_answers.search(query)["index"] == kept_answers.scores(query)["index"] == [0]
+    assert "metric" in kept_answers.beside(query)["apart"]
