@@ -10,9 +10,6 @@ import os
 from pathlib import Path
 from typing import Protocol
 
-from meshnode.persistence.direct import DirectFile, Done, open_direct
-from meshnode.persistence.kernel_queue import KernelQueue
-
 # One system call that writes and waits until the bytes are on disk (Linux 4.7). Measured on ext4 over bytes that were
 # zeroed before: 512 B 55 us, 20 kB 86 us; appending with fdatasync after it takes 89 us and 150 us, for the file's
 # size and extents change each time.
@@ -28,17 +25,6 @@ class File(Protocol):
 
     def write_durably(self, data: bytes, offset: int) -> None:
         """Write all of `data` and return when it is on disk; raises OSError."""
-        ...
-
-    def is_ready(self, queue: KernelQueue, offset: int) -> bool:
-        """Whether `begin` may be called for what goes on there."""
-        ...
-
-    def begin(self, queue: KernelQueue, data: bytes, offset: int, done: Done) -> bool:
-        """Begin what `write_durably` does, up to `direct.LARGEST` bytes onto zeros that reach `BLOCK` further.
-
-        The loop calls `done` with None, or an OSError. False: nothing was begun.
-        """
         ...
 
     def sync(self) -> None:
@@ -99,8 +85,6 @@ class OsFile:
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
-        self._direct: DirectFile | None = None
-        self._wants_direct = self._has_tried_direct = False
 
     def write(self, data: bytes, offset: int) -> None:
         """Write all of `data`: a short write is continued until it is done or fails."""
@@ -117,20 +101,6 @@ class OsFile:
         written = os.pwritev(self._descriptor, [data], offset, _DSYNC)
         while written < len(data):
             written += os.pwritev(self._descriptor, [memoryview(data)[written:]], offset + written, _DSYNC)
-        if self._wants_direct and not self._has_tried_direct:
-            self._has_tried_direct = True
-            self._direct = open_direct(self._descriptor)
-        if self._direct is not None:
-            self._direct.follow(offset + len(data))
-
-    def is_ready(self, queue: KernelQueue, offset: int) -> bool:
-        """Whether the kernel can write there by itself; what is written durably from now on prepares for it."""
-        self._wants_direct = queue.is_open()
-        return self._wants_direct and self._direct is not None and self._direct.end == offset
-
-    def begin(self, queue: KernelQueue, data: bytes, offset: int, done: Done) -> bool:
-        """Let the kernel write what goes on where the last durable write ended."""
-        return self._direct is not None and self._direct.begin(queue, data, offset, done)
 
     def sync(self) -> None:
         """fdatasync, which also covers a changed size; fsync where there is no such call."""
@@ -141,10 +111,7 @@ class OsFile:
         os.ftruncate(self._descriptor, size)
 
     def close(self) -> None:
-        """Close the descriptors, once: their numbers may be others' by the second time."""
-        direct, self._direct = self._direct, None
-        if direct is not None:
-            direct.close()
+        """Close the descriptor only once: its number may have been reused by the second call."""
         descriptor, self._descriptor = self._descriptor, -1
         if descriptor >= 0:
             os.close(descriptor)

@@ -14,8 +14,7 @@ What is promised
     they are told apart).
 
 Group commit
-    One write is under way at a time: encode, one system call that writes and syncs, done. The kernel carries small ones
-    out by itself (direct.py); all else is for the log's own thread.
+    One write is in flight at a time, on the log's own thread: encode, then one system call that writes and syncs.
     All that is appended meanwhile goes out in the next write, as one frame with one checksum. So under load a write
     carries what hundreds of callers appended, and its cost is shared; an idle log writes at once.
 
@@ -33,7 +32,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import errno
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -51,7 +49,6 @@ from meshnode.persistence.disk import Disk, OsDisk
 from meshnode.persistence.durations import Durations
 from meshnode.persistence.errors import StorageError, failed, unusable
 from meshnode.persistence.format import Batch, Entry, HardState
-from meshnode.persistence.kernel_queue import KernelQueue
 from meshnode.persistence.order import Told
 from meshnode.persistence.recovery import Recovered, missing, recover
 from meshnode.persistence.segments import LogFiles
@@ -62,8 +59,6 @@ SEGMENT_BYTES = 16 << 20
 #: The thread's time slices where there are more threads than cores: as short as those of urgent channels, for whoever
 #: waits for the disk waits for it, and it needs little of the processor.
 SLICE_S = 0.0001
-#: The kernel had no worker for it, or a signal came: that says nothing of the disk.
-_NOT_CARRIED_OUT = (errno.ECANCELED, errno.EAGAIN, errno.EINTR)
 
 
 def open_log(
@@ -130,7 +125,6 @@ class Log:
         self._waiting: list[Told] = []
         self._is_lonely = False  # the last write was for one alone
         self._batch, self._size = Batch(None, None, [], None), 0  # of the write under way, or the last
-        self._queue = KernelQueue()
         self._started = 0.0
         self._durations = Durations()
         self._frames = self._written_entries = self._written_bytes = self._batch_max = 0
@@ -222,14 +216,12 @@ class Log:
                 told(Closed("the log is closed"))
             try:
                 await self._in_thread(self._finish)
-                self._queue.close()
             finally:
                 self._jobs.put(None)
 
     def _finish(self) -> None:
         """In the thread, which goes on if whoever closes is cancelled."""
         try:
-            self._queue.wait()  # the kernel may still read from our memory, and write to the file
             if self._failure is None:
                 self._files.finish()
             else:
@@ -269,26 +261,12 @@ class Log:
         self._batch = batch = self._buffer.take()
         self._in_flight, self._waiting = self._waiting, []
         self._started = time.monotonic()
-        try:
-            self._size = self._files.begin(self._queue, batch, self._carried_out)
-        except Exception:  # what is wrong with it the thread will find, too, and tell
-            self._size = 0
-        if not self._size:
-            self._write(lambda: self._files.write(batch))
-
-    def _carried_out(self, error: OSError | None) -> None:
-        if error is not None and error.errno in _NOT_CARRIED_OUT:
-            self._write(self._files.write_begun)
-        else:
-            self._written(error)
-
-    def _write(self, work: Callable[[], int]) -> None:
         loop = asyncio.get_running_loop()
 
         def write() -> None:
             error: Exception | None = None
             try:
-                self._size = work()
+                self._size = self._files.write(batch)
             except Exception as caught:  # whatever it is, the log can't be trusted after it
                 error = caught
             loop.call_soon_threadsafe(self._written, error)

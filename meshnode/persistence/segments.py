@@ -1,4 +1,4 @@
-"""The files of a log, written one frame at a time. All but `begin` blocks; belongs to one thread at a time.
+"""The files of a log, written one frame at a time. Every call blocks; belongs to one thread at a time.
 
 A frame is written only after the one before it is on disk, and only onto zeros: that is what lets recovery tell a torn
 write from damage (format.py). A new segment's header is on disk before the first frame behind it is written.
@@ -6,12 +6,10 @@ write from damage (format.py). A new segment's header is on disk before the firs
 
 from __future__ import annotations
 
-from operator import itemgetter
 from pathlib import Path
 
 import msgspec
 
-from meshnode.persistence.direct import BLOCK, LARGEST, Done
 from meshnode.persistence.disk import Disk, File
 from meshnode.persistence.format import (
     FORMAT_VERSION,
@@ -26,7 +24,6 @@ from meshnode.persistence.format import (
     encode_segment_header,
     first_sequence,
 )
-from meshnode.persistence.kernel_queue import KernelQueue
 from meshnode.persistence.recovery import Recovered, Segment, segment_path
 
 #: Zeros are written this far ahead at a time. Overwriting zeros is a third cheaper to sync than growing the file, for
@@ -34,11 +31,8 @@ from meshnode.persistence.recovery import Recovered, Segment, segment_path
 _AHEAD_BYTES = 1 << 20
 #: So many with one write. They are kept in memory.
 _ZEROS = bytes(1 << 16)
-#: The entries of a batch that is encoded on the loop.
-_MOST = 256
 #: A batch is split rather than written as one frame beyond this, so that recovery reads in bounded pieces.
 _FRAME_BYTES = 8 << 20
-_data = itemgetter(3)  # of an entry
 
 
 class LogFiles:
@@ -90,32 +84,6 @@ class LogFiles:
         written = self._put(KIND_BATCH, payload)
         self._take_in(batch)
         return written
-
-    def begin(self, queue: KernelQueue, batch: Batch, done: Done) -> int:
-        """Begin to write a small batch and return at once: its bytes, or 0 if that takes `write`.
-
-        The loop calls `done` when it is on disk, or can't be. Until then nothing else may be written.
-        """
-        if self._offset >= self._segment_bytes or not self._file.is_ready(queue, self._offset):
-            return 0
-        entries = batch.entries
-        if len(entries) > _MOST or sum(map(len, map(_data, entries))) > LARGEST:
-            return 0
-        frame = encode_frame(KIND_BATCH, self._sequence + 1, encode_batch(batch))
-        end = self._offset + len(frame)
-        if len(frame) > LARGEST or end + BLOCK > self._zeroed or not self._file.begin(queue, frame, self._offset, done):
-            return 0
-        self._begun = frame, self._offset
-        self._sequence += 1
-        self._offset = end
-        self._take_in(batch)
-        return len(frame)
-
-    def write_begun(self) -> int:
-        """Write what `begin` began, but the kernel gave up without asking the disk. Raises OSError."""
-        frame, offset = self._begun
-        self._file.write_durably(frame, offset)
-        return len(frame)
 
     def _take_in(self, batch: Batch) -> None:
         if batch.begin_at is not None:

@@ -6,13 +6,9 @@ names that were synced and a random subset of the changes since. Both are harshe
 
 from __future__ import annotations
 
-import asyncio
 import random
 from collections.abc import Callable
 from pathlib import Path
-
-from meshnode.persistence.direct import Done
-from meshnode.persistence.kernel_queue import KernelQueue
 
 SECTOR = 512
 
@@ -60,23 +56,6 @@ class SimulatedFile:
         self._disk.step("write_durably", lambda: self._put(data, offset))
         self._put(data, offset)
         self._content.persist(_sectors(offset, offset + len(data)))
-
-    def is_ready(self, queue: KernelQueue, offset: int) -> bool:
-        return offset % 16 == 0  # so that some go this way and some the other
-
-    def begin(self, queue: KernelQueue, data: bytes, offset: int, done: Done) -> bool:
-        assert not any(self._content.cached[offset:]), "a frame is written onto zeros"
-
-        def write() -> None:
-            try:
-                self.write_durably(data, offset)
-            except OSError as error:
-                done(error)
-            else:
-                done(None)
-
-        asyncio.get_running_loop().call_soon(write)
-        return True
 
     def sync(self) -> None:
         self._disk.step("sync", lambda: None)

@@ -23,7 +23,6 @@ from structlog.testing import capture_logs
 from meshnode.persistence.disk import Disk, OsDisk, OsFile
 from meshnode.persistence.errors import DirectoryUnusable, LogDamaged, StorageFull, WriteFailed
 from meshnode.persistence.format import Batch, Entry, HardState
-from meshnode.persistence.kernel_queue import KernelQueue
 from meshnode.persistence.log import Log, open_log
 from meshnode.persistence.recovery import Recovered, recover, segment_path
 from meshnode.persistence.segments import LogFiles
@@ -284,9 +283,6 @@ class FailingFile(OsFile):
         if error is not None:
             raise error
         super().write_durably(data, offset)
-
-    def is_ready(self, queue: KernelQueue, offset: int) -> bool:
-        return False
 
 
 class FailingDisk(OsDisk):
