@@ -24,8 +24,8 @@ packet, the peer's `inbox` decodes it and calls the handler, `service` runs what
 comes back the same way. What is large or must arrive takes a longer way, by `sending`; lone packets to a peer that gets
 many take a shorter one, past ZeroMQ, by `short_way`, which `short_ways` opens and ends. `peers` opens and closes links,
 `links` says what follows from that, `sweep` looks at who waits when the `alarm` rings; `coordination`, `backlog`,
-`chunks`, `streams` and `topics` are what makes the channels differ; `priority` says which thread goes first, `cores`
-where the loop runs, and `security` keeps the door. Each module imports only those that stand below it.
+`chunks`, `streams` and `topics` are what makes the channels differ; `priority` says which thread goes first, and
+`security` authenticates peers. Each module imports only those that stand below it.
 
 The wire, for who wants to write another implementation
 =======================================================

@@ -13,14 +13,12 @@ With a key, kind and body are sealed by ChaCha20-Poly1305 (RFC 8439), under a no
 from __future__ import annotations
 
 import asyncio
-import select
 import socket
 import sys
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Protocol
 
-from channels.cores import from_afar
 from channels.socket import hear_first, hear_no_more
 
 #: A frame beyond this is none of ours.
@@ -62,7 +60,6 @@ class Line:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, SILENCE_MS)
         self._connection = connection
         self._descriptor = connection.fileno()
-        self._afar: select.epoll | None = None  # tells of what comes in
         self._loop = asyncio.get_running_loop()
         self._take: Callable[[int, bytes], None] | None = None
         self._drained: Callable[[], None] | None = None
@@ -85,8 +82,7 @@ class Line:
         """
         if not self._is_closed:
             self._take, self._drained = take, drained
-            self._afar = from_afar(self._descriptor)
-            self._loop.add_reader(self._afar or self._descriptor, self._read)
+            self._loop.add_reader(self._descriptor, self._read)
             if urgent:
                 self._read_most = _READ_MUCH
                 hear_first(self._loop, self._descriptor)
@@ -122,10 +118,8 @@ class Line:
         if not self._is_closed:
             self._is_closed = True
             hear_no_more(self._loop, self._descriptor)
-            self._loop.remove_reader(self._afar or self._descriptor)
+            self._loop.remove_reader(self._descriptor)
             self._loop.remove_writer(self._descriptor)
-            if self._afar is not None:
-                self._afar.close()
             self._connection.close()
 
     def _end(self) -> None:

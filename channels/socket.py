@@ -25,7 +25,6 @@ import zmq
 from zmq.backend import Socket, zmq_poll
 
 from channels.beats import next_beat
-from channels.cores import Core
 
 SAFETY_S = 0.5
 #: Of more descriptors, to ask whether something came in costs more than bulk's giving way gains.
@@ -83,7 +82,6 @@ class LoopSocket:
         self.fd: int = socket.FD
         loop.add_reader(self.fd, self._wake)
         look = _Look.after(self, urgent=urgent)
-        self._core = look.core
         self._is_urgent_elsewhere = _never if urgent else look.is_urgent
         loop.call_soon(self._wake)
 
@@ -149,12 +147,7 @@ class LoopSocket:
         after_one, self._after_one = self._after_one, False
         socket, take, clock = self.socket, self._take, time.monotonic
         alone = self._single and not after_one  # packets came one by one of late
-        until = 0.0
-        if not alone:
-            now = clock()
-            until = now + self._budget_s
-            if now > self._core.next_look:
-                self._core.look(now)
+        until = 0.0 if alone else clock() + self._budget_s
         taken = 0
         while taken < self._budget:
             # A wake-up after one that brought something mostly brings something, too: then not even that is asked.
@@ -214,16 +207,13 @@ def _never() -> bool:
 
 
 class _Look:
-    """What the sockets of one loop share: a slow timer, for some sixteen need not wake it up one by one, a look at the
-    urgent ones, and the core it runs on.
-    """
+    """State shared by the sockets of one loop: a poll of the urgent ones, and one slow timer instead of sixteen."""
 
     _of: ClassVar[dict[asyncio.AbstractEventLoop, _Look]] = {}
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._sockets: dict[LoopSocket, None] = {}
-        self.core = Core()
         self._urgent = select.poll()
         self._urgent_fds: set[int] = set()
         self._timer = loop.call_at(next_beat(loop, SAFETY_S), self._look)
@@ -268,7 +258,6 @@ class _Look:
         look.remove(socket.fd)
         if not look._sockets:
             look._timer.cancel()
-            look.core.close()
             del cls._of[socket.loop]
 
     def is_urgent(self) -> bool:

@@ -33,7 +33,6 @@ SCHED_BATCH for bulk's I/O threads, also with slices of 20 ms, gains nothing: wi
 loop as it is, and what urgent messages wait for is the loops of both nodes, which share the cores. In place of `nice`
 it moves 18 % more bodies of 64 KiB, but urgent messages are later by a third.
 A `share` of a half or a quarter for inference makes them no earlier either, though with a quarter half as many arrive.
-Which core a loop runs on matters as much where cores are few: `channels.cores`.
 To let a loop ask for long time slices while it is at bulk, and for short ones before it waits, makes them later.
 To yield the processor once after each urgent message that was sent gains too little to be told from chance.
 """
