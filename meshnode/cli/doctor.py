@@ -7,6 +7,7 @@ import ipaddress
 import os
 import socket
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from itertools import chain
 from pathlib import Path
@@ -90,12 +91,17 @@ def doctor(
 
 def _here() -> Iterator[Check]:
     from meshnode.errors import ConfigError
+    from meshnode.host.failed_writes import full_disk
     from meshnode.host.local_nodes import runtime_dir
+    from meshnode.host.user_places import state_dir
 
     try:
         yield Check("runtime directory", True, str(runtime_dir()))
     except ConfigError as error:
         yield Check("runtime directory", False, str(error), "set MESHNODE_RUNTIME_DIR")
+    with suppress(ConfigError):  # no home directory
+        if full := full_disk(state_dir()):
+            yield Check("disk space", False, full, "free disk space: runs are stored there")
     name = socket.gethostname()
     found = _resolve(name)
     if isinstance(found, str):
@@ -212,11 +218,12 @@ def _node(keys: NodeKeys, given: Path | None, health: dict[str, Any]) -> tuple[l
 def _part(title: str, part: dict[str, Any]) -> Check:
     """How a part of a node is."""
     from meshnode.cli.show import details
+    from meshnode.host.failed_writes import ADVICE
 
     told = details(part)
     if part.get("status") in ("ok", "off"):
         return Check(title, True, f"{part.get('status')} {told}".strip(), shown=told or str(part.get("status")))
-    advice = "see the node's log"
+    advice = f"{ADVICE}; a restart loses unwritten data" if "unwritten" in part else "see the node's log"
     if str(part.get("problem")).startswith(NO_LEADER):
         advice = "start them again; only if their disks are lost for good, see `meshnode raft recover --help`"
     shown = part.get("problem") or told or str(part.get("status"))

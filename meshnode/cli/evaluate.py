@@ -136,6 +136,9 @@ def evaluate(
                 _tell(results[0], rows, as_json=as_json, hide=() if asked else ("run",))
             elif not as_json:
                 print_line(f"{number + 1:>4}  {results[-1]['score']:.2f}")
+    for result in results:
+        if "save_error" in result:
+            say(f"warning: {result['save_error']}")
     if repeat > 1:
         _tell_all(results, as_json=as_json)
     has_run = any(result["examples"] > result.get("failed", 0) for result in results)  # a budget may be why none did
@@ -207,7 +210,7 @@ def _print(result: dict[str, Any], worst: list[KeptRow], predicted: list[str]) -
     for node, why in result.get("unable", {}).items():
         print_line(f"{node} could not run it: {why}")
     if worst:
-        print_line("the worst rows; meshnode runs show last --rows has them all")
+        print_line("the worst rows" + ("; meshnode runs show last --rows has them all" if "run" in result else ""))
         print_rows(worst, as_json=False, predicted=predicted)
         _tell_of_kinds(worst)
 

@@ -18,6 +18,7 @@ import structlog
 from meshnode.controllers.proposals import Value
 from meshnode.controllers.settings import Kind
 from meshnode.decoding import UNDECODABLE
+from meshnode.host import failed_writes
 from meshnode.host.atomic_files import write_atomic
 from meshnode.host.private_files import private_opener
 
@@ -75,6 +76,7 @@ class Book:
         self._tell = tell
         self._path = None if folder is None else folder / FILE
         self._decisions: dict[int, Decision] = {}
+        self._failed_writes = failed_writes.current()
         self._lines = 0
         self._unwritten = False
         self.counts: Counter[tuple[Kind, State]] = Counter()  # since this process began
@@ -103,19 +105,23 @@ class Book:
         self._decisions[decision.number] = decision
         while len(self._decisions) > KEPT:
             del self._decisions[next(iter(self._decisions))]
+        self._save(decision)
+
+    def _save(self, decision: Decision | None = None) -> None:
+        """Append a decision to the file; without one, rewrite the file."""
         if self._path is None:
             return
         try:
-            if self._lines >= LINES or self._unwritten:
+            if decision is None or self._lines >= LINES or self._unwritten:
                 self._write_anew(self._path)
             else:
                 with open(self._path, "ab", opener=private_opener) as file:
                     file.write(_encode(decision) + b"\n")
                 self._lines += 1
             self._unwritten = False
+            self._failed_writes.clear(self)
         except OSError as error:
-            if not self._unwritten:
-                log.warning("decisions are kept in memory only", file=str(self._path), error=error.strerror)
+            self._failed_writes.report(self, "controller decisions", error, self._save)
             self._unwritten = True
 
     def _read(self, path: Path) -> None:

@@ -21,6 +21,7 @@ from meshnode.controllers.engine import Engine
 from meshnode.controllers.settings import checked, kind_of, read
 from meshnode.decoding import UNDECODABLE
 from meshnode.errors import ConfigError, InvalidInput
+from meshnode.host import failed_writes
 from meshnode.host.atomic_files import write_atomic
 from meshnode.mesh import Caller, Mesh, Request
 
@@ -77,6 +78,7 @@ class Controllers:
 
     def __init__(self, mesh: Mesh, settings: Mapping[str, Any], folder: Path | None) -> None:
         self._folder = folder
+        self._failed_writes = failed_writes.current()
         self._sources: list[Callable[[], Mapping[str, float]]] = []
         self._kept_at = time.monotonic()
         self.book = Book(folder, _log)
@@ -121,7 +123,9 @@ class Controllers:
         try:
             write_atomic(self._folder / DEMAND_FILE, msgspec.json.encode(self.demand.learned), durable=False)
         except OSError as error:
-            log.warning("the pattern of demand is not kept", error=error.strerror)
+            self._failed_writes.report(self, "the demand pattern", error, self.keep)
+        else:
+            self._failed_writes.clear(self)
 
     def _learned(self) -> Learned | None:
         if self._folder is None:

@@ -248,6 +248,8 @@ class Evaluation:
         result = self.result()
         for name, why in result.unable.items():
             log.warning(f"{name} can't run {self._program!r}, and got no work: {why}")
+        if save_error := getattr(self._journal, "save_error", None):
+            return replace_in(result, run=None, save_error=save_error)
         return result
 
     def stop(self) -> None:

@@ -22,7 +22,7 @@ from meshnode.evaluation.kept import Details, to_finished, to_row
 from meshnode.evaluation.metrics import Metric
 from meshnode.evaluation.results import EvaluationResult, Row
 from meshnode.storage import default_url, open_runs
-from meshnode.storage.runs import Finished, Run, Runs, run_called, storable
+from meshnode.storage.runs import Finished, Run, Runs, RunWriter, run_called, storable
 from meshnode.storage.standing import SignsOfLife, take_up
 
 T = TypeVar("T")
@@ -71,7 +71,7 @@ class RunJournal:
 
     def __init__(
         self,
-        runs: Runs,
+        runs: RunWriter,
         run: Run,
         *,
         first: int = 0,
@@ -165,7 +165,7 @@ class RunJournal:
 
 
 def start_run(
-    runs: Runs,
+    runs: RunWriter,
     program: str,
     *,
     metric: str | Metric,

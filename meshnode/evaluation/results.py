@@ -50,6 +50,7 @@ class EvaluationResult(msgspec.Struct, frozen=True, kw_only=True):
     was done. run: the id it can be resumed by, if it was kept. versions: of the app, as far as known, each with the
     nodes that ran it; where there is more than one, the score is a mixture. unable: nodes that offer the program and
     could not run it, each with why. spent: on models of the mesh, since the run was first begun.
+    save_error: the reason why autosave failed; `run` is then None.
     """
 
     score: float
@@ -67,6 +68,7 @@ class EvaluationResult(msgspec.Struct, frozen=True, kw_only=True):
     versions: dict[str, list[str]] = {}
     unable: dict[str, str] = {}
     spent: Spent | None = None
+    save_error: str | None = None
 
     def to_json(self) -> dict[str, Any]:
         """What `meshnode eval --json` prints, in plain JSON values.
@@ -86,6 +88,8 @@ class EvaluationResult(msgspec.Struct, frozen=True, kw_only=True):
         }
         if self.run is not None:
             value["run"] = self.run
+        if self.save_error is not None:
+            value["save_error"] = self.save_error
         if not self.complete:
             value["complete"] = False
         if len(self.versions) > 1:

@@ -6,6 +6,7 @@ socket_places  folders for the sockets between a node and its workers
 local_door     such a socket, for one worker process: frames go in, frames come out
 atomic_files   atomic file replacement
 private_files  owner-only data files
+failed_writes  background writes that failed: reported in health, and retried
 descriptors    how many a process may hold
 log_setup      how to log, told to worker processes
 printing       standard output that fails nobody

@@ -96,6 +96,7 @@ class RedisLog(Log):
         self.name = url.name
         self._keys = (f"{{{url.prefix}}}:log", f"{{{url.prefix}}}:state")
         self._asking, self._waiting = _client(url.server), _client(url.server)
+        self._was_reached = False
         self._unsupported: set[str] = set()  # administrative commands that the server has rejected
 
     async def exchange(self, at: Place, entries: Sequence[bytes], *, above: int = 0) -> Page:
@@ -156,11 +157,13 @@ class RedisLog(Log):
                 self._unsupported.clear()  # after a failover this is another server
                 await self._optional(client, "CLIENT SETNAME", "meshnode")
                 await self._check_role(client)
+            self._was_reached = True
         except TimeoutError:
             why = "it does not answer; does it speak TLS there?" if self.name.startswith(_TLS) else "it does not answer"
             raise Trouble(why, is_sure=True) from None
         except (exceptions.RedisError, OSError) as error:
-            raise _not_connected(error, self.name) or _as_ours(error, self.name, is_sure=True) from None
+            tls_error = _not_connected(error, self.name, was_reached=self._was_reached)
+            raise tls_error or _as_ours(error, self.name, is_sure=True) from None
 
     async def _optional(self, client: Any, command: str, *args: str) -> Any:
         """Run a command that managed services remove and ACLs deny. Returns None if it is unavailable."""
@@ -272,7 +275,7 @@ _MEANINGS: dict[type[Exception] | str, tuple[str, bool]] = {
 }
 
 
-def _not_connected(error: Exception, name: str) -> Trouble | MeshError | None:
+def _not_connected(error: Exception, name: str, *, was_reached: bool) -> Trouble | MeshError | None:
     """What keeps TLS from being spoken; None: it is something else."""
     cause = error.__cause__ or error.__context__
     if isinstance(cause, ssl.SSLCertVerificationError):
@@ -282,7 +285,7 @@ def _not_connected(error: Exception, name: str) -> Trouble | MeshError | None:
         return ConfigError(f"{name}: its certificate is not trusted ({why}); {then}")
     if name.startswith(_TLS) and isinstance(cause, FileNotFoundError | PermissionError | ssl.SSLError):
         return ConfigError(f"{name}: TLS can't begin ({cause.strerror}); are the files behind the ? there, and whole?")
-    if isinstance(cause, ConnectionResetError) and not name.startswith(_TLS):
+    if isinstance(cause, ConnectionResetError) and not name.startswith(_TLS) and not was_reached:
         return Trouble("it hangs up at once; if it speaks TLS, write rediss://", is_sure=True)
     return None
 

@@ -12,6 +12,7 @@ import msgspec
 import structlog
 
 from meshnode.decoding import UNDECODABLE
+from meshnode.host import failed_writes
 from meshnode.host.atomic_files import write_atomic
 
 log = structlog.get_logger("meshnode.membership")
@@ -49,4 +50,6 @@ def save_peers(path: Path, mesh_id: str, peers: list[KeptPeer]) -> None:
     try:
         write_atomic(path, msgspec.json.encode(_File(mesh_id, peers[:_KEPT])), durable=False)
     except OSError as error:
-        log.warning("known peers can't be kept", path=str(path), error=str(error))
+        failed_writes.current().report(path, "known peers", error, lambda: save_peers(path, mesh_id, peers))
+    else:
+        failed_writes.current().clear(path)

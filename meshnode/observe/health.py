@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
+from meshnode.host import failed_writes
 from meshnode.observe.served import Served
 from meshnode.text.redaction import hide_in_text
 from meshnode.usage import FAILING
@@ -56,6 +58,17 @@ def state_health(status: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
         **({"repaired": log["repaired"]} if log.get("repaired") else {}),
     }
     return {"consensus": consensus, "storage": storage}
+
+
+def write_health(storage: Mapping[str, Any], unwritten: Mapping[str, str], data_dir: Path | None) -> dict[str, Any]:
+    """The `storage` component, degraded while a write awaits its retry or the data directory's disk is full."""
+    problems = [f"cannot write {subject}: {reason}" for subject, reason in sorted(unwritten.items())]
+    if full := failed_writes.full_disk(data_dir):
+        problems.insert(0, full)
+    if not problems:
+        return dict(storage)
+    status = "failed" if storage["status"] == "failed" else "degraded"
+    return {**storage, "status": status, "problem": hide_in_text("; ".join(problems)), "unwritten": sorted(unwritten)}
 
 
 def model_health(models: Sequence[Mapping[str, Any]]) -> dict[str, Any]:

@@ -23,7 +23,7 @@ from starlette.routing import Route
 
 from consensus.machines.ledger import NANO, NONE, Account, Limit, Rules
 from meshnode.decoding import UNDECODABLE
-from meshnode.errors import InvalidInput, MeshError
+from meshnode.errors import InvalidInput, MeshError, StorageError
 from meshnode.mesh import Request as Question
 from meshnode.models.limits.accounts import fields_of, read_rules
 from meshnode.models.limits.agreeing import agree
@@ -143,6 +143,8 @@ class LimitRoutes:
         for one in answers:
             if isinstance(one, BaseException) and not isinstance(one, MeshError):
                 raise one
+            if isinstance(one, MeshError) and one.code == StorageError.code:
+                raise one  # a total without that node would be too low
         return [one for one in answers if not isinstance(one, BaseException)]
 
 

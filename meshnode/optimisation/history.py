@@ -23,7 +23,7 @@ from meshnode.errors import InvalidInput
 from meshnode.evaluation.journal import SPAN, Journal, RunJournal, who
 from meshnode.evaluation.results import EvaluationResult
 from meshnode.optimisation.space import Trial, best_of
-from meshnode.storage.runs import Run, Runs, State, run_called
+from meshnode.storage.runs import Run, Runs, RunWriter, State, run_called
 from meshnode.storage.standing import SignsOfLife, take_up
 
 KIND = "optimisation"
@@ -35,7 +35,9 @@ _decode = msgspec.json.Decoder(list[Trial]).decode
 class History:
     """One run in a store. `known` are the trials of its last checkpoint, by number."""
 
-    def __init__(self, runs: Runs, run: Run, known: Mapping[int, Trial], told: Mapping[int, float], every: int) -> None:
+    def __init__(
+        self, runs: RunWriter, run: Run, known: Mapping[int, Trial], told: Mapping[int, float], every: int
+    ) -> None:
         self.run_id = run.run_id
         self.known = known
         self._runs = runs
@@ -46,6 +48,11 @@ class History:
         self._kept = len(known)
         self._signs = SignsOfLife(runs, run.run_id)
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="history")
+
+    @property
+    def save_error(self) -> str | None:
+        """Always None: a failed write raises."""
+        return None
 
     def journal(self, number: int) -> Journal | None:
         """Where a trial's rows go; they are there again when the run is resumed."""

@@ -6,54 +6,35 @@ What is kept by itself never fails the optimisation, nor outlives its bounds: se
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any
 
-import structlog
-
-from meshnode.errors import MeshError
 from meshnode.evaluation.journal import REFUSED, SPAN, Journal, RunJournal, forget_if_empty
-from meshnode.evaluation.unasked import EVERY_S, UnaskedJournal, end_store, notes
+from meshnode.evaluation.unasked import EVERY_S, UnaskedJournal, autosaving, notes
 from meshnode.optimisation.history import KIND, History, begin, go_on, resume
-from meshnode.optimisation.space import Trial
 from meshnode.storage import default_url, open_runs
-from meshnode.storage.runs import Runs, State
-
-log = structlog.get_logger("meshnode.optimisation")
+from meshnode.storage.autosave import Autosave
+from meshnode.storage.runs import Run, Runs
 
 
 class UnaskedHistory(History):
-    """A history that nobody asked for: a store that fails ends the keeping, not the optimisation."""
+    """An autosaved history: a store that fails is retried, and never fails the optimisation."""
 
-    _failed = False
+    def __init__(self, store: Autosave, run: Run, every: int) -> None:
+        super().__init__(store, run, {}, {}, every)
+        self._store = store
+
+    @property
+    def save_error(self) -> str | None:
+        """A message for the caller if the store lacks any part of the run."""
+        return self._store.problem
 
     def journal(self, number: int) -> Journal | None:
-        """Where a trial's rows go; none once the store has failed."""
-        if self._failed:
-            return None
-        return UnaskedJournal(RunJournal(self._runs, self._run, first=number * SPAN, end=go_on, every_s=EVERY_S))
-
-    async def add(self, trial: Trial, done: Sequence[Trial]) -> None:
-        """A trial is done; `done` are all, this one included."""
-        if not self._failed:
-            try:
-                await super().add(trial, done)
-            except (MeshError, OSError) as error:
-                self._fail(error)
-
-    async def end(self, state: State, done: Sequence[Trial]) -> None:
-        """Keep what is done, and say how the run ended."""
-        try:
-            await super().end(state, done)
-        except (MeshError, OSError) as error:
-            self._fail(error)
-
-    def _fail(self, error: Exception) -> None:
-        if not self._failed:
-            self._failed = True
-            log.warning("this optimisation is not kept any further", run=self.run_id, error=str(error))
+        """The journal for a trial's rows."""
+        journal = RunJournal(self._runs, self._run, first=number * SPAN, end=go_on, every_s=EVERY_S)
+        return UnaskedJournal(journal, self._store)
 
 
 @asynccontextmanager
@@ -92,21 +73,6 @@ async def _none() -> AsyncIterator[None]:
 
 @asynccontextmanager
 async def _unasked(program: str, told: Mapping[str, Any], *, every: int) -> AsyncIterator[History | None]:
-    """None, and a line in the log, where there is no place for one."""
-    store: Runs | None = None
-    history: History | None = None
-    refused: str | None = None
-    try:
-        store = await asyncio.to_thread(lambda: open_runs(default_url()))
+    async with autosaving() as store:
         run = await asyncio.to_thread(partial(store.create_run, program, kind=KIND, settings={**told, **notes()}))
-        history = UnaskedHistory(store, run, {}, {}, every)
-    except (MeshError, OSError, TypeError, ValueError) as error:  # an option for a strategy may be anything
-        log.warning("this optimisation can't be kept", error=str(error))
-    try:
-        yield history
-    except REFUSED:
-        refused = history.run_id if history is not None else None
-        raise
-    finally:
-        if store is not None:
-            await asyncio.to_thread(end_store, store, refused)
+        yield UnaskedHistory(store, run, every)

@@ -191,7 +191,8 @@ class Optimizer:
             examples=len(self._examples),
             evaluated=self._evaluated,
             seconds=asyncio.get_running_loop().time() - self._started,
-            run=None if self._history is None else self._history.run_id,
+            run=None if self._history is None or self._history.save_error else self._history.run_id,
+            save_error=None if self._history is None else self._history.save_error,
         )
 
     async def _try_all(self, candidates: Sequence[Candidate]) -> list[Trial]:

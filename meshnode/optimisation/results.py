@@ -15,6 +15,7 @@ class OptimisationResult(msgspec.Struct, frozen=True, kw_only=True):
     score and base_score: 100 * mean over the examples scored, rounded to 2 places. train, examples: how many were for
     demos, and how many for scores. evaluated: program runs this time, without those an earlier run had finished.
     complete: False if it was stopped. run: the id it is kept by, if it is.
+    save_error: the reason why autosave failed; `run` is then None.
     """
 
     state: dict[str, Any]
@@ -29,6 +30,7 @@ class OptimisationResult(msgspec.Struct, frozen=True, kw_only=True):
     seconds: float
     complete: bool = True
     run: str | None = None
+    save_error: str | None = None
 
     def to_json(self) -> dict[str, Any]:
         """What `meshnode optimize --json` prints; "run" only if it was kept, "complete" only if it was not finished."""
@@ -46,6 +48,8 @@ class OptimisationResult(msgspec.Struct, frozen=True, kw_only=True):
         }
         if self.run is not None:
             value["run"] = self.run
+        if self.save_error is not None:
+            value["save_error"] = self.save_error
         if not self.complete:
             value["complete"] = False
         return value

@@ -73,11 +73,8 @@ class Scored(msgspec.Struct, array_like=True, frozen=True, gc=False):
     failed: bool
 
 
-class Runs(Protocol):
-    """A store of runs. What a method has returned from is durable: it survives SIGKILL and a restart.
-
-    Each raises StorageError if the store fails, and InvalidInput for a run that is not there.
-    """
+class RunWriter(Protocol):
+    """The part of `Runs` that a run in progress uses."""
 
     def create_run(
         self, program: str, *, kind: str = "evaluation", settings: Mapping[str, Any] | None = None, run_id: str = ""
@@ -93,24 +90,12 @@ class Runs(Protocol):
         """The run as it is now."""
         ...
 
-    def list_runs(self, *, limit: int = 100, before: float | None = None) -> list[Run]:
-        """The newest first; `before`: of those created earlier than that."""
-        ...
-
     def append_metric(self, run_id: str, name: str, value: float, *, step: int = 0) -> None:
         """Add one value to the run's history."""
         ...
 
-    def load_history(self, run_id: str, name: str | None = None) -> list[Point]:
-        """All values of one metric, or of all, in the order they were added."""
-        ...
-
     def checkpoint(self, run_id: str, step: int, state: bytes) -> None:
         """Keep the state after a step; the same step again replaces it."""
-        ...
-
-    def load_checkpoint(self, run_id: str) -> Checkpoint | None:
-        """The state of the highest step."""
         ...
 
     def add_finished(self, run_id: str, rows: Sequence[Finished]) -> None:
@@ -119,6 +104,25 @@ class Runs(Protocol):
 
     def load_finished(self, run_id: str, *, after: int = -1, limit: int = 500) -> list[Finished]:
         """Journalled rows with an index above `after`, ascending."""
+        ...
+
+
+class Runs(RunWriter, Protocol):
+    """A store of runs. What a method has returned from is durable: it survives SIGKILL and a restart.
+
+    Each raises StorageError if the store fails, and InvalidInput for a run that is not there.
+    """
+
+    def list_runs(self, *, limit: int = 100, before: float | None = None) -> list[Run]:
+        """The newest first; `before`: of those created earlier than that."""
+        ...
+
+    def load_history(self, run_id: str, name: str | None = None) -> list[Point]:
+        """All values of one metric, or of all, in the order they were added."""
+        ...
+
+    def load_checkpoint(self, run_id: str) -> Checkpoint | None:
+        """The state of the highest step."""
         ...
 
     def load_scores(self, run_id: str, *, first: int = 0, last: int = MAX_INDEX) -> list[Scored]:

@@ -11,7 +11,7 @@ import time
 
 from meshnode.errors import InvalidInput, StorageError
 from meshnode.storage.run_by import run_by, run_by_us
-from meshnode.storage.runs import Run, Runs
+from meshnode.storage.runs import Run, RunWriter
 
 EVERY_S = 60.0
 SILENT_S = 300.0  # more than signs that come late, and clocks that differ a little
@@ -49,7 +49,7 @@ def how_to_go_on(run: Run) -> str | None:
     return f"give the same command again, with --resume {run.run_id}"
 
 
-def take_up(runs: Runs, run_id: str) -> None:
+def take_up(runs: RunWriter, run_id: str) -> None:
     """Say that this process has the run under way, from now on or still."""
     runs.end_run(run_id, "running", run_by_us())
 
@@ -57,7 +57,7 @@ def take_up(runs: Runs, run_id: str) -> None:
 class SignsOfLife:
     """Tells every minute that this process still has a run under way, until `end`."""
 
-    def __init__(self, runs: Runs, run_id: str) -> None:
+    def __init__(self, runs: RunWriter, run_id: str) -> None:
         self._runs = runs
         self._run_id = run_id
         self._ended = threading.Event()

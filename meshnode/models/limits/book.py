@@ -52,7 +52,9 @@ class Book:
     @property
     def is_empty(self) -> bool:
         """Whether nothing was ever written."""
-        return self._database is None and (self._path is None or not self._path.exists())
+        return self._database is None and (
+            self._path is None or not self._path.exists() or not self._path.stat().st_size
+        )
 
     def opened(self) -> sqlite3.Connection:
         """The database. One that can't be read is set aside, and a new one begun. Raises sqlite3.Error."""

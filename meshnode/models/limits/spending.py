@@ -11,20 +11,20 @@ from pathlib import Path
 from typing import Any, ClassVar, Literal, TypeAlias
 
 import msgspec
-import structlog
 
 from channels.transport import ChannelName
+from meshnode.errors import StorageError
+from meshnode.host import failed_writes
 from meshnode.mesh import Request
 from meshnode.models.calls import Origin, Usage
 from meshnode.models.limits.book import Book
-
-log = structlog.get_logger("meshnode.models.limits")
 
 WRITE_S = 1.0  # so much is lost at most if the process is killed
 LARGEST_ANSWER = 1000
 
 By: TypeAlias = Literal["model", "program", "run", "node", "user"]
 
+_KEY = ("hour", "model", "program", "run", "node", "user")
 _ADD = """INSERT INTO spent VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
     ON CONFLICT DO UPDATE SET calls = calls + excluded.calls, prompt = prompt + excluded.prompt,
     completion = completion + excluded.completion, money = money + excluded.money,
@@ -79,6 +79,7 @@ class Spending:
 
     def __init__(self, folder: Path | None) -> None:
         self.book = Book(folder)
+        self._failed_writes = failed_writes.current()
         self.totals: dict[str, Sum] = {}  # since this process began, by model
         self._new: dict[tuple[int | str, ...], list[int]] = {}
         self._writing: asyncio.TimerHandle | None = None
@@ -95,8 +96,24 @@ class Spending:
             self._writing = asyncio.get_running_loop().call_later(WRITE_S, self.write)
 
     def sums(self, by: By, since: float, only: str = "") -> list[Sum]:
-        """The sums by this column, the dearest first. only: where it says this."""
+        """The sums by this column, highest cost first, including unwritten calls. only: a value to filter by.
+
+        Raises StorageError if the database cannot be read.
+        """
+        import sqlite3
+
         self.write()
+        try:
+            sums = {one.name: one for one in self._stored_sums(by, since, only)}
+        except sqlite3.Error as error:
+            raise StorageError(f"cannot read model spend ({error}); {failed_writes.ADVICE}") from None
+        for key, row in self._new.items():
+            name = str(key[_KEY.index(by)])
+            if int(key[0]) >= since // 3600 and only in ("", name):
+                sums[name] = sums.get(name, Sum(name)).plus(Sum(name, *row))
+        return sorted(sums.values(), key=lambda one: (-one.money, -one.calls))[:LARGEST_ANSWER]
+
+    def _stored_sums(self, by: By, since: float, only: str) -> list[Sum]:
         if self.book.is_empty:
             return []
         rows = self.book.opened().execute(
@@ -117,10 +134,11 @@ class Spending:
             try:
                 with self.book.opened() as database:
                     database.executemany(_ADD, [(*key, *row) for key, row in self._new.items()])
-            except sqlite3.Error as error:
-                log.warning("what models cost can't be written yet", why=str(error))  # it is kept for the next time
+            except (sqlite3.Error, OSError) as error:
+                self._failed_writes.report(self, "model spend", error, self.write)
                 return
             self._new = {}
+            self._failed_writes.clear(self)
 
     def close(self) -> None:
         """Keep what is new, and let go of the file."""
