@@ -29,6 +29,7 @@ from meshnode.errors import AppError, InvalidInput, MeshError
 from meshnode.evaluation.fleet import Distributed
 from meshnode.evaluation.single import run_program
 from meshnode.mesh import Mesh
+from meshnode.text.redaction import redacted_message
 
 Function: TypeAlias = Callable[[Mapping[str, Any]], Any]  # plain (called in a thread) or async
 #: (name, attributes) -> a context that lasts as long as what it describes
@@ -243,7 +244,8 @@ class _Run:
 
     def _failed(self, name: str, error: BaseException) -> StepFailed:
         kind = getattr(error, "code", type(error).__name__)
-        return StepFailed(f"step {name!r} of pipeline {self._pipeline.name!r}: {kind}: {error}", self._result())
+        message = redacted_message(error)
+        return StepFailed(f"step {name!r} of pipeline {self._pipeline.name!r}: {kind}: {message}", self._result())
 
 
 async def _call(function: Function, inputs: Mapping[str, Any]) -> Any:

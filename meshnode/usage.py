@@ -18,6 +18,7 @@ from typing import Any
 import msgspec
 
 from channels.text import readable
+from meshnode.text.redaction import hide_in_text
 
 MAX_MODELS = 32  # a program that makes up names must not fill the node's memory, or Prometheus'
 OTHER = "other"
@@ -65,7 +66,7 @@ class Tally:
         """One request; `error` says why it failed, None that it was answered. money: see `Use`; None: not known."""
         failed = error is not None
         tokens = (int(prompt_tokens), int(completion_tokens))
-        said = readable((error or "")[:MAX_ERROR])
+        said = hide_in_text(error)[:MAX_ERROR] if error else ""
         priced = (int(money is not None), money or 0)
         self.add([Use(readable(model), not failed, failed, *tokens, int(failed), said, *priced)])
 

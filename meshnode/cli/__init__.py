@@ -106,7 +106,8 @@ def _meant(error: click.UsageError) -> str:
 
 
 def _fail(message: str, code: int) -> NoReturn:
+    from meshnode.text.redaction import hide_in_text
     from meshnode.text.visible import visible
 
-    sys.stderr.write(f"error: {visible(' '.join(message.split()))}\n")
+    sys.stderr.write(f"error: {visible(' '.join(hide_in_text(message).split()))}\n")
     sys.exit(code)

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from urllib.parse import parse_qsl, urlencode, urlsplit
 
 from meshnode.errors import ConfigError
+from meshnode.text.redaction import register_secret, url_secrets
 
 PREFIX = "meshnode"
 _REDIS = ("redis", "rediss", "unix")
@@ -44,6 +45,7 @@ def read_url(url: str) -> HomeUrl:
         raise ConfigError(
             f"that is no address of Redis; {_EXAMPLE}, and what is special in a password as %XX"
         ) from None
+    register_secret(*url_secrets(url))
     if "#" in url:
         raise ConfigError("a # ends a URL; write it as %23")
     if scheme == "unix":

@@ -12,6 +12,8 @@ import os
 import sys
 from typing import Any
 
+from meshnode.text.redaction import current_redaction
+
 
 class Printed(io.TextIOWrapper):
     """Text to a descriptor, a line at a time."""
@@ -19,6 +21,11 @@ class Printed(io.TextIOWrapper):
     def __init__(self, descriptor: int) -> None:
         raw = _Raw(descriptor, "w", closefd=False)
         super().__init__(io.BufferedWriter(raw), "utf-8", errors="backslashreplace", line_buffering=True)
+
+    def write(self, text: str) -> int:
+        """Write the text without this process's secrets: a node's output is its log."""
+        super().write(current_redaction().known_values(text) if isinstance(text, str) else text)
+        return len(text)
 
     def close(self) -> None:
         """Stay open: others print here, too."""

@@ -12,12 +12,14 @@ from meshnode.models.calls import Answer, Backend, Call, Guard, Usage
 from meshnode.models.figures import Figures, with_figures
 from meshnode.models.guards.breaker import Breaker, with_breaker
 from meshnode.models.guards.patience import with_time_limits
+from meshnode.models.guards.redaction import with_redaction
 from meshnode.models.guards.throttle import Throttle, with_throttle
 from meshnode.models.limits.prices import price_of
 from meshnode.models.offers import Offer, OfferState, next_version
 from meshnode.models.providers import Findable, provider_of
 from meshnode.models.settings import ModelSettings
 from meshnode.models.speaking import backend_of
+from meshnode.text.redaction import register_secret, url_secrets
 
 TRY_S = 1.0  # after a server began to fail it is looked whether it is there again; then after twice that, and so on
 TRY_MAX_S = 30.0
@@ -37,6 +39,7 @@ class Endpoint:
         self.settings = settings
         try:
             self._key = settings.key()
+            register_secret(self._key, *url_secrets(settings.base or ""))
             self._provider = provider_of(settings, self._key)
         except ConfigError as error:
             raise ConfigError(f"models.{name}: {error}") from None
@@ -48,7 +51,7 @@ class Endpoint:
         self._version = 0
         self.on_answered: Callable[[float, float, float], None] | None = None
         limited = with_time_limits(
-            backend_of(self._provider),
+            with_redaction(backend_of(self._provider)),
             first_token_s=settings.first_token_timeout_s,
             gap_s=settings.gap_timeout_s,
             total_s=settings.timeout_s,

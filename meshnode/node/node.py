@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import structlog
 
 from consensus.machines import formats
+from meshnode.configured_secrets import secret_values
 from meshnode.door.key import model_key
 from meshnode.errors import Closed, ConfigError, InvalidInput, MeshError
 from meshnode.evaluation.under_way import UnderWay
@@ -41,6 +42,7 @@ from meshnode.observe.logs import log_as_a_library, logging_of, restore_logs, th
 from meshnode.observe.on_demand import OnDemand
 from meshnode.observe.viewers import answer_viewers
 from meshnode.spans import Spans, within
+from meshnode.text.redaction import register_secret
 
 if TYPE_CHECKING:
     from meshnode.app import App
@@ -86,6 +88,7 @@ class Node:
         self.name = self.config.name or f"{os.uname().nodename.split('.')[0]}-{self.identity.node_id[:4]}"
         self.token = node_token(self.config.token_file)
         self.model_key = model_key(self.config.model_key_file) if self.config.http else None
+        register_secret(self.token, self.model_key, *secret_values(self.config.model_dump(mode="json")))
         self.directory = Directory()
         self.spans = Spans(self.name) if self.config.spans else None
         self.dispatch = Dispatch(self.spans)

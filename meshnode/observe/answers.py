@@ -9,6 +9,7 @@ from starlette.responses import Response
 from meshnode import recovery
 from meshnode.errors import MeshError
 from meshnode.text import json_text
+from meshnode.text.redaction import hide_in_text
 
 
 def to_json(value: Any) -> bytes:
@@ -23,7 +24,7 @@ def answer(value: Any, status: int = 200) -> Response:
 
 def error_answer(code: str, message: str, status: int, *, retry_after_s: float = 0.0) -> Response:
     """One error."""
-    response = answer({"error": {"code": code, "message": message}}, status)
+    response = answer({"error": {"code": code, "message": hide_in_text(message)}}, status)
     if retry_after_s > 0:
         response.headers["retry-after"] = str(max(1, round(retry_after_s)))
     return response

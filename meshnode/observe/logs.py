@@ -22,7 +22,7 @@ from meshnode.host.log_setup import LogSetup, tell_workers
 from meshnode.recovery import category_of
 from meshnode.spans import current
 from meshnode.tasks.blame import one_line
-from meshnode.text.redaction import Redaction, secrets_of
+from meshnode.text.redaction import current_redaction
 from meshnode.text.visible import visible
 
 LogFormat = Literal["auto", "json", "text"]
@@ -218,19 +218,17 @@ def _say_what_helps(event: MutableMapping[str, Any]) -> None:
 class Redacted:
     """A structlog processor that hides secrets in all that a record says."""
 
-    def __init__(self) -> None:
-        self._redaction = Redaction(secrets_of(os.environ))
-
     def __call__(self, logger: Any, method: str, event: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
         """Redact one event."""
         del logger, method
+        redaction = current_redaction()
         for name, value in event.items():
             if name != "exc_info":
-                event[name] = self._redaction.value(name, value)
+                event[name] = redaction.value(name, value)
         # Formatted here, so that a secret in an exception's text or a traceback is seen, too.
         if event.get("exc_info"):
             structlog.processors.format_exc_info(None, "", event)
-            event["exception"] = self._redaction.text(str(event.get("exception", "")))
+            event["exception"] = redaction.text(str(event.get("exception", "")))
         return event
 
 

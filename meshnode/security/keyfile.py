@@ -24,6 +24,7 @@ from pathlib import Path
 from meshnode.errors import ConfigError
 from meshnode.host.atomic_files import write_atomic
 from meshnode.text.files import decode
+from meshnode.text.redaction import register_secret
 
 HEAD = "meshnode-mesh-key 1"
 SECRET_BYTES = 32
@@ -118,6 +119,7 @@ def parse_keys(text: bytes, where: str) -> KeyFile:
                 case ["meshnode-mesh-key", "1"]:
                     headed = True
                 case ["key", key_id, secret] if headed:
+                    register_secret(secret)
                     key = _key(base64.b64decode(secret + "=" * (-len(secret) % 4), b"-_", validate=True))
                     if len(key.secret) != SECRET_BYTES or key.key_id != key_id:
                         raise ValueError

@@ -25,6 +25,7 @@ from sqlalchemy.pool import StaticPool
 
 from meshnode.errors import ConfigError
 from meshnode.storage.mounts import is_shared
+from meshnode.text.redaction import register_secret, url_secrets
 
 BUSY_S = 30  # how long to wait for another process's write to SQLite
 BUSY_PAUSE_S = 0.01
@@ -44,6 +45,7 @@ def take_engine(url: str) -> sa.Engine:
     A process has one for each place, and keeps it: it costs more to make than to use, as do the statements that it has
     compiled, and every evaluation opens its store anew. What is in memory, or told from the working directory, is new.
     """
+    register_secret(*url_secrets(url))
     is_the_same_later = not url.startswith("sqlite") or url.startswith("sqlite:////")
     with _lock:
         engine = _kept_engine(url) if is_the_same_later else make_engine(url)

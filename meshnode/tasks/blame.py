@@ -1,4 +1,7 @@
-"""Whose fault an exception is: the user's own file and line, and a traceback without our frames in it."""
+"""Whose fault an exception is: the user's own file and line, and a traceback without our frames in it.
+
+Every message and traceback returned here is redacted.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,10 @@ import traceback
 from pathlib import Path
 from types import TracebackType
 
-from channels.text import kind_of, message_of, readable
+from channels.errors import Fault
+from channels.text import kind_of
+from meshnode.errors import to_fault
+from meshnode.text.redaction import hide_in_text, redacted_message
 
 #: Of a traceback's text; its end is kept, which says most.
 TRACEBACK_CHARACTERS = 20_000
@@ -33,7 +39,9 @@ def where(error: BaseException) -> str:
 
 def one_line(error: BaseException) -> str:
     """The exception's type and text on one line, without a place."""
-    text = " ".join((readable(str(error.msg)) if isinstance(error, SyntaxError) else message_of(error)).split())
+    text = " ".join(
+        (hide_in_text(str(error.msg)) if isinstance(error, SyntaxError) else redacted_message(error)).split()
+    )
     return f"{kind_of(error)}: {text}" if text else kind_of(error)
 
 
@@ -42,7 +50,13 @@ def tell(error: BaseException) -> tuple[str, str, str]:
 
     Whatever it is and however it was made, this raises nothing.
     """
-    return kind_of(error), message_of(error), user_traceback(error)[-TRACEBACK_CHARACTERS:]
+    return kind_of(error), redacted_message(error), user_traceback(error)[-TRACEBACK_CHARACTERS:]
+
+
+def redacted_fault(error: BaseException) -> Fault:
+    """The error response for an exception of a handler or a tool."""
+    fault = to_fault(error)
+    return Fault(fault.code, redacted_message(error) or fault.message, fault.retry_after_s)
 
 
 def user_traceback(error: BaseException, *, limit: int = 50) -> str:
@@ -51,7 +65,7 @@ def user_traceback(error: BaseException, *, limit: int = 50) -> str:
     Empty if the exception is made so that Python can't print it.
     """
     try:
-        return readable(_user_traceback(error, limit))
+        return hide_in_text(_user_traceback(error, limit))
     except Exception:  # its attributes are user code, too
         return ""
 

@@ -1,41 +1,67 @@
-"""What may be shown of a text or a setting: secrets are hidden, by the name they bear or by how they look.
+"""Redacts secrets in diagnostics: errors, tracebacks, logs and settings. Inputs and outputs of programs are left alone.
 
-Whatever leaves a node for people's eyes passes here: logs, /health, /config, errors that quote what was given.
+A secret is recognized in three ways:
+
+    by value     `register_secret` was called with it, or it is in an environment variable that is named like a secret
+    by pattern   credentials in a URL or a header, private keys, and the key formats of common vendors
+    by name      the field that holds it is called `password`, `api_key`, …
+
+Only the host that owns a secret knows its value, so redact where the text originates, and before truncating it.
 """
 
 from __future__ import annotations
 
+import json
 import os
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
+from urllib.parse import quote, quote_plus, unquote
 
-from channels.text import readable
+from channels.text import MESSAGE_CHARACTERS, message_of, readable
 
 HIDDEN = "[hidden]"
+MAX_SECRET_BYTES = 16_384
 
 _SECRET_NAME = re.compile(
-    r"(?i)(^|[_.-])(token|secret|password|passwd|passphrase|api_?key|private_?key|authorization)s?$"
+    r"(?i)(^|[_.-])(token|secret|password|passwd|passphrase|api[_-]?key|private_?key|authorization)s?$"
 )
-_SECRET_VARIABLE = re.compile(r"(?i)(key|token|secret|password)$")
-# A bearer token, credentials in an address, and keys in the form providers give them out.
-_SECRET_TEXT = re.compile(
-    r"(?i)(?<=bearer )[\w.~+/=-]+|(?<=://)[^/\s:@]*:[^/\s@]+(?=@)|(?<=[?&]password=)[^&\s\"']+|\bsk-[\w-]{8,}"
+_PASSWORD_VARIABLE = re.compile(r"(?i)(secret|password|passwd|passphrase|_pass|_pwd|api_?key)(_?\d+)?$")
+_KEY_VARIABLE = re.compile(r"(?i)(keys?|token|credentials?|_pat|_auth|authorization)(_?\d+)?$")
+_QUALIFIED_VARIABLE = re.compile(r"(?i)(^|_)(api_?key|key|token|secret|password)_(?!.*(file|path|dir|url|id|name)$)")
+_HARMLESS_VARIABLE = re.compile(r"(?i)(^|_)((sort|partition|primary|cache|public)_keys?|(bos|eos|pad|stop)_token)$")
+_IDENTIFIER = re.compile(r"[a-z_]{1,15}")
+
+# In each pattern the last group that matched is the secret.
+_URL_CREDENTIALS = re.compile(
+    r"""(?ix) ://([^/\s:@"]*:[^/\s"]+|[\w-]{20,})@
+    | [?&](?:[\w-]{0,24}(?:password|secret|signature|(?:api|access|subscription)[_-]?key|(?:access|auth|api)[_-]?token)
+            |sig|pwd)=([^&\s"'\\<>]+)
+    | [?&](?:key|token|auth|appid)=((?=[^&\s]{0,64}\d)[^&\s"'\\<>]{12,}|[^&\s"'\\<>]{20,})"""
 )
-_MIN_SECRET = 8  # shorter values of variables named like secrets are "1" or "none", and would hide plain words
+_HEADER_CREDENTIALS = re.compile(
+    r"""(?ix) authorization["']?[:=,]\ ?b?["']?(?:bearer|basic|token)\ ([\w.~+/=-]{6,})
+    | \bbearer\ ((?=[\w.~+/=-]{0,64}(?:\d|[._]\w))[\w.~+/=-]{8,}|[\w.~+/=-]{20,})
+    | (?:api[_-]?key|password|client_secret|access_token)["']?\ ?[:=]\ ?["']?((?=[\w~+/-]{0,64}\d)[\w~+/=-]{8,})"""
+)
+_KEY_FORMATS = re.compile(
+    r"""(?x) (?<![\w-]) ( sk-(?=[\w-]{0,64}[\dA-Z])[\w-]{8,} | sk-[\w-]{24,} | AIza[\w-]{30,} | A[KS]IA[A-Z\d]{16}\b
+    | (?:hf_|gsk_|gh[pousr]_|xai-|[sr]k_live_)[A-Za-z\d]{24,} | (?:github_pat_|glpat-|xox[abps]-)[\w-]{20,}
+    | eyJ[\w-]{8,}\.eyJ[\w-]{8,}\.[\w-]+ )
+    | -----BEGIN\ [A-Z ]{0,20}PRIVATE\ KEY-----([A-Za-z\d+/=\s\\]{32,})"""
+)
 
 
 class Redaction:
-    """Hides values by their name, and known or recognisable secrets inside any text."""
+    """Redacts the given secret values, and anything that matches a pattern."""
 
     def __init__(self, secrets: Iterable[str] = ()) -> None:
-        known = sorted((re.escape(secret) for secret in secrets), key=len, reverse=True)
-        self._known = re.compile("|".join(known)) if known else None
+        self._forms = sorted({form for secret in secrets for form in _encodings(secret)}, key=len, reverse=True)
 
     def value(self, name: str, value: Any) -> Any:
-        """A value that is shown under a name, and whatever is in it."""
+        """Redact a named value for display, recursively. Objects become strings."""
         if _SECRET_NAME.search(name) and value is not None:
-            # `prompt_tokens: 812` counts words.
+            # `prompt_tokens: 812` is a count.
             return value if isinstance(value, int) and name.endswith("tokens") else HIDDEN
         if isinstance(value, str):
             return self.text(value)
@@ -45,24 +71,158 @@ class Redaction:
             return [self.value("", inner) for inner in value]
         return value if value is None or isinstance(value, int | float) else self.text(str(value))
 
+    def data(self, value: Any) -> Any:
+        """Redact the strings and bytes in plain data, preserving its structure and types."""
+        if isinstance(value, str):
+            return self._redact(value)
+        if isinstance(value, bytes):
+            return self._redact(value.decode(errors="surrogateescape")).encode(errors="surrogateescape")
+        if isinstance(value, dict):
+            return {self.data(key): self.data(inner) for key, inner in value.items()}
+        if type(value) in (list, tuple):
+            return type(value)(map(self.data, value))
+        return value
+
     def text(self, text: str) -> str:
-        """A text, whatever it is about."""
-        if self._known is not None:
-            text = self._known.sub(HIDDEN, text)
-        return readable(_SECRET_TEXT.sub(HIDDEN, text))
+        """Redact a string by value and by pattern. The result can be encoded as UTF-8."""
+        return readable(self._redact(text))
+
+    def known_values(self, text: str) -> str:
+        """Redact a string by value only."""
+        for form in self._forms:
+            if form not in text:
+                continue
+            if _IDENTIFIER.fullmatch(form):  # the password "postgres" must not change "postgresql"
+                text = re.sub(rf"(?<![a-z]){form}(?![a-z])", HIDDEN, text)
+            else:
+                text = text.replace(form, HIDDEN)
+        return text
+
+    def _redact(self, text: str) -> str:
+        text = self.known_values(text)
+        for pattern in (_URL_CREDENTIALS, _HEADER_CREDENTIALS, _KEY_FORMATS):
+            text = pattern.sub(_hide_group, text)
+        return text
 
 
-def secrets_of(environment: Mapping[str, str]) -> list[str]:
-    """The values of environment variables that are named like secrets (LM_KEY, …_TOKEN, …)."""
-    return [value for name, value in environment.items() if _SECRET_VARIABLE.search(name) and len(value) >= _MIN_SECRET]
+# Never shrinks: a key that was rotated here may still be valid at its vendor.
+_registered: set[str] = set()
+_cached: tuple[dict[Any, Any], int, Redaction] = ({}, 0, Redaction())
+
+
+def register_secret(*secrets: object) -> None:
+    """Redact these strings in this process from now on. None and short placeholders such as "EMPTY" are ignored."""
+    _registered.update([secret for secret in secrets if isinstance(secret, str) and _is_long_enough(secret)])
+
+
+def registered_secrets() -> list[str]:
+    """The registered values, for this node's worker processes."""
+    return sorted(_registered)
+
+
+def current_redaction() -> Redaction:
+    """The redaction for this process. It follows changes to the environment, such as an app's `load_dotenv()`."""
+    global _cached
+    raw = getattr(os.environ, "_data", os.environ)  # comparing this avoids decoding every variable on every call
+    environment, count, redaction = _cached
+    if count != len(_registered) or environment != raw:
+        environment, registered = dict(raw), registered_secrets()
+        decoded = {os.fsdecode(name): os.fsdecode(value) for name, value in environment.items()}
+        redaction = Redaction([*registered, *secrets_of(decoded)])
+        _cached = environment, len(registered), redaction
+    return redaction
 
 
 def hide_secrets(values: Mapping[str, Any]) -> dict[str, Any]:
-    """A copy for showing: what is named like a secret, or looks like one, is hidden."""
-    redaction = Redaction(secrets_of(os.environ))
+    """A redacted copy of named values, for display."""
+    redaction = current_redaction()
     return {name: redaction.value(name, value) for name, value in values.items()}
 
 
 def hide_in_text(text: str) -> str:
-    """A text from elsewhere, without the secrets that can be recognised in it."""
-    return Redaction(secrets_of(os.environ)).text(text)
+    """A redacted copy of a string."""
+    return current_redaction().text(text)
+
+
+def redacted_message(error: BaseException, limit: int = MESSAGE_CHARACTERS) -> str:
+    """An exception's message, redacted and then truncated, so that no prefix of a secret is left. Never raises."""
+    text = hide_in_text(message_of(error, limit + MAX_SECRET_BYTES))
+    return text if len(text) <= limit else f"{text[: limit - 1]}…"
+
+
+def secrets_of(environment: Mapping[str, str]) -> list[str]:
+    """The secrets in an environment: LM_KEY and the like, passwords in URLs, and the content of …_KEY_FILE."""
+    found = [secret for name, value in environment.items() for secret in _in_variable(name, value.strip())]
+    found += [read_secret(path) for path in secret_files_of(environment)]
+    return [secret for secret in dict.fromkeys(found) if _is_long_enough(secret)]
+
+
+def secret_files_of(environment: Mapping[str, str]) -> list[str]:
+    """The files that variables such as SEARCH_KEY_FILE or GOOGLE_APPLICATION_CREDENTIALS point to."""
+    return [
+        value
+        for name, value in environment.items()
+        if _is_secret_variable(name.removesuffix("_FILE").removesuffix("_PATH")) and os.path.isfile(value)
+    ]
+
+
+def read_secret(path: str | os.PathLike[str]) -> str:
+    """The stripped content of a key file; empty if it is not a readable, regular text file."""
+    try:
+        if not os.path.isfile(path):  # reading a pipe would block, or consume the key
+            return ""
+        with open(path, encoding="utf-8-sig") as file:
+            return file.read(MAX_SECRET_BYTES).strip()
+    except (OSError, ValueError):
+        return ""
+
+
+def url_secrets(text: str) -> list[str]:
+    """The passwords and keys in the URLs of a string, as written and percent-decoded."""
+    found = []
+    for match in _URL_CREDENTIALS.finditer(text):
+        secret = match[1].split(":", 1)[-1] if match[1] else match[match.lastindex or 0]
+        found += [secret, unquote(secret)]
+    return found
+
+
+def looks_generated(value: str) -> bool:
+    """Whether a value is long and varied enough not to occur in ordinary text by chance."""
+    return len(value) >= 16 and re.search(r"[A-Za-z][_-]?\d|\d[A-Za-z]|[a-z][A-Z]", value) is not None
+
+
+def _in_variable(name: str, value: str) -> Iterator[str]:
+    yield from url_secrets(value)
+    if name.upper().endswith("_HEADERS"):  # OpenTelemetry's "name=value,name=value"
+        for header, _, content in (pair.partition("=") for pair in value.split(",")):
+            token = unquote(content).rpartition(" ")[2]
+            if _is_secret_variable(header.strip()) or looks_generated(token):
+                yield token
+    elif _is_secret_variable(name):
+        is_field_name = _IDENTIFIER.fullmatch(value) and not _PASSWORD_VARIABLE.search(name)  # LABEL_KEY=question
+        if not is_field_name and not (os.sep in value and os.path.exists(value)):
+            yield value
+            yield from filter(looks_generated, re.split(r"""[,;\s"']+""", value))  # a list, or "Bearer …"
+    elif _QUALIFIED_VARIABLE.search(name) and looks_generated(value):  # OPENAI_API_KEY_PROD
+        yield value
+
+
+def _is_secret_variable(name: str) -> bool:
+    return bool(_PASSWORD_VARIABLE.search(name) or _KEY_VARIABLE.search(name)) and not _HARMLESS_VARIABLE.search(name)
+
+
+def _is_long_enough(secret: str) -> bool:
+    """Whether redacting a value leaves ordinary words and numbers alone: "hunter2" does, "ollama" does not."""
+    return len(secret) >= 8 or (len(secret) >= 6 and not secret.isdigit() and any(map(str.isdigit, secret)))
+
+
+def _encodings(secret: str) -> set[str]:
+    """A secret as it appears in plain text, URLs, JSON and `repr`."""
+    raw, in_json = secret.encode(errors="backslashreplace"), json.dumps(secret)[1:-1]
+    in_urls = quote(raw), quote(raw, safe=""), quote_plus(raw)
+    return {secret, *in_urls, in_json, in_json.replace("/", "\\/"), repr(secret)[1:-1]}
+
+
+def _hide_group(match: re.Match[str]) -> str:
+    start, end = match.span(match.lastindex or 0)
+    return match.string[match.start() : start] + HIDDEN + match.string[end : match.end()]

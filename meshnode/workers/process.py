@@ -23,6 +23,7 @@ from meshnode.app import load_app
 from meshnode.errors import AppError
 from meshnode.integrations.dspy_provider import offer_here as offer_models
 from meshnode.tasks.blame import one_line, user_traceback
+from meshnode.text.redaction import hide_in_text, register_secret
 from meshnode.workers.output import Output
 from meshnode.workers.protocol import (
     Begin,
@@ -64,6 +65,7 @@ def main(arguments: list[str]) -> NoReturn:
     begin, *more = decode_to_worker(socket.recv())
     if not isinstance(begin, Begin):
         _exit(4)
+    register_secret(*begin.secrets)
     sys.path[:] = begin.path
     sys.setswitchinterval(SWITCH_S)
     output = Output()
@@ -78,7 +80,7 @@ def main(arguments: list[str]) -> NoReturn:
             text += '; put what the script itself does below `if __name__ == "__main__":`'
         if error.__cause__ is not None:
             sys.stderr.write(user_traceback(error.__cause__))
-        socket.send(encode([Failed(text)]))
+        socket.send(encode([Failed(hide_in_text(text))]))
         socket.poll(FAREWELL_MS)  # the pool kills us once it has read that; our end must not be noticed first
         _exit(3)
     output.restore()

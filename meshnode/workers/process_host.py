@@ -28,6 +28,7 @@ import zmq
 from channels.socket import LoopSocket
 from meshnode.decoding import UNDECODABLE
 from meshnode.host.socket_places import no_place, socket_directory
+from meshnode.text.redaction import registered_secrets
 from meshnode.workers import descendants
 from meshnode.workers.guardian import Guardian
 from meshnode.workers.hosts import Exited, Received
@@ -81,7 +82,7 @@ class ProcessHost:
         """Start a process. It must be called on a thread that lives as long as the pool: workers die with it."""
         if not os.path.exists(self._endpoint.removeprefix("ipc://")):
             self._listen()
-        begin = Begin(name, self._location, _import_path(self.folder), threads)
+        begin = Begin(name, self._location, _import_path(self.folder), threads, registered_secrets())
         environment = {**self._environment, descendants.VARIABLE: self._mark_of(name)}
         worker = self._workers[name] = ProcessWorker(self, name, begin, self._endpoint, environment, self.folder)
         self._guardian.add(worker.pid)

@@ -20,6 +20,7 @@ from meshnode.copies.built import Built
 from meshnode.errors import AppError, InvalidInput, UnknownMethod
 from meshnode.program_state import TAKES_NONE, check_keys, variables_of
 from meshnode.tasks.blame import one_line, where
+from meshnode.text.redaction import redacted_message
 from meshnode.workers.lifecycle import LifeCycle, has_life_cycle
 from meshnode.workers.threads import Interrupted
 
@@ -156,7 +157,7 @@ def build(app: App, name: str, state: bytes | None, modules: dict[str, Any] | No
         variables = {} if values is None else variables_of(values, app.variables)
         given = None if values is None or copies else _give_state(made, values)
     except (AppError, InvalidInput) as error:
-        raise type(error)(f"program {name!r}: {error}") from None
+        raise type(error)(f"program {name!r}: {redacted_message(error)}") from None
     except Interrupted:
         raise
     except BaseException as error:
@@ -168,7 +169,7 @@ def build(app: App, name: str, state: bytes | None, modules: dict[str, Any] | No
         try:
             life = LifeCycle(made, own_call, home=builder.__module__)
         except AppError as error:
-            raise AppError(f"program {name!r}: {error}") from None
+            raise AppError(f"program {name!r}: {redacted_message(error)}") from None
         return Program(
             name, life.acall if inspect.iscoroutinefunction(made.forward) else life.call, variables=variables
         )

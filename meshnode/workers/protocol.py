@@ -12,9 +12,10 @@ from typing import TypeAlias
 
 import msgspec
 
-from channels.text import kind_of, message_of, with_readable_text
+from channels.text import kind_of, with_readable_text
 from meshnode.roles import Group
 from meshnode.tasks.result import TaskError, TaskReply
+from meshnode.text.redaction import redacted_message
 from meshnode.usage import Use
 
 MAX_ATTEMPTS = 3
@@ -54,12 +55,16 @@ class Task(msgspec.Struct, array_like=True, frozen=True, kw_only=True):
 
 
 class Begin(msgspec.Struct, array_like=True, frozen=True, tag=1):
-    """Load the app at `location` with `path` as sys.path, and run up to `threads` tasks at once as worker `name`."""
+    """Load the app at `location` with `path` as sys.path, and run up to `threads` tasks at once as worker `name`.
+
+    secrets: the node's, which the worker redacts in its errors and its output.
+    """
 
     name: str
     location: str
     path: list[str]
     threads: int
+    secrets: list[str] = []
 
 
 class Run(msgspec.Struct, array_like=True, frozen=True, tag=2):
@@ -210,6 +215,6 @@ def _sendable(message: ToWorker | FromWorker) -> ToWorker | FromWorker | None:
         return readable
     except Exception as error:
         if isinstance(message, Done | Declined):
-            told = TaskError(kind_of(error), f"the outcome of this run can't be sent: {message_of(error)}")
+            told = TaskError(kind_of(error), f"the outcome of this run can't be sent: {redacted_message(error)}")
             return Done(message.job, TaskReply(error=told))
         return None

@@ -26,9 +26,9 @@ from meshnode.account import Keeping
 from meshnode.app import App
 from meshnode.declarations import variables_here
 from meshnode.door.reach import running_here
-from meshnode.errors import Closed, InvalidInput, MeshError, MeshTimeout, UnknownMethod, from_fault, to_fault
+from meshnode.errors import Closed, InvalidInput, MeshError, MeshTimeout, UnknownMethod, from_fault
 from meshnode.tasks.asking import tool_depth
-from meshnode.tasks.blame import tell
+from meshnode.tasks.blame import redacted_fault, tell
 from meshnode.tasks.result import TaskError, TaskReply
 from meshnode.tasks.time_limits import UNDECLARED, build_s, built_late, ran_late, run_s
 from meshnode.values import pack, unpack
@@ -124,7 +124,7 @@ class Runner:
         try:
             self._act(message)
         except Exception as error:
-            fault = to_fault(error)
+            fault = redacted_fault(error)
             if isinstance(message, Run | RunTool):
                 self._send(Declined(message.job, fault.code, fault.message))
 

@@ -6,9 +6,11 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeAlias
 
-from meshnode.errors import Closed, MeshTimeout, to_fault
+from meshnode.errors import Closed, MeshTimeout
 from meshnode.tasks.asking import tool_depth
+from meshnode.tasks.blame import redacted_fault
 from meshnode.tasks.unwanted import unwanted
+from meshnode.text.redaction import redacted_message
 from meshnode.values import pack, unpack
 from meshnode.workers.hosts import Worker
 from meshnode.workers.jobs import Job
@@ -65,9 +67,12 @@ class ToolCalls:
                 value = await self._on_tool_call(message.name, unpack(message.args), task)
             answer = ToolAnswer(message.call, pack(value, name=f"{message.name}'s value"))
         except TimeoutError as error:
-            text = str(error) or f"tool {message.name!r} did not answer within the time of the run that called it"
+            text = (
+                redacted_message(error)
+                or f"tool {message.name!r} did not answer within the time of the run that called it"
+            )
             answer = ToolAnswer(message.call, b"", MeshTimeout.code, text)
         except Exception as error:  # whatever goes wrong, the program that called is told
-            fault = to_fault(error)
+            fault = redacted_fault(error)
             answer = ToolAnswer(message.call, b"", fault.code, fault.message)
         worker.send(answer)

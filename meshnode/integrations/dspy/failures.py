@@ -24,6 +24,7 @@ from meshnode.errors import InvalidInput, RemoteError
 from meshnode.integrations.dspy.codec import Classes, NotCarried, decode, encode
 from meshnode.integrations.dspy.structure import named_predictors, submodules
 from meshnode.recovery import Helps, category_of
+from meshnode.text.redaction import current_redaction, redacted_message
 
 _CHARACTERS = 20_000
 _LOOPBACK = ("localhost", "127.", "[::1]", "0.0.0.0")
@@ -61,7 +62,7 @@ def _this_host() -> str:
 def describe(error: Exception, module: Any, classes: Classes) -> dict[str, Any]:
     """An exception as it travels."""
     kind = type(error)
-    told: dict[str, Any] = {"type": kind.__name__, "message": str(error)[:_CHARACTERS]}
+    told: dict[str, Any] = {"type": kind.__name__, "message": redacted_message(error, _CHARACTERS)}
     if _is_dspys(kind.__module__):
         told["module"] = kind.__module__
     else:
@@ -139,8 +140,9 @@ def _is_dspys(module: str) -> bool:
 
 
 def _carried(value: Any, classes: Classes) -> list[Any] | None:
-    """The value as it travels, in a list; None if it can't."""
+    """The value, serialized and redacted, in a list; None if it cannot be serialized."""
     try:
-        return [encode(dict(value) if isinstance(value, MappingProxyType) else value, classes)]
+        encoded = encode(dict(value) if isinstance(value, MappingProxyType) else value, classes)
     except NotCarried:
         return None
+    return [current_redaction().data(encoded)]

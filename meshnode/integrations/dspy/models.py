@@ -15,6 +15,7 @@ import dspy
 from meshnode.errors import InvalidInput
 from meshnode.integrations.dspy.codec import NotCarried
 from meshnode.integrations.dspy_provider import PREFIX, is_registered
+from meshnode.text.redaction import register_secret
 
 #: Settings of a request that change its answer; they may travel.
 SAMPLING = {
@@ -97,6 +98,7 @@ def as_models(built: Any) -> list[Any]:
     models = list(built) if isinstance(built, list | tuple) else [built]
     if not models or not all(isinstance(model, dspy.BaseLM) for model in models):
         raise TypeError(f"@app.lm returned {type(built).__name__}; return a dspy.LM, or a list of them")
+    register_secret(*(getattr(model, "kwargs", {}).get("api_key") for model in models))
     return models
 
 

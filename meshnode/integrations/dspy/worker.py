@@ -33,6 +33,7 @@ from meshnode.integrations.dspy.sharing import share_in_worker
 from meshnode.integrations.dspy.signatures import signature_as_data_that_can
 from meshnode.integrations.dspy.structure import classes_of, named_predictors, submodules
 from meshnode.integrations.dspy_provider import SETTING
+from meshnode.text.redaction import redacted_message, register_secret
 
 CALL = "mesh.dspy.call"
 REPLY = "mesh.dspy.reply"
@@ -228,6 +229,7 @@ class Failures(BaseCallback):
     def on_lm_start(self, call_id: str, instance: Any, inputs: dict[str, Any]) -> None:
         """A model is asked."""
         del inputs
+        register_secret(getattr(instance, "kwargs", {}).get("api_key"))
         self._asked[call_id] = instance
 
     def on_lm_end(self, call_id: str, outputs: dict[str, Any] | None, exception: Exception | None = None) -> None:
@@ -309,7 +311,10 @@ class Recording:
         if absent:
             reply["absent"] = absent
         if self.error is not None and failures.is_trouble(self.error) and not self._failures.acted:
-            reply |= {"trouble": f"{type(self.error).__name__}: {self.error}", "asked": self._failures.place}
+            reply |= {
+                "trouble": f"{type(self.error).__name__}: {redacted_message(self.error)}",
+                "asked": self._failures.place,
+            }
         return reply
 
     def remember(self, entry: dict[str, Any]) -> None:

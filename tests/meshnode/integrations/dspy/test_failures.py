@@ -89,3 +89,11 @@ def test_what_fails_wherever_it_is_asked_is_raised_after_one_request(
             with pytest.raises(dspy.LMAuthError):
                 program(question=f"refused {number}")
         assert model.total - before == 5
+
+
+def test_secrets_are_redacted_in_arguments_and_attributes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SEARCH_API_KEY", "madeUp0123456789")
+    error = ValueError("rejected madeUp0123456789")
+    error.request = {"sent": ("madeUp0123456789", b"madeUp0123456789")}
+    assert b"madeUp" not in pack(describe(error, PROGRAM, {}))
+    assert repr(arrived(error)) == "ValueError('rejected [hidden]')"
