@@ -2,6 +2,8 @@
 
 What counts, the first that says anything: `.meshnodeignore` in the folder (as .gitignore, "!name" sends it all the
 same), our own list below, and `.gitignore` as git reads it, also those further up in the repository.
+A link to an excluded file is excluded, too. A file that holds a secret is sent only if `.meshnodeignore` has "!"
+followed by its exact path.
 """
 
 from __future__ import annotations
@@ -13,13 +15,16 @@ from pathlib import Path
 
 from pathspec import GitIgnoreSpec
 
+from meshnode.configured_secrets import ConfiguredSecrets
 from meshnode.errors import InvalidInput, TooLarge
 from meshnode.shipping.files import MAX_BYTES, MAX_FILES, File, check, file_of
+from meshnode.shipping.secret_files import SecretDetector
+from meshnode.text.redaction import secret_files_of, secrets_of
 
 OWN_FILE = ".meshnodeignore"
-#: Secrets, what tools keep, and what each host makes for itself.
-AT_HOME = """
-.env
+#: Conventional names of files with secrets.
+SENSITIVE_NAMES = """
+*.env
 .env.*
 .envrc
 *.key
@@ -28,10 +33,17 @@ AT_HOME = """
 *.pfx
 id_rsa*
 id_ed25519*
+id_ecdsa*
 .netrc
+.npmrc
+.pgpass
+.git-credentials
 .pypirc
 .ssh
 .aws
+"""
+#: Those, the state of tools, and files that each host generates.
+AT_HOME = f"""{SENSITIVE_NAMES}
 .git
 .hg/
 .svn/
@@ -56,9 +68,10 @@ __pycache__/
 _MARKS = ("pyvenv.cfg", "identity.key")
 
 
-def gather(folder: Path) -> tuple[list[File], list[str]]:
+def gather(folder: Path, secrets: ConfiguredSecrets | None = None) -> tuple[list[File], list[str]]:
     """The folder's files, sorted, and what stays at home (folders end with "/").
 
+    secrets: those of the nodes on this host; the ones in the environment and the folder's TOML files are added to it.
     Raises InvalidInput, and TooLarge as soon as there is too much, before any of it is read.
     """
     if not folder.is_dir():
@@ -77,9 +90,28 @@ def gather(folder: Path) -> tuple[list[File], list[str]]:
                 f"{folder} has more than {more}, the largest is {largest[0]!r}; "
                 f"name what hosts do without in {OWN_FILE}"
             )
-    files = [_read(path, real, about) for path, real, about in found]
+    detector = _detector(root, [path for path, _, _ in found], rules.left_out, secrets or ConfiguredSecrets())
+    files, withheld = [], []
+    for path, real, about in found:
+        file = _read(path, real, about)
+        if not rules.is_forced(path) and detector.is_secret(about, file.data or b""):
+            withheld.append(path)
+        else:
+            files.append(file)
     check(files)
-    return files, rules.left_out
+    return files, withheld + rules.left_out  # the unexpected ones first: the command abbreviates this list
+
+
+def _detector(root: Path, included: list[str], excluded: list[str], secrets: ConfiguredSecrets) -> SecretDetector:
+    secrets.values.update(secrets_of(os.environ))
+    secrets.files.update(map(Path, secret_files_of(os.environ)))
+    secrets.files.update(
+        root / path for path in GitIgnoreSpec.from_lines(SENSITIVE_NAMES.split()).match_files(excluded)
+    )
+    for path in (*included, *excluded):
+        if path.endswith(".toml"):
+            secrets.add_toml(root / path)
+    return SecretDetector(secrets)
 
 
 class _Rules:
@@ -95,10 +127,25 @@ class _Rules:
 
     def stays(self, path: str) -> bool:
         """Whether this one does; folders end with "/"."""
+        if excluded := self._excludes(path):
+            self.left_out.append(path)
+        return excluded
+
+    def is_forced(self, path: str) -> bool:
+        """Whether `.meshnodeignore` includes this file by its exact path."""
+        lines = (str(getattr(pattern, "pattern", "")).strip() for pattern in (self._own.patterns if self._own else ()))
+        return any(line in (f"!{path}", f"!/{path}") for line in lines)
+
+    def excludes_target(self, target: Path) -> bool:
+        """Whether a link's target, or a folder above it, is excluded."""
+        path = target.relative_to(self._root)
+        return self._excludes(str(path)) or any(self._excludes(f"{folder}/") for folder in path.parents[:-1])
+
+    def _excludes(self, path: str) -> bool:
+        if path.endswith("/") and any(os.path.exists(self._root / path / mark) for mark in _MARKS):
+            return True
         for spec, told in ((self._own, path), (self._ours, path), *self._git(path)):
             if spec is not None and (ignored := spec.check_file(told).include) is not None:
-                if ignored:
-                    self.left_out.append(path)
                 return ignored
         return False
 
@@ -127,9 +174,7 @@ def _walk(root: Path, below: str, rules: _Rules) -> Iterator[tuple[str, Path, os
             path = below + entry.name
             if entry.is_dir(follow_symlinks=False):
                 path += "/"
-                if any(os.path.exists(os.path.join(entry.path, mark)) for mark in _MARKS):
-                    rules.left_out.append(path)
-                elif not rules.stays(path):
+                if not rules.stays(path):
                     yield from _walk(root, path, rules)
             elif not rules.stays(path):
                 real = Path(entry.path)
@@ -140,6 +185,9 @@ def _walk(root: Path, below: str, rules: _Rules) -> Iterator[tuple[str, Path, os
                             f"{path!r} is a link to {str(real)!r}, which is no file of this folder; "
                             f"name it in {OWN_FILE}, or copy what it leads to"
                         )
+                    if rules.excludes_target(real) and not rules.is_forced(path):
+                        rules.left_out.append(path)
+                        continue
                 about = real.stat()
                 if stat.S_ISREG(about.st_mode):  # a socket or a pipe has nothing to send
                     yield path, real, about

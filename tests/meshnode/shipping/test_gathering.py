@@ -6,6 +6,7 @@ import socket
 import pytest
 
 from meshnode.errors import InvalidInput, TooLarge
+from meshnode.security.certificates import make_authority
 from meshnode.shipping import gathering
 from meshnode.shipping.gathering import gather
 
@@ -93,3 +94,20 @@ def test_no_folder_and_an_empty_one_are_refused(tmp_path):
         gather(tmp_path / "nowhere")
     with pytest.raises(InvalidInput, match="no file to send"):
         gather(tmp_path)
+
+
+def test_secrets_are_withheld_under_any_name_unless_included_by_exact_path(tmp_path, monkeypatch):
+    monkeypatch.setenv("LOCAL_API_KEY", "not-needed")
+    touch(tmp_path, ".env", "node/identity.key", "node/state")
+    (tmp_path / "app.py").write_text("KEY = 'not-needed'")
+    (tmp_path / "models.toml").write_text('[models.m]\nkey_file = "vendor.txt"')
+    (tmp_path / "mesh.toml").write_text('variables_url = "redis://:pw@127.0.0.1"')
+    (tmp_path / "vendor.txt").write_text("madeUp0123456789abc\n")
+    (tmp_path / "notes.txt").write_text("the key is madeUp0123456789abc")
+    (tmp_path / "old.txt").write_text("sk-made-up-0123456789\n")
+    (tmp_path / "soft").symlink_to("node/state")
+    (tmp_path / "hard").hardlink_to(tmp_path / ".env")
+    make_authority(tmp_path / "authority")
+    assert paths(tmp_path) == ["app.py", "models.toml"]
+    (tmp_path / ".meshnodeignore").write_text("!*.txt\n!old.txt\n")
+    assert paths(tmp_path) == ["app.py", "models.toml", "old.txt"]
