@@ -25,7 +25,7 @@ from meshnode.configured_secrets import secret_values
 from meshnode.door.key import model_key
 from meshnode.errors import Closed, ConfigError, InvalidInput, MeshError
 from meshnode.evaluation.under_way import UnderWay
-from meshnode.host import descriptors
+from meshnode.host import descriptors, failed_writes
 from meshnode.host.local_nodes import node_token
 from meshnode.identity import Identity, load_identity
 from meshnode.mesh import Member, MemberChange
@@ -37,7 +37,7 @@ from meshnode.node.facade import NodeMesh
 from meshnode.node.holding import hold
 from meshnode.node.parts import Parts
 from meshnode.node.quorum import lost_quorum
-from meshnode.observe.health import state_health
+from meshnode.observe.health import state_health, write_health
 from meshnode.observe.logs import log_as_a_library, logging_of, restore_logs, the_node_here
 from meshnode.observe.on_demand import OnDemand
 from meshnode.observe.viewers import answer_viewers
@@ -94,6 +94,7 @@ class Node:
         self.dispatch = Dispatch(self.spans)
         self.mesh = NodeMesh(self.identity.node_id, self.directory, self.dispatch)
         self.under_way = UnderWay()
+        self._failed_writes = failed_writes.FailedWrites()
         self._parts: Parts | None = None
         self._stack: AsyncExitStack | None = None
         self._serving = self._joined = False
@@ -104,7 +105,7 @@ class Node:
 
     async def start(self) -> None:
         """Start all parts, join, and serve. Once only."""
-        with logging_of(self._where):
+        with logging_of(self._where), self._failed_writes.active():
             await self._start()
 
     async def _start(self) -> None:
@@ -122,6 +123,7 @@ class Node:
             if self.app is None and self._location is not None:
                 await self._load_app(self._location)
             self._parts = await self._assembly(self._stack).make()
+            await self._stack.enter_async_context(self._failed_writes.retrying())
             if self._parts.http_listener is not None and self.model_key is not None:
                 self._serve_http(self._parts.http_listener, self.model_key, self._stack)
             await self._parts.join()
@@ -192,7 +194,7 @@ class Node:
     async def stop(self) -> None:
         """Leave, and close everything in reverse order. Safe to call twice; cancelled, it still runs to its end."""
         if self._stopping is None:
-            with logging_of(self._where):
+            with logging_of(self._where), self._failed_writes.active():
                 self._stopping = asyncio.get_running_loop().create_task(self._stop())
         await asyncio.shield(self._stopping)
 
@@ -296,6 +298,7 @@ class Node:
         """Each component by name, with a status of "ok", "degraded" or "failed"."""
         status = self.status()
         state = state_health(status)
+        state["storage"] = write_health(state["storage"], self._failed_writes.reasons(), self.config.data_dir)
         if (problem := lost_quorum(status, self.directory.get)) is not None:
             state["consensus"].setdefault("problem", problem)
         return {**self._running().health(), **state, "descriptors": descriptors.describe()}
@@ -408,6 +411,7 @@ class Node:
         async with AsyncExitStack() as around:
             note = around.enter_context(self.under_way.watch(program, on_progress))
             around.enter_context(within(self.spans, f"evaluate {program}"))
+            around.enter_context(self._failed_writes.active())
             if keep and options.get("run") is None and options.get("runs") is None:
                 unasked = kept_unasked(program, metric=metric, state=state)
                 options["run"] = await around.enter_async_context(unasked)
@@ -450,7 +454,7 @@ class Node:
             await self.variables.state.synced()
         given = domains(wanted, self._described())
         options = {"task_timeout_s": self._task_time(program), **options}
-        with within(self.spans, f"optimize {program}"):
+        with within(self.spans, f"optimize {program}"), self._failed_writes.active():
             return await optimize(self.mesh, program, examples, variables=given, keep=keep, **options)
 
     async def run_pipeline(self, pipeline: Pipeline, inputs: Mapping[str, Any], **options: Any) -> PipelineResult:
