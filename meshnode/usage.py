@@ -24,6 +24,8 @@ MAX_MODELS = 32  # a program that makes up names must not fill the node's memory
 OTHER = "other"
 MAX_ERROR = 300
 FAILING = 3
+#: The node's error message for model requests of a cancelled task. Clients wrap it in their own exception types.
+TASK_CANCELLED = "this run was stopped, or ran out of its time"
 
 
 class Use(msgspec.Struct, array_like=True):
@@ -131,7 +133,11 @@ def count(
 
     money: what it cost, in billionths of a dollar; None: not known. run: the `counted_also` of the run that asked, for
     requests from threads that it began: they have contexts of their own.
+
+    A request that the node aborted because its task was cancelled says nothing about the model, and is not counted.
     """
+    if error is not None and TASK_CANCELLED in error:
+        return
     for tally in (_of_this_process, counted_also.get() or run):
         if tally is not None:
             tokens = {"prompt_tokens": prompt_tokens, "completion_tokens": completion_tokens}

@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from meshnode.errors import InvalidInput
+from meshnode.usage import TASK_CANCELLED
 
 T = TypeVar("T")
 
@@ -55,7 +56,7 @@ class Unwanted:
     @staticmethod
     def _refusal() -> InvalidInput:
         # No client tries this again, as it would if the node were closing.
-        return InvalidInput("this run was stopped, or ran out of its time: nobody waits for what it asks")
+        return InvalidInput(f"{TASK_CANCELLED}: its model requests are cancelled")
 
 
 unwanted = Unwanted()

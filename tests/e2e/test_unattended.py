@@ -107,7 +107,7 @@ class Hosts:
                     health, members, models, status = (
                         get(node.http, path) for path in ("/health", "/members", "/models", "/status")
                     )
-                    for told in (members, models, status):
+                    for told in (health, members, models, status):
                         if isinstance(told, dict) and "error" in told:
                             return name, told["error"]  # it joined between two questions
                 except (OSError, http.client.HTTPException) as error:
@@ -115,7 +115,13 @@ class Hosts:
                 alive = sum(member["state"] == "alive" and member["role"] == "node" for member in members)
                 states = {one["model"]: one["state"] for one in models if one["model"] != "best"}
                 if health["status"] != "ok" or alive != 3 or states != {"one": "ok", "two": "ok"}:
-                    return name, health["status"], alive, states
+                    parts = health["components"].items()
+                    return (
+                        name,
+                        {key: part for key, part in parts if part["status"] not in ("ok", "off")},
+                        alive,
+                        states,
+                    )
                 if status["leader"] is None:
                     return name, "no leader"
             return None

@@ -39,6 +39,17 @@ async def test_a_stopped_evaluation_hangs_up_and_asks_no_more(program: str) -> N
         assert len(stub.asked) == 4
 
 
+async def test_cancelled_tasks_do_not_degrade_model_health() -> None:
+    """An evaluation cancels the slower copies of hedged tasks, which may be the last tasks that a node gets."""
+    async with Stub(silence) as stub, node(stub) as one:
+        running = asyncio.ensure_future(one.evaluate("asks", ROWS[:4], metric="exact"))
+        await until(lambda: stub.in_flight == 4)
+        running.cancel()
+        await asyncio.wait([running])
+        await until(lambda: one._parts.work.statistics()["busy"] == 0)
+        assert one.health()["model"] == {"status": "off", "last_error": None, "models": []}
+
+
 async def test_a_run_out_of_time_frees_its_worker_from_a_silent_server() -> None:
     async with Stub(silence) as stub, node(stub) as one:
         with suppress(MeshTimeout):
