@@ -145,8 +145,10 @@ class Bench:
                     )
                 except Overloaded as error:  # others' work is in the way; it says nothing about this run
                     await asyncio.sleep(max(error.retry_after_s, BUSY_S))
-                except MeshError:
-                    return None
+                except MeshError as error:
+                    if not error.retry_after_s:
+                        return None
+                    await asyncio.sleep(error.retry_after_s)  # this node is starting or draining
                 else:
                     return None if reply.error is not None else reply
 

@@ -22,12 +22,13 @@ from channels.transport import Channel, ChannelName, Channels, FaultError, Incom
 from meshnode.decoding import UNDECODABLE
 from meshnode.errors import MeshError, Unreachable, to_fault
 from meshnode.mesh import Caller, Event, R, Request, Responder
+from meshnode.node.admission import INTERNAL_PREFIX
 from meshnode.recovery import Category, category_of
 from meshnode.spans import Open, Spans, await_within, opened_here
 from meshnode.tasks.asking import answer_at, depth_heard
 from meshnode.values import pack, unpack
 
-OURS = "mesh."
+OURS = INTERNAL_PREFIX
 OBSERVING = "mesh.observe."
 _encode_text = msgspec.msgpack.Encoder().encode
 _VALUES = frozenset({bytes, str, int, float, bool, list, dict, tuple, type(None)})
@@ -59,6 +60,8 @@ class Dispatch:
 
     def __init__(self, spans: Spans | None = None) -> None:
         self.spans = spans
+        # Called with (command, peer) before each request; raises MeshError to reject it. None accepts everything.
+        self.admit: Callable[[str, str], None] | None = None
         self._responders: dict[str, Callable[[Incoming], Reply]] = {}
         self._came_over: dict[str, ChannelName] = {}
         self._decoders: dict[type, msgspec.msgpack.Decoder[Any]] = {}
@@ -118,6 +121,11 @@ class Dispatch:
 
     def handle(self, incoming: Incoming) -> Reply:
         """What the channels call for each request or cast that arrives."""
+        if self.admit is not None:  # before the lookup: a starting node has not registered every command yet
+            try:
+                self.admit(incoming.command, incoming.peer)
+            except MeshError as error:
+                raise FaultError(to_fault(error)) from None
         responder = self._responders.get(incoming.command)
         if responder is None:
             raise FaultError(Fault("unknown_command", self._unknown(incoming.command)))

@@ -29,6 +29,7 @@ from meshnode.host import descriptors, failed_writes
 from meshnode.host.local_nodes import node_token
 from meshnode.identity import Identity, load_identity
 from meshnode.mesh import Member, MemberChange
+from meshnode.node.admission import Admission
 from meshnode.node.assembly import Assembly
 from meshnode.node.directory import Directory
 from meshnode.node.dispatch import Dispatch
@@ -92,6 +93,8 @@ class Node:
         self.directory = Directory()
         self.spans = Spans(self.name) if self.config.spans else None
         self.dispatch = Dispatch(self.spans)
+        self._admission = Admission(self.node_id, self.name)
+        self.dispatch.admit = self._admission.assembling
         self.mesh = NodeMesh(self.identity.node_id, self.directory, self.dispatch)
         self.under_way = UnderWay()
         self._failed_writes = failed_writes.FailedWrites()
@@ -126,7 +129,10 @@ class Node:
             await self._stack.enter_async_context(self._failed_writes.retrying())
             if self._parts.http_listener is not None and self.model_key is not None:
                 self._serve_http(self._parts.http_listener, self.model_key, self._stack)
+            self.dispatch.admit = self._admission.joining
             await self._parts.join()
+            self.dispatch.admit = None
+            await self._parts.register_variables()
         except BaseException:
             await self._stack.aclose()
             raise

@@ -93,6 +93,9 @@ class Parts(msgspec.Struct, frozen=True, kw_only=True):
             self.supervisor.start("models found here", self.models.keep_found)
         if self.controllers is not None:
             self.supervisor.start("controllers", self.controllers.run)
+
+    async def register_variables(self) -> None:
+        """Register the variables that the app declares, and wait briefly for the commit."""
         if self.variables.declared:
             registered = self.supervisor.start("declared variables", self.variables.register_declared)
             # Who writes one as soon as this node serves shall find it. Without a leader it comes later.

@@ -1,0 +1,67 @@
+"""A restarted node receives requests on its old ports before it is ready for them."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+import meshnode
+from meshnode.evaluation.messages import RunTask
+from meshnode.models.calls import Call
+from meshnode.models.peers import AskModel
+from meshnode.node.home import Home
+from meshnode.node.work import Work
+from meshnode.values import pack, unpack
+from tests.meshnode.models.stub import Stub, said
+from tests.meshnode.nodes import Nodes
+from tests.ports import free_base
+from tests.waiting import until
+
+
+@pytest.fixture
+async def stub():
+    async with Stub(said("hello")) as server:
+        yield server
+
+
+@pytest.mark.parametrize("step", [(Work, "start"), (Home, "open")], ids=["assembling", "joining"])
+async def test_a_starting_node_rejects_work_with_a_retryable_error(step, stub, tmp_path, monkeypatch, caplog):
+    app = meshnode.App()
+    app.program("echo")(lambda: lambda inputs: inputs)
+    app.handler("ping")(lambda _args, _context: "pong")
+    task = RunTask("echo", pack({"x": 1}))
+    chat = AskModel(Call("small", "chat", b'{"model": "small", "messages": []}'))
+    paused, resume, original = asyncio.Event(), asyncio.Event(), getattr(*step)
+
+    async def pause(*args, **kwargs):
+        paused.set()
+        await resume.wait()
+        await original(*args, **kwargs)
+
+    nodes, settings = Nodes(), {"app": app, "port": free_base(), "data_dir": tmp_path, "gossip_profile": "wan"}
+    settings["models"] = {"small": {"base": stub.base}}
+    try:
+        peer = await nodes.start("peer", gossip_profile="wan")  # slow to declare the other one dead
+        await nodes.start("box", **settings)
+        await nodes.crash("box")
+        monkeypatch.setattr(*step, pause)
+        starting = asyncio.ensure_future(nodes.start("box", **settings))
+        try:
+            await until(paused.is_set)
+            for request in (
+                lambda: peer.mesh.request("box", chat),
+                lambda: peer.mesh.request("box", task),
+                lambda: peer.call("box", "ping"),
+            ):
+                with pytest.raises(meshnode.Unreachable, match="box is starting") as rejected:
+                    await request()
+                assert rejected.value.retry_after_s > 0
+        finally:
+            resume.set()
+            await starting
+        assert unpack((await peer.mesh.request("box", task)).prediction) == {"x": 1}
+        assert await peer.call("box", "ping") == "pong"
+        assert "task crashed" not in caplog.text
+    finally:
+        await nodes.close()
