@@ -30,6 +30,8 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, BinaryIO, NoReturn, Protocol
 
+from tests.node_logs import NODE_LOGS
+
 ROOT = Path(__file__).parents[1]
 _LONGEST = 1 << 20
 _CLONE_NEWNET = 0x40000000
@@ -119,6 +121,7 @@ class Commands:
         """`meshnode ARGUMENTS…` in a process. `namespace`: of which network, by name."""
         request = {"arguments": arguments, "env": dict(env), "cwd": str(cwd), "namespace": namespace}
         line = json.dumps(request).encode() + b"\n"
+        log_offset = os.fstat(err.fileno()).st_size
         with self._starting:
             server = self._connected()
             sent = socket.send_fds(server, [line], [out.fileno(), err.fileno()])
@@ -128,6 +131,8 @@ class Commands:
                 assert not self._is_over, "the server of commands ended; what it said is above"
                 command = self._begun.pop()  # it may have ended already
             command.arguments = arguments
+            if arguments[:1] == ("start",) and isinstance(err.name, str):
+                NODE_LOGS.watch(Path(err.name), command.poll, log_offset)
             return command
 
     def run(

@@ -18,6 +18,7 @@ import pytest
 from hypothesis import settings
 
 from meshnode.observe.logs import log_as_a_library
+from tests.node_logs import NODE_LOGS
 from tests.redis_server import RedisServer, need_redis
 
 # A busy machine may hold any example up for as long as it likes. Other examples are drawn in each run.
@@ -97,6 +98,14 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         return long, -sizes[unit_of(item.nodeid)] if long == len(LONG) else 0
 
     items.sort(key=place)
+
+
+@pytest.fixture(autouse=True)
+def no_internal_errors(request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture) -> Iterator[None]:
+    """Fail if a node process, or an in-process node of an end-to-end test, logged an internal error."""
+    yield
+    phases = ("setup", "call", "teardown") if {"e2e", "netns"} & set(request.path.parts) else ()
+    NODE_LOGS.check(caplog.handler.format(record) for phase in phases for record in caplog.get_records(phase))
 
 
 @pytest.fixture(autouse=True)

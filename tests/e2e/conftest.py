@@ -97,6 +97,7 @@ class Cluster:
         """Start a node without waiting for it; `collect` waits."""
         ready, log = self.folder / f"{name}.ready", self.folder / f"{name}.log"
         ready.unlink(missing_ok=True)  # of an earlier life
+        log.unlink(missing_ok=True)  # not truncated: NODE_LOGS still reads the previous process's log
         command = ["start", "--name", name, "--port", "0", "--ready-file", str(ready)]
         command += ["--join-timeout", str(PATIENCE_S)]
         for seed in seeds:
