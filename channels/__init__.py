@@ -21,8 +21,9 @@ between channels. A node does not receive what it publishes itself.
 The way of a request, module by module: `router` makes a struct and a future, which `asked` keeps; `outbox` packs the
 tick's messages for a peer, `codec` encodes them in C, a `wire` (`zmq_wire`, or `memory` with seeded faults) carries the
 packet, the peer's `inbox` decodes it and calls the handler, `service` runs what the handler started, and the reply
-comes back the same way. What is large or must arrive takes a longer way, by `sending`; lone packets to a peer that gets
-many take a shorter one, past ZeroMQ, by `short_way`, which `short_ways` opens and ends. `peers` opens and closes links,
+comes back the same way. What is large or must arrive takes a longer way, by `sending`; small unbatched packets may
+bypass ZeroMQ on an optional `direct_link` (see `direct_link_pool`, `direct_handshake` and `framed_tcp`).
+`peers` opens and closes links,
 `links` says what follows from that, `sweep` looks at who waits when the `alarm` rings; `coordination`, `backlog`,
 `chunks`, `streams` and `topics` are what makes the channels differ; `priority` says which thread goes first, and
 `security` authenticates peers. Each module imports only those that stand below it.
@@ -69,7 +70,7 @@ know, take the default for what is missing (`?`). Bodies are `bin`. A fault is `
     14 Goodbye   [14, fault]                           a packet was not understood
     15 Whole     [15, transfer, chunks, message]       a message of kind 1, 2, 3 or 7 whose body was sent in chunks
     16 Reliable  [16, sequence, first, message]        a message of kind 1 to 8 under acknowledged delivery
-    17 Place     [17, place, taken]                    last in a packet, where a line takes some of them
+    17 Place     [17, place, taken]                    last in a packet, while there is a direct link
 
 **Time.** The receiver never reads a sender's clock as its own. It keeps the least (own monotonic clock - sent_at) seen
 in an epoch, and adds it to a deadline: the time that was left when the packet went, less what it lost on the way
@@ -93,13 +94,14 @@ exceeds what you wait for, go on from there. Answer every packet that held a Rel
 held only Requests and Responses, with the next packet, within 25 ms. Send again what is not acknowledged: all of it on
 a new connection, the oldest 64 after 0.2 s, then after twice that and so on up to 2 s.
 
-**Lines.** Beside a connection two peers may have a line: a TCP connection of frames, each a length (4 bytes,
-little-endian), a byte 0 and a packet. How they agree on one is not the channels' matter. While a sender has a line, its
-packets end with a Place. `place` counts them, whichever way they take, from one more than a multiple of 2**40, higher
-for each line; the first goes by the connection. Take them in this order, each once; take what waits when a packet comes
-without a Place, or one that begins a new line. `taken` is the last place taken of the other side's. Who has nothing to
-send tells it within a second, by the connection, in a packet whose only message is a Place with `place` 0. When a line
-ends, send what may not have been taken again, by the connection. One whose frame is no packet is ended.
+**Direct links** (optional). Beside the ZeroMQ connection two peers may have a TCP connection of frames, each a length
+(4 bytes, little-endian), a byte 0 and a packet; `direct_handshake` opens it. While a sender has a link, its packets end
+with a Place. `place` is a sequence number across both connections. It starts at one more than a multiple of 2**40,
+higher for each link, and the first packet goes over ZeroMQ. Deliver packets in that order, once each; flush buffered
+ones when a packet has no Place or begins a new link. `taken` is a cumulative acknowledgement. With nothing to send,
+acknowledge within a second over ZeroMQ, in a packet whose only message is a Place with `place` 0. When a link closes,
+retransmit unacknowledged packets over ZeroMQ, then send an empty packet. Close a link on receiving an empty packet or
+a malformed frame.
 
 **Topics.** A prefix covers a topic if it is equal to it, empty, ends in "." or "/", or is followed by one of these in
 the topic. A subscriber drops what has a sequence it has passed, and counts gaps.

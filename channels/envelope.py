@@ -155,9 +155,9 @@ class Reliable(msgspec.Struct, array_like=True, tag=16, gc=False):
 
 
 class Place(msgspec.Struct, array_like=True, tag=17, gc=False):
-    """Last in a packet that may take either of two ways: its place among them (`channels.short_way`).
+    """Last in a packet that may take either of two ways: its place among them (`channels.direct_link`).
 
-    `taken`: up to which place its sender has taken the receiver's. Only sent to who has opened a line.
+    `taken`: up to which place its sender has taken the receiver's. Only sent to a peer with a direct link.
     """
 
     place: int

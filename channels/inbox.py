@@ -17,6 +17,7 @@ from typing import Any
 from channels.alarm import Alarm
 from channels.asked import Asked
 from channels.chunks import JOIN_HERE, with_body
+from channels.direct_link_pool import DirectLinkPool
 from channels.envelope import (
     Ack,
     Cancel,
@@ -42,7 +43,6 @@ from channels.outbox import OVERHEAD, Outbox
 from channels.peers import Peer
 from channels.sending import Sending
 from channels.service import Begun, Service
-from channels.short_ways import ShortWays
 from channels.spec import ChannelSpec
 from channels.statistics import MANY, Drops
 from channels.topics import Topics
@@ -69,7 +69,7 @@ class Inbox:
         asked: Asked,
         service: Service,
         links: Links,
-        short_ways: ShortWays,
+        direct_links: DirectLinkPool,
         alarm: Alarm,
         drops: Drops,
     ) -> None:
@@ -87,7 +87,7 @@ class Inbox:
         self._calls = asked.calls
         self._service = service
         self._links = links
-        self._short_ways = short_ways
+        self._direct_links = direct_links
         self._alarm = alarm
         self._drops = drops
         self._take: dict[type, Callable[[Peer, Any], None]] = {
@@ -126,9 +126,9 @@ class Inbox:
             packet = self._decode(frame)
         except Malformed as error:
             self._drops.count("malformed")
-            if peer.short_way is not None:  # whose packets come in their order: this one's place is not known
-                is_damaged = path is peer.short_way.beside
-                self._short_ways.end(peer, peer.short_way)
+            if peer.direct_link is not None:  # whose packets come in their order: this one's place is not known
+                is_damaged = path is peer.direct_link.tcp_path
+                self._direct_links.end(peer, peer.direct_link)
                 if is_damaged:
                     return  # the peer sends it again
             outbox.push(peer, Goodbye(Fault("malformed", str(error))), 0)
@@ -138,15 +138,18 @@ class Inbox:
         arrivals, last = peer.arrivals, packet.messages[-1] if packet.messages else None
         if type(last) is Place:
             del packet.messages[-1]
-            if peer.short_way is not None:
-                peer.short_way.taken(last.taken)
-            ready = arrivals.take(last.place, (packet, body), size)
+            if peer.direct_link is not None:
+                peer.direct_link.acknowledge(last.taken)
+            ready = arrivals.add(last.place, (packet, body), size)
             for one, its_body in ready:
                 self._deliver(peer, one, its_body, now)
-            if not ready and arrivals.are_too_many():
+            if not ready and arrivals.is_overfull():
                 outbox.gone(peer)
             return
-        for early, its_body in arrivals.rest():
+        if last is None and peer.direct_link is not None:
+            # The peer closed its end. If a firewall drops the link, our end would need a second timeout to notice.
+            self._direct_links.end(peer, peer.direct_link)
+        for early, its_body in arrivals.flush():
             self._deliver(peer, early, its_body, now)
         self._deliver(peer, packet, body, now)
 
@@ -246,7 +249,7 @@ class Inbox:
 
     def _new_epoch(self, peer: Peer, epoch: int, path: Path) -> bool:
         if path not in peer.paths:
-            return False  # a line of its earlier process
+            return False  # a direct link of its earlier process
         if epoch in peer.retired:
             if path.opened_at < peer.retired_at:
                 self._drops.count("retired_session")  # as metrics have called it since the first release

@@ -7,14 +7,14 @@ from collections.abc import Callable
 
 from channels.alarm import Alarm
 from channels.asked import Asked
+from channels.direct_link import ReorderBuffer
+from channels.direct_link_pool import DirectLinkPool
 from channels.envelope import Subscribe
 from channels.errors import Fault
 from channels.outbox import Outbox
 from channels.peers import Peer, Peers
 from channels.sending import Sending
 from channels.service import Service
-from channels.short_way import Arrivals
-from channels.short_ways import ShortWays
 from channels.topics import Topics
 from channels.transport import ChannelName
 from channels.wire import Path
@@ -33,7 +33,7 @@ class Links:
         asked: Asked,
         service: Service,
         alarm: Alarm,
-        short_ways: ShortWays,
+        direct_links: DirectLinkPool,
         left: Callable[[str], None] | None,
     ) -> None:
         self._name = name
@@ -44,7 +44,7 @@ class Links:
         self._asked = asked
         self._service = service
         self._alarm = alarm
-        self._short_ways = short_ways
+        self._direct_links = direct_links
         self._left = left
 
     def ready(self, peer: Peer) -> None:
@@ -60,7 +60,7 @@ class Links:
     def lost(self, peer: Peer, why: str) -> None:
         """The link a peer was reached by is lost, or none came up."""
         self._outbox.abandon(peer)
-        self._short_ways.lost(peer)
+        self._direct_links.lost(peer)
         self._topics.forget(peer)
         is_gone = self._peers.get(peer.id) is not peer
         if self._sending.delivery is None or is_gone:
@@ -80,7 +80,7 @@ class Links:
         If we send by another path, that one leads to the old process, whose end we have not noticed yet.
         """
         peer.last_event = 0
-        peer.arrivals = Arrivals()
+        peer.arrivals = ReorderBuffer()
         peer.topics.clear()
         delivery = self._sending.delivery
         kept = delivery.requests(peer) if delivery is not None else ()
@@ -92,7 +92,7 @@ class Links:
         if delivery is not None:
             delivery.restarted(peer)
         if moved:
-            self._short_ways.lost(peer)
+            self._direct_links.lost(peer)
             self._sending.chunks.reset(peer)
             self.ready(peer)
 

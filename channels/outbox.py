@@ -15,11 +15,11 @@ from collections.abc import Callable
 from typing import Any
 
 from channels import backlog
+from channels.direct_link import DirectLink
+from channels.direct_link_pool import DirectLinkPool
 from channels.envelope import VERSION, Event, Packet, Part, Place, Publish, Reliable, Request, Response, Subscribe
 from channels.errors import Fault
 from channels.peers import Peer, Peers
-from channels.short_way import ShortWay
-from channels.short_ways import ShortWays
 from channels.sifting import sift
 from channels.spec import ChannelSpec
 from channels.statistics import Drops
@@ -29,10 +29,10 @@ from channels.wire import Path, Wire
 OVERHEAD = 48
 #: A queue that is full is shortened by such a part of its length at a time.
 SHORTEN = 16
-#: So many lone packets to a peer within a second are worth a short way: those that hold no more than one question or
-#: answer, and an acknowledgement. For all else nobody waits one by one.
-OFTEN, LONE = 20, 2
-_AWAITED = frozenset({Request, Response, Reliable})
+#: A direct link pays off at this many unbatched packets to a peer within a second. Such a packet holds one request,
+#: response or event (as Raft sends), and perhaps an acknowledgement; other traffic is not bound by latency.
+FREQUENT_PACKETS, UNBATCHED_MESSAGES = 20, 2
+_AWAITED = frozenset({Request, Response, Reliable, Event})
 
 
 class Outbox:
@@ -71,9 +71,9 @@ class Outbox:
         self._count = 0  # of messages sent in this tick
         self.waits = False  # packets are being handed over; on_drained will flush
         self.comes_by = False  # on_drained will flush in this turn of the loop; what can leave before that may
-        self.often: Callable[[Peer], None] = lambda _: None  # told when a peer has got many packets one by one
+        self.on_frequent: Callable[[Peer], None] | None = None  # None: direct links are disabled
         self.peers: Peers  # set by the channel, which makes all
-        self.short_ways: ShortWays
+        self.direct_links: DirectLinkPool
         self.closed = False
         self.blocked: set[Peer] = set()  # whose path took nothing more at the last attempt
 
@@ -146,16 +146,16 @@ class Outbox:
         while outbox:
             whole = peer.out_bytes <= self._spec.packet_bytes
             some, size = (outbox, 0) if whole else _packetful(outbox, self._spec.packet_bytes)
-            way = self._way(peer, path)
+            link = self._direct_link(peer, path)
             try:
-                frame = self._packed(now, some, peer, way)
+                frame = self._packed(now, some, peer, link)
             except Exception:
                 # One of them can't be encoded. All others are to leave, now and later.
                 outbox, peer.outbox = peer.outbox, []
                 outbox = peer.outbox = self._sift(peer, outbox) + peer.outbox
                 peer.out_bytes = _bytes(outbox)
                 continue
-            sent = self._wire.send(path, frame) if way is None else way.send(frame, len(some))
+            sent = self._wire.send(path, frame) if link is None else link.send(frame, len(some))
             if sent == "sent":
                 traffic = peer.traffic
                 traffic.sent += len(some)
@@ -163,10 +163,10 @@ class Outbox:
                 traffic.packets_sent += 1
                 traffic.bytes_sent += len(frame)
                 if whole:
-                    if way is None and len(some) <= LONE and not _AWAITED.isdisjoint(map(type, some)):
+                    if self.on_frequent and link is None and _is_unbatched(some):
                         peer.alone += 1
-                        if peer.alone == OFTEN:
-                            self.often(peer)
+                        if peer.alone == FREQUENT_PACKETS:
+                            self.on_frequent(peer)
                     peer.outbox, peer.out_bytes = [], 0
                     return
                 del outbox[: len(some)]
@@ -183,25 +183,28 @@ class Outbox:
                 return
         peer.out_bytes = 0
 
-    def _way(self, peer: Peer, path: Path) -> ShortWay | None:
-        """The peer's short way, which ends here if it lies beside an earlier path."""
-        way = peer.short_way
-        if way is None or way.path is path:
-            return way
-        self.short_ways.end(peer, way)
+    def _direct_link(self, peer: Peer, path: Path) -> DirectLink | None:
+        """The peer's direct link, which ends here if it lies beside an earlier path."""
+        link = peer.direct_link
+        if link is None or link.path is path:
+            return link
+        self.direct_links.end(peer, link)
         return None
 
-    def _packed(self, now: float, messages: list[Any], peer: Peer, way: ShortWay | None) -> bytes:
-        if way is not None:
-            messages = [*messages, Place(way.place, peer.arrivals.taken)]
+    def _packed(self, now: float, messages: list[Any], peer: Peer, link: DirectLink | None) -> bytes:
+        if link is not None:
+            messages = [*messages, Place(link.sequence, peer.arrivals.delivered)]
         return self._encode(Packet(VERSION, self._epoch, now + self._wall, messages))
 
-    def tell_taken(self, peer: Peer) -> None:
-        """Tell a peer what has come by its short way, if it takes that now."""
+    def send_link_ack(self, peer: Peer) -> None:
+        """Acknowledge the packets of a direct link or, if the link has closed, signal that with an empty packet."""
         if peer.path is not None:
-            place = Place(0, peer.arrivals.taken)
+            messages: list[Any] = [] if peer.direct_link is None else [Place(0, peer.arrivals.delivered)]
             sent_at = time.monotonic() + self._wall
-            self._wire.send(peer.path, self._encode(Packet(VERSION, self._epoch, sent_at, [place])))
+            frame = self._encode(Packet(VERSION, self._epoch, sent_at, messages))
+            if self._wire.send(peer.path, frame) == "sent":
+                peer.traffic.packets_sent += 1
+                peer.traffic.bytes_sent += len(frame)
             self._wire.flushed()
 
     def _sift(self, peer: Peer, messages: list[Any]) -> list[Any]:
@@ -227,14 +230,14 @@ class Outbox:
         path = peer.path
         if path is None:
             return False
-        way = self._way(peer, path)
+        link = self._direct_link(peer, path)
         now = time.monotonic()
         try:
-            frame = self._packed(now, messages, peer, way)
+            frame = self._packed(now, messages, peer, link)
         except Exception:
             messages = self._sift(peer, messages)
-            frame = self._packed(now, messages, peer, way)
-        sent = self._wire.send(path, frame, piece) if way is None else way.send(frame, len(messages), piece)
+            frame = self._packed(now, messages, peer, link)
+        sent = self._wire.send(path, frame, piece) if link is None else link.send(frame, len(messages), piece)
         if sent != "sent":
             if sent == "full":
                 self._blocked(peer)
@@ -287,6 +290,10 @@ class Outbox:
         else:
             return
         peer.out_bytes -= _bytes(dropped)
+
+
+def _is_unbatched(messages: list[Any]) -> bool:
+    return len(messages) <= UNBATCHED_MESSAGES and not _AWAITED.isdisjoint(map(type, messages))
 
 
 def size_of(message: Any) -> int:

@@ -15,8 +15,8 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from channels.direct_link import DirectLink, ReorderBuffer
 from channels.errors import ChannelError
-from channels.short_way import Arrivals, ShortWay
 from channels.spec import Timing
 from channels.statistics import Histogram, Traffic
 from channels.wire import Path, Wire
@@ -42,6 +42,7 @@ class Peer:
         "arrivals",
         "blocked",
         "delivery",
+        "direct_link",
         "dirty",
         "doubted_at",
         "drifted_at",
@@ -67,7 +68,6 @@ class Peer:
         "rtt_s",
         "sent_at",
         "serving",
-        "short_way",
         "subscribed_at",
         "topics",
         "traffic",
@@ -113,8 +113,8 @@ class Peer:
         self.rtt_s = 0.0
         self.used_at = -math.inf
         self.alone = 0  # lone packets to it of late, that somebody waits for
-        self.short_way: ShortWay | None = None
-        self.arrivals: Arrivals[Any] = Arrivals()  # of what takes the peer's short way
+        self.direct_link: DirectLink | None = None
+        self.arrivals: ReorderBuffer[Any] = ReorderBuffer()  # of what takes the peer's direct link
 
     def stranger(self) -> bool:
         """Known only because it connected, and not connected now."""

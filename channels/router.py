@@ -18,16 +18,16 @@ from channels.asked import Asked
 from channels.chunks import Chunks
 from channels.codec import Codec, MessagePackCodec
 from channels.coordination import Delivery, Kept
+from channels.direct_link_pool import DirectLinkPool
 from channels.envelope import Cancel, Credit, End, Event, Part, Request, Response
 from channels.errors import Fault, TooLarge, error_from_fault
+from channels.framed_tcp import Cipher
 from channels.inbox import DOUBT_S, Inbox
-from channels.line import Cipher
 from channels.links import Links
 from channels.outbox import OVERHEAD, Outbox
 from channels.peers import Peer, Peers
 from channels.sending import Sending
 from channels.service import Service
-from channels.short_ways import ShortWays
 from channels.spec import ChannelSpec, Limits, Timing
 from channels.statistics import Drops, Traffic
 from channels.streams import CREDIT, Stream
@@ -101,7 +101,9 @@ class Router:
             self._refused,
         )
         outbox.peers = peers
-        outbox.short_ways = self._short_ways = short_ways = ShortWays(spec, peers, wire, outbox.tell_taken, outbox.gone)
+        outbox.direct_links = self._direct_links = direct_links = DirectLinkPool(
+            spec, peers, wire, outbox.send_link_ack, outbox.gone
+        )
         self.chunks = Chunks(spec, outbox.push, outbox.send_chunk, self._refused, drops, self._loop.call_soon)
         self._delivery = (
             Delivery(spec, timing, epoch, outbox.push, self._gave_up, drops) if spec.loss_rule == "retry" else None
@@ -111,8 +113,10 @@ class Router:
         post = outbox.push if self._delivery is None else sending.post
         self._topics = topics = Topics(spec, limits, peers, post, drops)
         self._service = service = Service(node_id, spec, limits, peers, sending, alarm, drops)
-        self._links = links = Links(spec.name, peers, outbox, sending, topics, asked, service, alarm, short_ways, left)
-        self._sweep = Sweep(spec.name, timing, alarm, peers, sending, topics, asked, service, links, short_ways)
+        self._links = links = Links(
+            spec.name, peers, outbox, sending, topics, asked, service, alarm, direct_links, left
+        )
+        self._sweep = Sweep(spec.name, timing, alarm, peers, sending, topics, asked, service, links, direct_links)
         self._inbox = Inbox(
             spec,
             handler,
@@ -124,12 +128,12 @@ class Router:
             asked=asked,
             service=service,
             links=links,
-            short_ways=short_ways,
+            direct_links=direct_links,
             alarm=alarm,
             drops=drops,
         )
         self.on_packet: Callable[[Path, Bytes, Bytes | None], None] = self._inbox.on_packet
-        short_ways.take, short_ways.drained = self.on_packet, self.on_drained
+        direct_links.take, direct_links.drained = self.on_packet, self.on_drained
         self.on_writable: Callable[[], None] = sending.on_writable  # for wires that tell of it by itself
 
         self._me = peers.known(node_id)
@@ -373,13 +377,18 @@ class Router:
         if peer != self._me.id:
             self.peers.forget(peer, "it was dropped")
 
-    def on_often(self, tell: Callable[[str], None]) -> None:
-        """Who hears of peers that are sent much, packet by packet."""
-        self.outbox.often = lambda peer: tell(peer.id) if self._short_ways.has_room(peer.id) else None
+    def on_frequent_peer(self, callback: Callable[[str], None] | None) -> None:
+        """Call `callback(peer)` when a direct link to a peer would pay off; None stops that."""
 
-    def shorten(self, peer: str, connection: socket.socket, cipher: Cipher | None, *, called: bool) -> None:
-        """Use this connection to a peer for small packets that travel alone."""
-        self._short_ways.open(peer, connection, cipher, called=called)
+        def on_frequent(peer: Peer) -> None:
+            if callback is not None and self._direct_links.has_room(peer.id):
+                callback(peer.id)
+
+        self.outbox.on_frequent = on_frequent
+
+    def add_direct_link(self, peer: str, connection: socket.socket, cipher: Cipher | None, *, initiator: bool) -> None:
+        """Use this connection as a direct link to a peer, or close it if there is no room."""
+        self._direct_links.open(peer, connection, cipher, initiator=initiator)
 
     def statistics(self) -> dict[str, Any]:
         """Counters since opening. Rates are for the reader to take; times are seconds."""
@@ -394,7 +403,7 @@ class Router:
             "in_flight": len(self._asked),
             "serving": len(self._service.works),
             "queued": sum(peer.queued() for peer in others),
-            "short_ways": len(self._short_ways),
+            "short_ways": len(self._direct_links),
             "links": sum(1 for peer in others if peer.path is not None),
             "subscribers": sum(1 for peer in others if peer.prefixes),
             "published": self._topics.published,
@@ -416,7 +425,7 @@ class Router:
         if self._delivery is not None:
             for peer in self.peers:
                 self._delivery.fail(peer, lambda: self._asked.error(fault))
-        self._short_ways.close()
+        self._direct_links.close()
         for peer in self.peers:
             peer.path = None  # leaves the short path of `request`
         self._wire.close()

@@ -14,13 +14,13 @@ import time
 from channels.alarm import Alarm
 from channels.asked import Asked
 from channels.beats import next_beat
+from channels.direct_link_pool import DirectLinkPool
 from channels.envelope import Cancel
 from channels.errors import Fault
 from channels.links import Links
 from channels.peers import Peer, Peers
 from channels.sending import Sending
 from channels.service import Service
-from channels.short_ways import ShortWays
 from channels.spec import Timing
 from channels.topics import Topics
 from channels.transport import ChannelName
@@ -42,7 +42,7 @@ class Sweep:
         asked: Asked,
         service: Service,
         links: Links,
-        short_ways: ShortWays,
+        direct_links: DirectLinkPool,
     ) -> None:
         self._name = name
         self._timing = timing
@@ -52,7 +52,7 @@ class Sweep:
         self._asked = asked
         self._service = service
         self._links = links
-        self._short_ways = short_ways
+        self._direct_links = direct_links
         self._alarm = alarm
         alarm.ring = self._sweep
         self._loop = asyncio.get_running_loop()
@@ -110,7 +110,7 @@ class Sweep:
         now = time.monotonic()
         self._housekeeping = None
         needed = self._peers.keep_house(now)
-        self._short_ways.sweep(now)
+        self._direct_links.sweep(now)
         self._service.widen()
         if self._topics.wanted():
             self._links.tell_subscriptions(now - self._timing.refresh_s)

@@ -15,7 +15,7 @@ import msgspec
 from channels.errors import Fault
 
 if TYPE_CHECKING:
-    from channels.line import Cipher
+    from channels.framed_tcp import Cipher
 
 ChannelName: TypeAlias = Literal["inference", "coordination", "telemetry", "real_time"]
 CHANNEL_NAMES: tuple[ChannelName, ...] = ("inference", "coordination", "telemetry", "real_time")
@@ -111,14 +111,14 @@ class Channel(Protocol):
         """Deliver what peers publish on `topic` and below it (prefix match); returns the way to stop."""
         ...
 
-    def on_often(self, tell: Callable[[str], None]) -> None:
-        """Call `tell(peer)` when a peer is sent much, packet by packet, and a short way would help."""
+    def on_frequent_peer(self, callback: Callable[[str], None] | None) -> None:
+        """Call `callback(peer)` when a direct link to a peer would pay off; None stops that."""
         ...
 
-    def shorten(self, peer: str, connection: socket.socket, cipher: Cipher | None, *, called: bool) -> None:
-        """Use this connection to a peer for small packets that travel alone, or close it. The peer does the same.
+    def add_direct_link(self, peer: str, connection: socket.socket, cipher: Cipher | None, *, initiator: bool) -> None:
+        """Use this connection as a direct link to a peer, or close it. The peer does the same.
 
-        Exactly one of the two has `called`, and both have the same `cipher`.
+        Exactly one of the two is the `initiator`, and both have the same `cipher`.
         """
         ...
 

@@ -39,7 +39,7 @@ _file: ContextVar[Mapping[str, Given]] = ContextVar("_file", default=MappingProx
 _name_of: ContextVar[Callable[[str], str]] = ContextVar("_name_of", default=lambda _: "argument")
 #: What the Config that is just made takes from file and environment.
 _below: ContextVar[Mapping[str, Given]] = ContextVar("_below", default=MappingProxyType({}))
-_SWITCHES = ("http", "page_edits", "spans", "insecure", "discover_models")
+_SWITCHES = ("http", "page_edits", "spans", "insecure", "discover_models", "direct_links")
 
 
 class Config(BaseSettings):
@@ -72,6 +72,7 @@ class Config(BaseSettings):
     key_file: the mesh's key (`meshnode keygen`). None: only a loopback address may be bound.
     certificate_file: this node's certificate, if the mesh asks for one. None: identity.cert in data_dir.
     insecure: 1: no encryption, even if there is a key. 2: not on a loopback address either.
+    direct_links: send small calls and replicated writes over direct TCP links, to peers that also enable them.
     gossip_profile, gossip_transport: how patient gossip is, and "tcp" where UDP is blocked; the same on every node.
     http_bind: the address on which HTTP listens. Whoever reaches it can read what this node knows. Changes take the
         token.
@@ -118,6 +119,7 @@ class Config(BaseSettings):
     task_timeout_s: float = Field(120.0, gt=0)
     gossip_profile: Literal["lan", "wan", "local"] = "lan"
     gossip_transport: Literal["udp", "tcp"] = "udp"
+    direct_links: bool = False
     http: bool = True
     http_bind: str = Field("127.0.0.1", min_length=1)
     token_file: Path | None = None

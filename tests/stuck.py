@@ -50,7 +50,6 @@ def _inside(node: Node) -> Iterator[str]:
     yield f"members: {[(member.name, member.state) for member in node.members()]}"
     yield f"state: {replication.status()}"
     yield from (_told(name, getattr(replication, name)) for name in WAITING)
-    yield _told("lines", getattr(replication._send, "__self__", None))
     for spec in CHANNELS:
         channel = parts.channels[spec.name]
         yield f"{spec.name}: {channel.statistics()}"

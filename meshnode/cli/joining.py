@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 Command = TypeVar("Command", bound=Callable[..., Any])
 
 #: What a client needs as its mesh has it.
-_SHARED = ("key_file", "bind", "insecure", "gossip_profile", "gossip_transport")
+_SHARED = ("key_file", "bind", "insecure", "gossip_profile", "gossip_transport", "direct_links")
 
 
 def own_node_options(to_do: str) -> Callable[[Command], Command]:

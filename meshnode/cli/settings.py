@@ -65,6 +65,12 @@ _OPTIONS = (
         "--gossip-transport", metavar="udp|tcp", help="Take tcp on every node if the network blocks UDP [udp]."
     ),
     click.option(
+        "--direct-links",
+        is_flag=True,
+        default=None,
+        help="Lower the latency of small calls and writes with direct TCP links.",
+    ),
+    click.option(
         "--bootstrap-expect",
         metavar="N",
         type=int,

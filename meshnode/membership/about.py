@@ -18,6 +18,7 @@ from consensus.machines.formats import FIRST
 TAG = "meshnode.release"
 _SILENT = "0.1.0"  # the release that tells nothing
 _LONGEST = 64
+_DIRECT_LINKS = "d"
 NOT_REACHED = "?"  # a home that is not the mesh, and of which this node does not know more yet
 
 
@@ -33,10 +34,13 @@ class About(msgspec.Struct, frozen=True):
     app: str = ""
     home: str = ""
     slots: int = 0
+    direct_links: bool = False
 
     def within(self, tags: Mapping[str, str]) -> dict[str, str]:
         """These tags, and this among them."""
         text = f"{self.release} {self.format} {self.app} {self.home} {self.slots or ''}"
+        if self.direct_links:
+            text += f" {_DIRECT_LINKS}"
         return {**tags, TAG: text.rstrip()}
 
 
@@ -48,7 +52,7 @@ def read_about(text: str) -> About:
     understood = int(known) if known.isascii() and known.isdecimal() else FIRST
     app, home, slots = (*rest[1:4], "", "", "")[:3]
     counted = int(slots) if slots.isascii() and slots.isdecimal() else 0
-    return About(release or _SILENT, max(FIRST, understood), app, home, counted)
+    return About(release or _SILENT, max(FIRST, understood), app, home, counted, rest[4:5] == [_DIRECT_LINKS])
 
 
 def without_about(tags: Mapping[str, str]) -> Mapping[str, str]:

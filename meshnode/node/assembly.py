@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from meshnode.calling import Calling
 from meshnode.controllers.service import Controllers
 from meshnode.demos import Demos
 from meshnode.door.reach import Reach
@@ -28,6 +27,7 @@ from meshnode.mesh import Member, MemberChange
 from meshnode.models.offers import EVENT
 from meshnode.models.service import Models
 from meshnode.node.binding import Bound, bind, record_of
+from meshnode.node.direct_links import LinkNegotiator
 from meshnode.node.directory import Directory
 from meshnode.node.dispatch import Dispatch
 from meshnode.node.events import NodeEvents
@@ -35,11 +35,9 @@ from meshnode.node.facade import NodeMesh
 from meshnode.node.home import Home
 from meshnode.node.parts import Parts
 from meshnode.node.roll_call import RollCall
-from meshnode.node.short_ways import ShortWays
 from meshnode.node.turning import turn_cache, turn_models, turn_workers
 from meshnode.node.work import Work
-from meshnode.replication.lines import Lines
-from meshnode.replication.messages import RAFT, REACHED, SUBMIT, SUBMITTED, SWITCH
+from meshnode.replication.messages import RAFT, REACHED, SUBMIT, SUBMITTED
 from meshnode.replication.service import Replication
 from meshnode.runtime.supervision import Supervisor
 from meshnode.security.opening import open_security
@@ -80,7 +78,11 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
         work = Work(self.app, config, self.mesh, self.spans)
         membership = self._membership(bound, work, secured)
         events = self._events(membership)
-        replication = self._replication(bound, self._calling(bound, is_secret=secured is not None))
+        if config.direct_links:
+            links = LinkNegotiator(self.mesh, bound.channels, bound.link_listener, encrypted=secured is not None)
+            self.stack.push_async_callback(links.close)
+            self.dispatch.on_left(links.peer_left)
+        replication = self._replication(bound)
         # A broken link is the first sign of a death: the probe that tells comes at once, not in its turn.
         self.dispatch.on_left(membership.doubt)
         self.dispatch.on_left(replication.lost)
@@ -182,27 +184,11 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
             events.on_query(name, listener)
         return events
 
-    def _calling(self, bound: Bound, *, is_secret: bool) -> Calling:
-        """How this node and others come to lines; channels have theirs from now on."""
-        calling = Calling(self.mesh, bound.lines, is_secret=is_secret)
-        short_ways = ShortWays(self.mesh, bound.channels, calling)
-        self.dispatch.on_left(short_ways.left)
-        calling.start()
-        self.stack.push_async_callback(calling.close)
-        short_ways.start()
-        return calling
-
-    def _replication(self, bound: Bound, calling: Calling) -> Replication:
+    def _replication(self, bound: Bound) -> Replication:
         channel = bound.channels["coordination"]
-        lines = Lines(
-            self.mesh,
-            channel.tell,
-            calling,
-            lost=lambda peer: replication.line_lost(peer),
-        )
         replication = Replication(
             self.mesh,
-            send=lines.tell,
+            send=channel.tell,
             is_linked=channel.is_linked,
             fail=self.fail,
             data_dir=self.config.data_dir,
@@ -218,10 +204,6 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
         }
         for command, receive in receivers.items():
             self.dispatch.serve_raw(command, receive)
-        self.dispatch.serve_raw(SWITCH, lines.switched)
-        self.dispatch.on_left(lambda peer: None if channel.is_linked(peer) else lines.left(peer))
-        lines.start(receivers)
-        self.stack.callback(lines.close)
         replication.serve()
         return replication
 

@@ -41,7 +41,7 @@ class Bound(msgspec.Struct, frozen=True):
 
     channels: Channels
     gossip: socket.socket
-    lines: socket.socket | None  # None: others can't call this node (`meshnode.replication.lines`)
+    link_listener: socket.socket | None  # None: this node accepts no direct links
     http_listener: socket.socket | None  # None: this node serves no HTTP
     http: str | None  # "host:port" of that, for this machine
 
@@ -63,22 +63,26 @@ async def bind(
         )
         stack.push_async_callback(channels.close)
         dispatch.attach(channels)
-        gossip, lines = _gossip_and_lines(config)
+        gossip, link_listener = _gossip_and_link_listener(config)
         stack.callback(gossip.close)
-        if lines is not None:
-            stack.callback(lines.close)
+        if link_listener is not None:
+            stack.callback(link_listener.close)
     listener = _listen(config, stack)
     return Bound(
-        channels, gossip, lines, listener, None if listener is None else http_address(config, listener.getsockname()[1])
+        channels,
+        gossip,
+        link_listener,
+        listener,
+        None if listener is None else http_address(config, listener.getsockname()[1]),
     )
 
 
-def _gossip_and_lines(config: Config) -> tuple[socket.socket, socket.socket | None]:
-    """Gossip's socket, and one for lines at the TCP port of the same number, unless that is another program's."""
+def _gossip_and_link_listener(config: Config) -> tuple[socket.socket, socket.socket | None]:
+    """Gossip's socket, and the listener for direct links on the same TCP port, if enabled and free."""
     port = config.port + GOSSIP if config.port else 0
     for tries_left in reversed(range(1 if port else PAIRS)):
         gossip = open_socket(config.bind, port, transport=config.gossip_transport)
-        if config.role != "node" or config.gossip_transport != "udp":
+        if not config.direct_links or config.role != "node" or config.gossip_transport != "udp":
             break
         with contextlib.suppress(AddressInUse, ConfigError):
             return gossip, open_socket(config.bind, gossip.getsockname()[1], transport="tcp")
@@ -107,7 +111,10 @@ def record_of(
         channels={name: advertised(name, address) for name, address in bound.channels.addresses.items()},
         http=bound.http or "",
         tags=About(
-            release=__version__, format=formats.NEWEST, home="" if config.variables_url is None else NOT_REACHED
+            release=__version__,
+            format=formats.NEWEST,
+            home="" if config.variables_url is None else NOT_REACHED,
+            direct_links=config.direct_links,
         ).within(_tags_of(config)),
         programs=programs,
         key=public_key,

@@ -19,9 +19,8 @@ A command's way:
                      -> a follower -> its disk -> reply
                      -> up to 20 ms later the others, whatever has gathered
 
-Processor time is what bounds the rate, and wake-ups are what a write alone waits for. So nodes that say much to each
-other do so by lines of their own, without the threads of a channel (`lines`), and whatever comes together goes
-together: the writes of one tick are one request, one proposal, one message to each follower, one frame with one sync in
+Processor time is what bounds the rate, and wake-ups are what a write alone waits for. So concurrent work is
+batched: the writes of one tick are one request, one proposal, one message to each follower, one frame with one sync in
 the log, and one answer. Writes that only set a value are one entry, held by columns.
 
     client      A write alone leaves at once. Beside others few wait to go together (`submission`). Requests and answers

@@ -46,7 +46,6 @@ class Mesh:
         self.kind = kind
         self.network = Network(seed=1)
         self.nodes: dict[str, FourChannels] = {}
-        self.lines = 0  # that there have been
         self.unhandled: list[dict[str, Any]] = []
         asyncio.get_running_loop().set_exception_handler(lambda _, context: self.unhandled.append(context))
         self.codec: Codec | None = JsonCodec() if kind == "json" else None
@@ -69,8 +68,8 @@ class Mesh:
             node = await open_channels(
                 node_id, handler=handler, limits=limits, timing=timing, codec=self.codec, **options
             )
-        if self.kind == "lines":
-            self._give_lines(node)
+        if self.kind == "direct":
+            self._add_direct_links(node)
         if introduce:
             for other_id, other in self.nodes.items():
                 if other_id != node_id:
@@ -79,8 +78,8 @@ class Mesh:
         self.nodes[node_id] = node
         return node
 
-    def _give_lines(self, node: FourChannels) -> None:
-        """From the first packet on, whoever has a link has a line beside it."""
+    def _add_direct_links(self, node: FourChannels) -> None:
+        """From the first packet on, every ZeroMQ connection has a direct link beside it."""
         for name in node.addresses:
             peers = node[name].peers
             peers._ready = partial(self._linked, node, name, peers._ready)
@@ -88,22 +87,21 @@ class Mesh:
     def _linked(self, node: FourChannels, name: ChannelName, ready: Callable[[Peer], None], peer: Peer) -> None:
         ready(peer)
         other = self.nodes.get(peer.id)
-        if other is None or not other[name]._short_ways.has_room(node.node_id):
+        if other is None or not other[name]._direct_links.has_room(node.node_id):
             return  # its turn comes when it has the link, too
         with socket.create_server(("127.0.0.1", 0)) as listener:
             here = socket.create_connection(listener.getsockname())
-            node[name].shorten(peer.id, here, None, called=True)
-            other[name].shorten(node.node_id, listener.accept()[0], None, called=False)
-        self.lines += 1
+            node[name].add_direct_link(peer.id, here, None, initiator=True)
+            other[name].add_direct_link(node.node_id, listener.accept()[0], None, initiator=False)
 
     async def close(self) -> None:
         await asyncio.gather(*(node.close() for node in self.nodes.values()))
         assert self.unhandled == []  # nothing a peer sends may reach the loop as an exception
 
 
-@pytest.fixture(params=["zeromq", "lines", "memory", "json"])
+@pytest.fixture(params=["zeromq", "direct", "memory", "json"])
 async def mesh(request: pytest.FixtureRequest) -> AsyncIterator[Mesh]:
-    """A mesh over ZeroMQ, the same with lines beside it, over memory, and over ZeroMQ with another codec."""
+    """A mesh over ZeroMQ, the same with direct links, over memory, and over ZeroMQ with another codec."""
     mesh = Mesh(request.param)
     yield mesh
     await mesh.close()

@@ -19,6 +19,7 @@ from tests.simulation.membership import make_record
     [
         About("0.1.0"),
         About("0.2.0", 3),
+        About("0.3.0", 3, direct_links=True),
         About("0.2.0", 3, "5be0c1d2a9f4"),
         About("0.3.0", 3, "5be0c1d2a9f4", "c0ffee"),
         About("0.3.0", 3, "", "?"),

@@ -1,4 +1,4 @@
-"""A line beside the path of a channel, over real sockets: whatever becomes of it, nothing above it notices."""
+"""A link beside the path of a channel, over real sockets: whatever becomes of it, nothing above it notices."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 from hypothesis import given
 from hypothesis import strategies as st
 
-from channels import outbox, short_ways
+from channels import direct_link_pool, outbox
+from channels.direct_link import MAX_BUFFERED, SPAN, DirectLink, ReorderBuffer
 from channels.errors import Unreachable
-from channels.line import Line
+from channels.framed_tcp import FramedConnection
 from channels.router import Router
-from channels.short_way import EARLY, SPAN, Arrivals, ShortWay
 from channels.transport import ChannelName, Incoming
 from tests.channels.conftest import Mesh
 from tests.waiting import until
@@ -46,35 +46,35 @@ class Two:
         await self.gate.wait()
         return body
 
-    async def shorten(self, name: ChannelName = "inference", key: bytes = b"") -> tuple[ShortWay, ShortWay]:
-        """A short way between the two, as each has it."""
+    async def add_direct_link(self, name: ChannelName = "inference", key: bytes = b"") -> tuple[DirectLink, DirectLink]:
+        """A direct link between the two, as each has it."""
         await self.a[name].request("b", "link", b"")
         with socket.create_server(("127.0.0.1", 0)) as listener:
             here = socket.create_connection(listener.getsockname())
             there = listener.accept()[0]
         for node, peer, end in ((self.a, "b", here), (self.b, "a", there)):
-            node[name].shorten(peer, end, ChaCha20Poly1305(key) if key else None, called=end is here)
-        return way_of(self.a[name], "b"), way_of(self.b[name], "a")
+            node[name].add_direct_link(peer, end, ChaCha20Poly1305(key) if key else None, initiator=end is here)
+        return link_of(self.a[name], "b"), link_of(self.b[name], "a")
 
     def count(self, name: ChannelName = "inference") -> int:
         return self.a[name].statistics()["short_ways"] + self.b[name].statistics()["short_ways"]
 
 
-def way_of(channel: Router, peer: str) -> ShortWay:
+def link_of(channel: Router, peer: str) -> DirectLink:
     known = channel.peers.get(peer)
     assert known is not None
-    assert known.short_way is not None
-    return known.short_way
+    assert known.direct_link is not None
+    return known.direct_link
 
 
-def line_of(way: ShortWay) -> Line:
-    return way._line
+def tcp_of(way: DirectLink) -> FramedConnection:
+    return way._tcp
 
 
-def cut(way: ShortWay) -> None:
+def cut(way: DirectLink) -> None:
     """The network ends its line."""
     with suppress(OSError):  # on a very busy machine it may have been given up
-        line_of(way)._connection.shutdown(socket.SHUT_RDWR)
+        tcp_of(way)._connection.shutdown(socket.SHUT_RDWR)
 
 
 @pytest.fixture
@@ -86,30 +86,30 @@ async def two() -> AsyncIterator[Two]:
 
 
 @pytest.mark.parametrize("key", [b"", bytes(32)], ids=["plain", "sealed"])
-async def test_lone_calls_take_the_line_and_large_ones_the_path(two: Two, key: bytes) -> None:
-    way, _ = await two.shorten(key=key)
+async def test_lone_calls_take_the_link_and_large_ones_the_path(two: Two, key: bytes) -> None:
+    way, _ = await two.add_direct_link(key=key)
     channel = two.a["inference"]
     for number in range(20):
         assert await channel.request("b", "echo", b"%d" % number) == b"%d" % number
-    by_line = line_of(way).count
+    by_line = tcp_of(way).count
     assert by_line >= 38  # all but the first packet of each side
     large = bytes(3_000_000)
     answers = await asyncio.gather(
         *(channel.request("b", "echo", large if number % 50 == 0 else b"%d" % number) for number in range(300))
     )
     assert [len(answer) for answer in answers] == [len(large) if n % 50 == 0 else len(str(n)) for n in range(300)]
-    assert line_of(way).count < by_line + 600
+    assert tcp_of(way).count < by_line + 600
     assert two.count() == 2
 
 
-async def test_order_holds_while_lines_come_and_go(two: Two) -> None:
+async def test_order_holds_while_links_come_and_go(two: Two) -> None:
     """Of what coordination is told: once, in order, by whichever way."""
     channel, sent = two.a["coordination"], 0
-    ways: list[ShortWay] = []
+    ways: list[DirectLink] = []
     await channel.request("b", "link", b"")
     for turn in range(60):
         if turn % 20 == 5:
-            ways.append((await two.shorten("coordination"))[0])
+            ways.append((await two.add_direct_link("coordination"))[0])
         if turn % 20 == 15:
             cut(ways[-1])
         for size in (0, 20_000, 0, 0, 40_000, 0):
@@ -118,20 +118,20 @@ async def test_order_holds_while_lines_come_and_go(two: Two) -> None:
             if turn % 3:
                 await asyncio.sleep(0)  # a packet of its own
     await until(lambda: len(two.heard) >= sent, "all of them")
-    assert all(line_of(way).count > 10 for way in ways)
+    assert all(tcp_of(way).count > 10 for way in ways)
     assert [int(body.rstrip(b"\0")) for body in two.heard] == list(range(sent))
 
 
-async def test_a_call_is_answered_once_though_its_line_is_lost(two: Two) -> None:
-    way, _ = await two.shorten()
+async def test_a_call_is_answered_once_though_its_link_is_lost(two: Two) -> None:
+    way, _ = await two.add_direct_link()
     await two.a["inference"].request("b", "link", b"")
     two.gate.clear()
-    two.b["inference"]._short_ways._tell = lambda _: None  # a does not know yet that b has them
+    two.b["inference"]._direct_links._send_ack = lambda _: None  # a does not know yet that b has them
     calls = []
     for number in range(5):
         calls.append(asyncio.ensure_future(two.a["inference"].request("b", "late", b"%d" % number)))
         await until(lambda count=number + 1: len(two.heard) == count, "the call")
-    assert way._unseen  # will be sent again
+    assert way._unacked  # will be sent again
     cut(way)
     await until(lambda: two.count() == 0, "both to notice")
     two.gate.set()
@@ -139,8 +139,8 @@ async def test_a_call_is_answered_once_though_its_line_is_lost(two: Two) -> None
     assert two.heard == [b"0", b"1", b"2", b"3", b"4"]
 
 
-async def test_a_call_by_the_line_fails_as_ever_when_the_peer_is_lost(two: Two) -> None:
-    way, _ = await two.shorten()
+async def test_a_call_by_the_link_fails_as_ever_when_the_peer_is_lost(two: Two) -> None:
+    way, _ = await two.add_direct_link()
     await two.a["inference"].request("b", "link", b"")
     two.gate.clear()
     call = asyncio.ensure_future(two.a["inference"].request("b", "late", b"x"))
@@ -148,39 +148,53 @@ async def test_a_call_by_the_line_fails_as_ever_when_the_peer_is_lost(two: Two) 
     await two.b.close()
     with pytest.raises(Unreachable):
         await call
-    assert line_of(way)._is_closed
+    assert tcp_of(way)._is_closed
     assert two.a["inference"].statistics()["short_ways"] == 0
 
 
-async def test_the_last_answers_arrive_though_their_line_is_closed(two: Two) -> None:
-    await two.shorten()
+async def test_the_last_answers_arrive_though_their_link_is_closed(two: Two) -> None:
+    await two.add_direct_link()
     channel = two.a["inference"]
     await channel.request("b", "link", b"")
     two.gate.clear()
     call = asyncio.ensure_future(channel.request("b", "late", b"x"))
     await until(lambda: two.heard, "the call")
-    way = way_of(two.b["inference"], "a")
-    line_of(way).send = lambda _kind, _body: True  # type: ignore[method-assign]  # the network loses it
+    way = link_of(two.b["inference"], "a")
+    tcp_of(way).send = lambda _kind, _body: True  # type: ignore[method-assign]  # the network loses it
     two.gate.set()
-    await until(lambda: way._unseen, "the answer to leave")
+    await until(lambda: way._unacked, "the answer to leave")
     closing = asyncio.ensure_future(two.b.close())
     assert await call == b"x"
     await closing
 
 
-async def test_what_a_line_holds_up_goes_by_the_path(two: Two, monkeypatch: pytest.MonkeyPatch) -> None:
-    _, there = await two.shorten()
+async def test_what_a_link_holds_up_goes_by_the_path(two: Two, monkeypatch: pytest.MonkeyPatch) -> None:
+    _, there = await two.add_direct_link()
     assert await two.a["inference"].request("b", "echo", b"1") == b"1"
-    monkeypatch.setattr(short_ways, "LATE_S", 0.1)
-    asyncio.get_running_loop().remove_reader(line_of(there)._descriptor)  # nobody reads it there any more
+    monkeypatch.setattr(direct_link_pool, "ACK_TIMEOUT_S", 0.1)
+    asyncio.get_running_loop().remove_reader(tcp_of(there)._descriptor)  # nobody reads it there any more
     calls = [two.a["inference"].request("b", "echo", b"%d" % number) for number in range(2, 200)]
     assert await asyncio.gather(*calls) == [b"%d" % number for number in range(2, 200)]
     assert two.heard == [b"%d" % number for number in range(1, 200)]
 
 
-async def test_a_damaged_packet_costs_the_line_and_nothing_else(two: Two) -> None:
-    way, _ = await two.shorten()
-    line = line_of(way)
+async def test_a_peer_learns_over_zeromq_that_a_link_was_closed(two: Two, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(direct_link_pool, "ACK_TIMEOUT_S", 3600.0)
+    monkeypatch.setattr(direct_link_pool, "IDLE_TIMEOUT_S", 3600.0)
+    here, there = await two.add_direct_link("coordination")
+    channel = two.a["coordination"]
+    await channel.request("b", "link", b"")
+    asyncio.get_running_loop().remove_reader(tcp_of(there)._descriptor)  # as if a firewall dropped even the FIN
+    assert channel.tell("b", "event", b"in flight")
+    await until(lambda: here._unacked, "the event to leave")
+    cut(here)
+    await until(lambda: two.count("coordination") == 0 and two.heard, "both ends to close")
+    assert two.heard == [b"in flight"]
+
+
+async def test_a_damaged_packet_costs_the_link_and_nothing_else(two: Two) -> None:
+    way, _ = await two.add_direct_link()
+    line = tcp_of(way)
     send = line.send
 
     def damage(kind: int, body: bytes) -> bool:
@@ -194,25 +208,25 @@ async def test_a_damaged_packet_costs_the_line_and_nothing_else(two: Two) -> Non
     await until(lambda: two.count() == 0, "its end")
 
 
-async def test_a_line_that_rests_is_closed_and_one_in_use_is_not(two: Two, monkeypatch: pytest.MonkeyPatch) -> None:
-    await two.shorten()
+async def test_a_link_that_rests_is_closed_and_one_in_use_is_not(two: Two, monkeypatch: pytest.MonkeyPatch) -> None:
+    await two.add_direct_link()
     for _ in range(20):
         await two.a["inference"].request("b", "echo", b"")
         await asyncio.sleep(0.01)
     assert two.count() == 2
-    monkeypatch.setattr(short_ways, "REST_S", 0.2)
+    monkeypatch.setattr(direct_link_pool, "IDLE_TIMEOUT_S", 0.2)
     await until(lambda: two.count() == 0, "its end")
     assert await two.a["inference"].request("b", "echo", b"again") == b"again"
 
 
-async def test_who_waits_long_for_an_answer_keeps_the_line(two: Two, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_who_waits_long_for_an_answer_keeps_the_link(two: Two, monkeypatch: pytest.MonkeyPatch) -> None:
     """The peer says that it has the call, long before it answers."""
-    way, _ = await two.shorten()
+    way, _ = await two.add_direct_link()
     await two.a["inference"].request("b", "echo", b"1")
-    monkeypatch.setattr(short_ways, "LATE_S", 60.0)
+    monkeypatch.setattr(direct_link_pool, "ACK_TIMEOUT_S", 60.0)
     two.gate.clear()
     call = asyncio.ensure_future(two.a["inference"].request("b", "late", b"2"))
-    await until(lambda: not way._unseen, "word of it")
+    await until(lambda: not way._unacked, "word of it")
     assert not call.done()
     two.gate.set()
     assert await call == b"2"
@@ -222,19 +236,19 @@ async def test_there_are_only_so_many_and_only_to_peers_that_are_linked(
     two: Two, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     often: list[str] = []
-    two.a["inference"].on_often(often.append)
+    two.a["inference"].on_frequent_peer(often.append)
     here, there = socket.socketpair()
     with there:
-        two.a["inference"].shorten("b", here, None, called=True)  # no link yet
+        two.a["inference"].add_direct_link("b", here, None, initiator=True)  # no link yet
         assert there.recv(1) == b""
-    monkeypatch.setattr(outbox, "OFTEN", 2)
+    monkeypatch.setattr(outbox, "FREQUENT_PACKETS", 2)
     while not often:
         await two.a["inference"].request("b", "echo", b"")
     assert often == ["b"]
-    monkeypatch.setattr(short_ways, "MOST", 0)
+    monkeypatch.setattr(direct_link_pool, "MAX_LINKS", 0)
     here, there = socket.socketpair()
     with there:
-        two.a["inference"].shorten("b", here, None, called=True)
+        two.a["inference"].add_direct_link("b", here, None, initiator=True)
         assert there.recv(1) == b""
     assert two.count() == 0
 
@@ -246,7 +260,7 @@ stretches = st.tuples(st.integers(0, 3), st.lists(st.booleans(), max_size=20))
 @given(st.lists(stretches, max_size=4), st.randoms(use_true_random=False))
 def test_packets_of_two_ways_are_taken_in_their_order_and_once(sent: list[tuple[int, list[bool]]], random: Any) -> None:
     numbers = count()
-    path: list[tuple[int, int]] = []  # the place and the number of each packet; no place: 0; a line ends: -1, and which
+    path: list[tuple[int, int]] = []  # the place and the number of each packet; no place: 0; a link ends: -1, and which
     lines: list[list[tuple[int, int]]] = []
     for turn, (alone, ways) in enumerate(sent):
         path += [(0, next(numbers)) for _ in range(alone)]
@@ -255,30 +269,30 @@ def test_packets_of_two_ways_are_taken_in_their_order_and_once(sent: list[tuple[
         path += [*(packet for packet in packets if packet not in lines[turn]), (-1, turn)]
     path.append((0, next(numbers)))
     by_line = [list(line) for line in lines]
-    arrivals: Arrivals[int] = Arrivals()
+    arrivals: ReorderBuffer[int] = ReorderBuffer()
     taken: list[int] = []
     while path:
         place, number = random.choice([way for way in (path, *lines) if way]).pop(0)
         if place < 0:
-            path = [packet for packet in by_line[number] if packet[0] > arrivals.taken] + path  # sent again
+            path = [packet for packet in by_line[number] if packet[0] > arrivals.delivered] + path  # sent again
             del lines[number][random.randint(0, len(lines[number])) :]  # lost with the line
         else:
-            taken += arrivals.take(place, number, 1) if place else [*arrivals.rest(), number]
+            taken += arrivals.add(place, number, 1) if place else [*arrivals.flush(), number]
     assert taken == list(range(next(numbers)))
 
 
 def test_what_never_comes_holds_nothing_up_for_good() -> None:
-    arrivals: Arrivals[int] = Arrivals()
-    assert list(arrivals.take(SPAN + 1, 1, 1)) == [1]
-    assert not arrivals.take(SPAN + 3, 3, 1)
-    assert not arrivals.take(2 * SPAN + 2, 12, 1)
-    assert arrivals.take(2 * SPAN + 1, 11, 1) == [3, 11, 12]  # a new line: the place between won't be filled
-    assert not arrivals.take(2 * SPAN + 4, 14, 1)
-    assert not arrivals.take(3 * SPAN + 2, 22, 1)
-    assert list(arrivals.rest()) == [14]
-    assert not arrivals.take(2 * SPAN + 4, 14, 1)
-    assert list(arrivals.take(3 * SPAN + 1, 21, 1)) == [21, 22]
-    for place in range(EARLY + 1):
-        assert not arrivals.are_too_many()
-        arrivals.take(4 * SPAN + place + 2, place, 1)
-    assert arrivals.are_too_many()
+    arrivals: ReorderBuffer[int] = ReorderBuffer()
+    assert list(arrivals.add(SPAN + 1, 1, 1)) == [1]
+    assert not arrivals.add(SPAN + 3, 3, 1)
+    assert not arrivals.add(2 * SPAN + 2, 12, 1)
+    assert arrivals.add(2 * SPAN + 1, 11, 1) == [3, 11, 12]  # a new line: the place between won't be filled
+    assert not arrivals.add(2 * SPAN + 4, 14, 1)
+    assert not arrivals.add(3 * SPAN + 2, 22, 1)
+    assert list(arrivals.flush()) == [14]
+    assert not arrivals.add(2 * SPAN + 4, 14, 1)
+    assert list(arrivals.add(3 * SPAN + 1, 21, 1)) == [21, 22]
+    for place in range(MAX_BUFFERED + 1):
+        assert not arrivals.is_overfull()
+        arrivals.add(4 * SPAN + place + 2, place, 1)
+    assert arrivals.is_overfull()

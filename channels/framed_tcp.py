@@ -1,13 +1,10 @@
-"""A line: one TCP connection to a peer, driven by the loop itself, for messages that somebody waits for one by one.
+"""A framed TCP connection driven by the event loop: the carrier of a direct link (`channels.direct_link`).
 
-ZeroMQ hands each packet to a thread of its own, at both ends. Where much travels that costs little; a message that
-travels alone waits for those threads to wake up: there and back it takes five times as long as on a line, and five
-times the processor time. A line has none of what a channel does for its messages: no deadlines, no statistics, no
-chunks. It keeps their order, and loses those that were under way when it ends.
+It keeps frames in order and loses those in flight when it closes. Deadlines, statistics and chunking are the channel's.
 
     length (4 bytes, little-endian) | kind (1 byte) | body
 
-With a key, kind and body are sealed by ChaCha20-Poly1305 (RFC 8439), under a nonce that counts each side's frames.
+With a key, kind and body are encrypted with ChaCha20-Poly1305 (RFC 8439); the nonce counts each side's frames.
 """
 
 from __future__ import annotations
@@ -16,48 +13,47 @@ import asyncio
 import socket
 import sys
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Protocol
 
 from channels.socket import hear_first, hear_no_more
 
-#: A frame beyond this is none of ours.
-LARGEST = 8 << 20
-#: What waits for a peer that takes nothing; beyond it, messages are dropped.
-WAITING = 8 << 20
-#: A peer that acknowledges nothing for so long is not reached by this way any more. (Linux only.)
-SILENCE_MS = 1500
-#: What is read at once: little, unless much comes by an urgent line. Memory for much may come from the system each
-#: time, and go back, which takes longer than all the rest.
+#: A longer frame is a protocol error.
+MAX_FRAME_BYTES = 8 << 20
+#: Send buffer for a peer that is not reading; further frames are refused.
+MAX_UNSENT_BYTES = 8 << 20
+#: The connection fails if TCP gets no acknowledgement for this long (Linux only).
+ACK_TIMEOUT_MS = 1500
+#: Read sizes. Only a busy urgent connection uses the large one: its buffer may be mapped and unmapped on every read,
+#: which costs more than the rest of the work.
 _READ, _READ_MUCH = 16 << 10, 256 << 10
 
 
 class Cipher(Protocol):
-    """What seals; `cryptography`'s ChaCha20Poly1305 is one."""
+    """An AEAD cipher, such as `cryptography`'s ChaCha20Poly1305."""
 
     def encrypt(self, nonce: bytes, data: bytes, associated_data: bytes | None) -> bytes:
-        """Seal."""
+        """Encrypt and authenticate."""
         ...
 
     def decrypt(self, nonce: bytes, data: bytes, associated_data: bytes | None) -> bytes:
-        """Open; raises what is not sealed so."""
+        """Decrypt; raises if authentication fails."""
         ...
 
 
-class Line:
-    """A connection that is up, and all its socket's from now on. Nothing is read before `listen`.
+class FramedConnection:
+    """Owns a connected socket. Nothing is read before `listen`.
 
-    `ended()` is called once, from the loop, when the other side or the network ends it; not after `close`. Exactly one
-    of the two sides `called`.
+    `ended()` is called once, from the loop, when the peer or the network closes the connection; never after `close`.
+    Exactly one side is the `initiator`.
     """
 
     def __init__(
-        self, connection: socket.socket, ended: Callable[[], None], *, called: bool, cipher: Cipher | None = None
+        self, connection: socket.socket, ended: Callable[[], None], *, initiator: bool, cipher: Cipher | None = None
     ) -> None:
         connection.setblocking(False)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if sys.platform == "linux":
-            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, SILENCE_MS)
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, ACK_TIMEOUT_MS)
         self._connection = connection
         self._descriptor = connection.fileno()
         self._loop = asyncio.get_running_loop()
@@ -66,8 +62,8 @@ class Line:
         self._read_bytes = self._read_most = _READ
         self._ended = ended
         self._cipher = cipher
-        self._sent, self._received = (0, 1) if called else (1, 0)  # nonces; each side's are odd or even
-        self.unsent = bytearray()  # for a peer that takes nothing more just now
+        self._sent, self._received = (0, 1) if initiator else (1, 0)  # nonces; each side's are odd or even
+        self.unsent = bytearray()  # bytes that the socket has not accepted yet
         self._part = bytearray()  # of a frame that has not come whole
         self._missing = 0  # bytes until it has
         self._is_closed = False
@@ -76,9 +72,9 @@ class Line:
     def listen(
         self, take: Callable[[int, bytes], None], drained: Callable[[], None] | None = None, *, urgent: bool = True
     ) -> None:
-        """Hand `take` the kind and body of each message from now on, those that came before included.
+        """Pass the kind and body of each frame to `take`, including frames that have already arrived.
 
-        `drained()` is called after all that came at once. urgent: bulk on this loop gives way to it.
+        `drained()` is called after each read. urgent: bulk traffic on this loop yields to this connection.
         """
         if not self._is_closed:
             self._take, self._drained = take, drained
@@ -88,8 +84,8 @@ class Line:
                 hear_first(self._loop, self._descriptor)
 
     def send(self, kind: int, body: bytes) -> bool:
-        """Send at once; False if it was dropped, for the peer takes nothing or the line has ended."""
-        if self._is_closed or len(self.unsent) > WAITING:
+        """Send immediately. Returns False if the send buffer is full or the connection is closed."""
+        if self._is_closed or len(self.unsent) > MAX_UNSENT_BYTES:
             return False
         if self._cipher is None:
             frame = b"%b%c%b" % ((len(body) + 1).to_bytes(4, "little"), kind, body)
@@ -106,7 +102,7 @@ class Line:
         except (BlockingIOError, InterruptedError):
             sent = 0
         except OSError:
-            self._loop.call_soon(self._end)  # who sends is in the middle of something
+            self._loop.call_soon(self._end)  # deferred, to avoid re-entering the sender
             return False
         if sent < len(frame):
             self.unsent += frame[sent:]
@@ -114,7 +110,7 @@ class Line:
         return True
 
     def close(self) -> None:
-        """End it."""
+        """Close the connection."""
         if not self._is_closed:
             self._is_closed = True
             hear_no_more(self._loop, self._descriptor)
@@ -166,7 +162,7 @@ class Line:
         while size - at >= 4:
             end = at + 4 + int.from_bytes(data[at : at + 4], "little")
             if end > size:
-                if end - at > LARGEST:
+                if end - at > MAX_FRAME_BYTES:
                     self._end()
                     return
                 self._missing = end - size
@@ -175,7 +171,7 @@ class Line:
             if self._cipher is not None:
                 try:
                     frame = self._cipher.decrypt(self._received.to_bytes(12, "little"), frame, None)
-                except Exception:  # it was changed on the way
+                except Exception:  # modified in transit
                     self._end()
                     return
                 self._received += 2
@@ -192,36 +188,9 @@ class Line:
 
 
 def cipher_for(key: bytes) -> Cipher | None:
-    """What seals a line with 32 bytes that both sides know; without any it stays open."""
+    """The cipher for a shared 32-byte key, or None for an empty key."""
     if not key:
         return None
     from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 
     return ChaCha20Poly1305(key)
-
-
-async def receive_exactly(connection: socket.socket, size: int) -> bytes:
-    """The first bytes of a connection. Raises OSError if it ends before."""
-    loop, received = asyncio.get_running_loop(), b""
-    while len(received) < size:
-        some = await loop.sock_recv(connection, size - len(received))
-        if not some:
-            raise ConnectionResetError("it ended before it had begun")
-        received += some
-    return received
-
-
-async def connect(host: str, port: int, hello: bytes) -> socket.socket:
-    """A connection whose first bytes are `hello`. Raises OSError."""
-    loop = asyncio.get_running_loop()
-    (family, _, _, _, address), *_ = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    connection = socket.socket(family, socket.SOCK_STREAM)
-    try:
-        connection.setblocking(False)
-        await loop.sock_connect(connection, address)
-        await loop.sock_sendall(connection, hello)
-    except BaseException:
-        with suppress(OSError):
-            connection.close()
-        raise
-    return connection

@@ -9,8 +9,8 @@ from collections.abc import AsyncIterator
 import pytest
 from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 
-from channels import line as lines
-from channels.line import Line
+from channels import framed_tcp
+from channels.framed_tcp import FramedConnection
 from tests.waiting import until
 
 Message = tuple[int, bytes]
@@ -25,8 +25,8 @@ class Ends:
         self.heard: list[Message] = []
         cipher = ChaCha20Poly1305(key) if key else None
         here, there = self.sockets
-        self.here = Line(here, lambda: self.ended.append("here"), called=True, cipher=cipher)
-        self.there = Line(there, lambda: self.ended.append("there"), called=False, cipher=cipher)
+        self.here = FramedConnection(here, lambda: self.ended.append("here"), initiator=True, cipher=cipher)
+        self.there = FramedConnection(there, lambda: self.ended.append("there"), initiator=False, cipher=cipher)
 
     def listen(self) -> None:
         self.there.listen(lambda kind, body: self.heard.append((kind, body)))
@@ -82,7 +82,7 @@ async def test_the_end_of_one_side_is_told_to_the_other_once(ends: Ends) -> None
 
 
 async def test_who_takes_nothing_is_sent_no_more_than_may_wait(ends: Ends, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lines, "WAITING", 1 << 20)
+    monkeypatch.setattr(framed_tcp, "MAX_UNSENT_BYTES", 1 << 20)
     sent = 0
     while ends.here.send(0, bytes(100_000)):
         sent += 1
@@ -93,14 +93,14 @@ async def test_who_takes_nothing_is_sent_no_more_than_may_wait(ends: Ends, monke
 
 
 @pytest.mark.parametrize("ends", [bytes(32)], indirect=True)
-async def test_what_was_changed_on_the_way_ends_a_sealed_line(ends: Ends) -> None:
+async def test_what_was_changed_on_the_way_ends_a_sealed_link(ends: Ends) -> None:
     ends.listen()
     ends.sockets[0].send((20).to_bytes(4, "little") + bytes(20))
     await until(lambda: ends.ended, "the end")
     assert (ends.ended, ends.heard) == (["there"], [])
 
 
-async def test_a_frame_of_absurd_length_ends_the_line(ends: Ends) -> None:
+async def test_a_frame_of_absurd_length_ends_the_link(ends: Ends) -> None:
     ends.listen()
     ends.sockets[0].send(b"\xff" * 50)
     await until(lambda: ends.ended, "the end")
