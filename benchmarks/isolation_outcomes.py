@@ -78,7 +78,7 @@ def percentile(rounds: Sequence[Sequence[float]], quantile: float) -> float:
 
 @dataclass(frozen=True)
 class Ratio:
-    """How many times as long as on idle channels, and between what it lies in nine of ten resamples."""
+    """A ratio of latencies, with its 90 % bootstrap interval."""
 
     value: float
     low: float
@@ -88,13 +88,13 @@ class Ratio:
         return f"{self.value:.1f} ({self.low:.1f} to {self.high:.1f})"
 
 
-def times_idle(outcome: Outcome, idle: Outcome, probe: str, quantile: float = 0.99) -> Ratio:
+def latency_ratio(outcome: Outcome, baseline: Outcome, probe: str, quantile: float = 0.99) -> Ratio:
     """The ratio of percentiles; the interval by drawing whole rounds, of both, with replacement (bootstrap).
 
     Rounds are drawn and not probes, for the probes of one round share its luck.
     """
     chance = random.Random(1)
-    mine, theirs = outcome.round_trips[probe], idle.round_trips[probe]
+    mine, theirs = outcome.round_trips[probe], baseline.round_trips[probe]
     drawn = sorted(
         percentile(chance.choices(mine, k=len(mine)), quantile)
         / percentile(chance.choices(theirs, k=len(theirs)), quantile)
@@ -121,7 +121,7 @@ def table(outcomes: Outcomes) -> str:
             cells = [flood.title, arm]
             for probe in PROBES:
                 cells.append(" / ".join(f"{one.at(probe, quantile) * 1e3:.2f}" for quantile in (0.5, 0.99, 0.999)))
-                cells.append("" if flood is IDLE else str(times_idle(one, idle, probe)))
+                cells.append("" if flood is IDLE else str(latency_ratio(one, idle, probe)))
             cells.append(f"{statistics.median(one.moved) / 1e6:,.0f}" if flood.kind else "")
             lost = one.lost.get("telemetry", 0) / one.offered if flood.kind == "telemetry" else 0.0
             cells.append(", ".join(str(one.lost[kind]) for kind in (*PROBES, "inference")) + f", {max(0.0, lost):.0%}")
@@ -132,27 +132,10 @@ def table(outcomes: Outcomes) -> str:
 
 
 def verdict(outcomes: Outcomes) -> str:
-    """The two ratios that matter, at their worst: the channels under any flood, and the shared socket under bulk."""
+    """Each urgent channel's p99 over one shared socket, divided by its p99 over the four channels, per flood."""
     lines = []
-    for probe in PROBES:
-        floods = [
-            (times_idle(outcomes["B", flood.title], outcomes["B", IDLE.title], probe), flood) for flood in FLOODS[1:]
-        ]
-        worst, flood = max(floods, key=lambda one: one[0].value)
-        shared = {
-            flood.title: times_idle(outcomes["A", flood.title], outcomes["A", IDLE.title], probe)
-            for flood in FLOODS
-            if flood.kind == "inference"
-        }
-        lines.append(
-            f"{probe}: p99 over the four channels is at worst {worst}x idle, under {flood.title} (reach: 2x); over one "
-            f"shared socket " + ", ".join(f"{ratio}x under {title}" for title, ratio in shared.items()) + " (10x)"
-        )
-        beside = {
-            title: outcomes["A", title].at(probe, 0.99) / outcomes["B", title].at(probe, 0.99) for title in shared
-        }
-        lines.append(
-            f"{probe}: the shared socket's p99 is "
-            + ", ".join(f"{times:.1f} times that of the four channels under {title}" for title, times in beside.items())
-        )
+    for flood in FLOODS[1:]:
+        shared, separate = outcomes["A", flood.title], outcomes["B", flood.title]
+        ratios = ", ".join(f"{probe} {latency_ratio(shared, separate, probe)}" for probe in PROBES)
+        lines.append(f"{flood.title}: p99 of one shared socket / four channels: {ratios}")
     return "\n".join(lines)

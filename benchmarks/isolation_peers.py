@@ -1,6 +1,6 @@
 """One side of the isolation benchmark, a process of its own.
 
-`python -m benchmarks.isolation_peers ARM serve` prints its addresses, one of them for lines. `… ARM probe ADDRESSES`
+`python -m benchmarks.isolation_peers ARM serve` prints its addresses. `… ARM probe ADDRESSES`
 (JSON) then reads one JSON object a line, {"flood": "", "telemetry" or "inference", "rate": messages/s, "body": bytes,
 "window": n, "seconds": s}, runs that, and answers by one line.
 """
@@ -11,7 +11,6 @@ import asyncio
 import gc
 import json
 import signal
-import socket
 import struct
 import sys
 import time
@@ -30,11 +29,6 @@ PROBE = struct.Struct(">Qd")  # number, scheduled at
 #: Between two probes. The one is no multiple of the other, or both would always leave in one turn of the loop.
 COORDINATE_S, TELL_S = 0.0203, 0.01
 BURST = 16  # messages a flood sends before it lets the loop turn
-
-
-def shorten(channels: FourChannels, peer: str, connection: socket.socket, *, called: bool) -> None:
-    """Coordination's line, which two nodes open as soon as they ask each other as often as the probes do."""
-    channels["coordination"].shorten(peer, connection, None, called=called)
 
 
 async def serve(arm: str) -> None:
@@ -64,14 +58,10 @@ async def serve(arm: str) -> None:
     if arm == "B":
         channels["telemetry"].subscribe("telemeter", on_telemetry)
     loop = asyncio.get_running_loop()
-    listener = socket.create_server(("127.0.0.1", 0))
-    loop.add_reader(listener, lambda: shorten(channels, "client", listener.accept()[0], called=False))
-    print(json.dumps({**channels.addresses, "lines": f"tcp://127.0.0.1:{listener.getsockname()[1]}"}), flush=True)
+    print(json.dumps(dict(channels.addresses)), flush=True)
     stop = asyncio.Event()
     loop.add_signal_handler(signal.SIGTERM, stop.set)
     await stop.wait()
-    loop.remove_reader(listener)
-    listener.close()
     await channels.close()
 
 
@@ -80,7 +70,6 @@ class Probe:
 
     def __init__(self, name: str, server: dict[str, str]) -> None:
         self._name = name
-        self._lines = server.pop("lines").removeprefix("tcp://").split(":")
         self._server: Any = server
         self._late: dict[int, float] = {}  # real_time probes under way: when each was due
         self._round_trips: dict[str, list[tuple[float, float]]] = {}  # when each probe was due, how long it took
@@ -97,9 +86,6 @@ class Probe:
         self._arm = Arm(self._name, self._channels, "server")
         for name in self._channels.addresses:
             await self._channels[name].request("server", "coordinate", b"hello")
-        if self._name == "B":
-            line = socket.create_connection((self._lines[0], int(self._lines[1])))
-            shorten(self._channels, "server", line, called=True)
         telemetry = self._channels["telemetry"] if self._name == "B" else None
         while telemetry and not telemetry.statistics()["subscribers"]:  # noqa: ASYNC110 - there is no event for it
             await asyncio.sleep(0.01)

@@ -51,9 +51,9 @@ def median(runs: list[Rate]) -> Rate:
 
 
 @contextmanager
-def process(*arguments: str) -> Iterator[str]:
+def process(*arguments: str, env: dict[str, str] | None = None) -> Iterator[str]:
     """Run `python -m …` beside us; yields the first line it prints (its address), ends it on the way out."""
-    child = subprocess.Popen([sys.executable, "-m", *arguments], stdout=subprocess.PIPE, text=True)
+    child = subprocess.Popen([sys.executable, "-m", *arguments], stdout=subprocess.PIPE, text=True, env=env)
     try:
         assert child.stdout is not None
         line = child.stdout.readline().strip()

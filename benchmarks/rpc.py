@@ -1,5 +1,6 @@
 """Request and reply, two processes on loopback: meshnode's full stack, with 64 bytes and with a dictionary of three
-fields, beside its anchors, which take 64 bytes.
+fields, beside its anchors, which take 64 bytes. meshnode runs with a mesh key, on ZeroMQ alone and with direct links;
+the anchors are not encrypted.
 
 `python -m benchmarks.rpc [ROUNDS]`. The systems take turns, ROUNDS times (5 by default); medians and ratios are shown.
 """
@@ -11,9 +12,10 @@ import shutil
 import sys
 
 from benchmarks.measure import Rate, median, process
+from benchmarks.transports import MODES, environment
 
 WINDOWS = {1: 5_000, 256: 40_000}  # in flight: calls a run
-OURS = ("meshnode", "dictionary")
+OURS = tuple(f"{peer} {mode}" for mode in MODES for peer in ("meshnode", "dictionary"))
 
 
 def systems() -> list[str]:
@@ -22,9 +24,11 @@ def systems() -> list[str]:
 
 
 def once(system: str, in_flight: int, count: int) -> Rate:
+    peer, _, mode = system.partition(" ")
     with (
-        process("benchmarks.rpc_peers", system, "serve") as address,
-        process("benchmarks.rpc_peers", system, "drive", address, str(in_flight), str(count)) as line,
+        environment(mode) as env,
+        process("benchmarks.rpc_peers", peer, "serve", env=env) as address,
+        process("benchmarks.rpc_peers", peer, "drive", address, str(in_flight), str(count), env=env) as line,
     ):
         return Rate(*map(float, line.split()))
 
@@ -39,13 +43,10 @@ def main() -> None:
         medians = {system: median(taken) for system, taken in runs.items()}
         print(f"\n{in_flight} in flight, median of {rounds} alternated runs")
         for system, rate in medians.items():
-            line = f"  {system:<10} {rate.per_s:>10,.0f}/s   p50 {rate.p50_us:>7,.0f} us   p99 {rate.p99_us:>7,.0f} us"
-            if system not in OURS:
-                for name in OURS:
-                    ours = medians[name]
-                    line += (
-                        f"   {name}: {ours.per_s / rate.per_s:.2f}x the rate, {ours.p50_us / rate.p50_us:.2f}x the p50"
-                    )
+            line = f"  {system:<17} {rate.per_s:>10,.0f}/s   p50 {rate.p50_us:>7,.0f} us   p99 {rate.p99_us:>7,.0f} us"
+            for name, anchor in medians.items():
+                if system in OURS and name not in OURS:
+                    line += f"   {name}: rate {rate.per_s / anchor.per_s:.2f}x, p50 {rate.p50_us / anchor.p50_us:.2f}x"
             print(line, flush=True)
 
 

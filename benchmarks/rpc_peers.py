@@ -18,6 +18,7 @@ from collections.abc import Coroutine
 from typing import Any
 
 from benchmarks.measure import Rate, drive
+from benchmarks.transports import node_settings
 
 PAYLOAD = b"x" * 64
 DICTIONARY = {"question": "Why is the sky blue, and why not green?", "temperature": 0.7, "attempts": 3}
@@ -48,7 +49,7 @@ async def meshnode_serve() -> None:
     async def echo(args: Any, _context: Any) -> Any:
         return args
 
-    async with meshnode.Node(meshnode.Config(port=0, name="server", http=False), app=app) as node:
+    async with meshnode.Node(meshnode.Config(port=0, name="server", http=False, **node_settings()), app=app) as node:
         announce(node.ready["gossip"])
         await until_terminated()
 
@@ -56,7 +57,8 @@ async def meshnode_serve() -> None:
 async def meshnode_drive(address: str, in_flight: int, count: int, payload: Any = PAYLOAD) -> Rate:
     import meshnode
 
-    async with meshnode.Node(meshnode.Config(port=0, role="client", http=False, seeds=[address])) as node:
+    config = meshnode.Config(port=0, role="client", http=False, seeds=[address], **node_settings())
+    async with meshnode.Node(config) as node:
         server = next(member.node_id for member in node.members() if member.name == "server")
         return await drive(lambda: node.call(server, "echo", payload), in_flight=in_flight, count=count)
 

@@ -1,6 +1,9 @@
 """Replicated writes and reads: meshnode beside etcd and PySyncObj, three servers each, in the same run.
 
-    python -m benchmarks.consensus [ROUNDS [FAILOVERS]]
+    python -m benchmarks.consensus [ROUNDS [FAILOVERS]] [--quick]
+
+meshnode runs with a mesh key, on ZeroMQ alone and with direct links; etcd runs without TLS. `--quick` measures only
+writes, with 1 and 256 in flight.
 
 meshnode and etcd sync every write to disk, PySyncObj none. Values are 64 bytes; the servers and the one client share
 this machine. Rounds alternate between the systems, figures are medians, and only ratios mean much on a busy machine.
@@ -14,6 +17,7 @@ telling of commits later, and a processor for each process.
 
 from __future__ import annotations
 
+import argparse
 import contextlib
 import json
 import os
@@ -29,6 +33,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from benchmarks.measure import Rate, Stolen
+from benchmarks.transports import MODES, environment
 
 NODE = "benchmarks.consensus.node"
 LOADS = ((1, 1_000), (16, 6_000), (256, 20_000), (1024, 30_000))
@@ -50,9 +55,9 @@ def children() -> Iterator[list[subprocess.Popen[str]]]:
                     pipe.close()
 
 
-def spawn(*arguments: str) -> subprocess.Popen[str]:
+def spawn(*arguments: str, env: dict[str, str] | None = None) -> subprocess.Popen[str]:
     """A Python module of ours as a process, heard on stdout."""
-    return subprocess.Popen([sys.executable, "-m", *arguments], stdout=subprocess.PIPE, text=True)
+    return subprocess.Popen([sys.executable, "-m", *arguments], stdout=subprocess.PIPE, text=True, env=env)
 
 
 def line(process: subprocess.Popen[str]) -> str:
@@ -64,9 +69,9 @@ def line(process: subprocess.Popen[str]) -> str:
 class Meshnode:
     """Three nodes with data directories."""
 
-    name = "meshnode"
-
-    def __init__(self, stack: contextlib.ExitStack) -> None:
+    def __init__(self, stack: contextlib.ExitStack, mode: str) -> None:
+        self.name = mode
+        self.env = stack.enter_context(environment(mode))
         self.folder = stack.enter_context(tempfile.TemporaryDirectory())
         self.started = stack.enter_context(children())
         self.nodes: dict[str, subprocess.Popen[str]] = {}
@@ -78,7 +83,7 @@ class Meshnode:
         """Start nodes, or start them again with what their disks have; returns when they are voters."""
         seeds = list(self.seeds.values())[:1]
         for name in names:
-            self.nodes[name] = spawn(NODE, "serve", name, f"{self.folder}/{name}", *seeds)
+            self.nodes[name] = spawn(NODE, "serve", name, f"{self.folder}/{name}", *seeds, env=self.env)
             self.started.append(self.nodes[name])
         for name in names:
             self.seeds[name] = line(self.nodes[name])
@@ -86,13 +91,13 @@ class Meshnode:
     def run(self, in_flight: int, count: int, what: str = "write") -> Rate:
         """One load from a client in a process of its own."""
         command = [sys.executable, "-m", NODE, "drive", self.seeds["n1"], str(in_flight), str(count), what]
-        done = subprocess.run(command, capture_output=True, text=True, check=True)
+        done = subprocess.run(command, capture_output=True, text=True, check=True, env=self.env)
         return Rate(**json.loads(done.stdout))
 
     def failover(self) -> float:
         """Seconds from the kill of the leader to the next acknowledged write. The leader is started again."""
         with children() as started:
-            client = spawn(NODE, "failover", next(iter(self.seeds.values())))
+            client = spawn(NODE, "failover", next(iter(self.seeds.values())), env=self.env)
             started.append(client)
             name = line(client)
             self.nodes[name].kill()
@@ -157,34 +162,47 @@ def show(name: str, what: str, in_flight: int, runs: list[Rate]) -> Rate:
     return rate
 
 
-def main(rounds: int, failovers: int) -> None:
+def compare_writes(systems: list[Meshnode | Etcd], in_flight: int, count: int, rounds: int) -> None:
+    """Print each system's medians for one load, and their ratios to etcd."""
+    runs: dict[str, list[Rate]] = {system.name: [] for system in systems}
+    for _ in range(rounds):
+        for system in systems:
+            runs[system.name].append(system.run(in_flight, count))
+    rates = {name: show(name, "write", in_flight, measured) for name, measured in runs.items()}
+    etcd = rates.pop("etcd", None)
+    if etcd is not None and min(run.per_s for run in runs["etcd"]) > 0:
+        for name, rate in rates.items():
+            print(f"{'':<10} {name} / etcd: rate {rate.per_s / etcd.per_s:.2f}x, p50 {rate.p50_us / etcd.p50_us:.2f}x")
+
+
+def main() -> None:
     """Print a table, and the ratios."""
+    parser = argparse.ArgumentParser(description="Replicated writes and reads.")
+    parser.add_argument("rounds", type=int, nargs="?", default=5)
+    parser.add_argument("failovers", type=int, nargs="?", default=5)
+    parser.add_argument("--quick", action="store_true", help="only writes, with 1 and 256 in flight")
+    options = parser.parse_args()
     print(f"load before: {os.getloadavg()[0]:.1f} on {os.cpu_count()} cores")
     stolen = Stolen()
     with contextlib.ExitStack() as stack:
-        ours = Meshnode(stack)
-        theirs = Etcd(stack) if shutil.which("etcd") and shutil.which("h2load") else None
+        meshes = [Meshnode(stack, mode) for mode in MODES]
+        anchors = [Etcd(stack)] if shutil.which("etcd") and shutil.which("h2load") else []
         for in_flight, count in LOADS:
-            mine, etcd = [], []
-            for _ in range(rounds):
-                mine.append(ours.run(in_flight, count))
-                if theirs is not None:
-                    etcd.append(theirs.run(in_flight, count))
-            rate = show("meshnode", "write", in_flight, mine)
-            if etcd and min(run.per_s for run in etcd) > 0:
-                other = show("etcd", "write", in_flight, etcd)
-                print(f"{'':<10} writes {rate.per_s / other.per_s:.2f}x, time of one {rate.p50_us / other.p50_us:.2f}x")
-        show("meshnode", "read", 256, [ours.run(256, 60_000, "read") for _ in range(rounds)])
-        pauses = sorted(ours.failover() * 1000 for _ in range(failovers))
-        found = f"median {statistics.median(pauses):.0f} ms, longest {pauses[-1]:.0f} ms of {failovers}"
-        print(f"meshnode   next commit after kill -9 of the leader: {found}")
-    with contextlib.suppress(ImportError):
-        from benchmarks.consensus import pysyncobj_store
+            if not options.quick or in_flight in (1, 256):
+                compare_writes([*meshes, *anchors], in_flight, count, options.rounds)
+        for mesh in [] if options.quick else meshes:
+            show(mesh.name, "read", 256, [mesh.run(256, 60_000, "read") for _ in range(options.rounds)])
+            pauses = sorted(mesh.failover() * 1000 for _ in range(options.failovers))
+            found = f"median {statistics.median(pauses):.0f} ms, longest {pauses[-1]:.0f} ms of {len(pauses)}"
+            print(f"{mesh.name:<10} next commit after kill -9 of the leader: {found}")
+    if not options.quick:
+        with contextlib.suppress(ImportError):
+            from benchmarks.consensus import pysyncobj_store
 
-        for in_flight, rate_per_s in pysyncobj_store.measure():
-            print(f"PySyncObj  write  {in_flight:>5} in flight {rate_per_s:>9.0f}/s  (nothing synced)", flush=True)
+            for in_flight, rate_per_s in pysyncobj_store.measure():
+                print(f"PySyncObj  write  {in_flight:>5} in flight {rate_per_s:>9.0f}/s  (nothing synced)", flush=True)
     print(f"load after: {os.getloadavg()[0]:.1f}.{stolen.told()}")
 
 
 if __name__ == "__main__":
-    main(*map(int, sys.argv[1:] + ["5", "5"][len(sys.argv) - 1 :]))
+    main()

@@ -3,7 +3,7 @@
     python -m benchmarks.consensus.calls [WRITES] [--functions]
 
 Calls of Python's functions and of those in C, processor time and how often a thread slept, each per write, with one and
-with 16 in flight. What goes by the clock (heartbeats, gossip) counts, too, and weighs more where writes take longer.
+with 16 and 256 in flight, on ZeroMQ with a mesh key. Heartbeats and gossip count too, more so where writes are slow.
 Calls are counted in a run of their own, for counting takes time. `--functions` names the functions.
 """
 
@@ -25,10 +25,11 @@ from typing import Any
 from benchmarks.consensus import node
 from benchmarks.consensus.__main__ import children, line, spawn
 from benchmarks.measure import drive
+from benchmarks.transports import environment
 from meshnode.runtime.loop import run
 
 MODULE = "benchmarks.consensus.calls"
-LOADS = (1, 16)
+LOADS = (1, 16, 256)
 
 
 async def serve(name: str, folder: str, *seeds: str) -> None:
@@ -144,4 +145,6 @@ if __name__ == "__main__":
             run(serve(name, folder, *seeds))
         case arguments:
             counts = [int(each) for each in arguments if each.isdecimal()]
-            main(*(counts or [2_000]), functions="--functions" in arguments)
+            with environment("zeromq") as env:
+                os.environ.update(env)
+                main(*(counts or [2_000]), functions="--functions" in arguments)

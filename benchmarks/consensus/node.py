@@ -17,6 +17,7 @@ from pathlib import Path
 
 import meshnode
 from benchmarks.measure import drive
+from benchmarks.transports import node_settings
 from meshnode.runtime.loop import run
 
 VARIABLE = "temperature"
@@ -25,7 +26,14 @@ VARIABLE = "temperature"
 async def serve(name: str, folder: str, *seeds: str) -> None:
     """A voter with a data directory, until SIGTERM."""
     config = meshnode.Config(
-        port=0, name=name, http=False, workers=0, seeds=seeds, data_dir=Path(folder), gossip_profile="local"
+        port=0,
+        name=name,
+        http=False,
+        workers=0,
+        seeds=seeds,
+        data_dir=Path(folder),
+        gossip_profile="local",
+        **node_settings(),
     )
     async with meshnode.Node(config) as node:
         if not seeds:
@@ -39,7 +47,9 @@ async def serve(name: str, folder: str, *seeds: str) -> None:
 
 
 def client(seed: str) -> meshnode.Node:
-    return meshnode.Node(meshnode.Config(port=0, role="client", http=False, seeds=[seed], gossip_profile="local"))
+    return meshnode.Node(
+        meshnode.Config(port=0, role="client", http=False, seeds=[seed], gossip_profile="local", **node_settings())
+    )
 
 
 async def load(seed: str, in_flight: int, count: int, what: str) -> None:
