@@ -98,6 +98,7 @@ def sign(
 ) -> None:
     """Certify a node."""
     from meshnode.cli.output import print_json, say
+    from meshnode.cli.output_files import check_outputs
     from meshnode.identity import load_identity
     from meshnode.security.certificates import CERTIFICATE_FILE, load_authority
     from meshnode.security.keyfile import write_secret
@@ -109,6 +110,7 @@ def sign(
         raise click.UsageError("name the node by --data-dir DIR, or by its id together with --out FILE")
     _check_id(node_id)
     certificate = load_authority(authority).certify(node_id, int(time.time()) + days * DAY_S)
+    check_outputs({"--out": out}, [authority])
     write_secret(out, certificate.hex().encode() + b"\n", new=False)
     if as_json:
         print_json({"node_id": node_id, "file": str(out), "days": days})

@@ -94,11 +94,12 @@ def _write(nodes: list[dict[str, Any]]) -> None:
 
 def _spawn(name: str, seed: str | None, arguments: list[str], data_dir: Path | None) -> dict[str, Any]:
     from meshnode.host.local_nodes import cache_dir, process_start, runtime_dir
+    from meshnode.host.private_files import private_opener
 
     ready_file = runtime_dir() / f"{name}.ready"
     ready_file.unlink(missing_ok=True)
     log = cache_dir() / "cluster" / f"{name}.log"
-    log.parent.mkdir(parents=True, exist_ok=True)
+    log.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     command = [
         sys.executable,
         "-m",
@@ -110,8 +111,11 @@ def _spawn(name: str, seed: str | None, arguments: list[str], data_dir: Path | N
         str(ready_file),
     ]
     command += arguments + (["--seed", seed] if seed else [])
-    command += ["--data-dir", str(data_dir / name)] if data_dir else []
-    with open(log, "ab") as output:
+    if data_dir:
+        with contextlib.suppress(OSError):  # the node reports an unusable directory
+            data_dir.mkdir(mode=0o700, parents=True)
+        command += ["--data-dir", str(data_dir / name)]
+    with open(log, "ab", opener=private_opener) as output:
         # A session of its own: closing the terminal or Ctrl-C there must not reach it.
         process = subprocess.Popen(
             command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True

@@ -44,6 +44,7 @@ class Data:
     examples: Iterable[Mapping[str, Any]]
     total: int | None
     misfit: str | None
+    paths: Sequence[str] = ()
 
     @contextmanager
     def in_use(self) -> Iterator[None]:
@@ -72,9 +73,9 @@ def look_at(data: Sequence[str], columns: Sequence[str], metric: str) -> Data:
     reading = iter(examples)
     if not examples.can_be_read_again:
         first = list(itertools.islice(reading, 1))  # more would keep a slow source waiting
-        return Data(itertools.chain(first, reading), None, _misfit(metric, first))
+        return Data(itertools.chain(first, reading), None, _misfit(metric, first), examples.paths)
     first = list(itertools.islice(reading, LOOKED_AT))
-    return Data(examples, len(first) + sum(1 for _ in reading), _misfit(metric, first))
+    return Data(examples, len(first) + sum(1 for _ in reading), _misfit(metric, first), examples.paths)
 
 
 def _misfit(metric: str, examples: Sequence[Mapping[str, Any]]) -> str | None:

@@ -56,11 +56,11 @@ def select(
 
     from meshnode.cli.client import post_for_lines
     from meshnode.cli.data import look_at
-    from meshnode.cli.files import make_room
     from meshnode.cli.output import say
+    from meshnode.cli.output_files import check_outputs, write_result
 
-    make_room(out)
     given = look_at(data, columns, metric)
+    check_outputs({"--out": out}, given.paths)
     body = {
         "program": program,
         "train": list(given.examples),
@@ -76,7 +76,7 @@ def select(
             else:
                 found = line["result"]
     if out is not None and found["proof"] is not None:
-        out.write_bytes(msgspec.json.encode(found["proof"]))
+        write_result(out, msgspec.json.encode(found["proof"]).decode())
     _print(found, as_json)
     if out is not None and found["proof"] is None:
         say(

@@ -10,7 +10,7 @@ import json
 import re
 import tempfile
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 from types import TracebackType
 from typing import IO, Any
@@ -19,10 +19,13 @@ from xml.sax.saxutils import escape, quoteattr
 from msgspec.structs import replace
 
 from channels.text import readable
+from meshnode.cli.output import say
+from meshnode.cli.output_files import OutputFile, publish
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.kept import KeptRow
 from meshnode.evaluation.messages import TaskError
 from meshnode.evaluation.tables import CsvLines, plain
+from meshnode.host.atomic_files import is_stream
 from meshnode.text.json_text import to_json
 
 WORST = 3
@@ -48,8 +51,8 @@ class Rows:
         self._out, self._junit = out, junit
         self._stack = ExitStack()
         self._kept: IO[str] | None = None
-        self._file: IO[str] | None = None
-        self._report: IO[str] | None = None
+        self._file: OutputFile | None = None
+        self._report: OutputFile | None = None
         self._all = all_of_them
         self._lines = CsvLines()
         self.count = 0
@@ -57,8 +60,8 @@ class Rows:
         self._worst: list[tuple[float, int, int, KeptRow]] = []
 
     def __enter__(self) -> Rows:
-        """Open the files: what can't be written is told before anything runs. Raises InvalidInput."""
-        if self._out is not None and self._out.suffix not in (".jsonl", ".csv"):
+        """Open the outputs, which stay unchanged until `commit`. Raises MeshError."""
+        if self._out is not None and self._out.suffix not in (".jsonl", ".csv") and not is_stream(self._out):
             raise InvalidInput(f"--out {self._out}: end its name in .jsonl or .csv, which says what to write")
         self._file = self._open(self._out, "--out")
         self._report = self._open(self._junit, "--junit")
@@ -71,9 +74,23 @@ class Rows:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
+        self._stack.close()
+
+    def commit(self, *, all_failed: bool = False) -> None:
+        """Publish the outputs of a finished evaluation. Raises MeshError.
+
+        all_failed: errors alone replace no earlier rows. They do replace the report, or CI would show an old pass.
+        """
+        files = []
+        if self._file is not None:
+            if all_failed and self._file.replaces_content:
+                say(f"--out {self._out} keeps its earlier result, because no example succeeded")
+            else:
+                files.append(self._file)
         if self._report is not None:
             self._report.write("</testsuite>\n")
-        self._stack.close()
+            files.append(self._report)
+        publish(*files)
 
     def take(self, row: dict[str, Any]) -> None:
         """The next row."""
@@ -103,16 +120,10 @@ class Rows:
         for line in self._kept:
             yield line.rstrip("\n")
 
-    def _open(self, path: Path | None, option: str) -> IO[str] | None:
-        if path is None:
-            return None
-        try:
-            path.parent.mkdir(parents=True, exist_ok=True)
-            return self._stack.enter_context(path.open("w", encoding="utf-8", errors="backslashreplace", newline=""))
-        except OSError as error:
-            raise InvalidInput(f"{option} {path}: {error.strerror}; name a file that can be written") from None
+    def _open(self, path: Path | None, option: str) -> OutputFile | None:
+        return None if path is None else self._stack.enter_context(closing(OutputFile(option, path)))
 
-    def _write(self, file: IO[str], row: dict[str, Any], example: Mapping[str, Any] | None) -> None:
+    def _write(self, file: OutputFile, row: dict[str, Any], example: Mapping[str, Any] | None) -> None:
         if self._out is not None and self._out.suffix == ".csv":
             told = {name: row[name] for name in _OF_ITS_RUN if name in row}  # nodes of before tell neither
             file.write(self._lines.line(replace(_as_kept(row, example), **told)))

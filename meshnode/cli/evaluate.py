@@ -98,9 +98,10 @@ def evaluate(
     from meshnode.cli.data import look_at
     from meshnode.cli.eval_rows import Rows
     from meshnode.cli.eval_run import in_this_process, on_a_node
-    from meshnode.cli.files import read_object
+    from meshnode.cli.files import config_files, read_object
     from meshnode.cli.joining import own_config
-    from meshnode.cli.output import print_line, say
+    from meshnode.cli.output import print_line, reserve_stdout, say
+    from meshnode.cli.output_files import check_outputs
     from meshnode.errors import InvalidInput
 
     mode = _distributed(distributed)
@@ -123,6 +124,8 @@ def evaluate(
     if state is not None:
         given["state"] = read_object(state, "--state", InvalidInput)
     config = own_config(app, seed, key_file) if app or seed else None
+    check_outputs({"--out": out, "--junit": junit}, [*found.paths, state, key_file, *config_files(config)])
+    reserve_stdout()
     results: list[dict[str, Any]] = []
     again = found.examples if found.total is not None else None
     for number in range(repeat):
@@ -133,7 +136,10 @@ def evaluate(
                 results.append(on_a_node(program, found.examples, given, node, keep, rows))
             if repeat == 1:
                 asked = keep or resume is not None
-                _tell(results[0], rows, as_json=as_json, hide=() if asked else ("run",))
+                try:
+                    rows.commit(all_failed=results[0]["examples"] == results[0].get("failed", 0))
+                finally:  # a file that cannot be written must not lose the score
+                    _tell(results[0], rows, as_json=as_json, hide=() if asked else ("run",))
             elif not as_json:
                 print_line(f"{number + 1:>4}  {results[-1]['score']:.2f}")
     for result in results:

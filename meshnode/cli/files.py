@@ -1,14 +1,14 @@
-"""Files that a command's flags name: read as people save them, and written so that no result is lost."""
+"""Input files that a command's flags name."""
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
 if TYPE_CHECKING:
+    from meshnode.config import Config
     from meshnode.errors import MeshError
 
 
@@ -24,6 +24,15 @@ class _Typed(click.Path):
 FILE = _Typed(path_type=Path)
 
 
+def config_files(config: Config | None) -> list[Path | None]:
+    """The settings file, and the files that the settings of a command's own node name."""
+    if config is None:
+        return []
+    from meshnode.config_sources import find_file
+
+    return [find_file(None), *(value for _, value in config if isinstance(value, Path))]
+
+
 def read_object(path: Path, called: str, error: type[MeshError]) -> dict[str, Any]:
     """The JSON object in a file, a program's state. Raises `error`."""
     from meshnode.data_files.json_values import STRICT
@@ -36,29 +45,3 @@ def read_object(path: Path, called: str, error: type[MeshError]) -> dict[str, An
     if not isinstance(value, dict):
         raise error(f"{called} {path} does not hold a JSON object")
     return value
-
-
-def make_room(path: Path | None) -> None:
-    """Make the folder of a file that is to be written when the work is done. Raises ConfigError if it can't be."""
-    from meshnode.errors import ConfigError
-
-    if path is None:
-        return
-    try:
-        path.parent.mkdir(parents=True, exist_ok=True)
-    except OSError as error:
-        raise ConfigError(f"--out {path}: {error.strerror}") from None
-    if path.is_dir() or not os.access(path if path.exists() else path.parent, os.W_OK):
-        raise ConfigError(f"--out {path}: can't be written; name a file in a folder of yours")
-
-
-def write_result(path: Path, text: str) -> None:
-    """Write a result; if that fails now, when it is there, print it instead. Raises MeshError then."""
-    from meshnode.cli.output import print_text
-    from meshnode.errors import MeshError
-
-    try:
-        path.write_text(text, encoding="utf-8")
-    except OSError as error:
-        print_text(text.rstrip())
-        raise MeshError(f"--out {path}: {error.strerror}; what should stand in it was printed") from None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shlex
 from pathlib import Path
 
@@ -46,16 +47,17 @@ def init(directory: Path, as_json: bool) -> None:
     """
     from meshnode.cli.output import print_json, say
     from meshnode.errors import MeshError
+    from meshnode.host.atomic_files import write_atomic
 
     files = {"app.py": APP, "dev.jsonl": "".join(map(_example, SUMS)), "README.md": README}
-    if taken := [name for name in files if (directory / name).exists()]:
+    if taken := [name for name in files if os.path.lexists(directory / name)]:
         raise MeshError(f"{directory.resolve()} holds {', '.join(taken)} already; name a new folder: meshnode init DIR")
     try:
         directory.mkdir(parents=True, exist_ok=True)
         for name, text in files.items():
-            (directory / name).write_text(text, encoding="utf-8")
+            write_atomic(directory / name, text.encode(), mode=None, durable=False, overwrite=False)
     except OSError as error:
-        raise MeshError(f"{error.filename}: {error.strerror}") from None
+        raise MeshError(f"{directory}: {error.strerror}") from None
     if as_json:
         print_json({"directory": str(directory), "files": list(files)})
         return

@@ -103,19 +103,20 @@ def optimize(
     The run is kept, and --resume goes on with it. DATA are files, as for `meshnode eval`.
     """
     from meshnode.cli.data import look_at
-    from meshnode.cli.files import make_room, read_object, write_result
-    from meshnode.cli.output import print_json
+    from meshnode.cli.files import config_files, read_object
+    from meshnode.cli.output import print_json, reserve_stdout
+    from meshnode.cli.output_files import check_outputs, write_result
     from meshnode.errors import ConfigError
     from meshnode.storage import default_url
     from meshnode.text.typed import json_or_text
 
     if node is not None and (app or seed):
         raise click.BadParameter("asks a running node; leave out --app and --seed", param_hint="--node")
-    make_room(out)
     found = look_at(data, columns, metric)
+    training = look_at([train], columns, metric) if train is not None else None
     settings |= {
         "metric": metric,
-        "train": look_at([train], columns, metric).examples if train is not None else None,
+        "train": training.examples if training is not None else None,
         "options": {name: json_or_text(value) for name, value in pairs_of(options, "--option", "width=4").items()},
         "instructions": _lines(instructions) if instructions is not None else (),
         "base": read_object(base, "--base", ConfigError) if base is not None else None,
@@ -123,8 +124,12 @@ def optimize(
         "variables": dict(map(_variable, vary)),
         "runs": url or default_url(),
     }
+    config = _config(app, seed, key_file, node)
+    inputs = [*found.paths, *(training.paths if training else ())]
+    check_outputs({"--out": out}, [*inputs, instructions, base, *config_files(config)])
+    reserve_stdout()
     with found.in_use(), _bar(program, settings["budget"]) as show:
-        result = _work(program, found.examples, settings, _config(app, seed, key_file, node), show)
+        result = _work(program, found.examples, settings, config, show)
     if out is not None:
         write_result(out, json.dumps(result.state, ensure_ascii=False, indent=2) + "\n")
     if as_json:

@@ -9,19 +9,41 @@ import json
 import os
 import sys
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, Literal
+from typing import Any, Literal, TextIO
 
 from meshnode.cli.tables import draw, width_of
+from meshnode.host.printing import Printed
 from meshnode.text.visible import visible, visible_json
 
 CELL = 60  # characters of a user's text in a table
 CELL_OF_SCRIPTS = 500
 COPIED = frozenset({"address", "run", "decision", "key"})  # columns that are of no use cut off; others make room
 
+_reserved: TextIO | None = None
+
+
+def reserve_stdout() -> None:
+    """Keep stdout for results, and send all other output to stderr. Call this before loading an app.
+
+    Descriptor 1 stays redirected until the process ends, which covers subprocesses, C extensions and exit handlers.
+    """
+    global _reserved
+    if _reserved is not None or sys.stdout is not sys.__stdout__:
+        return  # an embedding program that captures the output keeps its descriptors
+    sys.stdout.flush()
+    _reserved = os.fdopen(os.dup(1), "w", encoding=sys.stdout.encoding, errors="backslashreplace")
+    os.dup2(2, 1)
+    sys.stdout = Printed(1)
+
+
+def result_stream() -> TextIO:
+    """The stdout that the command was started with."""
+    return _reserved or sys.stdout
+
 
 def print_json(value: Any, *, on_one_line: bool = False) -> None:
     """One JSON value and a line end; over several lines in a terminal, unless it is one of many."""
-    indent = 2 if sys.stdout.isatty() and not on_one_line else None
+    indent = 2 if result_stream().isatty() and not on_one_line else None
     print_text(visible_json(json.dumps(value, ensure_ascii=not _is_unicode(), indent=indent)))
 
 
@@ -33,7 +55,7 @@ def print_json_list(values: Iterable[str]) -> None:
 def print_json_object(value: Mapping[str, Any], name: str, items: Iterable[str]) -> None:
     """One JSON object, and in it a list `name` of encoded items, written as they come."""
     head = visible_json(json.dumps(dict(value), ensure_ascii=not _is_unicode()))
-    sys.stdout.write(head[:-1] + f', "{name}": [')
+    result_stream().write(head[:-1] + f', "{name}": [')
     _write_each(items, "\n")
     print_text("]}")
 
@@ -42,7 +64,7 @@ def _write_each(items: Iterable[str], ahead: str) -> bool:
     """Each on a line of its own, `ahead` before the first; whether there were any."""
     first = ahead
     for item in items:
-        sys.stdout.write(ahead + visible_json(item))
+        result_stream().write(ahead + visible_json(item))
         ahead = ",\n"
     return ahead is not first
 
@@ -50,7 +72,7 @@ def _write_each(items: Iterable[str], ahead: str) -> bool:
 def brief(text: str, most: int | None = None) -> str:
     """The beginning of a text that would fill a table: a short one is whole."""
     # What scripts cut from a table's lines is whole as long as it fits into one.
-    most = most or (CELL if sys.stdout.isatty() else CELL_OF_SCRIPTS)
+    most = most or (CELL if result_stream().isatty() else CELL_OF_SCRIPTS)
     return text if len(text) <= most else f"{text[: most - 1]}…"
 
 
@@ -66,7 +88,7 @@ def print_table(
     spare: columns that are left out, the first one first, where a terminal has no room for all.
     """
     cells = [["" if cell is None else visible(cell) for cell in row] for row in rows]
-    is_terminal = sys.stdout.isatty()
+    is_terminal = result_stream().isatty()
     # Without a terminal the width is a guess that would cut cells off: give what scripts read all the room it needs.
     width = _terminal_width() if is_terminal else 1000
     for column in spare:
@@ -77,8 +99,8 @@ def print_table(
     if title is None and _is_unicode():
         bold = is_terminal and os.environ.get("TERM", "dumb") not in ("dumb", "unknown")
         if (drawn := draw(columns, cells, width, bold=bold)) is not None:
-            sys.stdout.write(drawn)
-            sys.stdout.flush()
+            result_stream().write(drawn)
+            result_stream().flush()
             return
     _print_rich_table(columns, cells, title, width=None if is_terminal else width)
 
@@ -97,17 +119,19 @@ def _print_rich_table(
         table.add_column(column.removeprefix("#"), justify=justify, no_wrap=column in COPIED)
     for row in rows:
         table.add_row(*map(Text, row))  # as Text: a name from another node must not be read as markup
-    Console(width=width, highlight=False, soft_wrap=False).print(table)
+    Console(file=result_stream(), width=width, highlight=False, soft_wrap=False).print(table)
 
 
 def _terminal_width() -> int:
+    if _reserved is not None and "COLUMNS" not in os.environ:
+        return os.get_terminal_size(_reserved.fileno()).columns or 80
     from shutil import get_terminal_size  # with all that it knows of archives
 
     return get_terminal_size().columns
 
 
 def _is_unicode() -> bool:
-    return (getattr(sys.stdout, "encoding", None) or "utf-8").lower().replace("-", "") == "utf8"
+    return (getattr(result_stream(), "encoding", None) or "utf-8").lower().replace("-", "") == "utf8"
 
 
 def print_pairs(pairs: Mapping[str, object]) -> None:
@@ -124,13 +148,13 @@ def print_line(line: str) -> None:
 
 def print_value(text: str) -> None:
     """A value by itself: as it is for a script, visible for a person."""
-    print_text(visible(text) if sys.stdout.isatty() else text)
+    print_text(visible(text) if result_stream().isatty() else text)
 
 
 def print_text(text: str) -> None:
     """Lines that this program made, or that are as they have to be."""
-    sys.stdout.write(text + "\n")
-    sys.stdout.flush()
+    result_stream().write(text + "\n")
+    result_stream().flush()
 
 
 def say(line: str) -> None:

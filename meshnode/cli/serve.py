@@ -6,8 +6,9 @@ import contextlib
 import os
 import signal
 import sys
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
+
+from meshnode.host.ready_file import clear_ready_file, write_ready_file
 
 if TYPE_CHECKING:
     import asyncio
@@ -67,7 +68,7 @@ async def _serve(config: Config, identity: Identity | None) -> None:
         refuse_if_in_use(config.data_dir)  # it may be the one whose file is at the same place
     if config.ready_file is not None:
         # A file of an earlier run would tell that this one serves already.
-        config.ready_file.unlink(missing_ok=True)
+        clear_ready_file(config.ready_file)
     told = _stop_on_signals()
     try:
         refuse_pages(config.seeds, running())
@@ -124,7 +125,7 @@ async def _run(node: Node, told: asyncio.Event) -> None:
 
     with registered(node.ready, node.token, node.model_key if node.ready["http"] else None):
         if node.config.ready_file is not None:
-            _write_ready_file(node.config.ready_file, node.ready)
+            write_ready_file(node.config.ready_file, node.ready)
         _greet(node)
         _reload_on_hangup(node)
         # What is loaded by now stays: without this each full collection walks all of it, and holds the loop for 10 ms,
@@ -204,15 +205,3 @@ def _tell_doubts(node: Node) -> None:
         log.warning(doubt)
     if node.config.key_file is not None and node.config.bind == "127.0.0.1":
         log.info("only nodes of this machine can join; for others start it with --bind 0.0.0.0")
-
-
-def _write_ready_file(path: Path, value: dict[str, Any]) -> None:
-    import json
-
-    from meshnode.errors import MeshError
-    from meshnode.host.atomic_files import write_atomic
-
-    try:
-        write_atomic(path, f"{json.dumps(value)}\n".encode(), mode=None, durable=False)
-    except OSError as error:
-        raise MeshError(f"ready file {path}: {error.strerror}") from None

@@ -62,7 +62,7 @@ def running() -> list[LocalNode]:
     found = []
     for path in sorted(_nodes_dir().glob("*.json")):
         record = read_private(path)
-        if record is None:
+        if record is None or not {"pid", "started"} <= record.keys():
             continue
         if not is_running(record.get("pid"), record.get("started")):
             path.unlink(missing_ok=True)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 import os
 import signal
 import socket
@@ -17,7 +16,7 @@ import uvicorn
 
 from meshnode.addresses import join_address
 from meshnode.errors import ConfigError
-from meshnode.host.atomic_files import write_atomic
+from meshnode.host.ready_file import clear_ready_file, write_ready_file
 from meshnode.lm.api import application
 from meshnode.lm.limits import Settings, Statistics
 
@@ -84,14 +83,15 @@ def run_server(
 
     def ready(base: str) -> None:
         if ready_file is not None:
-            content = json.dumps({"base": base, "pid": os.getpid()}) + "\n"
-            write_atomic(ready_file, content.encode(), mode=None, durable=False)
+            write_ready_file(ready_file, {"base": base, "pid": os.getpid()})
         if announce is not None:
             announce(base)
         else:
             sys.stdout.write(base + "\n")
             sys.stdout.flush()
 
+    if ready_file is not None:
+        clear_ready_file(ready_file)
     asyncio.run(serve(host, port, settings or Settings(), ready))
 
 

@@ -17,6 +17,7 @@ All methods block: call them from a thread. They belong to one thread at a time,
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import TypeVar
@@ -121,7 +122,7 @@ class Snapshots:
         try:
             self._disk.make_directory(self._directory)
             for name in self._disk.names(self._directory):
-                if name.endswith(".part"):
+                if re.fullmatch(r"\d{20}-\d{20}\.part", name):
                     self._disk.remove(self._directory / name)
             for path in reversed(self._paths()):
                 try:
@@ -202,7 +203,8 @@ class Snapshots:
 
     def _paths(self) -> list[Path]:
         # Zero-padded names: their order is that of (index, term).
-        return [self._directory / name for name in self._disk.names(self._directory) if name.endswith(".snapshot")]
+        names = self._disk.names(self._directory)
+        return [self._directory / name for name in names if re.fullmatch(r"\d{20}-\d{20}\.snapshot", name)]
 
     def _verify(self, path: Path) -> Snapshot:
         header_frame = _frame(self._disk, path, 0, _HEADER_LIMIT_BYTES, 0, KIND_SNAPSHOT)

@@ -7,6 +7,9 @@
 
 A folder is written and checked before `state.json` names it, and never changed by us afterwards. Programs may write
 there: what they add stays with that folder.
+
+DIR may also hold files of the user. A folder is deleted only if its manifest hashes to the digest in its name, so the
+manifest is written first and deleted last.
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ import contextlib
 import fcntl
 import hashlib
 import os
+import re
 import stat
 import time
 from collections.abc import Collection, Sequence
@@ -26,10 +30,12 @@ import msgspec
 from meshnode.decoding import UNDECODABLE
 from meshnode.errors import ConfigError, InvalidInput, MeshError
 from meshnode.host.atomic_files import sync_folder, write_atomic
+from meshnode.host.private_files import private_opener
 from meshnode.shipping.files import File, check, digest_of
 
 STATE = "state.json"
 LOCK = "lock"
+_ENTRY = re.compile(r"([0-9]{6,})-([0-9a-f]{12})(\.json)?")
 
 
 class Changes(msgspec.Struct, array_like=True, frozen=True):
@@ -72,7 +78,7 @@ class KeptApps:
 
     def hold(self) -> None:
         """Keep other nodes out, and remove what a node left that died half-way. Raises ConfigError."""
-        held = (self.root / LOCK).open("wb")
+        held = open(self.root / LOCK, "ab", opener=private_opener)  # noqa: SIM115 - held until `release`
         try:
             fcntl.flock(held, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError:
@@ -114,11 +120,12 @@ class KeptApps:
         arrived = Arrived(f"{self._next_number():06d}-{digest_of(files)}", digest_of(files), sender, time.time())
         folder = self.root / arrived.folder
         try:
+            listing = msgspec.json.encode([msgspec.structs.replace(one, data=None) for one in files])
+            write_atomic(self._listing_of(arrived.folder), listing)
             folder.mkdir(mode=0o700)
             for one in files:
                 self._write_file(folder, one, before.get(one.path))
-            listing = msgspec.json.encode([msgspec.structs.replace(one, data=None) for one in files])
-            write_atomic(self._listing_of(arrived.folder), listing)
+            sync_folder(self.root)
             for place, _, _ in os.walk(folder):
                 sync_folder(Path(place))
         except BaseException as error:
@@ -146,17 +153,23 @@ class KeptApps:
         self.state = state
 
     def tidy(self, in_use: Collection[Path] = ()) -> None:
-        """Remove all folders but the current one, the one before, and those in use."""
+        """Remove all pushed apps but the current one, the one before, and those in use."""
         known = {one.folder for one in (self.state.current, self.state.previous) if one is not None}
         known |= {path.name for path in in_use}
         with contextlib.suppress(OSError):
             for entry in list(self.root.iterdir()):
                 name = entry.name.removesuffix(".json")
-                if name not in known and name[:6].isdigit() and name[6:7] == "-":
+                if name not in known and self._was_pushed(name):
                     self._remove(name)
 
+    def _was_pushed(self, folder: str) -> bool:
+        match = _ENTRY.fullmatch(folder)
+        return (
+            match is not None and self._listing_of(folder).is_file() and digest_of(self._manifest(folder)) == match[2]
+        )
+
     def _next_number(self) -> int:
-        numbers = [int(entry.name[:6]) for entry in self.root.iterdir() if entry.name[:6].isdigit()]
+        numbers = [int(match[1]) for entry in self.root.iterdir() if (match := _ENTRY.fullmatch(entry.name))]
         return max(numbers, default=0) + 1
 
     def _write_file(self, folder: Path, one: File, before: File | None) -> None:
@@ -206,9 +219,11 @@ class KeptApps:
             state = msgspec.json.decode(path.read_bytes(), type=State)
         except UNDECODABLE:
             raise ConfigError(f"{path} can't be read; remove it, and push the app again") from None
-        if state.current is not None and not (self.root / state.current.folder).is_dir():
+        if state.current is None:
+            raise ConfigError(f"{path} was not written by a node; move it, or name another directory in --accept-apps")
+        if not (self.root / state.current.folder).is_dir():
             raise ConfigError(f"{self.root / state.current.folder} is gone; remove {path}, and push the app again")
-        if state.current is not None and state.previous is not None and state.current.digest == state.previous.digest:
+        if state.previous is not None and state.current.digest == state.previous.digest:
             return State(state.current)  # equal files are no way back, though older nodes stored them as one
         return state
 

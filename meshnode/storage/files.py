@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import fcntl
 import os
-import shutil
+import re
 import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -53,6 +53,10 @@ class _Place(NamedTuple):
     digest: bytes
     score: float
     failed: bool
+
+
+#: The files of a run, and their temporary files left by a crash.
+_RUN_FILE = re.compile(r"(points|finished)\.jsonl|checkpoint-\d+|\.(run\.json|checkpoint-\d+)\..+\.(tmp|new)")
 
 
 class FileRuns(Runs):
@@ -182,14 +186,18 @@ class FileRuns(Runs):
         return None
 
     def delete_run(self, run_id: str) -> None:
-        """Forget a run with all that was kept of it."""
+        """Delete a run. Other files in its folder stay."""
         self.load_run(run_id)
         folder = self._directory / run_id
         try:
             with self._lock:
                 self._places.pop(run_id, None)
                 (folder / "run.json").unlink()  # first: without it there is no run, whatever is left of the rest
-                shutil.rmtree(folder)
+                for file in list(folder.iterdir()):
+                    if _RUN_FILE.fullmatch(file.name):
+                        file.unlink(missing_ok=True)
+                if not folder.is_symlink() and not any(folder.iterdir()):
+                    folder.rmdir()
         except OSError as error:
             raise _storage_error(folder, error) from None
 

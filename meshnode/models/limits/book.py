@@ -66,7 +66,10 @@ class Book:
             except sqlite3.DatabaseError as error:
                 if self._path is None or isinstance(error, sqlite3.OperationalError):
                     raise
-                aside = self._path.with_suffix(".damaged")
+                aside, number = self._path.with_suffix(".damaged"), 1
+                while aside.exists():
+                    number += 1
+                    aside = self._path.with_suffix(f".damaged-{number}")
                 self._path.replace(aside)
                 log.warning("what models have cost can't be read; a new book is begun", kept=str(aside), why=str(error))
                 self._database = self._open()

@@ -9,8 +9,9 @@ from typing import Any
 import pytest
 
 from meshnode.cli.data import look_at
-from meshnode.cli.files import FILE, make_room, read_object, write_result
+from meshnode.cli.files import FILE, read_object
 from meshnode.cli.joining import own_config
+from meshnode.cli.output_files import check_outputs, write_result
 from meshnode.errors import ConfigError, InvalidInput, MeshError
 from tests.meshnode.cli.command import CommandLine
 from tests.meshnode.observe.standin import StandIn
@@ -53,13 +54,13 @@ def test_a_guessed_code_page_is_told_once(tmp_path: Path, capsys: pytest.Capture
 
 def test_a_result_is_never_lost_to_its_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     out = tmp_path / "models" / "new" / "best.json"
-    make_room(out)
+    check_outputs({"--out": out})
     write_result(out, "{}\n")
     assert read_object(out, "--state", InvalidInput) == {}
     for taken in (out / "below.json", tmp_path):
         with pytest.raises(ConfigError, match="--out"):
-            make_room(taken)
-    with pytest.raises(MeshError, match="what should stand in it was printed"):
+            check_outputs({"--out": taken})
+    with pytest.raises(MeshError, match="the result was printed"):
         write_result(tmp_path, '{"best": 1}\n')
     assert capsys.readouterr().out == '{"best": 1}\n'
 

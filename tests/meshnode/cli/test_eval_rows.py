@@ -20,11 +20,12 @@ def row(index, score=1.0, error=None):
 
 
 def test_rows_go_to_files_as_they_come_and_the_worst_are_remembered(tmp_path):
-    with Rows(DATA, out=tmp_path / "new" / "rows.csv", junit=tmp_path / "report.xml") as rows:
+    with Rows(DATA, out=tmp_path / "rows.csv", junit=tmp_path / "report.xml") as rows:
         for index, score in enumerate((1.0, 0.0, 0.0, 0.5, 0.9)):
             rows.take(row(index, score, "half \ud83d, and \x00 <b>" if index == 2 else None))
         assert [(one.index, one.example) for one in rows.worst()] == [(2, DATA[2]), (1, DATA[1]), (3, DATA[3])]
-    with (tmp_path / "new" / "rows.csv").open(newline="") as file:
+        rows.commit()
+    with (tmp_path / "rows.csv").open(newline="") as file:
         lines = list(csv.DictReader(file))
     assert lines[1]["input.text"] == "'=1+1"
     assert [line["score"] for line in lines] == ["1.0", "0.0", "0.0", "0.5", "0.9"]

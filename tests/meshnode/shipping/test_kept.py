@@ -56,7 +56,7 @@ def test_what_does_not_arrive_whole_leaves_nothing(tmp_path, monkeypatch):
     def full(path, data):
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr(keeping, "replace_durably", full)
+    monkeypatch.setattr(keeping, "write_atomic", full)
     with pytest.raises(MeshError, match="No space left"):
         kept.write([good], "")
     assert names(tmp_path) == there
@@ -75,6 +75,30 @@ def test_only_the_current_the_one_before_and_those_in_use_stay(tmp_path):
     kept.tidy()
     assert [folder.exists() for folder in folders] == [False, False, True, True]
     assert len(names(tmp_path)) == 2 * 2 + 2
+
+
+def test_files_of_the_user_are_never_deleted_or_overwritten(tmp_path):
+    own = [
+        "202611-experiment/notes",
+        "261203-results.json",
+        "999999-0123456789ab/x",
+        "999999-0123456789ab.json",
+        "lock",
+    ]
+    for name in own:
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text("[]")
+    kept = KeptApps(tmp_path)
+    kept.hold()
+    for content in "1123":
+        take(kept, a=content)
+    kept.tidy()
+    kept.release()
+    assert {(tmp_path / name).read_text() for name in own} == {"[]"}
+    assert len(list(tmp_path.glob("*/a"))) == 2
+    (tmp_path / "state.json").write_text('{"instructions": "mine"}')
+    with pytest.raises(ConfigError, match="not written by a node"):
+        KeptApps(tmp_path)
 
 
 def test_a_stored_way_back_to_the_same_files_is_none(tmp_path):
