@@ -84,7 +84,12 @@ class FileRuns(Runs):
             raise InvalidInput(f"there is a run {run.run_id!r} already; resume it, or choose another id") from None
         except OSError as error:
             raise _storage_error(folder, error) from None
-        _replace(folder / "run.json", msgspec.json.encode(run))
+        try:
+            _replace(folder / "run.json", msgspec.json.encode(run))
+        except StorageError:
+            with suppress(OSError):
+                folder.rmdir()  # or a retry would find the id taken
+            raise
         sync_folder(self._directory)
         return run
 
