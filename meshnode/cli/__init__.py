@@ -37,8 +37,10 @@ def main() -> None:
     except KeyboardInterrupt:
         sys.exit(130)
     except BrokenPipeError:
+        from meshnode.cli.output import result_stream
+
         # Whoever read our output has enough. Point stdout away, or Python complains once more when it flushes.
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        os.dup2(os.open(os.devnull, os.O_WRONLY), result_stream().fileno())
         sys.exit(1)
     sys.exit(code)
 

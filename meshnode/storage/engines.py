@@ -24,6 +24,7 @@ from sqlalchemy.exc import ArgumentError, DBAPIError, NoSuchModuleError
 from sqlalchemy.pool import StaticPool
 
 from meshnode.errors import ConfigError
+from meshnode.host.private_files import create_database_file
 from meshnode.storage.mounts import is_shared
 from meshnode.text.redaction import register_secret, url_secrets
 
@@ -93,6 +94,7 @@ def make_engine(url: str) -> sa.Engine:
             "pip install 'meshnode[postgres]'"
         ) from None
     if engine.dialect.name == "sqlite":
+        sa.event.listen(engine, "do_connect", _create_sqlite_file)
         sa.event.listen(engine, "connect", _set_up_sqlite)
         sa.event.listen(engine, "begin", _begin_sqlite)
     return engine
@@ -115,6 +117,11 @@ def first_line(error: Exception) -> str:
     """What a driver says, in one line."""
     cause = getattr(error, "orig", None) or error
     return (str(cause).strip().splitlines() or [type(cause).__name__])[0]
+
+
+def _create_sqlite_file(_dialect: object, _record: object, arguments: Any, options: dict[str, Any]) -> None:
+    if arguments[0] != ":memory:" and not options.get("uri"):
+        create_database_file(Path(arguments[0]))
 
 
 def _set_up_sqlite(connection: Any, _record: object) -> None:
