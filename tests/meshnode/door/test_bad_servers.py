@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-import anthropic
-import openai
 import pytest
 
+from tests.lazy import anthropic, openai
 from tests.meshnode.door.conftest import HURRIED, Served
 from tests.meshnode.door.vendors import STREAMED_MESSAGE, TEXT, named, speak
 from tests.meshnode.models.stub import Way, chunk, events, raw, silence, whole

@@ -9,10 +9,9 @@ import json
 import subprocess
 from collections.abc import Iterator
 
-import anthropic
-import openai
 import pytest
 
+from tests.lazy import anthropic, openai
 from tests.meshnode.door.conftest import Served
 from tests.meshnode.door.vendors import TEXT, WORDS
 

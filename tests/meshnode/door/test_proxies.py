@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import openai
 import pytest
 
 from meshnode.door.reach import past_proxies
+from tests.lazy import openai
 from tests.meshnode.door.conftest import Served
 from tests.meshnode.door.vendors import TEXT
 

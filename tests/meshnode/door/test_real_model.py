@@ -9,10 +9,8 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-import anthropic
 import dspy
 import httpx
-import openai
 import pytest
 from huggingface_hub import HfApi
 
@@ -21,6 +19,7 @@ from meshnode import Config, Node
 from meshnode.blocking import BlockingMesh
 from meshnode.door.reach import Reach
 from tests.e2e.conftest import ROOT
+from tests.lazy import anthropic, openai
 from tests.waiting import until, wait_until
 
 KEY = "the-servers-own-key"

@@ -5,10 +5,9 @@ from __future__ import annotations
 import asyncio
 from contextlib import AsyncExitStack
 
-import openai
-
 from meshnode.config import Config
 from meshnode.node import Node
+from tests.lazy import openai
 from tests.meshnode.models.stub import Asked, Stub, Write, said
 
 PLACES = 2
