@@ -28,7 +28,8 @@ def reserve_stdout() -> None:
     Descriptor 1 stays redirected until the process ends, which covers subprocesses, C extensions and exit handlers.
     """
     global _reserved
-    if _reserved is not None or sys.stdout is not sys.__stdout__:
+    is_captured = sys.stdout is not sys.__stdout__
+    if _reserved is not None or is_captured:
         return  # an embedding program that captures the output keeps its descriptors
     sys.stdout.flush()
     _reserved = os.fdopen(os.dup(1), "w", encoding=sys.stdout.encoding, errors="backslashreplace")
