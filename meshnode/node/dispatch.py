@@ -20,12 +20,13 @@ from channels.errors import Fault
 from channels.text import with_readable_text
 from channels.transport import Channel, ChannelName, Channels, FaultError, Incoming, Reply
 from meshnode.decoding import UNDECODABLE
-from meshnode.errors import MeshError, Unreachable, to_fault
+from meshnode.errors import MeshError, Unreachable
 from meshnode.mesh import Caller, Event, R, Request, Responder
 from meshnode.node.admission import INTERNAL_PREFIX
 from meshnode.recovery import Category, category_of
 from meshnode.spans import Open, Spans, await_within, opened_here
 from meshnode.tasks.asking import answer_at, depth_heard
+from meshnode.tasks.blame import redacted_fault
 from meshnode.values import pack, unpack
 
 OURS = INTERNAL_PREFIX
@@ -125,7 +126,7 @@ class Dispatch:
             try:
                 self.admit(incoming.command, incoming.peer)
             except MeshError as error:
-                raise FaultError(to_fault(error)) from None
+                raise FaultError(redacted_fault(error)) from None
         responder = self._responders.get(incoming.command)
         if responder is None:
             raise FaultError(Fault("unknown_command", self._unknown(incoming.command)))
@@ -263,7 +264,7 @@ class Dispatch:
     def _fault(self, error: BaseException) -> FaultError:
         """What to answer for an exception."""
         self.failures[category_of(error)] += 1
-        return FaultError(to_fault(error))
+        return FaultError(redacted_fault(error))
 
     def _told(self, answer: Any, encode: Callable[[Any], bytes]) -> Reply:
         """What a responder returned, as the channels take it."""
