@@ -155,6 +155,10 @@ class Chunks:
         lane = self._lanes.get(peer.id)
         return lane is None or not lane.waiting or lane.waiting_bytes + size <= self._spec.queue_bytes
 
+    def has_unsent(self) -> bool:
+        """Whether any chunk is still queued, for any peer."""
+        return any(lane.waiting_bytes for lane in self._lanes.values())
+
     def window(self, peer: str) -> int:
         """The chunks that may be on the way to a peer now."""
         lane = self._lanes.get(peer)

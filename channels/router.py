@@ -261,6 +261,14 @@ class Router:
         self._alarm.set()
         return False
 
+    def serving(self) -> list[str]:
+        """The commands of the requests and streams that handlers are working on."""
+        return [work.request.command for work in self._service.works.values() if work.request.command]
+
+    def has_unsent_chunks(self) -> bool:
+        """Whether part of a large body is still queued; a later, small message would overtake it."""
+        return self.chunks.has_unsent()
+
     def is_linked(self, peer: str) -> bool:
         """Whether a link to it is up now."""
         known = self.peers.get(peer)

@@ -99,6 +99,14 @@ class Channel(Protocol):
         """
         ...
 
+    def serving(self) -> list[str]:
+        """The commands of the requests and streams that handlers are working on."""
+        ...
+
+    def has_unsent_chunks(self) -> bool:
+        """Whether part of a large body is still queued; a later, small message would overtake it."""
+        ...
+
     def is_linked(self, peer: str) -> bool:
         """Whether a link to it is up now; its process may be gone all the same."""
         ...

@@ -23,7 +23,7 @@ x-node: &node
   tmpfs: [/tmp]
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
-  stop_grace_period: 20s
+  stop_grace_period: 150s # drain_timeout_s plus 30 s
   # Who leaves the mesh exits 0 and stays away; who crashed, or found no seed, tries again.
   restart: on-failure
 

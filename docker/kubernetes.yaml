@@ -42,7 +42,7 @@ spec:
       # Kubernetes' own variables for services (MESHNODE_PORT=tcp://…) would be taken for settings, and refused.
       enableServiceLinks: false
       automountServiceAccountToken: false
-      terminationGracePeriodSeconds: 30 # SIGTERM: it hands over, finishes its tasks and leaves
+      terminationGracePeriodSeconds: 150 # drain_timeout_s plus 30 s
       securityContext: {runAsNonRoot: true, runAsUser: 10001, runAsGroup: 10001, fsGroup: 10001}
       topologySpreadConstraints:
         - maxSkew: 1

@@ -114,6 +114,7 @@ class Config(BaseSettings):
     voters: int = Field(5, ge=1, le=15)
     bootstrap_expect: int | None = Field(None, ge=1, le=99)
     join_timeout_s: float = Field(30.0, gt=0)
+    drain_timeout_s: float = Field(120.0, ge=0)
     leave_timeout_s: float = Field(5.0, ge=0)
     call_timeout_s: float = Field(30.0, gt=0)
     task_timeout_s: float = Field(120.0, gt=0)

@@ -45,19 +45,21 @@ def leave(node: str | None, as_json: bool) -> None:
 
     The node finishes its tasks first.
     """
-    from meshnode.cli.client import post
+    from meshnode.cli.client import get, post
     from meshnode.cli.output import print_json, say
     from meshnode.errors import MeshTimeout
     from meshnode.host.local_nodes import find, process_start
 
     found = find(node)
     started = found.pid and process_start(found.pid)
+    settings = get(found, "/config")["values"]
+    limit_s = 30.0 + max(settings.get("drain_timeout_s", 0.0), settings.get("leave_timeout_s", 0.0))
     leaving = post(found, "/leave")
     # A local node is waited for, so that what comes next may use its ports and its data directory.
-    deadline = time.monotonic() + 30.0
+    deadline = time.monotonic() + limit_s
     while found.pid and started and process_start(found.pid) == started:
         if time.monotonic() > deadline:
-            raise MeshTimeout(f"{leaving['leaving']} (pid {found.pid}) still runs 30 s after it was told to leave")
+            raise MeshTimeout(f"{leaving['leaving']} (pid {found.pid}) has not left after {limit_s:g} s; see its log")
         time.sleep(0.02)
     if as_json:
         print_json({"left": leaving["leaving"]})

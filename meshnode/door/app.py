@@ -85,9 +85,18 @@ class Door:
     """`key`: what clients bear, as `Authorization: Bearer` or as `x-api-key`.
 
     is_open: whether the node has joined its mesh; before, it can't know what there is.
+    admits: whether to accept a request of this origin; a draining node accepts only those of its running tasks.
     """
 
-    def __init__(self, models: Models, key: str, *, is_open: Callable[[], bool] = lambda: True) -> None:
+    def __init__(
+        self,
+        models: Models,
+        key: str,
+        *,
+        is_open: Callable[[], bool] = lambda: True,
+        admits: Callable[[Origin], bool] = lambda _: True,
+    ) -> None:
+        self._admits = admits
         self._models = models
         self._is_open = is_open
         self._key = key.encode()
@@ -127,6 +136,8 @@ class Door:
         origin = self._check_key(headers)
         if not self._is_open():
             raise Closed("this node is joining its mesh; ask again", retry_after_s=1.0)
+        if not self._admits(origin):
+            raise Closed("this node is leaving the mesh; retry on another node", retry_after_s=1.0)
         path, method = scope["path"], scope["method"]
         form = talk.form
         if form is not None and method == "POST":

@@ -24,7 +24,7 @@ from consensus.machines.ledger import NANO, NONE, Rules
 from meshnode.decoding import UNDECODABLE
 from meshnode.errors import ConfigError, MeshError, MeshTimeout, UnknownMethod, Unreachable
 from meshnode.mesh import Caller, Mesh
-from meshnode.models.calls import Answer, Call, Usage
+from meshnode.models.calls import Answer, Call, Origin, Usage
 from meshnode.models.limits.days import WhatTime
 from meshnode.models.limits.ending import IsConfigured
 from meshnode.models.limits.remains import Remains
@@ -85,10 +85,11 @@ class Models:
         self._names: dict[str, str] = {}  # of living members, by node id
         self._left: set[str] = set()  # node ids of those who were, until they come back or there are too many
         self._leaving = False
+        self.in_flight = 0  # requests made through this node, until their responses are fully read
+        self.admits: Callable[[Origin], bool] = lambda _: True  # whether the gateway accepts a request
         self._changed = asyncio.Event()
         self._learned = asyncio.Event()  # what the others offered when this node came
         self._answering: Counter[str] = Counter()  # calls now, by the id of each node that has asked
-        self._answered = asyncio.Event()
         self.spending = Spending(config.data_dir)
         self.limits = Limits(mesh, node_id, Remains(self.spending.book, self.spending.write))
         mesh.serve(Spent, lambda asked, _: self.spending.sums(asked.by, asked.since, asked.only))
@@ -113,6 +114,19 @@ class Models:
 
         Raises UnknownMethod (no such model), Unreachable, Overloaded, MeshTimeout, InvalidInput, RemoteError.
         """
+        self.in_flight += 1
+        try:
+            answer = await self._ask(call)
+        except BaseException:
+            self._finished()
+            raise
+        answer.when_read(self._finished)
+        return answer
+
+    def _finished(self, *_: object) -> None:
+        self.in_flight -= 1
+
+    async def _ask(self, call: Call) -> Answer:
         if not self._is_known(call.model):
             with contextlib.suppress(TimeoutError):  # a node that has just joined has yet to hear what there is
                 async with asyncio.timeout(LEARN_S):
@@ -348,21 +362,19 @@ class Models:
             except TimeoutError:
                 pass
 
-    async def drain(self, timeout_s: float) -> None:
-        """Take no more calls of other nodes, and wait until those that run are over, and their answers have arrived."""
+    def withdraw(self, admits: Callable[[Origin], bool]) -> None:
+        """Stop offering models to peers, and restrict the gateway to the requests that `admits` accepts."""
         self._leaving = True
+        self.admits = admits
         self._tell()
+
+    async def drain(self, timeout_s: float) -> None:
+        """Wait until this node's endpoints are idle, then return its quota and budget leases."""
         try:
             async with asyncio.timeout(timeout_s):
                 for endpoint in self._endpoints.values():
                     await endpoint.figures.idle()
                 await self.limits.give_back()
-                while self._answering.total():
-                    self._answered.clear()
-                    await self._answered.wait()
-                # Who hears that this node has left hangs up on it, whatever is still on the way.
-                heard = [self._mesh.request(peer, HasHeard(), timeout_s=timeout_s) for peer in self._answering]
-                await asyncio.gather(*heard, return_exceptions=True)
         except TimeoutError:
             log.warning("calls to models were cut off", calls=self._answering.total())
 
@@ -426,7 +438,6 @@ class Models:
             yield
         finally:
             self._answering[peer] -= 1
-            self._answered.set()
 
     def _unknown(self, model: str) -> UnknownMethod:
         return no_such_model(model, {offer.model for _, offer in self.offers()})

@@ -4,6 +4,7 @@
     assembly    makes the parts in order and connects them
     parts       what a running node consists of; how it joins and leaves
     admission   the requests it accepts while it starts and drains
+    drain       finishes the work in flight before it leaves
     binding     what it listens on, bound before anyone is told of it; by which addresses others reach that (addresses)
     facade      the `Mesh` that everything above sees, from the directory of members and the dispatch of messages
     work        its own workers;    events  short messages to every node

@@ -12,11 +12,11 @@ INTERNAL_PREFIX = "mesh."
 RETRY_AFTER_S = 0.5
 
 _MEMBERSHIP = "mesh.membership."
-_TOOL = "mesh.tool"
+TOOL = "mesh.tool"
 _ROLE = "mesh.ecosystem.run"
 _WORK = frozenset(
     {
-        _TOOL,
+        TOOL,
         _ROLE,
         "mesh.task",
         "mesh.models.ask",
@@ -53,7 +53,7 @@ class Admission:
 
     def draining(self, command: str, peer: str) -> None:
         """Reject new work, except the tool and role calls that running tasks depend on."""
-        if command != _TOOL and (command, peer) != (_ROLE, self._node_id):
+        if command != TOOL and (command, peer) != (_ROLE, self._node_id):
             self.stopping(command, peer)
 
     def stopping(self, command: str, _peer: str) -> None:

@@ -33,6 +33,7 @@ from meshnode.node.admission import Admission
 from meshnode.node.assembly import Assembly
 from meshnode.node.directory import Directory
 from meshnode.node.dispatch import Dispatch
+from meshnode.node.drain import Drain, drain_timeout_s
 from meshnode.node.events import NodeEvents
 from meshnode.node.facade import NodeMesh
 from meshnode.node.holding import hold
@@ -175,10 +176,12 @@ class Node:
         server.open()
 
     async def leave(self) -> None:
-        """Tell the mesh that this node goes, and take no more work; `stop` then frees everything."""
+        """Reject new work, finish running work within `drain_timeout_s`, and leave; `stop` then frees everything."""
         self._serving = False
         self._leaving = True
         if self._parts is not None and not self._left.is_set():
+            timeout_s = drain_timeout_s(self.config, graceful=self._stopping is None)
+            await Drain(self._parts, self.dispatch, self._admission).run(timeout_s)
             await self._parts.leave()
         self._left.set()
 

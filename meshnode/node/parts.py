@@ -117,7 +117,7 @@ class Parts(msgspec.Struct, frozen=True, kw_only=True):
                 self.membership.move(host)
 
     async def leave(self) -> None:
-        """Hand over, say goodbye, and let the tasks that run come to their end."""
+        """After the drain: hand over votes and leases, say goodbye, and let the workers become idle."""
         limit_s = self.config.leave_timeout_s
         await asyncio.gather(self._hand_over(), self.models.drain(limit_s))
         await asyncio.gather(self.membership.leave(limit_s), self.work.drain(limit_s), self.ecosystems.drain(limit_s))

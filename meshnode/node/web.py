@@ -13,6 +13,11 @@ from meshnode.observe.server import HttpServer
 
 def server_of(node: Served, listener: socket.socket, *, token: str, model_key: str) -> HttpServer:
     """A server of all that, to be started."""
-    door = Door(node.models, model_key, is_open=lambda: node.standing != "joining")
+    door = Door(
+        node.models,
+        model_key,
+        is_open=lambda: node.standing != "joining",
+        admits=lambda origin: node.models.admits(origin),
+    )
     hosts, origins = [host_of(node.config)], node.config.model_origins
     return HttpServer(build(node, token=token, hosts=hosts, door=door, origins=origins), listener)

@@ -3,7 +3,7 @@
 A worker asks the kernel to die with the node (PR_SET_PDEATHSIG), but what it has forked does not inherit that. So the
 node holds a pipe to a small shell that is told each worker's process group; when the node dies, however it dies, the
 pipe ends and the shell kills every group it knows, then has Python look for what had left them (`descendants`). It is a
-group leader itself, so no Ctrl-C reaches it.
+group leader itself, so no Ctrl-C reaches it, and it ignores a SIGTERM that is sent to the node's whole cgroup.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import sys
 from meshnode.workers import descendants
 
 _SCRIPT = r"""
+trap "" TERM
 groups=" "
 while read -r verb group; do
     case $verb in

@@ -11,6 +11,7 @@ import contextlib
 import os
 import signal
 import sys
+import threading
 import time
 from pathlib import Path
 from typing import NoReturn
@@ -50,6 +51,7 @@ def main(arguments: list[str]) -> NoReturn:
     """Run until stopped."""
     endpoint, name, parent = arguments[0], arguments[1], int(arguments[2])
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is the node's to act on
+    _survive_sigterm()
     _die_with(parent)
     _die_first()
     context = zmq.Context()
@@ -157,6 +159,33 @@ def _is_unguarded(location: str) -> bool:
     except OSError:
         return False
     return ("connect(" in source or "Node(" in source) and "__main__" not in source
+
+
+def _survive_sigterm() -> None:
+    """Keep running when systemd or Slurm signals every process of the node: the node drains, then stops its workers.
+
+    Children of user code must still die of SIGTERM. So this installs a handler, which exec resets, unlike SIG_IGN, and
+    resets it after a fork. The signal is blocked across the fork, or one sent to the child immediately would be lost.
+    """
+    forking = threading.local()
+
+    def ignore(*_: object) -> None:
+        pass
+
+    def block() -> None:
+        forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+
+    def unblock() -> None:
+        signal.pthread_sigmask(signal.SIG_SETMASK, forking.mask)
+
+    def reset() -> None:
+        if signal.getsignal(signal.SIGTERM) is ignore:
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        unblock()
+
+    signal.signal(signal.SIGTERM, ignore)
+    signal.siginterrupt(signal.SIGTERM, False)  # native code may not retry on EINTR
+    os.register_at_fork(before=block, after_in_parent=unblock, after_in_child=reset)
 
 
 def _die_with(parent: int) -> None:

@@ -1,0 +1,91 @@
+"""Graceful shutdown: stop accepting work, finish the work in flight, and deliver its responses.
+
+This must complete before the node announces that it has left: peers then close their links to it, which cancels every
+request that it is still serving.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+import structlog
+
+from meshnode.models.peers import HasHeard
+from meshnode.node.admission import TOOL, is_work
+
+if TYPE_CHECKING:
+    from meshnode.config import Config
+    from meshnode.models.calls import Origin
+    from meshnode.node.admission import Admission
+    from meshnode.node.dispatch import Dispatch
+    from meshnode.node.parts import Parts
+
+log = structlog.get_logger("meshnode.drain")
+
+_POLL_S = 0.02
+
+
+def drain_timeout_s(config: Config, *, graceful: bool) -> float:
+    """The time limit of a drain. graceful: the node was told to leave, rather than closed by the program it runs in.
+
+    `leave_timeout_s` was this limit in earlier releases, so it applies if only that is set.
+    """
+    given = config.model_fields_set
+    if "drain_timeout_s" in given or (graceful and "leave_timeout_s" not in given):
+        return config.drain_timeout_s
+    return config.leave_timeout_s
+
+
+class Drain:
+    """Drains one node."""
+
+    def __init__(self, parts: Parts, dispatch: Dispatch, admission: Admission) -> None:
+        self._parts = parts
+        self._dispatch = dispatch
+        self._admission = admission
+        self._channels = [parts.channels[name] for name in parts.channels.addresses]
+
+    async def run(self, timeout_s: float) -> None:
+        """Return when no work is left, or log a warning after `timeout_s`."""
+        parts = self._parts
+        if parts.config.role == "client" and not parts.models.own:
+            return  # its only work is its own program's
+        self._dispatch.admit = self._admission.draining
+        parts.models.withdraw(self._is_from_running_task)
+        if in_flight := self._in_flight():
+            log.info("draining before leaving the mesh", requests=in_flight, timeout_s=timeout_s)
+        try:
+            async with asyncio.timeout(timeout_s):
+                await _wait_while(lambda: self._requests(tools=False))
+                self._dispatch.admit = self._admission.stopping
+                await _wait_while(self._in_flight)
+                await _wait_while(parts.channels["inference"].has_unsent_chunks)
+        except TimeoutError:
+            self._dispatch.admit = self._admission.stopping
+            log.warning("drain timed out; raise drain_timeout_s to let all requests finish", requests=self._in_flight())
+        await self._flush()
+
+    def _requests(self, *, tools: bool = True) -> int:
+        commands = (command for channel in self._channels for command in channel.serving())
+        return sum(is_work(command) and (tools or command != TOOL) for command in commands)
+
+    def _in_flight(self) -> int:
+        return self._requests() + self._parts.models.in_flight
+
+    def _is_from_running_task(self, origin: Origin) -> bool:
+        # A thread that a program started may know only its program or run, not its task.
+        return bool(origin.mark or origin.run or origin.program) and self._requests() > 0
+
+    async def _flush(self) -> None:
+        """Make a round trip behind the last responses, so that the gossiped goodbye cannot overtake them."""
+        channel, timeout_s = self._parts.channels["inference"], self._parts.config.leave_timeout_s
+        peers = [peer for peer in self._parts.channels.peers() if channel.is_linked(peer)]
+        trips = (self._dispatch.request(peer, HasHeard(), timeout_s=timeout_s) for peer in peers)
+        await asyncio.gather(*trips, return_exceptions=True)
+
+
+async def _wait_while(condition: Callable[[], object]) -> None:
+    while condition():  # noqa: ASYNC110 - polled once per process, so that requests pay nothing for notifications
+        await asyncio.sleep(_POLL_S)
