@@ -63,7 +63,13 @@ class BlockingVariables:
 
     def describe(self) -> list[dict[str, Any]]:
         """Each variable's declaration, value and version; see `Variables.describe`."""
+        self._run(self._variables.state.freshness.require_known())
         return self._run(_now(self._variables.describe))
+
+    @property
+    def freshness(self) -> str:
+        """Whether this process's copy is "current", "stale" or "unknown"."""
+        return self._run(_now(lambda: self._variables.freshness))
 
     def history(self, name: str) -> list[VariableChange]:
         """The last changes, oldest first."""

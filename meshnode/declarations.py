@@ -6,13 +6,13 @@ A declaration checks values and holds none: the value lives in the mesh and is p
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import Any, Generic, Literal, TypeAlias, TypeVar
 
-from meshnode.errors import AppError, InvalidInput
+from meshnode.errors import AppError, InvalidInput, NoLeader
 
 T = TypeVar("T")
 
@@ -32,6 +32,32 @@ _KINDS: Mapping[Any, Kind] = {
 
 #: What declared variables are worth where this code runs; a worker sets it around each call of a program.
 variables_here: ContextVar[Mapping[str, Any]] = ContextVar("variables_here", default=MappingProxyType({}))
+
+#: Pushed to workers, with the reason as its value, while the node does not know the variables. Not a valid name.
+UNKNOWN_STATE = ""
+
+
+class _UnknownVariables(Mapping[str, Any]):
+    """Holds a run's own overrides; reading anything else raises NoLeader, so that no default takes its place."""
+
+    def __init__(self, values: Mapping[str, Any]) -> None:
+        self._values = values
+
+    def __getitem__(self, name: str) -> Any:
+        if name not in self._values:
+            raise NoLeader(self._values[UNKNOWN_STATE])
+        return self._values[name]
+
+    def __iter__(self) -> Iterator[str]:
+        raise NoLeader(self._values[UNKNOWN_STATE])
+
+    def __len__(self) -> int:
+        raise NoLeader(self._values[UNKNOWN_STATE])
+
+
+def guarded(values: Mapping[str, Any]) -> Mapping[str, Any]:
+    """The variables that a program sees, given those pushed to its worker."""
+    return _UnknownVariables(values) if UNKNOWN_STATE in values else values
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,13 +7,16 @@ socket. The node implements `Mesh`; tests may use any object with these methods.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from typing import Any, ClassVar, Generic, Literal, Protocol, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, Literal, Protocol, TypeAlias, TypeVar
 
 import msgspec
 
 from channels.transport import ChannelName as ChannelName  # for those who declare messages
 from consensus.machines import formats
 from consensus.machines.composite import Change, Command, Machine, Result
+
+if TYPE_CHECKING:
+    from meshnode.freshness import Freshness
 
 MemberState: TypeAlias = Literal["alive", "suspect", "dead", "left"]
 Role: TypeAlias = Literal["node", "client"]
@@ -87,6 +90,7 @@ class State(Protocol):
     """The mesh's replicated state as one node has it. Raft and its log stand behind it."""
 
     machine: Machine  # to be read; it changes only between two events of the loop
+    freshness: Freshness  # whether the machine can be trusted
     # The newest write of this node that was acknowledged: its place in the log, which the machine may not have reached,
     # and its version.
     written_index: int

@@ -7,7 +7,8 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from consensus.machines.variables import Change
-from meshnode.errors import NoLeader
+from meshnode.declarations import UNKNOWN_STATE
+from meshnode.errors import NoLeader, Unreachable
 from meshnode.mesh import State
 
 PUSH_AFTER_S = 0.01
@@ -30,8 +31,29 @@ class Pushing:
         self._loop = asyncio.get_running_loop()
         self._due: asyncio.TimerHandle | None = None
         self._given_up = 0  # what stands up to here in the log was waited for in vain
+        self._has_values = False
+        self._is_catching_up = not state.freshness.is_synced
         self._stop_listening = state.listen(self._note)
         self._push_now()
+
+    async def prepare(self, after: int = 0, *, is_required: bool) -> None:
+        """Push the values that a run must see, including the caller's writes up to log index `after`.
+
+        is_required: raise Unreachable if the values are unknown, so that another node gets the run. Otherwise the run
+        starts, and fails only if it reads a variable.
+        """
+        freshness = self._state.freshness
+        if not (freshness.is_synced and self._has_values):
+            await freshness.wait()
+            if freshness.is_known:
+                if not self._has_values:
+                    self._has_values = True
+                    self._push_now()
+            elif is_required:
+                raise Unreachable(str(freshness.error()))
+        if after or self._is_catching_up:
+            await self.reach(after)
+            self._is_catching_up = not freshness.is_synced
 
     async def reach(self, index: int) -> None:
         """Return once what stands at `index` is pushed, or won't come soon."""
@@ -41,12 +63,15 @@ class Pushing:
             except NoLeader:
                 self._given_up = index
         if self._due is not None:
-            self._due.cancel()
             self._push_now()
 
     def _push_now(self) -> None:
+        if self._due is not None:
+            self._due.cancel()
         self._due = None
-        self._push(self._read())
+        # Stale values are pushed only once a run has waited for current ones.
+        self._has_values = self._has_values or self._state.freshness.is_synced
+        self._push(self._read() if self._has_values else {UNKNOWN_STATE: str(self._state.freshness.error())})
 
     def _note(self, changes: list[Any]) -> None:
         if self._due is None and (not changes or any(isinstance(change, Change) for change in changes)):

@@ -11,6 +11,9 @@ What each consistency promises
     lease            the leader's copy, on the strength of clocks; elsewhere the same as linearizable
     linearizable     every write acknowledged before the call is seen; a cached read after it sees it, too
 
+A node that has not synced since it started reads the state it recovered, and logs that this is stale. If it recovered
+nothing, reads raise NoLeader instead of returning defaults (see `meshnode.freshness`).
+
 Writes are applied exactly once, however often they had to be sent again. What can't be known is said: OutcomeUnknown.
 """
 
@@ -35,6 +38,7 @@ from meshnode.watching import public
 
 if TYPE_CHECKING:
     from meshnode.declarations import Variable
+    from meshnode.freshness import Level
 
 log = structlog.get_logger("meshnode.variables")
 
@@ -68,23 +72,27 @@ class Variables:
         """What they are kept in, with the sessions that own some of them."""
         return self._state
 
+    @property
+    def freshness(self) -> Level:
+        """Whether this node's copy is "current", "stale" or "unknown"."""
+        return self._state.freshness.level
+
     async def get(self, name: str, default: Any = _MISSING, *, consistency: Consistency = "cached") -> Any:
         """The value. An unknown variable gives `default`, or raises InvalidInput without one. Raises NoLeader."""
         state = self._state
         if consistency not in ("cached", "stale"):
             await state.barrier(consistency)
-        elif state.machine.index < state.written_index and consistency == "cached":
+        elif not state.freshness.is_synced:
+            await state.freshness.require_known()
+        if state.machine.index < state.written_index and consistency == "cached":
             with contextlib.suppress(NoLeader):
                 await state.reach(state.written_index, OWN_WRITES_S)
-        elif (known := state.machine.variables.get(name)) is not None:
-            return known.value
-        else:
-            await self._synced_or(default, name)
         known = state.machine.variables.get(name)
         return self.peek(name, default) if known is None else known.value
 
     def peek(self, name: str, default: Any = _MISSING) -> Any:
-        """This node's copy of the value, at once, for code that can't await."""
+        """This node's copy of the value, at once, for code that can't await. Raises NoLeader if it is unknown."""
+        self._state.freshness.check()
         known = self._state.machine.variables.get(name)
         if known is not None:
             return known.value
@@ -93,10 +101,13 @@ class Variables:
             return declared.initial
         if default is not _MISSING:
             return default
+        if self._state.freshness.is_known and not self._state.freshness.is_synced:
+            raise self._state.freshness.error()  # it may have been registered since
         raise InvalidInput(f"there is no variable {name!r}; register it, or list them: meshnode vars list")
 
     def all(self) -> dict[str, Any]:
-        """Every value as this node has it, by name."""
+        """Every value as this node has it, by name. Raises NoLeader if they are unknown."""
+        self._state.freshness.check()
         values = {name: variable.initial for name, variable in self.declared.items()}
         values.update((variable.declaration.name, variable.value) for variable in self._state.machine.variables)
         return values
@@ -209,7 +220,7 @@ class Variables:
 
     async def history(self, name: str) -> list[VariableChange]:
         """The last changes of a variable, the oldest first, as this node has them."""
-        await self._synced_or(None, name)
+        await self._state.freshness.require_known()
         known = self._state.machine.variables.get(name)
         if known is None:
             self.peek(name)  # raises, unless it is declared and only not registered yet
@@ -263,13 +274,6 @@ class Variables:
             await self._state.barrier("linearizable", timeout_s)
             if known.get(name) is None and name in self.declared:
                 await self._register(self.declared[name], None, timeout_s)
-
-    async def _synced_or(self, default: Any, name: str) -> None:
-        try:
-            await self._state.synced()
-        except NoLeader:
-            if default is _MISSING and name not in self.declared:
-                raise
 
 
 def _wall_ms() -> int:

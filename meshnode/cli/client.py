@@ -8,6 +8,7 @@ import json
 import socket
 import threading
 from collections.abc import Iterable, Iterator
+from functools import cache
 from types import TracebackType
 from typing import Any, TypeAlias
 from urllib.parse import urlsplit
@@ -148,7 +149,16 @@ class _Connection(http.client.HTTPConnection):
         """The head of the answer, which tells that HTTP is spoken there."""
         response = super().getresponse()
         self.has_answered = True
+        if response.status == 200 and (reason := response.getheader("Meshnode-Stale")):
+            _warn_once(reason)
         return response
+
+
+@cache
+def _warn_once(reason: str) -> None:
+    from meshnode.cli.output import say
+
+    say(f"warning: {reason}")
 
 
 def _other_port(asked: LocalNode) -> str | None:

@@ -49,6 +49,11 @@ class Work(Protocol):
         """What the app declares, by name, as it is now."""
         ...
 
+    @property
+    def needs_variables(self) -> bool:
+        """Whether runs are refused while the shared variables are unknown."""
+        ...
+
     def run(self, message: RunTask, caller: Caller) -> Awaitable[TaskReply]:
         """Run the task of a program that is no ecosystem."""
         ...
@@ -176,8 +181,8 @@ class Ecosystems:
         if group is None:
             return await self._work.run(task, caller)
         await self._hosting.follow(group, self._mesh.me)  # a client runs its own app if nobody else does
-        if self._pushing is not None and task.after:
-            await self._pushing.reach(task.after)
+        if self._pushing is not None:
+            await self._pushing.prepare(task.after, is_required=self._work.needs_variables)
         with within(self._spans, f"ecosystem {group.name}"):
             return await self._calls.answer(group, task, caller.peer)
 
@@ -275,6 +280,8 @@ class Ecosystems:
         return [*found, me] if root in self._hosting.names else found
 
     async def _run_role(self, message: RunRole, keeper: Caller) -> TaskReply:
+        if self._pushing is not None:
+            await self._pushing.prepare(is_required=self._work.needs_variables)
         span = None if self._spans is None else self._spans.begin(f"run {message.role}")
         trace = None if span is None else {"trace": span.trace, "span": span.id}
         try:

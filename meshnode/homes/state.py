@@ -32,6 +32,7 @@ from consensus.machines.composite import Change, Command, Machine, Result, encod
 from consensus.machines.values import RefusedByRule, Value
 from consensus.machines.variables import Change as VariableChange
 from meshnode.errors import Closed, ConfigError, InvalidInput, MeshError, NoLeader, OutcomeUnknown
+from meshnode.freshness import Freshness
 from meshnode.homes.log import Entry, Log, Page, Parted, Place, Trouble, Whole, mark_after
 from meshnode.mesh import Consistency, Member, Mesh
 from meshnode.replication.commands import OwnCommands
@@ -74,6 +75,7 @@ class LogState:
         self.home = ""
         self.trouble: MeshError | None = None
         self.spans: Spans | None = None
+        self.freshness = Freshness(self.follow, lambda: None if self.trouble is None else str(self.trouble))
         self._log = kept_in
         self._at = Place(0, "")
         self._past: deque[Place] = deque(maxlen=PAST)
@@ -100,13 +102,14 @@ class LogState:
         """Keep the copy up to date from now on."""
         if not self._is_following and not self._is_closed:
             self._is_following = True
+            self.freshness.start_grace_period()
             self._supervisor.start("variables' home", self._follow)
             self._supervisor.start("variables' time", self._keep_time)
 
     async def synced(self, timeout_s: float = 10.0) -> None:
         """Return once the home was reached. Raises NoLeader, or ConfigError if it can't be used."""
         self.follow()
-        if not self.home:
+        if not self.freshness.is_synced:
             await self.barrier("linearizable", timeout_s)
 
     async def barrier(self, consistency: Consistency, timeout_s: float = 10.0) -> None:
@@ -238,6 +241,7 @@ class LogState:
         if self.trouble is not None:
             log.info("variables can be reached again", home=self.name)
             self.trouble, self._pause_s, self._clock = None, 0.0, None
+        self.freshness.mark_synced()
         self._note_time()
         return page, outcomes
 

@@ -12,10 +12,10 @@ from weakref import WeakSet
 import structlog
 from msgspec.structs import replace
 
-from meshnode.errors import Closed, InvalidInput, MeshError, NoLeader, UnknownMethod, Unreachable
+from meshnode.errors import Closed, InvalidInput, MeshError, UnknownMethod, Unreachable
 from meshnode.evaluation.messages import RunTask, TaskReply
 from meshnode.mesh import Caller, Mesh, State
-from meshnode.pushing import REACH_S, Pushing
+from meshnode.pushing import Pushing
 from meshnode.reloading import Reload, Reloaded
 from meshnode.roles import Group
 from meshnode.shipping.hosting import Hosting, open_kept
@@ -175,6 +175,11 @@ class Work:
         return self._app.ecosystems if self._app is not None else {}
 
     @property
+    def needs_variables(self) -> bool:
+        """Whether the app declares variables, or may have been replaced by a pushed one that does."""
+        return self._app is not None and (bool(self._app.variables) or self._kept is not None)
+
+    @property
     def may_resize(self) -> bool:
         """Whether its workers are processes, of which there can be more or fewer."""
         return self._offers and not self._runs_own and self._pool is not None
@@ -206,8 +211,8 @@ class Work:
         if not self._runs_own and is_live and self._is_declared_beside(message, pool):
             pool = await self._beside()
         for pushing in (self._pushing, self._pushing_beside):
-            if pushing is not None and message.after:
-                await pushing.reach(message.after)
+            if pushing is not None:
+                await pushing.prepare(message.after, is_required=self.needs_variables)
         span = None if self._spans is None else self._spans.begin(f"task {message.program}")
         task = Task(
             program=message.program,
@@ -346,8 +351,6 @@ class Work:
         assert self._app is not None
         from meshnode.workers.pool import Limits, WorkerPool  # a client that only calls never needs it
 
-        if self._variables is not None:
-            await self._know(self._variables)
         memory_mb = self._config.worker_memory_mb
         pool = WorkerPool(
             self._app,
@@ -369,13 +372,6 @@ class Work:
         if self._variables is not None:
             self._pushing = Pushing(self._variables, self._read_variables, pool.set_variables)
         return pool
-
-    async def _know(self, variables: State) -> None:
-        """Wait for what the mesh has: a client follows it only from its first run on. Alone it knows all."""
-        others = (member for member in self._mesh.members() if member.role == "node" and member.state == "alive")
-        if variables is not self._mesh.state or any(others):
-            with suppress(NoLeader):
-                await variables.synced(REACH_S)
 
 
 def _works_for_itself(config: Config) -> bool:

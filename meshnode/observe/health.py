@@ -23,6 +23,9 @@ def why_not_ready(node: Served) -> str | None:
     """Why no work should be sent to this node now; None: it takes work."""
     if not node.serving:
         return _NOT_SERVING[node.standing]
+    for state in (node.mesh.state, node.variables.state):
+        if not state.freshness.is_known:
+            return hide_in_text(str(state.freshness.problem))
     if trouble := (node.health().get("workers") or {}).get("trouble"):
         return f"no worker runs here; the last one {hide_in_text(trouble)}"
     return None

@@ -42,6 +42,7 @@ from meshnode.observe.raft import RaftRoutes
 from meshnode.observe.reload import ReloadEndpoint
 from meshnode.observe.security import SecurityRoutes
 from meshnode.observe.served import Served
+from meshnode.observe.staleness import StaleHeader
 from meshnode.observe.tap import TapRoutes
 from meshnode.observe.variables import VariableRoutes
 from meshnode.text.json_text import from_json
@@ -98,7 +99,7 @@ def build(
             *TapRoutes(node).routes(),
             *page.routes(node),
         ],
-        middleware=[Middleware(_Answered, node=node)],
+        middleware=[Middleware(_Answered, node=node), Middleware(StaleHeader, node=node)],
         exception_handlers={MeshError: _on_mesh_error, HTTPException: _on_http_error, Exception: _on_crash},
     )
     return Guard(
@@ -123,7 +124,10 @@ class _Routes:
     async def ready(self, _: Request) -> Response:
         """Whether to send work here, and why not."""
         why_not = why_not_ready(self._node)
-        return PlainTextResponse("ready\n") if why_not is None else PlainTextResponse(f"not ready: {why_not}\n", 503)
+        if why_not is not None:
+            return PlainTextResponse(f"not ready: {why_not}\n", 503)
+        freshness = self._node.mesh.state.freshness
+        return PlainTextResponse("ready\n" if freshness.is_synced else f"ready, but {freshness.problem}\n")
 
     async def health(self, _: Request) -> Response:
         """Each component, and the worst of them as the whole. 200 either way: `/readyz` is what steers traffic."""

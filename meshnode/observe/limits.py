@@ -61,8 +61,7 @@ class LimitRoutes:
         """All limits, and what calls wait for, anywhere in the mesh."""
         model = request.query_params.get("model")
         state = self._node.mesh.state
-        if model is None:
-            await state.synced()
+        await state.freshness.require_known()
         waiting: Counter[str] = Counter()
         for one in await self._asked_all(Waiting()):
             waiting.update(one)

@@ -60,6 +60,7 @@ class VariableRoutes:
 
     async def all(self, _: Request) -> Response:
         """Each with its declaration, value and version."""
+        await self._node.variables.state.freshness.require_known()
         return answer(self._node.variables.describe())
 
     async def one(self, request: Request) -> Response:
@@ -69,7 +70,8 @@ class VariableRoutes:
             raise InvalidInput(f"consistency {consistency!r}: take one of {', '.join(get_args(Consistency))}")
         value = await self._node.variables.get(name, consistency=cast("Consistency", consistency))
         known = next((each for each in self._node.variables.describe() if each["name"] == name), None)
-        return answer({"name": name, "value": value, "version": known["version"] if known else 0})
+        stale = {} if self._node.variables.freshness == "current" else {"stale": True}
+        return answer({"name": name, "value": value, "version": known["version"] if known else 0, **stale})
 
     async def history(self, request: Request) -> Response:
         """The changes that are kept, oldest first."""

@@ -46,7 +46,10 @@ class _Follower:
 class Feed:
     """What a node has applied lately, for those who follow it. `leader()` says whom it follows itself."""
 
-    def __init__(self, machine: Machine, leader: Callable[[], str | None]) -> None:
+    def __init__(
+        self, machine: Machine, leader: Callable[[], str | None], is_known: Callable[[], bool] = lambda: False
+    ) -> None:
+        self._is_known = is_known
         self._machine = machine
         self._leader = leader
         #: Nobody follows a client: it keeps no commands, of which others keep up to KEPT_BYTES.
@@ -163,17 +166,20 @@ class Feed:
                     told_at = clock()
                     stretches, end = self._after(index)
                     index, told_leader = end, leader
-                    yield Part(index, leader, stretches=stretches)
+                    yield Part(index, leader, stretches=stretches, is_complete=self._is_complete(index))
                 else:
                     try:
                         async with asyncio.timeout(BEAT_S):
                             await news.wait()
                     except TimeoutError:
-                        yield Part(index, leader)
+                        yield Part(index, leader, is_complete=self._is_complete(index))
         finally:
             self._news.discard(news)
             if self._followers.get(follower) is itself:
                 del self._followers[follower]
+
+    def _is_complete(self, index: int) -> bool:
+        return index >= self.applied_index and self._is_known()
 
     def _after(self, index: int) -> tuple[list[Stretch], int]:
         """The next commands for one part, and up to where it tells all."""

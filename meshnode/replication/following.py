@@ -59,7 +59,7 @@ class Following:
 
     sources(): nodes to ask, best first. is_needed(): false while this node has it from Raft itself. applied,
     restored: as a replica tells them. heard(leader): whom the source follows. lost(source): it was of no use.
-    tell(source, bytes): a `Reached`.
+    tell(source, bytes): a `Reached`. caught_up(): the machine now holds all of a source's known state.
     """
 
     def __init__(
@@ -74,7 +74,9 @@ class Following:
         heard: Callable[[str], None],
         lost: Callable[[str], None],
         tell: Callable[[str, bytes], object],
+        caught_up: Callable[[], None] = lambda: None,
     ) -> None:
+        self._caught_up = caught_up
         self._mesh = mesh
         self._lost = lost
         self._machine = machine
@@ -98,6 +100,13 @@ class Following:
         # What this node wrote and knows to stand in the log, by index, behind what it has not got yet.
         self._own: dict[int, list[bytes]] = {}
         self._own_kept = self._own_bytes = 0
+        self._clock: Callable[[], float] = lambda: 0.0  # the loop's, once it runs
+        self._led_at = 0.0
+
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether no source with a leader has been heard for longer than a change of source takes."""
+        return self._clock() - self._led_at > SILENCE_S + LEADERLESS_S
 
     def wrote(self, first_index: int, entries: list[bytes]) -> None:
         """What this node wrote itself stands here: it need not wait for the stream to bring that."""
@@ -136,7 +145,8 @@ class Following:
 
     async def run(self) -> None:
         """Follow until cancelled."""
-        clock = asyncio.get_running_loop().time
+        clock = self._clock = asyncio.get_running_loop().time
+        self._led_at = clock()
         try:
             while True:
                 self._news.clear()
@@ -146,6 +156,7 @@ class Following:
                 silent_at = self._quiet_since + self._silence_s() if self._streams else -math.inf
                 if not self._is_needed():
                     self._let_go(self._streams)
+                    self._led_at = clock()
                     await asyncio.sleep(BEAT_S)
                 elif (left_s := max(silent_at, self._again_at) - clock()) > 0:
                     await self._wait(left_s)
@@ -219,7 +230,7 @@ class Following:
                     return
                 self._hear(stream, clock())
                 if part.leader is not None:
-                    led_at = stream.heard_at
+                    led_at = self._led_at = stream.heard_at
                     self._heard(part.leader)
                 elif stream.heard_at - led_at > LEADERLESS_S:
                     raise Unreachable(f"{stream.source} follows nobody")
@@ -266,3 +277,5 @@ class Following:
                 changes += machine.apply_all(*fresh[-1])[1]
         self._applied(part.applied_index, fresh, changes)
         self._apply_own()
+        if part.is_complete:
+            self._caught_up()

@@ -32,7 +32,10 @@ class Keepers:
     def others(self) -> list[str]:
         """Living nodes in any order, for every replica serves its share; those that may be dead come last."""
         me = self._mesh.me.node_id
-        nodes = [member for member in self._mesh.members() if member.role == "node" and member.node_id != me]
+        members = self._mesh.members()
+        # In a mesh of clients only, the client that founded it holds the state.
+        candidates = [member for member in members if member.role == "node"] or members
+        nodes = [member for member in candidates if member.node_id != me]
         chance.shuffle(nodes)
         return [node.node_id for state in ("alive", "suspect") for node in nodes if node.state == state]
 

@@ -116,6 +116,7 @@ class Part(msgspec.Struct, array_like=True, frozen=True):
     """A piece of the committed stream: a chunk of a snapshot (the last one has `done`), or commands.
 
     Each says how far the replica is and whom it follows; an empty one says just that, and that the stream lives.
+    is_complete: the replica's state is known (see `meshnode.freshness`), and with this part the follower has all of it.
     """
 
     applied_index: int
@@ -123,6 +124,7 @@ class Part(msgspec.Struct, array_like=True, frozen=True):
     snapshot: bytes = b""
     done: bool = False
     stretches: list[Stretch] = []
+    is_complete: bool = False
 
 
 class Follow(Request[Part], array_like=True, frozen=True):

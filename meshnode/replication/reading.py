@@ -162,7 +162,10 @@ class Barriers:
 
     def _begin(self) -> None:
         reads, self._coming = self._coming, []
-        task = asyncio.get_running_loop().create_task(self._run(reads, self._ask()))
+        request = self._ask()
+        task = asyncio.get_running_loop().create_task(self._run(reads, request))
+        if asyncio.iscoroutine(request):  # a task that is cancelled before its first step never awaits it
+            task.add_done_callback(lambda _: request.close())
         self._rounds[task] = reads
         task.add_done_callback(self._ended)
 

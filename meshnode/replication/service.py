@@ -24,10 +24,10 @@ from consensus.machines.values import RefusedByRule
 from consensus.raft.configuration import Configuration
 from consensus.raft.state import Stored, founding
 from meshnode.decoding import UNDECODABLE
-from meshnode.errors import InvalidInput, MeshError, NoLeader, Unreachable, to_fault
+from meshnode.errors import InvalidInput, MeshError, NoLeader, Unreachable
+from meshnode.freshness import Freshness
 from meshnode.identity import verify
 from meshnode.mesh import Caller, Consistency, Mesh
-from meshnode.replication.batches import Batch
 from meshnode.replication.commands import OwnCommands
 from meshnode.replication.feed import Feed
 from meshnode.replication.following import Following
@@ -40,7 +40,6 @@ from meshnode.replication.messages import (
     Follow,
     Locate,
     Located,
-    Outcome,
     Part,
     Propose,
     Proposed,
@@ -54,6 +53,8 @@ from meshnode.replication.outcomes import refused_as
 from meshnode.replication.placing import PLACE_EVERY_S, Placing
 from meshnode.replication.reading import Barriers, Questions
 from meshnode.replication.replica import Replica
+from meshnode.replication.responder import SubmitResponder
+from meshnode.replication.restart import HintWriter, replay_committed, sync_when_led
 from meshnode.replication.standing import Standing
 from meshnode.replication.store import MemoryStore, Store, open_disk_store
 from meshnode.replication.submission import Submission
@@ -68,35 +69,6 @@ _decode_submit = msgspec.msgpack.Decoder(Submit).decode
 
 RETIRE_S = 2.0
 READ_TRY_S = 2.0
-
-
-class _Asker:
-    """Gets what became of writes that a peer told us, and tells it."""
-
-    __slots__ = ("_number", "_peer", "_replica", "batch")
-
-    def __init__(self, replica: Replica, peer: str, number: int) -> None:
-        self._replica = replica
-        self._peer = peer
-        self._number = number
-        self.batch: Batch | None = None  # None: it was refused at once
-
-    def done(self) -> bool:
-        """It does not know."""
-        return False
-
-    def set_result(self, outcomes: list[Outcome]) -> None:
-        """The outcomes, in the order of the entries."""
-        first_index = 0 if self.batch is None else self.batch.first_index
-        answer = Submitted(self._number, outcomes, self._replica.core.state.leader, first_index)
-        self._replica.answer(self._peer, _encode(answer))
-
-    def set_exception(self, error: Exception) -> None:
-        """None was taken."""
-        refused = refused_as(error)
-        fault = None if refused is None else to_fault(refused)
-        answer = Submitted(self._number, [], self._replica.core.leader, fault=fault)
-        self._replica.answer(self._peer, _encode(answer))
 
 
 async def _at_once() -> None:
@@ -136,7 +108,7 @@ class Replication:
         self._leader_hint: str | None = None
         self._keepers = Keepers(mesh, heard=self._on_heard, is_linked=is_linked)
         self._following: Following | None = None
-        self._feed = Feed(self.machine, lambda: self.leader)
+        self._feed = Feed(self.machine, lambda: self.leader, lambda: self.freshness.is_known)
         self._listeners = Listeners(self.machine)
         self._supervisor = Supervisor(lambda name, error: fail(RuntimeError(f"{name}: {error!r}")))
         self._submission: Submission[Command, Result] = Submission(
@@ -151,7 +123,9 @@ class Replication:
         )
         self._questions = Questions(send)
         self._barriers = Barriers(ask=self._read_index, applied=lambda: self._feed.applied_index)
-        self._is_synced = False
+        self.freshness = Freshness(self.follow, self._outage)
+        self._hints: HintWriter | None = None
+        self._leader_changed = asyncio.Event()
         self.spans: Spans | None = None
 
     # Life.
@@ -190,6 +164,11 @@ class Replication:
             changed=self._on_changed,
             failed=self._fail,
         )
+        if replay_committed(self.machine, store):
+            self.freshness.mark_known()
+        if self._data_dir is not None:
+            self._hints = HintWriter(self._replica, store, self.freshness)
+            self._supervisor.start("commit hint", self._hints.run)
         self._feed.jumped()
         await self._replica.start()
         self._placing = Placing(self._mesh, self._replica, self._target)
@@ -213,8 +192,11 @@ class Replication:
                 heard=self._on_heard,
                 lost=self._keepers.avoid,
                 tell=lambda source, raw: self._send(source, REACHED, raw),
+                caught_up=self.freshness.mark_known,
             )
             self._supervisor.start("following", self._following.run)
+            self.freshness.start_grace_period()
+            self._supervisor.start("sync", partial(sync_when_led, self.synced, self._who_leads, self._leader_changed))
 
     async def retire(self) -> None:
         """Before leaving: hand over what this node holds, as far as the others are there to take it."""
@@ -238,6 +220,8 @@ class Replication:
         await self._submission.close()
         await self._barriers.close()
         await self._supervisor.close()
+        if self._hints is not None:
+            await self._hints.flush()
         if self._replica is not None:
             await self._replica.close()
 
@@ -262,7 +246,8 @@ class Replication:
         if not self._is_member:
             # Its own log stands still: the voters are those it heard of.
             return Located(self.leader, core.term, applied_index, applied_index, tuple(sorted(self._keepers.known)))
-        return Located(self.leader, core.term, core.commit_index, applied_index, now.voters, now.learners)
+        commit_index = max(core.commit_index, applied_index)  # the core does not know of replayed entries
+        return Located(self.leader, core.term, commit_index, applied_index, now.voters, now.learners)
 
     def statistics(self) -> dict[str, Any]:
         """This node's proposals, and the log's counters if it runs a core."""
@@ -272,9 +257,8 @@ class Replication:
     async def synced(self, timeout_s: float = 10.0) -> None:
         """Return once the machine holds what the mesh had when this node began to follow. Raises NoLeader."""
         self.follow()
-        if not self._is_synced:
+        if not self.freshness.is_synced:
             await self.barrier("linearizable", timeout_s)
-            self._is_synced = True
 
     def barrier(self, consistency: Consistency, timeout_s: float = 10.0) -> Awaitable[None]:
         """Done once reading the machine gives what `consistency` promises. Fails with NoLeader."""
@@ -285,7 +269,10 @@ class Replication:
                 return _at_once()
         if self._following is None:
             self.follow()
-        return self._barriers.wait(timeout_s)
+        barrier = self._barriers.wait(timeout_s)
+        if not self.freshness.is_synced:
+            barrier.add_done_callback(self._on_first_barrier)
+        return barrier
 
     async def reach(self, index: int, timeout_s: float = 10.0) -> None:
         """Return once what stands at `index` is applied here. Raises NoLeader."""
@@ -339,7 +326,7 @@ class Replication:
         if replica is None or not replica.leads or not message.entries:
             self._send(source, SUBMITTED, _encode(Submitted(message.number, [], self.leader)))
             return
-        asker = _Asker(replica, source, message.number)
+        asker = SubmitResponder(replica, source, message.number)
         try:
             asker.batch = replica.submit(message.entries, asker)
         except Refused as error:
@@ -417,6 +404,10 @@ class Replication:
             return False
         return self._mesh.me.node_id in self._replica.configuration.members
 
+    def _outage(self) -> str | None:
+        is_cut_off = not self._is_member and self._following is not None and self._following.is_cut_off
+        return "no leader is reachable" if self.leader is None or is_cut_off else None
+
     async def _propose_here(self, entries: list[bytes]) -> Proposed:
         if self._replica is None or not self._replica.leads or not entries:
             return Proposed([], self.leader)
@@ -475,9 +466,19 @@ class Replication:
 
     # News.
 
+    def _on_first_barrier(self, barrier: asyncio.Future[None]) -> None:
+        if not barrier.cancelled() and barrier.exception() is None:
+            self.freshness.mark_synced()
+            self._on_progress()
+
+    def _on_progress(self) -> None:
+        self._barriers.moved()
+        if self._hints is not None:
+            self._hints.changed.set()
+
     def _on_applied(self, index: int, stretches: list[Stretch], changes: list[Change]) -> None:
         self._feed.add(index, stretches)
-        self._barriers.moved()
+        self._on_progress()
         if changes:
             self._listeners.tell(changes)
 
@@ -495,7 +496,7 @@ class Replication:
     def _on_stream_restored(self, index: int) -> None:
         self._feed.jumped()
         self._feed.applied_index = max(self._feed.applied_index, index)
-        self._barriers.moved()
+        self._on_progress()
         self._listeners.tell([])
 
     def _on_replaced(self, located: Located) -> None:
@@ -511,9 +512,11 @@ class Replication:
         if replica is not None and replica.core.leader is not None:
             self._leader_hint = replica.core.leader
         self._submission.leader_changed()
+        self._leader_changed.set()
         self._feed.wake()
 
     def _on_heard(self, leader: str | None) -> None:
         if leader != self._leader_hint:
             self._leader_hint = leader
+            self._leader_changed.set()
             self._submission.leader_changed()

@@ -15,6 +15,8 @@ from consensus.raft.effects import LoadChunk, Persist, Restore, StoreChunk
 from consensus.raft.messages import Snapshot
 from consensus.raft.state import Stored
 from meshnode.persistence import RaftStore, open_or_repair
+from meshnode.replication.commit_hint import CommitHint as CommitHint
+from meshnode.replication.commit_hint import CommitHintFile
 
 #: Called once a write is durable, or with what makes that impossible.
 Told: TypeAlias = Callable[[Exception | None], None]
@@ -24,6 +26,11 @@ class Store(Protocol):
     """What a replica needs of its disk."""
 
     stored: Stored
+    commit_hint: CommitHint | None
+
+    async def save_commit_hint(self, hint: CommitHint | None) -> None:
+        """Store the hint, or remove it; not durably. Raises OSError."""
+        ...
 
     def write(self, persist: Persist, told: Told, /) -> None:
         """Make it durable, in order, then call `told`; with an error if that can't be."""
@@ -65,6 +72,10 @@ class MemoryStore:
         self.stored = stored
         self._snapshot: tuple[Snapshot, bytes] = (stored.snapshot, b"")
         self._incoming: tuple[Snapshot, bytearray] | None = None
+        self.commit_hint: CommitHint | None = None
+
+    async def save_commit_hint(self, hint: CommitHint | None) -> None:
+        """Do nothing: this store does not survive a restart."""
 
     def write(self, persist: Persist, told: Told, /) -> None:
         """Nothing to wait for; but the core expects the answer later, not within its own step."""
@@ -113,11 +124,18 @@ class MemoryStore:
 class DiskStore:
     """The write-ahead log and the snapshots under one data directory (see `meshnode.persistence`)."""
 
-    def __init__(self, store: RaftStore) -> None:
+    def __init__(self, store: RaftStore, hint_file: CommitHintFile) -> None:
+        self.commit_hint = None if store.repaired else hint_file.read()
+        self._hint_file = hint_file
         self.stored = store.stored
         self._store = store
         # Each write comes by here, so these are what they stand for.
         self.write, self.hurry = store.persist_and_tell, store.log.hurry
+
+    async def save_commit_hint(self, hint: CommitHint | None) -> None:
+        """Write the hint in a thread."""
+        await asyncio.to_thread(self._hint_file.write, hint)
+        self.commit_hint = hint
 
     def store_chunk(self, chunk: StoreChunk) -> None:
         """Write a piece of a coming snapshot aside, in a thread."""
@@ -170,4 +188,4 @@ async def open_disk_store(
         except BaseException:
             await store.close()
             raise
-    return DiskStore(store)
+    return DiskStore(store, CommitHintFile(directory, mesh_id))

@@ -24,7 +24,7 @@ from channels.errors import Fault
 from meshnode import usage
 from meshnode.account import Keeping
 from meshnode.app import App
-from meshnode.declarations import variables_here
+from meshnode.declarations import guarded, variables_here
 from meshnode.door.reach import running_here
 from meshnode.errors import Closed, InvalidInput, MeshError, MeshTimeout, UnknownMethod, from_fault
 from meshnode.tasks.asking import tool_depth
@@ -470,7 +470,7 @@ class Runner:
             variables = MappingProxyType({**variables, **program.variables})
         tools = Tools(partial(self._ask, running))
         session = ProgramSession(
-            task.session, task.caller, task.attempt, variables, tools, task.program, task.id, task.mark
+            task.session, task.caller, task.attempt, guarded(variables), tools, task.program, task.id, task.mark
         )
         running_here.set((session.program, session.run, task.mark))
         _sink(running)

@@ -8,6 +8,7 @@ from consensus.machines.composite import Change, Command, Machine, Result, decod
 from consensus.machines.values import Refusal, RefusedByRule
 from consensus.raft import client_sessions as clients
 from meshnode.errors import InvalidInput
+from meshnode.freshness import Freshness
 from meshnode.mesh import Consistency
 
 
@@ -16,6 +17,8 @@ class InstantState:
 
     def __init__(self) -> None:
         self.machine = Machine()
+        self.freshness = Freshness(self.follow, lambda: None)
+        self.freshness.mark_synced()
         self.written_index = self.written_version = 0
         self._listeners: list[Callable[[list[Change]], None]] = []
         self._sequence = 0

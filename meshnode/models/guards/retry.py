@@ -16,7 +16,7 @@ from typing import Protocol, TypeVar
 import msgspec
 
 from channels.chance import chance
-from meshnode.errors import MeshError, Unreachable
+from meshnode.errors import MeshError, NoLeader, Unreachable
 from meshnode.models.calls import Answer, Call
 from meshnode.models.refusals import RETRY_AFTER_MS, SHOULD_RETRY, TRIED_S, is_busy, is_locked, is_repeatable
 from meshnode.models.telling import tried
@@ -89,7 +89,7 @@ async def ask_until_answered(
             # What broke in a server's or a node's own code may not break in another's.
             if error.helps in (Helps.NEVER, Helps.PERSON) and error.category is not Category.PROGRAM:
                 raise
-            if error.code == "bad_answer":
+            if error.code in ("bad_answer", NoLeader.code):  # fail over, but do not wait for this endpoint
                 useless.append((error, one))
                 continue
             outcome, said_s = error, error.retry_after_s or None

@@ -87,7 +87,7 @@ def with_limits(backend: Backend, name: str, settings: ModelSettings, limits: Li
     async def enter(call: Call) -> Charge | Answer | None:
         accounts = accounts_of(call)
         try:
-            limited = await limits.rules(accounts)
+            limited = await limits.rules(accounts, is_paid=price is not None and price.input + price.output > 0)
         except InvalidInput as error:
             return _refusal(str(error))
         if not limited:

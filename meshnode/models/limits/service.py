@@ -33,6 +33,7 @@ log = structlog.get_logger("meshnode.models.limits")
 
 WAIT_S = 600.0  # and no call longer than this
 PROPOSE_S = 5.0
+SYNC_S = 2.0  # a limited call waits this long for a leader on a node that has only stale state
 LOOK_S = 60.0  # between two looks at the clocks of others
 ASKED = 8  # of them
 ANSWER_S = 1.0
@@ -132,13 +133,16 @@ class Limits:
         finally:
             self._declaring = None
 
-    async def rules(self, accounts: Sequence[str]) -> list[tuple[str, Rules]]:
+    async def rules(self, accounts: Sequence[str], *, is_paid: bool = False) -> list[tuple[str, Rules]]:
         """Those of these accounts that are limited, and how.
 
-        Raises Overloaded while that can't be known, InvalidInput if the mesh refuses what is configured.
+        is_paid: the call costs money, so a budget that was set while this node was down may apply.
+
+        Raises NoLeader if a limit may apply and this node has not synced since it started, Overloaded while configured
+        limits are not agreed on, InvalidInput if the mesh refuses them.
         """
         if self._shares is None:
-            await self._open(accounts)
+            await self._open(accounts, is_paid)
         for account in [account for account in accounts if account in self._configured]:
             await self._agree(account)
         ledger = self.ledger
@@ -208,14 +212,19 @@ class Limits:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _open(self, accounts: Sequence[str]) -> None:
-        """Find out what is limited, once."""
+    async def _open(self, accounts: Sequence[str], is_paid: bool) -> None:
+        """Start leasing quota once the ledger is synced. Until then only free calls with no known limit pass."""
+        state = self._mesh.state
         try:
-            await self._mesh.state.synced(PROPOSE_S)
+            await state.freshness.require_known()
+            if not state.freshness.is_synced:
+                is_limited = any(account in self._configured or self.ledger.rules(account) for account in accounts)
+                if not (is_paid or is_limited):
+                    return
+                await state.synced(SYNC_S)
         except NoLeader:
-            if not self._configured.keys().isdisjoint(accounts):
-                raise Overloaded("no leader yet, to agree on the limits of models", retry_after_s=1.0) from None
-            log.warning("no leader: limits hold as this node last knew them")
+            reason = f"cannot enforce rate limits and budgets: {state.freshness.error()}"
+            raise NoLeader(reason, retry_after_s=1.0) from None
         if self._shares is None:
             self._shares = self._begun()
             self._wake()
@@ -342,7 +351,8 @@ class Limits:
 
     def _told(self, account: str, kind: Kind) -> str:
         rules = self.ledger.rules(account) or Rules()
-        return f"the limit of {name_of(account)}: {shown(rules, kind)}"
+        outage = "" if self._mesh.state.freshness.level == "current" else " (no leader is reachable to grant quota)"
+        return f"the limit of {name_of(account)}: {shown(rules, kind)}{outage}"
 
     def _used_up(self, account: str, charge: Charge) -> BudgetUsedUp:
         rules = self.ledger.rules(account) or Rules()

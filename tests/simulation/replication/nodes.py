@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Callable, Iterable
 from pathlib import Path
 from typing import Any
 
+from consensus.machines.formats import NEWEST
 from consensus.raft import Snapshot, Stored
 from consensus.raft.effects import LoadChunk, Persist, Restore, StoreChunk
 from consensus.raft.messages import HardState
@@ -28,10 +29,15 @@ VOTERS = 3
 class SimulatedStore:
     """`replication.store.Store` on a simulated disk; after a crash it does nothing any more."""
 
-    def __init__(self, disk: Disk, stored: Stored) -> None:
+    def __init__(self, disk: Disk, stored: Stored, commit_hint: tuple[int, int] | None) -> None:
+        self.commit_hint = commit_hint
         self.stored = stored
         self._disk = disk
         self.is_gone = False
+
+    async def save_commit_hint(self, hint: tuple[int, int] | None) -> None:
+        if not self.is_gone:
+            self.commit_hint = hint
 
     def write(self, persist: Persist, told: Callable[[Exception | None], None], /) -> None:
         if not self.is_gone:
@@ -194,7 +200,7 @@ class Home:
             persist = Persist(0, stored.hard_state, 1, stored.entries)
             self.disk.order.persist(persist, lambda _: written.set_result(None))
             await written
-        self.store = SimulatedStore(self.disk, stored)
+        self.store = SimulatedStore(self.disk, stored, self.store.commit_hint if self.store else None)
         return self.store
 
 
@@ -267,4 +273,4 @@ class Nodes:
 
 
 def member(name: str, state: MemberState, incarnation: int) -> Member:
-    return Member(name=name, node_id=name, state=state, address=name, incarnation=incarnation)
+    return Member(name=name, node_id=name, state=state, address=name, incarnation=incarnation, format=NEWEST)

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from meshnode.errors import MeshError
-from meshnode.replication import submission
+from meshnode.replication import restart, service, submission
 from meshnode.replication.reading import Barriers
 from meshnode.replication.standing import Standing
 from tests.simulation.replication.world import live_through
@@ -50,6 +50,30 @@ def read_without_asking_anybody(patch: Patch) -> None:
         return done
 
     patch.setattr(Barriers, "wait", wait)
+
+
+def trust_the_snapshot_alone(patch: Patch) -> None:
+    patch.setattr(service, "replay_committed", lambda *_: True)
+
+
+def ignore_entries_after_the_commit_hint(patch: Patch) -> None:
+    patch.setattr(restart, "_values_and_limits", lambda _: None)
+
+
+def run_blackouts() -> None:
+    for seed in range(FIRST_SEED, FIRST_SEED + 2 * SEEDS):
+        live_through(seed, chaos=False)
+
+
+def test_no_node_reads_older_state_after_a_blackout() -> None:
+    run_blackouts()
+
+
+@pytest.mark.parametrize("mutate", [trust_the_snapshot_alone, ignore_entries_after_the_commit_hint])
+def test_a_faulty_recovery_is_noticed(mutate: Callable[[Patch], None], monkeypatch: Patch) -> None:
+    mutate(monkeypatch)
+    with pytest.raises(AssertionError, match="before its restart"):
+        run_blackouts()
 
 
 @pytest.mark.parametrize(

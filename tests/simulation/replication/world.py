@@ -1,7 +1,8 @@
 """A mesh lives through one seeded history: nodes crash, lose their logs, are cut off until they are replaced, return.
 
 Meanwhile all of them write, read and watch. `live_through(seed)` raises if an acknowledged write is gone, a read is
-older than it promised, a watcher saw changes out of order, or the healed mesh does not come to rest.
+older than it promised, a watcher saw changes out of order, or the healed mesh does not come to rest. Each
+history ends with a blackout, after which a node without a leader must read what it had before, or refuse.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from typing import Any
 from unittest.mock import patch
 
 from channels.chance import chance
+from consensus.machines.ledger import Limit, Rules
 from meshnode.errors import Closed, NoLeader, OutcomeUnknown
 from meshnode.replication import replica, service
 from meshnode.variables import Watch
@@ -40,7 +42,7 @@ class World:
         self.written = 0
         self.is_over = False
 
-    async def run(self) -> None:
+    async def run(self, *, chaos: bool) -> None:
         gossip = self.loop.create_task(self.nodes.gossip())
         first, *others = self.nodes.homes
         founder = await self.nodes.start(first, founder=True)
@@ -51,11 +53,14 @@ class World:
             await self.nodes.start(name)
             clients.append(self.loop.create_task(self.use(name)))
         await self.until(lambda: self.is_at_rest(founder), "three voters")
-        await self.harm()
+        if chaos:
+            await self.harm()
         await self.until(lambda: all(map(self.is_at_rest, self.nodes.living)), "all to follow one leader")
         self.is_over = True
         await asyncio.gather(*clients)
-        await self.judge()
+        if chaos:
+            await self.judge()
+        await self.blackout()
         gossip.cancel()
         await self.nodes.close()
 
@@ -74,6 +79,35 @@ class World:
                 await asyncio.sleep(away)
                 await self.nodes.start(name)
             await self.until(lambda: self.has_votes(), "a majority that is whole")
+
+    async def blackout(self) -> None:
+        """Crash all nodes, restart each alone, then all together."""
+        writer, budget = self.rng.choice(self.nodes.living), Rules(money=1)
+        await writer.state.propose(Limit("model m", budget))
+        await writer.variables.set("x", "settled")
+        await asyncio.sleep(2)
+        if is_sudden := self.rng.random() < 0.5:  # the second write is too recent for any commit hint
+            await writer.variables.set("y", "recent")
+            await writer.variables.set("x", "recent")
+        seen = {node.name: node.variables.peek("x") for node in self.nodes.living}
+        voters = {node.name for node in self.nodes.living if node.state._is_member}
+        last = "recent" if is_sudden else "settled"
+        await self.nodes.close()
+        for name in self.nodes.homes:
+            node = await self.nodes.start(name)
+            try:
+                value = await node.variables.get("x", "default")
+            except NoLeader:
+                check(is_sudden or name not in voters, f"{name} recovers its committed state")
+            else:
+                check(value in (seen[name], last), f"{name} read {seen[name]} before its restart, and now", value)
+                check(node.state.machine.ledger.rules("model m") == budget, f"{name} remembers the budget")
+                check(node.variables.freshness == "stale", f"{name} reports stale state")
+            await self.nodes.close()
+        nodes = [await self.nodes.start(name) for name in self.nodes.homes]
+        await self.until(lambda: all(node.variables.freshness == "current" for node in nodes), "all to sync")
+        check({node.variables.peek("x") for node in nodes} == {last}, "all have the last write")
+        await self.until(lambda: len({node.state.machine.digest() for node in nodes}) == 1, "the same state")
 
     def has_votes(self) -> bool:
         """Whether another node may go: all that vote are there, in the life that counts."""
@@ -190,8 +224,8 @@ def simulated(world: World, seed: int) -> Iterator[None]:
             chance.setstate(before)
 
 
-def live_through(seed: int) -> None:
+def live_through(seed: int, *, chaos: bool = True) -> None:
     loop = VirtualLoop()
     world = World(seed, loop)
     with simulated(world, seed):  # out here, for what a broken rule leaves behind may never come to its end
-        run(loop, world.run())
+        run(loop, world.run(chaos=chaos))

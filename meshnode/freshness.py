@@ -1,0 +1,105 @@
+"""Tracks whether a process's copy of the shared state can be trusted.
+
+unknown    empty or incomplete, as after a start: it must not be read as if nothing had been set
+stale      complete as of some earlier time: recovered from the log, copied from a peer, or cut off since
+current    confirmed by the leader (or Redis) since this process started, and still connected
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+from typing import Literal, TypeAlias
+
+import structlog
+
+from meshnode.errors import NoLeader
+
+log = structlog.get_logger("meshnode.state")
+
+Level: TypeAlias = Literal["unknown", "stale", "current"]
+
+GRACE_S = 4.0  # after a start, readers wait this long for the first sync; it covers an election
+CATCH_UP_S = 10.0  # and this much longer while a sync is in progress
+
+
+class Freshness:
+    """The freshness of one copy.
+
+    follow(): starts replication, if it is not running yet. outage(): why the copy receives no updates, or None.
+    """
+
+    def __init__(self, follow: Callable[[], None], outage: Callable[[], str | None]) -> None:
+        self.is_known = False  # stale or current
+        self.is_synced = False  # it has been current at least once
+        self._follow = follow
+        self._outage = outage
+        self._synced = asyncio.Event()
+        self._grace_left_s: Callable[[], float] = lambda: GRACE_S
+        self._has_warned = False
+
+    def start_grace_period(self) -> None:
+        """Record that replication has started."""
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + GRACE_S
+        self._grace_left_s = lambda: deadline - clock()
+
+    def mark_known(self) -> None:
+        """Record that the copy is complete as of some earlier time."""
+        self.is_known = True
+
+    def mark_synced(self) -> None:
+        """Record that the copy has every write acknowledged before this process started."""
+        self.is_known = self.is_synced = True
+        self._synced.set()
+
+    @property
+    def level(self) -> Level:
+        """The level as defined at the top of this module."""
+        if not self.is_known:
+            return "unknown"
+        return "current" if self.is_synced and self._outage() is None else "stale"
+
+    @property
+    def problem(self) -> str | None:
+        """Why the copy is not current, in one line; None if it is."""
+        if (level := self.level) == "current":
+            return None
+        return f"shared state is {level} on this node: {self._outage() or 'it has not synced since it started'}"
+
+    async def wait(self) -> None:
+        """Wait for the first sync while it can be expected. In a lasting outage this returns immediately."""
+        if self.is_synced:
+            return
+        self._follow()
+        await self._wait_synced(self._grace_left_s())
+        if self._outage() is None:
+            await self._wait_synced(CATCH_UP_S)
+
+    async def require_known(self) -> None:
+        """Wait as `wait` does. Raises NoLeader if the state is unknown, and logs one warning if it is stale."""
+        await self.wait()
+        if not self.is_known:
+            raise self.error()
+        self.check()
+
+    def check(self) -> None:
+        """The non-blocking form of `require_known`. During the grace period it only warns."""
+        if self.is_synced:
+            return
+        if not self.is_known and self._grace_left_s() <= 0:
+            raise self.error()
+        if not self._has_warned:
+            self._has_warned = True
+            log.warning("reading stale shared state", reason=self.problem)
+
+    def error(self) -> NoLeader:
+        """The error for an operation that needs fresher state."""
+        return NoLeader(f"{self.problem}; retry, or see `meshnode status`", retry_after_s=1.0)
+
+    async def _wait_synced(self, timeout_s: float) -> None:
+        if timeout_s > 0:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(timeout_s):
+                    await self._synced.wait()
