@@ -37,13 +37,17 @@ _LONGEST = 1 << 20
 _CLONE_NEWNET = 0x40000000
 #: What commands import late, or only when something is asked of them; none of it has to be there.
 _LATE = (
-    "anyio",
+    "anyio._backends._asyncio",
+    "httpcore",
     "httptools",
+    "httpx",
     "pydantic_settings",
+    "redis.asyncio",
     "rich.table",
     "rich.live",
     "sqlalchemy.dialects.sqlite",
     "sqlite3",
+    "uvloop",
     "zmq",
 )
 
@@ -270,7 +274,9 @@ def _run() -> NoReturn:
 
 
 if __name__ == "__main__":
+    gc.disable()
     _import_all()
+    gc.enable()
     gc.freeze()  # nothing of it will ever be garbage: no child shall look
     if serve(socket.socket(fileno=int(sys.argv[1]))) is not None:
         _run()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 import sys
@@ -20,6 +21,10 @@ from hypothesis import settings
 from meshnode.observe.logs import log_as_a_library
 from tests.node_logs import NODE_LOGS
 from tests.redis_server import RedisServer, need_redis
+
+# Each worker holds the whole suite and its libraries in memory, so full collections are expensive. Not gc.freeze():
+# in-process nodes take a frozen heap as a request to freeze again, which would hide leaks.
+gc.set_threshold(20_000)
 
 # A busy machine may hold any example up for as long as it likes. Other examples are drawn in each run.
 settings.register_profile("no deadline", deadline=None, max_examples=int(os.environ.get("EXAMPLES", "50")))
@@ -47,14 +52,16 @@ if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
 
 #: All that shares nodes whose workers import DSPy, which takes seconds: one worker of the test run takes them all.
 DSPY = "tests/meshnode/integrations/dspy/"
+#: The tests that import the provider SDKs (tests/lazy.py) share a worker for the same reason.
+GATEWAY = "tests/meshnode/door/"
 #: Where files take long though their tests are few. They are begun first, so that nobody is left alone with one at the
 #: end; the rest follows by the number of tests, as xdist would have it for all.
-LONG = (DSPY, "tests/netns/", "tests/e2e/", "tests/examples/", "tests/meshnode/cli/", "tests/simulation/")
+LONG = (DSPY, GATEWAY, "tests/netns/", "tests/e2e/", "tests/examples/", "tests/meshnode/cli/", "tests/simulation/")
 
 
 def unit_of(nodeid: str) -> str:
     """What `--dist loadfile` hands out as a whole."""
-    return DSPY if nodeid.startswith(DSPY) else nodeid.partition("::")[0]
+    return next((folder for folder in (DSPY, GATEWAY) if nodeid.startswith(folder)), nodeid.partition("::")[0])
 
 
 @pytest.hookimpl(optionalhook=True)
