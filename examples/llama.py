@@ -84,7 +84,7 @@ def serve(file: Path, port: int, *, key: str | None = None, ready_file: Path | N
 
 
 def _program() -> str | None:
-    """The server; `make` puts one beside Python where there is no other."""
+    """The server; `make llm` puts one beside Python where there is no other."""
     return shutil.which("llama-server") or shutil.which("llama-server", path=str(Path(sys.executable).parent))
 
 

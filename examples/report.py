@@ -150,7 +150,7 @@ class Report:
         if missing is None:
             self._line("model", "SmolLM2, a real language model and a small one; a llama.cpp server at each node")
         else:
-            self._line("model", f"the embedded one, no LLM, at each node: {missing}")
+            self._line("model", f"the embedded one, no LLM, at each node (`make demo-llm` uses a real one): {missing}")
         self._line("nodes", f"{' and '.join(nodes)} offer it as {model!r}; a third has none, and is asked")
         self._line("client", f"openai.AsyncOpenAI(base_url={base!r}), without retries")
 
