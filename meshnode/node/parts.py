@@ -86,7 +86,7 @@ class Parts(msgspec.Struct, frozen=True, kw_only=True):
         await self.home.open()
         self.supervisor.start("variables of others", lambda: self.home.watch(self.membership.set_home))
         self.work.follow(self.home.state, self.variables.all)
-        await self.ecosystems.start(self.replication, self.variables.all)
+        await self.ecosystems.start(self.home.state, self.variables.all)
         self.supervisor.start("models of others", self.models.keep_heard)
         self.supervisor.start("own models", self.models.keep_told)
         if config.discover_models:

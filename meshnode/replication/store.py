@@ -14,6 +14,7 @@ from typing import Any, Protocol, TypeAlias
 from consensus.raft.effects import LoadChunk, Persist, Restore, StoreChunk
 from consensus.raft.messages import Snapshot
 from consensus.raft.state import Stored
+from meshnode.host import failed_writes
 from meshnode.persistence import RaftStore, open_or_repair
 from meshnode.replication.commit_hint import CommitHint as CommitHint
 from meshnode.replication.commit_hint import CommitHintFile
@@ -129,6 +130,7 @@ class DiskStore:
         self._hint_file = hint_file
         self.stored = store.stored
         self._store = store
+        self._failed_writes = failed_writes.current()
         # Each write comes by here, so these are what they stand for.
         self.write, self.hurry = store.persist_and_tell, store.log.hurry
 
@@ -147,7 +149,13 @@ class DiskStore:
 
     async def save(self, snapshot: Snapshot, chunks: Iterable[bytes]) -> None:
         """Write our own snapshot, then drop the log's segments below it."""
-        await self._store.save(snapshot, chunks)
+        try:
+            await self._store.save(snapshot, chunks)
+        except Exception as error:
+            # The next snapshot is the retry: frequent attempts could take the last free space from the log.
+            self._failed_writes.report(self, "a Raft snapshot", error, lambda: None)
+            raise
+        self._failed_writes.clear(self)
 
     def restore(self, effect: Restore) -> Iterable[bytes]:
         """The content of the snapshot that was adopted, or loaded at the start; read piece by piece."""
@@ -159,6 +167,7 @@ class DiskStore:
 
     async def close(self) -> None:
         """Finish what was asked for, and close the log."""
+        self._failed_writes.clear(self)
         await self._store.close()
 
 

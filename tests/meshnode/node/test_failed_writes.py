@@ -1,0 +1,131 @@
+"""A failed write is reported to the caller and in health, retried, and cleared on recovery."""
+
+import contextlib
+import shutil
+import subprocess
+
+import pytest
+
+from meshnode.cli.doctor import _part
+from meshnode.controllers.book import Book, Decision
+from meshnode.host import failed_writes
+from meshnode.models.calls import Origin, Usage
+from meshnode.models.limits.spending import Spending
+from meshnode.runs import load, newest
+from meshnode.storage import autosave
+from tests.e2e.app import app
+from tests.waiting import until
+
+DATA = [{"text": text, "answer": text[::-1]} for text in ("abc", "de", "f")]
+
+
+@pytest.fixture(autouse=True)
+def fast_retries(monkeypatch):
+    monkeypatch.setattr(failed_writes, "RETRY_S", 0.05)
+
+
+@pytest.fixture
+def disk(tmp_path):
+    folder = tmp_path / "disk"
+    folder.mkdir()
+    mount = ["mount", "-t", "tmpfs", "-o", "size=24m,mode=700", "small", folder]
+    if not shutil.which("mount") or subprocess.run(mount, capture_output=True, check=False).returncode:
+        pytest.skip("mounting a small disk needs root")
+    yield folder
+    subprocess.run(["umount", "--lazy", folder], check=True)
+
+
+@pytest.fixture
+def obstacle(tmp_path, monkeypatch):
+    """A file where the store of runs needs a directory."""
+    (tmp_path / "state").touch()
+    monkeypatch.setenv("MESHNODE_RUNS", f"file://{tmp_path}/state/runs")
+    return tmp_path / "state"
+
+
+def fill(disk):
+    with contextlib.suppress(OSError):
+        (disk / "filler").write_bytes(bytes(25 << 20))
+    return disk / "filler"
+
+
+async def recover(node, obstacle):
+    assert node.health()["storage"]["status"] == "degraded"
+    obstacle.unlink()
+    await until(lambda: node.health()["storage"]["status"] in ("ok", "off"), "the retries to succeed")
+
+
+@pytest.mark.parametrize("scheme", ["sqlite:///", "file://"])
+async def test_runs_survive_a_full_disk(disk, nodes, monkeypatch, scheme):
+    monkeypatch.setenv("MESHNODE_RUNS", f"{scheme}{disk}/runs")
+    node, other = await nodes.start("one", app=app, workers=1), await nodes.start("two")
+
+    def filling_the_disk():
+        fill(disk)
+        yield from DATA
+
+    for examples in (filling_the_disk(), DATA):  # the disk fills during one run, and is full before the next
+        result = await node.evaluate("reverse", examples)
+        assert (result.score, result.run) == (100.0, None)
+        assert "was not kept" in result.to_json()["save_error"]
+    assert other.health()["storage"]["status"] == "off"
+    await recover(node, disk / "filler")
+    assert [run.state for run in newest()] == ["done", "done"]
+    for run in newest():
+        with load(run.run_id) as stored:
+            assert [row.example for row in stored.rows()] == DATA
+
+
+async def test_spend_decisions_and_peers_survive_a_full_disk(disk, nodes, monkeypatch):
+    monkeypatch.setattr("meshnode.membership.service._KEEP_PEERS_S", 0.05)
+    node = await nodes.start("one", data_dir=disk)
+    filler = fill(disk)
+    assert "is full" in node.health()["storage"]["problem"]
+    for calls in (1, 2):
+        node.models.spending.note("gpt", Origin(), Usage(1, 2), 10)
+        assert [one.money for one in node.models.spending.sums("model", 0)] == [10 * calls]
+    change = {"kind": "workers", "knob": "workers", "before": 1, "after": 2, "was": 0.0, "expected": 0.0}
+    decision = Decision(number=1, at=0.0, reason="", figure="", state="kept", **change)
+    node._running().controllers.book.write(decision)
+    await nodes.start("two")
+    unwritten = {"controller decisions", "known peers", "model spend"}
+    await until(lambda: unwritten <= set(node.health()["storage"]["unwritten"]), "all failures in health")
+    check = _part("storage", node.health()["storage"])
+    assert not check.ok
+    assert "free disk space" in check.advice
+    await recover(node, filler)
+    with contextlib.closing(Spending(disk)) as stored:
+        assert [one.money for one in stored.sums("model", 0)] == [20]
+    assert list(Book(disk)) == [decision]
+
+
+async def test_an_optimisation_is_written_by_the_last_retry_at_shutdown(obstacle, nodes, monkeypatch):
+    monkeypatch.setattr(failed_writes, "RETRY_S", 3600)
+    node = await nodes.start("one", app=app, workers=1)
+    await node.variables.register("n", int, 0)
+    result = await node.optimize("reverse", DATA, variables={"n": [1, 2]}, max_demos=0, budget=2)
+    assert "was not kept" in result.save_error
+    obstacle.unlink()
+    await node.stop()
+    with load() as stored:
+        assert len(stored.trials()) == len(result.trials)
+
+
+async def test_a_run_that_overflows_the_buffer_is_stored_as_stopped(obstacle, nodes, monkeypatch):
+    monkeypatch.setattr(autosave, "MAX_BUFFERED_BYTES", 1)
+    node = await nodes.start("one", app=app, workers=1)
+    assert "retry buffer is full" in (await node.evaluate("reverse", DATA)).save_error
+    await recover(node, obstacle)
+    assert [run.state for run in newest()] == ["stopped"]
+
+
+async def test_a_failed_snapshot_is_reported_until_one_succeeds(disk, nodes, monkeypatch):
+    node = await nodes.start("one", data_dir=disk)
+    await node.variables.register("n", int, 0)
+    monkeypatch.setattr("meshnode.replication.replica.SNAPSHOT_EVERY", 1)
+    filler = fill(disk)
+    await node.variables.set("n", 1)  # the log's segment is preallocated
+    await until(lambda: "a Raft snapshot" in node.health()["storage"]["unwritten"], "the snapshot to fail")
+    filler.unlink()
+    await node.variables.set("n", 2)
+    await until(lambda: node.health()["storage"]["status"] == "ok", "the next snapshot")
