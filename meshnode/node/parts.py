@@ -95,11 +95,13 @@ class Parts(msgspec.Struct, frozen=True, kw_only=True):
             self.supervisor.start("controllers", self.controllers.run)
 
     async def register_variables(self) -> None:
-        """Register the variables that the app declares, and wait briefly for the commit."""
+        """Wait for the first sync, register the variables that the app declares, and wait briefly for the commit."""
+        if self.variables.declared or self.config.http:
+            await self.replication.freshness.wait()  # so that a node of a healthy mesh is ready once it has started
         if self.variables.declared:
             registered = self.supervisor.start("declared variables", self.variables.register_declared)
             # Who writes one as soon as this node serves shall find it. Without a leader it comes later.
-            await asyncio.wait([registered], timeout=_REGISTERED_S)
+            await asyncio.wait([registered], timeout=_REGISTERED_S if self.home.state.freshness.is_synced else 0)
 
     def _follow_version(self, version: str) -> None:
         """The workers have loaded another version of the app."""
