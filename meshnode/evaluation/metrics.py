@@ -31,6 +31,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 from meshnode.errors import UnknownMethod
 from meshnode.evaluation.wording import are_equal, choice_of, number_of, same_form, text_of, words_of
+from meshnode.evaluation.wording import normalize as normalize
 from meshnode.models.calls import Origin
 
 if TYPE_CHECKING:

@@ -32,6 +32,12 @@ _GIVEN_BACK = str.maketrans({kept: mark for mark, kept in _KEPT.items()})
 _PUNCTUATION = str.maketrans("", "", string.punctuation)
 
 
+def normalize(text: str) -> str:
+    """Plain SQuAD normalisation after Unicode decomposition, for users' metrics. It drops signs: "-5" becomes "5"."""
+    text = unicodedata.normalize("NFD", text).lower().translate(_PUNCTUATION)
+    return " ".join(_ARTICLES.sub(" ", text).split())
+
+
 def same_form(*texts: str) -> list[str]:
     """The texts without what makes no difference between them; each keeps something, if it had anything."""
     plain = [unicodedata.normalize("NFD", text.translate(_PLAIN)).lower() for text in texts]

@@ -27,11 +27,18 @@ from meshnode.integrations.dspy import internals
 class MeshEvaluate(dspy.Evaluate):
     """A `dspy.Evaluate`; `partial` is its last result, also if that evaluation was interrupted."""
 
-    def __init__(self, *, mesh_threads: Callable[[], int | None], **options: Any) -> None:
-        """mesh_threads: how many there are to be if nobody says; None leaves it to DSPy."""
+    def __init__(
+        self,
+        *,
+        mesh_threads: Callable[[], int | None] = lambda: None,
+        mesh_slots: Callable[[], int] | None = None,
+        **options: Any,
+    ) -> None:
+        """The thread count is `num_threads`, else `mesh_threads()`, else `mesh_slots()` plus a quarter, else DSPy's."""
         super().__init__(**options)
         self.partial: Any = None
         self._mesh_threads = mesh_threads
+        self._mesh_slots = mesh_slots
 
     def __call__(
         self, program: Any, metric: Any = None, devset: Any = None, num_threads: Any = None, **options: Any
@@ -41,6 +48,9 @@ class MeshEvaluate(dspy.Evaluate):
         devset = devset if devset is not None else self.devset
         if num_threads is None and self.num_threads is None:
             num_threads = self._mesh_threads()
+            if num_threads is None and self._mesh_slots is not None:
+                slots = self._mesh_slots()
+                num_threads = slots + max(1, slots // 4)  # the extra threads hide the round trip to a node
         done: dict[int, tuple[Any, Any, Any]] = {}
         kept = _keeping(metric, done) if metric is not None else None
         self.partial = None
