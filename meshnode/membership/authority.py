@@ -7,6 +7,7 @@ the mesh has a key, `meshnode.security.signing` stands here.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Protocol, TypeVar
 
 from meshnode.membership.messages import Claim, Revoked
@@ -16,6 +17,11 @@ C = TypeVar("C", bound=Claim)
 
 class Authority(Protocol):
     """Signs this node's claims and checks those of others."""
+
+    @property
+    def revoked(self) -> Mapping[str, Revoked]:
+        """All verified revocations by node id, including those of nodes that are not in the member table."""
+        ...
 
     def sign(self, claim: C) -> C:
         """The claim with this node's signature."""
@@ -28,6 +34,11 @@ class Authority(Protocol):
 
 class Unsigned:
     """No signatures: every claim counts."""
+
+    @property
+    def revoked(self) -> Mapping[str, Revoked]:
+        """Empty: there is no certificate authority."""
+        return {}
 
     def sign(self, claim: C) -> C:
         """The claim as it is."""

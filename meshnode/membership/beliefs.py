@@ -6,6 +6,7 @@ others and appends effects to `out`. The other half, `probing`, finds out who an
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Callable
 
 import msgspec
@@ -17,6 +18,7 @@ from meshnode.membership.effects import Changed, Effect, Expelled, Forgotten, He
 from meshnode.membership.health import Health
 from meshnode.membership.members import Known, Table, supersedes
 from meshnode.membership.messages import (
+    NO_LOAD,
     RECORD_BYTES,
     REVOKED,
     Alive,
@@ -174,6 +176,26 @@ class Beliefs:
         age_s = int((self._timers.now - known.since) * self._settings.tick_s) if known.claim else 0
         return Entry(known.alive, known.claim, age_s, known.load)
 
+    def revocation(self, node_id: str) -> bytes:
+        """The encoded revocation of a node; empty if it is not revoked."""
+        claim = self._authority.revoked.get(node_id)
+        return encode(claim) if claim is not None else b""
+
+    def revocations_digest(self) -> bytes:
+        """A digest of the revoked node ids; empty if there are none."""
+        revoked = self._authority.revoked
+        return hashlib.blake2b(" ".join(sorted(revoked)).encode(), digest_size=16).digest() if revoked else b""
+
+    def revocation_entries(self, peer_digest: bytes | None) -> list[Entry]:
+        """The revocation list as entries of a state exchange, unless the peer's digest shows that it has the same.
+
+        A revoked node may never have had a record here, so each entry carries this node's own. `merge` accepts that in
+        every release, which lets nodes that are not upgraded yet receive the list too.
+        """
+        if peer_digest == self.revocations_digest():
+            return []
+        return [Entry(self.me.alive, encode(claim), 0, NO_LOAD) for claim in self._authority.revoked.values()]
+
     def merge(self, entry: Entry) -> None:
         """Take in a member from a state exchange."""
         # Others exchange state as well: what was learned so need hardly be gossiped. A joiner learns of everybody.
@@ -253,9 +275,9 @@ class Beliefs:
             return
         if not self._admits(known, update) or not self._authority.genuine(claim):
             self.refused += 1
-            if known is not None and known.incarnation == REVOKED:
+            if revocation := self.revocation(record.node_id):
                 # It still speaks, so there may be someone who has not heard that it is out.
-                self.broadcasts.membership.put(record.node_id, known.claim)
+                self.broadcasts.membership.put(record.node_id, revocation)
             return
         self._remember(update)
         if known is None:

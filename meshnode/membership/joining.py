@@ -3,7 +3,7 @@
     joiner                                   member (any)
       JoinRequest, padded  ───────────────>
                            <───────────────  JoinAnswer: mesh id, its own record, who holds the joiner's identity
-                                             or JoinRefusal: another mesh, or "I am still joining myself"
+                                             or JoinRefusal: another mesh, revoked, or "I am still joining myself"
       PushPull over the coordination channel: everything else
 
 The answer is never longer than the request and the member keeps no state, so a forged source gains nothing. All
@@ -278,6 +278,9 @@ class Joining(msgspec.Struct):
 def answer_join(request: JoinRequest, swim: Swim, mesh_id: str | None) -> JoinAnswer | JoinRefusal:
     """A member's answer to who asks to join; `mesh_id` is None while it is in no mesh itself."""
     me = swim.me
+    if swim.is_revoked(request.node_id):
+        reason = "the mesh's certificate authority has revoked this node; certify a new data directory to join again"
+        return JoinRefusal(request.nonce, me.node_id, reason, retry=False)
     if mesh_id is None:
         return JoinRefusal(request.nonce, me.node_id, f"{me.name} is still joining a mesh itself", retry=True)
     if request.mesh_id and request.mesh_id != mesh_id:

@@ -276,7 +276,8 @@ class Exchange(msgspec.Struct, array_like=True, frozen=True):
 
     source: the sender's own Alive. load: its own, so that who just joined can choose by it. digests: one 8-byte digest
     per bucket of members, empty if none are to be compared. entries: members the sender thinks the receiver lacks.
-    wanted: buckets whose entries the sender asks for.
+    wanted: buckets whose entries the sender asks for. revocations_digest: of the sender's revocation list; None if it
+    is not to be compared, and from older releases.
     """
 
     source: bytes
@@ -284,6 +285,7 @@ class Exchange(msgspec.Struct, array_like=True, frozen=True):
     digests: bytes = b""
     entries: list[Entry] = []
     wanted: bytes = b""
+    revocations_digest: bytes | None = None
 
 
 class PushPull(Request[Exchange], array_like=True, frozen=True):

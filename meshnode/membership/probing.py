@@ -227,7 +227,8 @@ class Prober:
 
     def offer(self) -> Exchange:
         """The first half of a state exchange: what we have, in digests."""
-        return Exchange(self._beliefs.me.alive, self._beliefs.me.load, self._beliefs.table.digests())
+        beliefs, me = self._beliefs, self._beliefs.me
+        return Exchange(me.alive, me.load, beliefs.table.digests(), revocations_digest=beliefs.revocations_digest())
 
     def _ping(self, target: Known) -> int:
         told = (target.claim,) if target.claim and (self._settings.buddies or target.state == "dead") else ()

@@ -35,6 +35,7 @@ without a seed (`probing`). Two processes with one identity find each other out:
 What travels. Probes and gossip are datagrams of at most 1400 bytes, filled up with whatever is news (`broadcasts`).
 Every half minute, and again soon while that brings news, each node compares digests of its table with a random
 member's over the coordination channel and exchanges the buckets that differ; so no one stays wrong, whatever was lost.
+The same exchange, which is also the last step of a join, merges both nodes' revocation lists.
 
 Left out: nothing here orders members, agrees on anything, or hides them from each other. Two nodes may believe
 differently for seconds. Decisions that must not differ belong to `consensus`.
@@ -143,6 +144,10 @@ class Swim:
         known = self._beliefs.table.get(node_id)
         return known.record if known is not None else None
 
+    def is_revoked(self, node_id: str) -> bool:
+        """Whether the certificate authority is known to have revoked this node."""
+        return bool(self._beliefs.revocation(node_id))
+
     def members(self) -> list[Member]:
         """Everybody known, this node included, sorted by name."""
         members = [known.member() for known in self._beliefs.table]
@@ -241,8 +246,16 @@ class Swim:
         if not exchange.digests:
             return Exchange(beliefs.me.alive, beliefs.me.load), self._take()
         differing = beliefs.table.differing(exchange.digests)
-        entries = [beliefs.entry(known) for known in beliefs.table.within(differing)]
-        return Exchange(beliefs.me.alive, beliefs.me.load, entries=entries, wanted=bytes(differing)), self._take()
+        entries = beliefs.revocation_entries(exchange.revocations_digest)
+        entries += [beliefs.entry(known) for known in beliefs.table.within(differing)]
+        response = Exchange(
+            beliefs.me.alive,
+            beliefs.me.load,
+            entries=entries,
+            wanted=bytes(differing),
+            revocations_digest=beliefs.revocations_digest(),
+        )
+        return response, self._take()
 
     def finish_exchange(self, peer: str, answer: Exchange) -> list[Effect]:
         """Take in the answer to our half; what the peer lacks goes to it in a second message."""
@@ -258,6 +271,8 @@ class Swim:
             self._exchange_pause = min(self._exchange_pause, self.settings.push_pull_min_ticks)
         ours = beliefs.table.within(answer.wanted)
         lacking = [beliefs.entry(known) for known in ours if (known.alive, known.claim) not in theirs]
+        if answer.revocations_digest is not None:
+            lacking += beliefs.revocation_entries(answer.revocations_digest)
         if lacking:
             self._out.append(SendReliable(peer, Exchange(beliefs.me.alive, beliefs.me.load, entries=lacking)))
         return self._take()
@@ -382,7 +397,9 @@ class Swim:
             return
         first = [me.alive] if beliefs.addressed else []
         sender = beliefs.table.get(ping.source)
-        if sender is not None and sender.claim and sender is not me and self.settings.buddies:
+        if revocation := beliefs.revocation(ping.source):
+            first.insert(0, revocation)  # the sender stops when it receives this
+        elif sender is not None and sender.claim and sender is not me and self.settings.buddies:
             first.append(sender.claim)
         if sender is not None and sender.record.address == source:
             updates = beliefs.broadcasts.take(ROOM, beliefs.retransmissions, *first)

@@ -117,7 +117,7 @@ class SignedAuthority:
 
     def _revoke(self, claim: Revoked) -> bool:
         if claim.node_id in self.revoked:
-            return True
+            return claim == self.revoked[claim.node_id]  # Ed25519 is deterministic: any other copy is invalid
         if self._authority is None or not is_revocation(claim, self._authority):
             return False
         self.revoked[claim.node_id] = claim

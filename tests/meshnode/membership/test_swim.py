@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from meshnode.membership.authority import Unsigned
 from meshnode.membership.broadcasts import Broadcasts, Queue
 from meshnode.membership.effects import Duplicated, Effect, Send, SendReliable
 from meshnode.membership.messages import (
@@ -359,11 +360,8 @@ def test_invented_members_are_refused_beyond_a_bound(monkeypatch: pytest.MonkeyP
     assert swim.statistics()["claims_refused"] == 16
 
 
-class OnlyA:
+class OnlyA(Unsigned):
     """An authority that believes A alone."""
-
-    def sign(self, claim: Claim) -> Claim:
-        return claim
 
     def genuine(self, claim: Claim) -> bool:
         said_by = claim.record.node_id if isinstance(claim, Alive) else getattr(claim, "accuser", claim.node_id)
@@ -371,7 +369,7 @@ class OnlyA:
 
 
 def test_what_the_authority_does_not_vouch_for_is_neither_believed_nor_passed_on() -> None:
-    swim = Swim(ME, LAN, random.Random(1), OnlyA())  # type: ignore[arg-type]  # returns each claim as it is
+    swim = Swim(ME, LAN, random.Random(1), OnlyA())
     hear(swim, Alive(A), Alive(B), Suspect(A.node_id, A.incarnation, B.node_id), Dead(ME.node_id, 5000, B.node_id))
     assert state(swim, A) == "alive"
     assert state(swim, B) is None
