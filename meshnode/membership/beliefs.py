@@ -189,12 +189,13 @@ class Beliefs:
     def revocation_entries(self, peer_digest: bytes | None) -> list[Entry]:
         """The revocation list as entries of a state exchange, unless the peer's digest shows that it has the same.
 
-        A revoked node may never have had a record here, so each entry carries this node's own. `merge` accepts that in
-        every release, which lets nodes that are not upgraded yet receive the list too.
+        A revoked node may never have had a record here, so each entry carries a minimal, outdated one of this node.
+        In every release `merge` ignores that and applies the claim, so nodes not yet upgraded receive the list too.
         """
         if peer_digest == self.revocations_digest():
             return []
-        return [Entry(self.me.alive, encode(claim), 0, NO_LOAD) for claim in self._authority.revoked.values()]
+        placeholder = encode(Alive(Record(self.me.record.node_id, "-", incarnation=0, address="-:0", started=0)))
+        return [Entry(placeholder, encode(claim), 0, NO_LOAD) for claim in self._authority.revoked.values()]
 
     def merge(self, entry: Entry) -> None:
         """Take in a member from a state exchange."""

@@ -2,8 +2,8 @@
 
 The authority is an Ed25519 key in a file of its own, kept off the nodes (`meshnode ca init`); the mesh key file carries
 its public half, which is what makes a mesh strict. A certificate names a node by its id and ends; it lies beside the
-node's identity (`identity.cert`) and travels in the node's membership record. A revocation travels by gossip like the
-news of a death, never expires, and is kept in the data directory.
+node's identity (`identity.cert`) and travels in the node's membership record. A revocation never expires: it is
+gossiped, merged in every join and state exchange, and persisted in the data directory.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ from typing import Any
 import structlog
 
 from channels.transport import Channels
-from meshnode.errors import ConfigError
+from meshnode.errors import ConfigError, StorageError
 from meshnode.host.atomic_files import write_atomic
 from meshnode.identity import Identity
 from meshnode.membership.messages import Revoked, encode
@@ -36,6 +36,7 @@ class Secured:
         content = load_keys(path)
         self._path = path
         self._data_dir = data_dir
+        self._has_unsaved_revocations = False
         self._ca = content.authority
         self._certificate_of = partial(
             _own_certificate, identity=identity, data_dir=data_dir, certificate_file=certificate_file
@@ -70,9 +71,10 @@ class Secured:
         }
 
     async def watch_certificates(self) -> None:
-        """Shut out members whose certificates end, for as long as the node runs."""
+        """Shut out members whose certificates expire, and retry a failed write of the revocation list."""
         while self._ca is not None:
             await asyncio.sleep(_LOOK_S)
+            self._save_revocations()
             if ended := self.doors.review():
                 log.warning("certificates have ended", node_ids=ended)
 
@@ -99,21 +101,38 @@ class Secured:
         return {**self.describe(), "disconnected": expelled}
 
     def revoke(self, statement: bytes) -> dict[str, Any]:
-        """Take in a revocation (`CertificateAuthority.revoke`) and tell the mesh. Raises ConfigError."""
+        """Apply, broadcast and persist a revocation (`CertificateAuthority.revoke`).
+
+        Raises ConfigError for an invalid one, StorageError if it is in force but could not be persisted.
+        """
         if self._ca is None:
             raise ConfigError("this mesh has no certificate authority; begin with `meshnode ca init`")
         claim = read_revocation(statement, self._ca)
         assert self._membership is not None, "a node is told when it runs"
         self._membership.tell(statement)
-        # Membership does not know everybody; whom it never met is barred all the same.
-        self.authority.genuine(claim)
+        if (failure := self._save_revocations()) is not None:
+            raise StorageError(f"{claim.node_id} is revoked, but {failure}; fix that and revoke it again")
         return {"revoked": claim.node_id}
 
     def _on_revoked(self, claim: Revoked) -> None:
         log.warning("revoked by the certificate authority", node_id=claim.node_id)
-        if self._data_dir is not None:
-            _keep_revocations(self._data_dir, self.authority.revoked.values())
         self.doors.review()
+        self._has_unsaved_revocations = True
+        asyncio.get_running_loop().call_soon(self._save_revocations)  # one write for the whole list of a join
+
+    def _save_revocations(self) -> str | None:
+        """Persist the revocation list if it has changed. Returns the reason of a failure."""
+        if self._data_dir is None or not self._has_unsaved_revocations:
+            return None
+        path = self._data_dir / REVOKED_FILE
+        try:
+            write_atomic(path, "".join(f"{encode(one).hex()}\n" for one in self.authority.revoked.values()).encode())
+        except OSError as error:
+            failure = f"{path} cannot be written ({error.strerror})"
+            log.error("the revocation list is not persisted", error=failure)
+            return failure
+        self._has_unsaved_revocations = False
+        return None
 
 
 def _own_certificate(
@@ -134,17 +153,19 @@ def _own_certificate(
 def _known_revocations(content: KeyFile, data_dir: Path | None) -> list[Revoked]:
     if content.authority is None:
         return []
-    kept: list[bytes] = []
+    known = [read_revocation(statement, content.authority) for statement in content.revoked]
     if data_dir is not None and (path := data_dir / REVOKED_FILE).exists():
-        kept = [bytes.fromhex(line) for line in path.read_text().split()]
-    return [read_revocation(statement, content.authority) for statement in [*content.revoked, *kept]]
+        try:
+            known += [read_revocation(bytes.fromhex(line), content.authority) for line in path.read_text().split()]
+        except (OSError, ValueError, ConfigError):
+            raise ConfigError(
+                f"the revocation list {path} is unreadable, damaged or from another certificate authority; "
+                "copy it from another node, or remove it and start with --seed to fetch it again"
+            ) from None
+    return known
 
 
 def _revocations(statements: Iterable[bytes], authority: bytes | None) -> list[bytes]:
     for statement in statements:
         read_revocation(statement, authority or b"")
     return list(statements)
-
-
-def _keep_revocations(data_dir: Path, revoked: Iterable[Revoked]) -> None:
-    write_atomic(data_dir / REVOKED_FILE, "".join(f"{encode(claim).hex()}\n" for claim in revoked).encode())

@@ -20,11 +20,11 @@ from meshnode.errors import ConfigError, JoinError, MeshError, Unreachable
 from meshnode.identity import load_identity
 from meshnode.membership.datagrams import Plain
 from meshnode.membership.messages import JoinRequest, encode
-from meshnode.security.certificates import CERTIFICATE_FILE, CertificateAuthority
+from meshnode.security.certificates import CERTIFICATE_FILE
 from meshnode.security.keyfile import KeyFile, load_keys, make_key, save_keys
 from meshnode.security.opening import open_security, warn_if_open
 from tests.meshnode.security.conftest import Nodes, membership, new_key_file, states, statistics
-from tests.meshnode.security.parts import new_authority
+from tests.meshnode.security.parts import certify, new_authority
 from tests.ports import free_base
 from tests.waiting import until
 
@@ -265,21 +265,14 @@ async def test_a_key_file_that_became_unusable_changes_nothing(nodes: Nodes) -> 
         keyless.reload_keys()
 
 
-def certified(nodes: Nodes, ca: CertificateAuthority, name: str) -> Path:
-    data_dir = nodes.folder / name
-    certificate = ca.certify(load_identity(data_dir).node_id, 4_000_000_000)
-    (data_dir / CERTIFICATE_FILE).write_text(certificate.hex())
-    return data_dir
-
-
 async def test_only_certified_nodes_join_and_the_revoked_are_disconnected_at_once(nodes: Nodes) -> None:
     ca = new_authority()
     save_keys(nodes.folder / "mesh.key", KeyFile((make_key(),), authority=ca.public_key))
     with pytest.raises(ConfigError, match=r"certified nodes only.*--data-dir"):
         await nodes.start("bare")
-    a = await nodes.start("a", data_dir=certified(nodes, ca, "a"))
-    b = await nodes.start("b", a, data_dir=certified(nodes, ca, "b"))
-    c = await nodes.start("c", a, data_dir=certified(nodes, ca, "c"))
+    a = await nodes.start("a", data_dir=certify(nodes.folder / "a", ca))
+    b = await nodes.start("b", a, data_dir=certify(nodes.folder / "b", ca))
+    c = await nodes.start("c", a, data_dir=certify(nodes.folder / "c", ca))
     uncertified = nodes.folder / "mesh-without-ca.key"
     save_keys(uncertified, KeyFile(load_keys(nodes.key_file()).keys))
     with pytest.raises(JoinError):
