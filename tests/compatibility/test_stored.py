@@ -8,10 +8,12 @@ import psycopg
 import pytest
 
 import meshnode
+from meshnode.lm.server import running
 from meshnode.runs import KeptRun
 from meshnode.storage import open_runs
 from tests.compatibility.app import app
 from tests.compatibility.releases import HERE, RELEASES
+from tests.compatibility.write_store import chat_status
 from tests.e2e.conftest import get
 
 DATA = [{"text": text, "answer": text[::-1]} for text in ("abc", "né", "x" * 40, "wrong")]
@@ -45,10 +47,33 @@ async def test_a_node_goes_on_with_its_identity_its_mesh_all_variables_and_limit
             if "spent" in told:
                 assert (await asked(node, "/models/limits"))["limits"] == told["limits"]
                 assert await asked(node, "/models/spent") == told["spent"]
+            for scope, spent in told.get("spent_by", {}).items():
+                assert await asked(node, f"/models/spent?by={scope}") == spent
             with pytest.raises(meshnode.InvalidInput, match="9"):
                 await node.variables.set("retries", 10)
             await node.variables.set("greeting", f"again {attempt}")
             told["variables"]["greeting"] = f"again {attempt}"
+
+
+@pytest.mark.parametrize("stored", RELEASES[RELEASES.index("d75d012") :], indirect=True)
+async def test_an_exhausted_budget_stays_exhausted_and_spending_accumulates(stored):
+    (before,) = json.loads((stored / "told.json").read_text())["spent"]
+    async with running() as model:
+        small = {"base": model.base, "price_input": 1000, "price_output": 2000, "parallel_in_all": 9, "budget_usd": 70}
+        config = meshnode.Config(
+            name="keeper",
+            port=0,
+            data_dir=stored / "data",
+            key_file=stored / "mesh.key",
+            model_key_file=stored / "model.key",
+            models={"small": small},
+        )
+        async with meshnode.Node(config) as node:
+            assert await chat_status(node, "bob") == 402
+            assert await chat_status(node, "alice") == 200
+            (after,) = await asked(node, "/models/spent")
+    assert after["calls"] == before["calls"] + 1
+    assert after["usd"] > before["usd"]
 
 
 @pytest.fixture(params=["sqlite", "files", "postgres"])

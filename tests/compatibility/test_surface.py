@@ -1,51 +1,85 @@
-"""What a program could use of a release it can use today, with the same arguments."""
+"""Every released name, command, flag, route and setting still exists and accepts the same arguments."""
 
 import json
-import os
-import subprocess
-import sys
+import threading
 
+import dspy
 import pytest
 
-from tests.compatibility.releases import HERE, RELEASES, ROOT, code_of
+from meshnode.evaluation.metrics import normalize
+from meshnode.integrations.dspy.optimizers import MeshEvaluate
+from tests.compatibility.releases import HERE, RELEASES
+from tests.compatibility.surface import interfaces, parameters, python_api
 
 
-def surface_of(code):
-    """By dotted name, what each public thing takes: see surface.py."""
-    command = [sys.executable, str(HERE / "surface.py")]
-    environment = {**os.environ, "PYTHONPATH": str(code)}
-    return json.loads(subprocess.run(command, env=environment, capture_output=True, text=True, check=True).stdout)
+def surface_of(release):
+    """The public API that surface.py recorded for a release."""
+    return json.loads((HERE / "stored" / release / "surface.json").read_text())
 
 
-def misfit(then, now):
-    """Why a call that fitted then does not fit now; None if it does."""
-    if then is None or now is None:
-        return None if then == now else "one of them can't be called"
-    names = [name for name, _, _ in now]
-    for place, (name, kind, _) in enumerate(then):
+def incompatibility(old, new):
+    """The reason why a call that was valid for the old parameters is not for the new ones; None if all are."""
+    if old is None:
+        return None
+    if new is None:
+        return "not callable"
+    names, kinds = [name for name, _, _ in new], [kind for _, kind, _ in new]
+    for position, (name, kind, _) in enumerate(old):
         if kind.startswith("VAR_"):
-            continue
-        if name not in names:
+            if kind not in kinds:
+                return f"{name} is gone"
+        elif name not in names:
             return f"{name} is gone"
-        if kind != "KEYWORD_ONLY" and names.index(name) != place:
+        elif kinds[names.index(name)] not in (kind, "POSITIONAL_OR_KEYWORD"):
+            return f"{name} is passed differently"
+        elif kind != "KEYWORD_ONLY" and names.index(name) != position:
             return f"{name} has moved"
-    known = {name for name, _, _ in then}
-    added = [name for name, kind, can_miss in now if name not in known and not can_miss and "VAR_" not in kind]
-    return f"{added[0]} is asked for" if added else None
+    required = {name for name, _, is_optional in old if not is_optional}
+    added = [name for name, kind, is_optional in new if not (name in required or is_optional or "VAR_" in kind)]
+    return f"{added[0]} is required" if added else None
 
 
 @pytest.mark.parametrize("release", RELEASES)
-def test_every_name_is_there_and_takes_what_it_took(release):
-    then, now = surface_of(code_of(release)), surface_of(ROOT)
-    assert len(then) > 250
-    assert then.keys() - now.keys() == set()
-    assert {name: why for name in then if (why := misfit(then[name], now[name]))} == {}
+def test_every_released_name_accepts_its_released_arguments(release):
+    old = surface_of(release)["python"]
+    new = python_api(name for name in old if name.rpartition(".")[0] not in old)
+    assert len(old) > 500
+    assert old.keys() - new.keys() == set()
+    assert {name: reason for name in old if (reason := incompatibility(old[name], new[name]))} == {}
 
 
-def test_what_would_no_longer_fit_is_seen():
-    then = [["self", "POSITIONAL_OR_KEYWORD", False], ["name", "POSITIONAL_OR_KEYWORD", False]]
-    assert misfit(then, [*then, ["more", "KEYWORD_ONLY", True]]) is None
-    assert misfit(then, then[:1]) == "name is gone"
-    assert misfit(then, [then[0], ["first", "POSITIONAL_OR_KEYWORD", True], then[1]]) == "name has moved"
-    assert misfit(then, [*then, ["more", "KEYWORD_ONLY", False]]) == "more is asked for"
-    assert misfit(then, None) == "one of them can't be called"
+async def test_every_released_command_flag_route_and_setting_exists():
+    for kind, current in (await interfaces()).items():
+        for release in RELEASES:
+            released = set(surface_of(release)[kind])
+            assert len(released) > 20
+            assert released - set(current) == set(), f"{kind} of {release}"
+
+
+@pytest.mark.parametrize(
+    ("new", "reason"),
+    [
+        (lambda a, b=1, *, c=2, **options: None, None),
+        (lambda a, **options: None, "b is gone"),
+        (lambda a, b=1: None, "options is gone"),
+        (lambda a, c=2, b=1, **options: None, "b has moved"),
+        (lambda a, *, b=1, **options: None, "b is passed differently"),
+        (lambda a, b, **options: None, "b is required"),
+        (lambda a, b=1, *, c, **options: None, "c is required"),
+        (7, "not callable"),
+    ],
+)
+def test_incompatible_signatures_are_detected(new, reason):
+    assert incompatibility(parameters(lambda a, b=1, **options: None), parameters(new)) == reason
+
+
+def test_normalize_returns_its_released_results():
+    assert [normalize(text) for text in (" The  Caf\u00e9, a bar!", "-1.5", "A")] == ["cafe\u0301 bar", "15", ""]
+
+
+def test_mesh_slots_sets_the_thread_count_of_an_evaluation():
+    threads = 20  # 16 slots and a quarter more; DSPy's default is 8
+    all_running = threading.Barrier(threads, timeout=60)
+    devset = [dspy.Example(number=number).with_inputs("number") for number in range(threads)]
+    evaluate = MeshEvaluate(mesh_slots=lambda: 16, devset=devset, metric=lambda *_: True)
+    assert evaluate(lambda number: dspy.Prediction(answer=all_running.wait())).score == 100

@@ -1,16 +1,23 @@
 """A mesh is brought from the first release to today's node by node, while programs of each release work on it."""
 
+import asyncio
 import json
 import os
 import subprocess
 import sys
 
+import pytest
+
+from meshnode import Config, Node
+from meshnode.security.keyfile import KeyFile, make_key, save_keys
 from tests.compatibility.releases import HERE, RELEASES, ROOT, code_of
 from tests.e2e.conftest import get
+from tests.meshnode.security.parts import certify, new_authority
 from tests.waiting import wait_until
 
 NODES = 3  # at first all of the first release
-STEPS = ((0, "e4b05fb"), (1, "today"), (2, "today"), (0, "today"))  # in the second all releases are in one mesh
+# Today's code runs beside each release, and takes over a data directory from each.
+STEPS = ((0, "e4b05fb"), (1, "today"), (2, "d75d012"), (0, "today"), (2, "today"))
 ROUNDS = 15  # of counting that a mixed mesh must bring about
 
 
@@ -31,12 +38,13 @@ class Mesh:
         }
         return subprocess.Popen([sys.executable, *command], env=environment, cwd=self.folder, **options)
 
-    def start(self, code, name, *seeds):
+    def start(self, code, name, *seeds, options=()):
         """A node by the code of a release, on the data it had."""
         ready = self.folder / f"{name}.ready"
         ready.unlink(missing_ok=True)
         command = ["-m", "meshnode", "start", "--name", name, "--port", "0", "--data-dir", name, "--app", "app:app"]
         command += ["--ready-file", str(ready), *(part for seed in seeds for part in ("--seed", seed))]
+        command += options
         with (self.folder / f"{name}.log").open("ab") as log:
             process = self.processes[name] = self.run(code, *command, stdout=log, stderr=log)
         wait_until(lambda: ready.exists() or process.poll() is not None, f"{name} to serve")
@@ -105,3 +113,27 @@ def test_nothing_is_lost_repeated_or_refused_while_nodes_are_upgraded(tmp_path):
         assert [members[f"node-{number}"] for number in range(NODES)] == ["alive"] * NODES
     finally:
         mesh.close()
+
+
+@pytest.mark.parametrize("release", RELEASES)
+async def test_a_released_node_receives_revocations_on_joining_and_has_them_after_its_upgrade(tmp_path, release):
+    ca, key_file, lost = new_authority(), tmp_path / "mesh.key", "0" * 32
+    save_keys(key_file, KeyFile((make_key(),), authority=ca.public_key))
+    seed, old = (
+        Config(port=0, http=False, key_file=key_file, data_dir=certify(tmp_path / name, ca), role=role)
+        for name, role in (("seed", "node"), ("old", "client"))
+    )
+    async with Node(seed) as node:  # the restart empties the gossip queue
+        node.revoke(ca.revoke(lost))
+    mesh = Mesh(tmp_path)
+    try:
+        async with Node(seed) as node:
+            options = ("--mesh-key", "mesh.key", "--role", "client")
+            ready = await asyncio.to_thread(mesh.start, release, "old", node.ready["gossip"], options=options)
+            assert (await asyncio.to_thread(get, ready["http"], "/security"))["revoked"] == [lost]
+            await asyncio.to_thread(mesh.stop, "old")
+    finally:
+        mesh.close()
+    (old.data_dir / "peers.json").unlink(missing_ok=True)  # saves waiting for the stopped seed
+    async with Node(old) as node:
+        assert node.security()["revoked"] == [lost]

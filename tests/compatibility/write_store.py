@@ -8,12 +8,15 @@ import json
 import os
 import re
 import shutil
+import sqlite3
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
 
 HERE = Path(__file__).parent
 POSTGRES = os.environ.get("MESHNODE_TEST_POSTGRES", "")
+MODEL_KEY = "made-up-key-for-compatibility-tests"
 
 
 def main(release):
@@ -26,11 +29,22 @@ def main(release):
     environment = {**os.environ, "PYTHONPATH": str(code), "MESHNODE_CONFIG_FILE": ""}
     for command in (["-m", "meshnode", "keygen", "--out", "mesh.key"], [__file__, "--within"]):
         subprocess.run([sys.executable, *command], env=environment, check=True, cwd=into)
+    record_surface(release)
     (into / "runs.sql").write_text(dumped())
     (into / "app.py").unlink()
     shutil.rmtree(into / "__pycache__", ignore_errors=True)
     for lock in into.rglob("lock"):
         lock.unlink()
+    for path in into.rglob("spending.db"):  # so that tests behave the same on the machine that wrote it
+        with closing(sqlite3.connect(path)) as database, database:
+            database.execute("UPDATE life SET boot = 'another boot'")
+
+
+def record_surface(release):
+    """Store the release's public API for test_surface.py."""
+    environment = {**os.environ, "PYTHONPATH": str(code_of(release)), "MESHNODE_CONFIG_FILE": ""}
+    path = HERE / "stored" / release / "surface.json"
+    subprocess.run([sys.executable, HERE / "surface.py", path], env=environment, check=True)
 
 
 def dumped():
@@ -56,6 +70,9 @@ async def write():
         if has_models:
             small = {"base": model.base, "price_input": 1000, "price_output": 2000, "parallel_in_all": 9}
             config = config.model_copy(update={"models": {"small": {**small, "budget_usd": 70}}})
+            config = config.model_copy(update={"model_key_file": Path("model.key")})
+            config.model_key_file.touch(0o600)
+            config.model_key_file.write_text(MODEL_KEY)
         async with meshnode.Node(config, app=app) as node:
             await set_variables(node.variables)
             for url in ("sqlite:///runs.db", f"file://{os.getcwd()}/runs", POSTGRES):
@@ -64,6 +81,7 @@ async def write():
                 async with client_of(node) as client:
                     limit = {"user": "alice", "requests": 60, "budget": "2/month"}
                     (await client.post("/models/limits", json=limit)).raise_for_status()
+                await exhaust_budget(node)
         async with meshnode.Node(config, app=app) as node:  # what is there after a restart
             async with meshnode.Node(guest.model_copy(update={"seeds": (node.ready["gossip"],)})):
                 pass  # so that each has a peer to remember
@@ -96,6 +114,22 @@ async def keep_runs(node, url, asking):
         assert (result.score, result.failed) == (25.0, 0)
 
 
+async def exhaust_budget(node):
+    """Make the user bob spend more than his budget, which is lowered after his request."""
+    async with client_of(node) as client:
+        for budget, status in (("5/ever", 200), ("0.001/ever", 402)):
+            (await client.post("/models/limits", json={"user": "bob", "budget": budget})).raise_for_status()
+            assert (got := await chat_status(node, "bob")) == status, got
+
+
+async def chat_status(node, user):
+    """The HTTP status of one chat request of this user."""
+    request = {"model": "small", "messages": [{"role": "user", "content": "Text: abc"}], "max_tokens": 4}
+    async with client_of(node) as client:
+        headers = {"Authorization": f"Bearer {MODEL_KEY}/user={user}"}
+        return (await client.post("/v1/chat/completions", json=request, headers=headers)).status_code
+
+
 async def told(node, has_models):
     """What the release itself says that it has."""
     names = ("temperature", "retries", "greeting", "careful", "style")
@@ -109,6 +143,9 @@ async def told(node, has_models):
         async with client_of(node) as client:
             found["limits"] = (await client.get("/models/limits")).json()["limits"]
             found["spent"] = (await client.get("/models/spent")).json()
+            found["spent_by"] = {
+                scope: (await client.get(f"/models/spent?by={scope}")).json() for scope in ("program", "run", "user")
+            }
     return found
 
 
