@@ -44,6 +44,7 @@ from typing import Any, Literal, TypeAlias, TypeVar, get_args
 from meshnode.declarations import Variable, declare
 from meshnode.errors import AppError
 from meshnode.loading import loading_files
+from meshnode.loading import refuse_while_loading as refuse_while_loading  # released under this module
 from meshnode.roles import Ecosystem, Group, builders_of, group_of, leaves
 from meshnode.tasks.blame import one_line, where
 from meshnode.tasks.time_limits import Declared
