@@ -38,7 +38,7 @@ def can_run(member: Member, program: str, tags: Mapping[str, str]) -> bool:
 
 
 def still_has(member: Member, program: str, tags: Mapping[str, str]) -> bool:
-    """As `can_run`, or its workers are being replaced: it takes nothing new, and answers what it has."""
+    """As `can_run`, or draining or replacing its workers: it takes no new tasks, but finishes its own."""
     return (
         member.state in ("alive", "suspect")
         and member.role == "node"
@@ -80,6 +80,7 @@ def why_none(others: Iterable[Member], program: str, tags: Mapping[str, str]) ->
         names = ", ".join(sorted(member.name for member in able))
         return Unreachable(
             f"the nodes that have {program!r} take no work: {names}; `meshnode health` there says why no worker starts"
+            ", unless the node is draining"
         )
     wanted = ", ".join(f"{key}={value}" for key, value in tags.items())
     return Unreachable(f"no node that has {program!r} is tagged {wanted}; start one with --tag {wanted}")

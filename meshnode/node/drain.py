@@ -53,6 +53,7 @@ class Drain:
         if parts.config.role == "client" and not parts.models.own:
             return  # its only work is its own program's
         self._dispatch.admit = self._admission.draining
+        parts.work.withdraw()
         parts.models.withdraw(self._is_from_running_task)
         if in_flight := self._in_flight():
             log.info("draining before leaving the mesh", requests=in_flight, timeout_s=timeout_s)

@@ -49,6 +49,7 @@ class Work:
         self._offer: Callable[[Iterable[str]], None] | None = None
         self._price: Callable[[Iterable[Use]], None] = lambda _: None
         self._tell_version: Callable[[str], None] | None = None
+        self._withdrawn = False
         self._version = ""  # of the app, as the mesh was told
         # Workers that are threads of this process run what it declares at any time; others what they have loaded.
         self._runs_own = app is not None and (config.workers == 0 or app.location is None)
@@ -110,7 +111,7 @@ class Work:
         """Tell the mesh the load as it is, and the programs and the app's version if they have changed."""
         if self._load is None or not self._offers or self._pool is None:
             return
-        self._load(self._pool.slots, self._pool.taken)
+        self._load(0 if self._withdrawn else self._pool.slots, self._pool.taken)
         if self._pool.programs() != self._offered:
             self._offered = self._pool.programs()
             if self._offer is not None:
@@ -319,6 +320,11 @@ class Work:
     def models(self) -> list[dict[str, Any]]:
         """What this node's programs asked of models so far."""
         return self._pool.models.describe() if self._pool is not None else []
+
+    def withdraw(self) -> None:
+        """Advertise no slots: peers send no more tasks, but keep waiting for those that run here."""
+        self._withdrawn = True
+        self.tell()
 
     async def drain(self, timeout_s: float) -> None:
         """Take no more tasks and wait for those that run."""
