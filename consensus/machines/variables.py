@@ -355,7 +355,8 @@ class Variables:
         size = self._bytes + length
         if len(history) == history.maxlen:
             oldest = history[0]
-            size -= _size(oldest.value, oldest.metadata)
+            old = oldest.value
+            size -= len(old) if type(old) is str and not oldest.metadata else _size(old, oldest.metadata)
         return size if size <= MAX_TOTAL_BYTES else -1
 
     def remove_session(self, version: int, log_ms: int, session: str) -> list[Change]:

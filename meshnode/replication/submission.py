@@ -50,7 +50,7 @@ from meshnode.replication.messages import (
     Submit,
     Submitted,
 )
-from meshnode.replication.writes import C, Client, Commands, Flight, Packer, Parcel, T, Write, alone, outcomes_of
+from meshnode.replication.writes import C, Client, Commands, Flight, Parcel, T, Write, alone, outcomes_of, packed
 from meshnode.spans import opened_here
 
 log = structlog.get_logger("meshnode.submission")
@@ -256,8 +256,13 @@ class Submission(Generic[C, T]):
                 client.take(write)
                 return [alone(self._commands, write, acknowledged)]
         most = self._most
-        packer = Packer(self._commands, acknowledged)
+        parcels: list[Parcel] = []
         while queue and count < most and size < BATCH_BYTES:
+            if writes := client.take_packable(queue, min(most - count, WINDOW - client.sequence + acknowledged)):
+                parcels.append(packed(self._commands, writes, acknowledged))
+                count += len(writes)
+                size += len(parcels[-1].entry)
+                continue
             write = queue[0]
             if write.future.done():  # expired, or its caller went away
                 queue.popleft()
@@ -271,10 +276,10 @@ class Submission(Generic[C, T]):
                     break
                 client.take(write)
             queue.popleft()
-            packer.add(write, is_new=is_new)
+            parcels.append(alone(self._commands, write, acknowledged))
             count += 1
             size += write.size
-        return packer.finish()
+        return parcels
 
     def _launch(self, leader: str, parcels: Sequence[Parcel]) -> None:
         self._number = number = self._number + 1

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Iterator, Sequence
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
 
 import msgspec
 
@@ -68,6 +69,24 @@ class Client:
         write.client, write.sequence, write.entry = self, self.sequence, b""
         self.outstanding[self.sequence] = None
 
+    def take_packable(self, queue: deque[Write], limit: int) -> list[Write]:
+        """Dequeue and number up to `limit` leading writes that can share one entry.
+
+        A retried write never shares one, because others of its first batch may have been applied.
+        """
+        writes = []
+        room, outstanding = PACK_BYTES, self.outstanding
+        for sequence in range(self.sequence + 1, self.sequence + 1 + min(limit, len(queue))):
+            write = queue[0]
+            room -= write.size
+            if write.client is not None or write.raw or room < 0 or write.future.done():
+                break
+            write.client, write.sequence = self, sequence
+            outstanding[sequence] = None
+            writes.append(queue.popleft())
+        self.sequence += len(writes)
+        return writes
+
 
 class Write(msgspec.Struct, eq=False):
     """A command on its way. `raw`: its bytes, if it goes alone. `entry`: what it was sent as, if alone.
@@ -117,43 +136,15 @@ def alone(commands: Commands[C, T], write: Write, acknowledged: int) -> Parcel:
     return Parcel(write.entry, (write,))
 
 
-class Packer(Generic[C, T]):
-    """Makes parcels of writes that are added one after the other. All were given the present session's numbers before,
-    or have gone out before; `acknowledged` is what that session has the answers to."""
-
-    def __init__(self, commands: Commands[C, T], acknowledged: int) -> None:
-        self.parcels: list[Parcel] = []
-        self._commands = commands
-        self._acknowledged = acknowledged
-        self._together: list[Write] = []
-        self._bytes = 0
-
-    def add(self, write: Write, *, is_new: bool) -> None:
-        """Again goes alone what has gone out before: some of those it was with may have arrived otherwise."""
-        if is_new and not write.raw:
-            if self._bytes + write.size > PACK_BYTES:
-                self._close()
-            self._together.append(write)
-            self._bytes += write.size
-            return
-        self._close()
-        self.parcels.append(alone(self._commands, write, self._acknowledged))
-
-    def finish(self) -> list[Parcel]:
-        """All of them."""
-        self._close()
-        return self.parcels
-
-    def _close(self) -> None:
-        together, self._together, self._bytes = self._together, [], 0
-        if len(together) == 1:
-            self.parcels.append(alone(self._commands, together[0], self._acknowledged))
-        elif together:
-            first = together[0]
-            assert first.client is not None, "it has a number"
-            packed = self._commands.encode_all([write.command for write in together])
-            runs = clients.Runs(first.client.session, first.sequence, self._acknowledged, len(together), packed)
-            self.parcels.append(Parcel(clients.encode(runs), together))
+def packed(commands: Commands[C, T], writes: Sequence[Write], acknowledged: int) -> Parcel:
+    """Encode the writes that `Client.take_packable` returned as one entry."""
+    first = writes[0]
+    if len(writes) == 1:
+        return alone(commands, first, acknowledged)
+    assert first.client is not None, "it has a sequence number"
+    encoded = commands.encode_all([write.command for write in writes])
+    runs = clients.Runs(first.client.session, first.sequence, acknowledged, len(writes), encoded)
+    return Parcel(clients.encode(runs), writes)
 
 
 def outcomes_of(commands: Commands[C, T], parcel: Parcel, outcome: Any) -> Sequence[Single]:
