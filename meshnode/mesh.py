@@ -48,6 +48,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     format: int = formats.FIRST
     app: str = ""
     home: str = ""
+    direct_links: bool = False
 
 
 class MemberChange(msgspec.Struct, frozen=True):

@@ -309,7 +309,7 @@ def _elsewhere(address: str, key_file: Path | None, name: str = "") -> Iterator[
             break
     if isinstance(told, Answer):
         yield from _answered(title, host, port, found, told, key_file)
-        if told.takes_lines:
+        if told.direct_links:
             yield _line(f"{title}: small calls and variables, TCP {port}", {join_address(host, port): ""})
         channels = told.channels
     else:
@@ -351,13 +351,11 @@ def _line(name: str, places: Mapping[str, str]) -> Check:
 
 def _straight(node: LocalNode, members: list[dict[str, Any]]) -> Check:
     """The same of the first few other members that live, from a local node's machine."""
-    from meshnode.cli.reach import WITHOUT_LINES
-
     places = {
         one["address"]: one["name"]
         for one in members
         if one["state"] == "alive" and one["role"] != "client" and one["node_id"] != node.node_id
-        if one.get("release", WITHOUT_LINES) != WITHOUT_LINES
+        if one.get("direct_links")
     }
     return _line(f"{node.name or node.http}: small calls and variables", dict(list(places.items())[:AT_ONCE]))
 

@@ -17,7 +17,6 @@ from meshnode.membership.datagrams import Dropped, Envelope, Plain
 from meshnode.membership.messages import Alive, JoinAnswer, JoinRefusal, JoinRequest, decode_datagram, decode_update
 from meshnode.membership.messages import encode as encode_message
 
-WITHOUT_LINES = "0.1.0"  # the last release that has none
 _PATIENCE_S = (0.3, 0.7)  # a datagram may be lost: asked twice
 _CONNECT_S = 2.0
 _PADDING = bytes(1100)  # the answer to a shorter request would be kept back
@@ -27,7 +26,7 @@ _PADDING = bytes(1100)  # the answer to a shorter request would be kept back
 class Answer:
     """What a node says of itself. `ahead_s`: by how much its clock is ahead of ours; None if it doesn't tell.
 
-    takes_lines: whether its release listens for small calls and writes at the TCP port that has gossip's number.
+    direct_links: whether it accepts direct links, on the TCP port with the same number as its gossip port.
     """
 
     name: str
@@ -38,7 +37,7 @@ class Answer:
     transport: Literal["udp", "tcp"]
     sealed: bool
     ahead_s: float | None
-    takes_lines: bool
+    direct_links: bool
 
 
 def ask(host: str, port: int, key_file: Path | None) -> Answer | str:
@@ -138,7 +137,7 @@ def _read(answer: JoinAnswer, transport: Literal["udp", "tcp"], asked: float, *,
         transport=transport,
         sealed=sealed,
         ahead_s=answer.clock_ms / 1000 - asked if answer.clock_ms else None,
-        takes_lines=transport == "udp" and read_about(record.tags.get(TAG, "")).release != WITHOUT_LINES,
+        direct_links=transport == "udp" and read_about(record.tags.get(TAG, "")).direct_links,
     )
 
 

@@ -76,6 +76,7 @@ class Known:
             format=about.format,
             app=about.app,
             home=about.home,
+            direct_links=about.direct_links,
         )
 
 

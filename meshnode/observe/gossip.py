@@ -95,7 +95,8 @@ def describe_member(member: Member, round_trip_s: float | None = None) -> dict[s
 
 def describe_release(member: Member) -> dict[str, Any]:
     """What a member runs: its release, the newest format of shared state it understands, its app's version."""
-    return {"release": member.release, "format": member.format, "app": member.app}
+    links = {"direct_links": True} if member.direct_links else {}
+    return {"release": member.release, "format": member.format, "app": member.app, **links}
 
 
 async def _decoded(request: Request, kind: Any, shape: str) -> Any:

@@ -14,13 +14,11 @@ import msgspec
 from channels.errors import Fault
 from channels.transport import ChannelName
 from consensus.machines.formats import FIRST
-from meshnode.calling import Called
 from meshnode.mesh import Request
 
 RAFT = "mesh.raft"
 REACHED = "mesh.replication.reached"
 SUBMIT, SUBMITTED = "mesh.replication.submit", "mesh.replication.submitted"
-SWITCH = "mesh.replication.switch"
 
 #: The outcome of one command: a machine's answer, the number of a new client session, or one of the codes below.
 Single: TypeAlias = bytes | int
@@ -82,14 +80,6 @@ class Located(msgspec.Struct, array_like=True, frozen=True):
     applied_index: int
     voters: tuple[str, ...] = ()
     learners: tuple[str, ...] = ()
-
-
-class Call(Request[Called], array_like=True, frozen=True):
-    """A line, please (see `lines`)."""
-
-    command: ClassVar[str] = "mesh.replication.call"
-    channel: ClassVar[ChannelName] = "coordination"
-    reply: ClassVar[Any] = Called
 
 
 class Locate(Request[Located], array_like=True, frozen=True):

@@ -347,14 +347,10 @@ class Replication:
         """How far one has come by itself who follows this node."""
         self._feed.reached(source, raw)
 
-    def line_lost(self, peer: str) -> None:
-        """What was under way on a line to a peer is gone; the peer may be well."""
-        self._submission.lost(peer)
-        self._questions.lost(peer)
-
     def lost(self, peer: str) -> None:
         """A link to a peer is gone."""
-        self.line_lost(peer)
+        self._submission.lost(peer)
+        self._questions.lost(peer)
         if self._replica is not None and not self._is_linked(peer):  # else it was another channel's, or one of two
             self._replica.lost(peer)
 

@@ -50,7 +50,7 @@ def port_of(address: str) -> str:
 
 
 async def test_a_healthy_node_passes_every_check(meshnode: CommandLine) -> None:
-    async with running() as node:
+    async with running(direct_links=True) as node:
         address = node.ready["gossip"]
         checks = await healthy(meshnode, address)
         channels = {f"{name}, TCP {place.removeprefix('tcp://')}" for name, place in node.ready["channels"].items()}
@@ -132,11 +132,19 @@ async def test_what_is_found_of_a_part_begins_with_its_status_for_scripts(meshno
     assert found["whole: storage"] == "off"
 
 
+async def test_the_port_for_direct_links_is_not_checked_if_they_are_off(meshnode: CommandLine) -> None:
+    async with running() as node:
+        checks = await healthy(meshnode, node.ready["gossip"])
+    assert not [name for name in checks if "small calls" in name]
+
+
 async def test_a_closed_port_for_replicated_writes_is_a_hint_and_no_problem(meshnode: CommandLine) -> None:
     base = free_base()
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", base))  # so the node can't listen there, and nobody does
-        async with Node(Config(name="narrow", port=base, http=False, gossip_profile="local")) as narrow:
+        async with Node(
+            Config(name="narrow", port=base, direct_links=True, http=False, gossip_profile="local")
+        ) as narrow:
             address = narrow.ready["gossip"]
             async with Node(Config(name="wide", port=0, seeds=[address], gossip_profile="local")) as wide:
                 with local_nodes.registered(wide.ready, wide.token):
