@@ -11,6 +11,9 @@ from meshnode.integrations.dspy.optimizers import MeshEvaluate
 from tests.compatibility.releases import HERE, RELEASES
 from tests.compatibility.surface import interfaces, parameters, python_api
 
+# A private cache entry that lacked an underscore: no public function accepted or returned it.
+INTERNAL = "meshnode.integrations.dspy.link.Built"
+
 
 def surface_of(release):
     """The public API that surface.py recorded for a release."""
@@ -41,7 +44,7 @@ def incompatibility(old, new):
 
 @pytest.mark.parametrize("release", RELEASES)
 def test_every_released_name_accepts_its_released_arguments(release):
-    old = surface_of(release)["python"]
+    old = {name: value for name, value in surface_of(release)["python"].items() if not name.startswith(INTERNAL)}
     new = python_api(name for name in old if name.rpartition(".")[0] not in old)
     assert len(old) > 500
     assert old.keys() - new.keys() == set()
