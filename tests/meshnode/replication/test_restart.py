@@ -121,7 +121,7 @@ async def test_while_redis_is_down_only_programs_that_read_no_variable_succeed(
     await asyncio.to_thread(own_redis.kill)
     node = await nodes.start("one", app=reading_app(declares=False), variables_url=own_redis.url, http=True)
     assert (await evaluate(node, "constant")).score == 100
-    assert "shared state is unknown" in str((await evaluate(node)).rows[0].error)
+    assert "shared state is unknown" in str((await evaluate(node)).results[0].error)
     assert (await get(node, "/readyz")).status_code == 503
     await asyncio.to_thread(own_redis.start)
     await node.variables.register("n", int, 7)
