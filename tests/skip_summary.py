@@ -12,7 +12,7 @@ import pytest
 REQUIREMENTS = {
     "no PostgreSQL": "PostgreSQL (sh .ci/postgres make test)",
     "no redis-server": "Redis (apt-get install redis-server)",
-    "no chromium": "Chromium (apt-get install chromium)",
+    "no chromium": "Chromium (apt-get install chromium-headless-shell)",
     "no promtool": "promtool (apt-get install prometheus)",
     r"llama\.cpp|SmolLM2": "a real model (make llm)",
     "network namespaces|iptables": "network namespaces (as root, with iproute2 and iptables)",

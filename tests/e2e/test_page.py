@@ -27,9 +27,10 @@ pytestmark = pytest.mark.xdist_group("page")
 def chromium() -> str:
     """The browser's path. CI must have one; elsewhere the tests are skipped and say why."""
     pytest.importorskip("playwright.sync_api", reason="playwright is not installed: pip install -e '.[dev]'")
-    path = shutil.which("chromium") or shutil.which("google-chrome")
+    # The headless shell has the same engine, but does not build a browser window for each page.
+    path = shutil.which("chromium-headless-shell") or shutil.which("chromium") or shutil.which("google-chrome")
     if path is None:
-        why = "no chromium here: apt-get install chromium"
+        why = "no chromium here: apt-get install chromium-headless-shell"
         if os.environ.get("CI") == "true":
             pytest.fail(why)
         pytest.skip(why)
