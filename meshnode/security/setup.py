@@ -12,6 +12,7 @@ import structlog
 
 from channels.transport import Channels
 from meshnode.errors import ConfigError, StorageError
+from meshnode.host import failed_writes
 from meshnode.host.atomic_files import write_atomic
 from meshnode.identity import Identity
 from meshnode.membership.messages import Revoked, encode
@@ -35,6 +36,7 @@ class Secured:
     def __init__(self, path: Path, identity: Identity, data_dir: Path | None, certificate_file: Path | None) -> None:
         content = load_keys(path)
         self._path = path
+        self._failed_writes = failed_writes.current()
         self._data_dir = data_dir
         self._has_unsaved_revocations = False
         self._ca = content.authority
@@ -129,8 +131,9 @@ class Secured:
             write_atomic(path, "".join(f"{encode(one).hex()}\n" for one in self.authority.revoked.values()).encode())
         except OSError as error:
             failure = f"{path} cannot be written ({error.strerror})"
-            log.error("the revocation list is not persisted", error=failure)
+            self._failed_writes.report(self, "the revocation list", error, self._save_revocations)
             return failure
+        self._failed_writes.clear(self)
         self._has_unsaved_revocations = False
         return None
 

@@ -4,7 +4,7 @@ import pytest
 
 import meshnode
 from meshnode.optimisation import registry
-from meshnode.optimisation.history import History, load_trials
+from meshnode.optimisation.history import load_trials
 from meshnode.optimisation.strategies import RandomSearch
 from meshnode.runs import load, newest
 from meshnode.storage import open_runs
@@ -65,9 +65,10 @@ async def test_a_store_that_can_not_be_opened_or_written_ends_only_the_keeping(t
         raise OSError("disk full")
 
     monkeypatch.setenv("MESHNODE_RUNS", f"file://{tmp_path}/runs")
-    monkeypatch.setattr(History, "_add", add_to_a_full_disk)
+    monkeypatch.setattr("meshnode.storage.files.FileRuns._append", add_to_a_full_disk)
     result = await optimize()
     assert (result.score, len(result.trials)) == (100.0, 3)
+    assert "disk full" in result.save_error
 
 
 async def test_settings_that_no_store_takes_end_only_the_keeping(url, monkeypatch):
