@@ -7,7 +7,6 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from consensus.machines.variables import Change
-from meshnode.declarations import UNKNOWN_STATE
 from meshnode.errors import NoLeader, Unreachable
 from meshnode.mesh import State
 
@@ -66,6 +65,8 @@ class Pushing:
             self._push_now()
 
     def _push_now(self) -> None:
+        from meshnode.declarations import UNKNOWN_STATE  # an idle node without an app does not load it
+
         if self._due is not None:
             self._due.cancel()
         self._due = None
