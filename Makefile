@@ -43,7 +43,7 @@ SEEDED += tests/simulation/replication/test_services.py
 SEEDED += tests/simulation/bft/test_simulation.py
 SEEDED += tests/simulation/bft/test_selection.py
 SEEDED += tests/simulation/ledger/test_limits.py
-SEEDED += tests/meshnode/ecosystems/test_supervisor.py
+SEEDED += tests/meshnode/workers/ecosystems/test_supervisor.py
 SEEDS ?= 2000
 
 seeds: $(READY)  ## the simulations over many more seeds, on 2 cores in a few minutes

@@ -18,7 +18,7 @@ from typing import Any
 import uvloop
 import zmq
 
-from benchmarks.beat import beat
+from benchmarks.interval_timer import beat
 from channels.transport import Incoming
 from channels.zeromq import open_channels
 

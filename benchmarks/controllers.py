@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import sys
 
-from tests.meshnode.controllers.test_demand import errors
-from tests.meshnode.lm_cache.test_store import saved_s
+from tests.meshnode.models.cache.test_store import saved_s
+from tests.meshnode.node.controllers.test_demand_forecast import errors
 from tests.simulation.controllers.test_week import best_fixed
 from tests.simulation.controllers.world import Week, live
 

@@ -3,7 +3,7 @@
 `python -m benchmarks.dspy [ROUNDS]`; needs `pip install meshnode[dspy]`. The model is the embedded one in a process of
 its own, 0.5 s an answer. Anchors in the same run: DSPy's serial BootstrapFewShot (75 s; measured over the first
 `SERIAL` examples and scaled, for each takes the same), and dspy.Evaluate with 32 threads in one process. Then follows
-`benchmarks.dspy_pays`: when a mesh pays.
+`benchmarks.dspy_scaling`: when a mesh pays.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from contextlib import ExitStack
 from typing import Any
 
 import meshnode
-from benchmarks import dspy_pays
+from benchmarks import dspy_scaling
 from benchmarks.dspy_node import NODES, SLOTS, app
 from benchmarks.measure import process, quiet
 
@@ -44,7 +44,7 @@ def main() -> None:
         while mesh.slots() < NODES * SLOTS:
             time.sleep(0.1)
         measure(mesh, rounds)
-    dspy_pays.main(rounds)
+    dspy_scaling.main(rounds)
 
 
 def measure(mesh: meshnode.BlockingMesh, rounds: int) -> None:

@@ -1,4 +1,4 @@
-"""One host of `benchmarks.dspy_pays`: a node that asks an endpoint all share, or one of its own.
+"""One host of `benchmarks.dspy_scaling`: a node that asks an endpoint all share, or one of its own.
 
 `SHARED=… OWN=… python -m benchmarks.dspy_host [SEED]` prints its gossip address once it serves.
 """

@@ -18,7 +18,7 @@ import uvloop
 
 import meshnode
 from benchmarks.measure import Rate, Stolen, drive, median, quiet
-from meshnode.workers.vitals import read_vitals
+from meshnode.workers.process_stats import read_vitals
 
 app = meshnode.App()
 CALLS = {1: 200, 16: 600}  # in flight: calls a run

@@ -98,10 +98,10 @@ async def first_calls(*, secured: bool) -> float:
 
 def pieces() -> Iterator[tuple[str, float]]:
     """Microseconds of each step, alone."""
-    from meshnode.identity import make_identity, verify
-    from meshnode.security.keyfile import KeyFile, make_key
-    from meshnode.security.ring import KeyRing
-    from meshnode.security.seal import SealedEnvelope
+    from meshnode.cluster.security.datagram_encryption import SealedEnvelope
+    from meshnode.cluster.security.keyfile import KeyFile, make_key
+    from meshnode.cluster.security.keyring import KeyRing
+    from meshnode.core.node_identity import make_identity, verify
 
     def timed(work: Callable[[], object], count: int = 1000) -> float:
         start = time.perf_counter()
@@ -131,7 +131,7 @@ def pieces() -> Iterator[tuple[str, float]]:
 def main() -> None:
     rounds = int(sys.argv[1]) if len(sys.argv) > 1 else 5
     with tempfile.TemporaryDirectory() as folder:
-        from meshnode.security.keyfile import KeyFile, make_key, save_keys
+        from meshnode.cluster.security.keyfile import KeyFile, make_key, save_keys
 
         key_file = Path(folder) / "mesh.key"
         save_keys(key_file, KeyFile((make_key(),)))

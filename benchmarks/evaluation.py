@@ -24,10 +24,10 @@ import uvloop
 import meshnode
 from benchmarks.evaluation_node import LATENCIES_MS, SLOTS
 from benchmarks.measure import process
+from meshnode.core.serialization import pack
 from meshnode.evaluation.coordinator import Evaluation, Settings
-from meshnode.evaluation.messages import RunTask, TaskReply
+from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
 from meshnode.mesh import Member, MemberChange
-from meshnode.values import pack
 
 NODES = 4
 WAVES = 20  # examples per slot

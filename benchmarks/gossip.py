@@ -14,8 +14,8 @@ import time
 import structlog
 import uvloop
 
-from meshnode.membership.settings import LAN
-from tests.meshnode.membership.mesh import Mesh
+from meshnode.cluster.membership.settings import LAN
+from tests.meshnode.cluster.membership.mesh import Mesh
 from tests.waiting import until
 
 SETTLE_S, IDLE_S = 35, 20

@@ -17,9 +17,9 @@ What the figures mean, and why they are taken so:
 - A ratio to idle comes with the interval in which it lies for nine of ten draws of rounds with replacement: if it is
   wide, the run was too short or too disturbed to tell.
 - A virtual machine's host takes processors away, 3 to 60 ms at a time; one hiccup of 15 ms is 1 % of a piece, so it
-  alone would be the p99. Canaries (`benchmarks.canary`) notice without knowing what is measured. Probes that were due
-  around such a time are left out, on all arms and idle alike, and by when they were due alone: how long they took plays
-  no part. What part that was is in the table: should floods lose much more than idle pieces, floods would be what
+  alone would be the p99. Canaries (`benchmarks.cpu_steal`) notice without knowing what is measured. Probes that were
+  due around such a time are left out, on all arms and idle alike, and by when they were due alone: how long they took
+  plays no part. What part that was is in the table: should floods lose much more than idle pieces, floods would be what
   disturbs the host, and the table flatter. What a flood piles up for longer than that counts.
 """
 
@@ -36,8 +36,8 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
-from benchmarks.canary import Canaries
 from benchmarks.chart import bars
+from benchmarks.cpu_steal import Canaries
 from benchmarks.isolation_arms import SPECS, TITLES
 from benchmarks.isolation_outcomes import FLOODS, IDLE, PROBES, Flood, Outcome, Outcomes, table, verdict
 from benchmarks.measure import Stolen, process, put

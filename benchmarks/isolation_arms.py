@@ -9,8 +9,8 @@ from collections.abc import Awaitable, Callable
 from itertools import cycle
 from typing import Any
 
+from channels.channel_set import FourChannels
 from channels.errors import ChannelError
-from channels.four import FourChannels
 from channels.spec import CHANNELS, MIB, ChannelSpec
 from channels.transport import CHANNEL_NAMES, ChannelName
 

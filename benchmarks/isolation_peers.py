@@ -19,9 +19,9 @@ from typing import Any
 
 import uvloop
 
-from benchmarks.beat import beat
+from benchmarks.interval_timer import beat
 from benchmarks.isolation_arms import SPECS, Arm
-from channels.four import FourChannels
+from channels.channel_set import FourChannels
 from channels.transport import Incoming
 from channels.zeromq import open_channels
 

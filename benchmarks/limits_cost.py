@@ -13,10 +13,10 @@ import time
 from pathlib import Path
 
 from consensus.machines.ledger import NANO, Rules
-from meshnode.config import Config
-from meshnode.models.calls import Answer, Backend, Call, Origin, Usage
-from meshnode.models.limits.guard import with_limits
-from meshnode.models.settings import ModelSettings
+from meshnode.core.config.models import ModelSettings
+from meshnode.core.config.node import Config
+from meshnode.models.limits.middleware import with_limits
+from meshnode.models.request_types import Answer, Backend, Call, Origin, Usage
 from meshnode.node import Node
 from tests.simulation.ledger.world import World
 

@@ -7,7 +7,7 @@ import os
 import sys
 
 import meshnode
-from meshnode.runtime.loop import run
+from meshnode.core.runtime.event_loop import run
 
 
 def serve(app: str, *, slots: int) -> None:

@@ -19,7 +19,7 @@ from pathlib import Path
 from statistics import median
 
 import meshnode
-from meshnode.spans import Spans
+from meshnode.core.tracing import Spans
 
 IN_FLIGHT = 256
 ARM_S = 1.0
@@ -70,7 +70,7 @@ def main() -> None:
         try:
             while not ready.exists():
                 time.sleep(0.05)
-            from meshnode.runtime.loop import run
+            from meshnode.core.runtime.event_loop import run
 
             run(measure(json.loads(ready.read_text())["gossip"]))
         finally:

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from meshnode.security.keyfile import KeyFile, make_key, save_keys
+from meshnode.cluster.security.keyfile import KeyFile, make_key, save_keys
 
 MODES = ("zeromq", "direct")
 _VARIABLE = "BENCHMARK_NODE_SETTINGS"

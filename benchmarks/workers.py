@@ -18,7 +18,7 @@ import uvloop
 
 import meshnode
 from benchmarks.measure import Rate, drive, median
-from meshnode.values import pack, unpack
+from meshnode.core.serialization import pack, unpack
 from meshnode.workers.pool import ThreadPool, WorkerPool
 from meshnode.workers.protocol import Task
 

@@ -14,9 +14,8 @@ from collections.abc import Awaitable, Callable
 from types import CoroutineType
 from typing import Any
 
-from channels.alarm import Alarm
-from channels.asked import Asked
 from channels.chunks import JOIN_HERE, with_body
+from channels.coarse_timer import Alarm
 from channels.direct_link_pool import DirectLinkPool
 from channels.envelope import (
     Ack,
@@ -38,11 +37,12 @@ from channels.envelope import (
     Window,
 )
 from channels.errors import Fault, Malformed
-from channels.links import Links
+from channels.link_events import Links
 from channels.outbox import OVERHEAD, Outbox
 from channels.peers import Peer
+from channels.pending_requests import Asked
+from channels.request_handling import Begun, Service
 from channels.sending import Sending
-from channels.service import Begun, Service
 from channels.spec import ChannelSpec
 from channels.statistics import MANY, Drops
 from channels.topics import Topics

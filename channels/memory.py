@@ -11,9 +11,9 @@ import random
 from dataclasses import dataclass
 from typing import Any
 
+from channels.channel_set import FourChannels
 from channels.codec import Codec
 from channels.errors import error_from_fault
-from channels.four import FourChannels
 from channels.router import Router
 from channels.spec import CHANNELS, ChannelSpec, Limits, Timing
 from channels.transport import ChannelName, Handler, MakeError

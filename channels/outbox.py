@@ -14,13 +14,13 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from channels import backlog
+from channels import overflow_policy
 from channels.direct_link import DirectLink
 from channels.direct_link_pool import DirectLinkPool
+from channels.encode_failures import sift
 from channels.envelope import VERSION, Event, Packet, Part, Place, Publish, Reliable, Request, Response, Subscribe
 from channels.errors import Fault
 from channels.peers import Peer, Peers
-from channels.sifting import sift
 from channels.spec import ChannelSpec
 from channels.statistics import Drops
 from channels.wire import Path, Wire
@@ -279,12 +279,12 @@ class Outbox:
         """Apply the loss rule to what waits."""
         waiting, rule, most = peer.outbox, self._spec.loss_rule, self._spec.queue_messages
         if rule == "oldest":
-            dropped = backlog.drop_oldest(waiting, most)
+            dropped = overflow_policy.drop_oldest(waiting, most)
             self._drops.count("overflow", len(dropped))
         elif rule == "newest":
-            dropped = backlog.drop_stale(waiting, time.monotonic() + self._wall)
+            dropped = overflow_policy.drop_stale(waiting, time.monotonic() + self._wall)
             self._drops.count("stale", len(dropped))
-            old = backlog.drop_older(waiting, most)
+            old = overflow_policy.drop_older(waiting, most)
             self._drops.count("superseded", len(old))
             dropped += old
         else:

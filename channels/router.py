@@ -2,7 +2,7 @@
 
 The request path is short on purpose: one dictionary look-up, one struct, one future; the struct waits in the peer's
 outbox, and everything for one peer leaves as one packet at the end of the loop's tick. No call has a timer of its own:
-a sweep every 25 ms (`channels.sweep`) finds expired and cancelled calls. Statistics are counted per packet.
+a sweep every 25 ms (`channels.timeout_sweep`) finds expired and cancelled calls. Statistics are counted per packet.
 """
 
 from __future__ import annotations
@@ -13,25 +13,25 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Mapping
 from typing import Any
 
-from channels.alarm import Alarm
-from channels.asked import Asked
 from channels.chunks import Chunks
+from channels.coarse_timer import Alarm
 from channels.codec import Codec, MessagePackCodec
-from channels.coordination import Delivery, Kept
 from channels.direct_link_pool import DirectLinkPool
 from channels.envelope import Cancel, Credit, End, Event, Part, Request, Response
 from channels.errors import Fault, TooLarge, error_from_fault
 from channels.framed_tcp import Cipher
 from channels.inbox import DOUBT_S, Inbox
-from channels.links import Links
+from channels.link_events import Links
 from channels.outbox import OVERHEAD, Outbox
 from channels.peers import Peer, Peers
+from channels.pending_requests import Asked
+from channels.reliable_delivery import Delivery, Kept
+from channels.request_handling import Service
 from channels.sending import Sending
-from channels.service import Service
 from channels.spec import ChannelSpec, Limits, Timing
 from channels.statistics import Drops, Traffic
 from channels.streams import CREDIT, Stream
-from channels.sweep import Sweep
+from channels.timeout_sweep import Sweep
 from channels.topics import Topics
 from channels.transport import ChannelName, Handler, MakeError, Subscriber
 from channels.wire import Bytes, Path, Wire

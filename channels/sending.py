@@ -8,12 +8,12 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from channels.alarm import Alarm
 from channels.chunks import Chunks, without_body
-from channels.coordination import Delivery
+from channels.coarse_timer import Alarm
 from channels.errors import TooLarge
 from channels.outbox import Outbox
 from channels.peers import Peer, Peers
+from channels.reliable_delivery import Delivery
 from channels.spec import ChannelSpec
 from channels.statistics import Drops
 

@@ -24,7 +24,7 @@ from typing import ClassVar
 import zmq
 from zmq.backend import Socket, zmq_poll
 
-from channels.beats import next_beat
+from channels.timer_alignment import next_beat
 
 SAFETY_S = 0.5
 #: Of more descriptors, to ask whether something came in costs more than bulk's giving way gains.

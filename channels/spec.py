@@ -68,7 +68,7 @@ class ChannelSpec(msgspec.Struct, frozen=True, kw_only=True):
         sent, before the loop gets its turn; the urgent channels drain more.
     wire_packets: ZeroMQ's own queue per peer, each way. Small where stale data is worse than lost data.
     share: of the loop's time that receiving may take. slice_s, nice: what the I/O thread asks of the scheduler, a short
-        time slice or to come after others (`channels.priority`).
+        time slice or to come after others (`channels.thread_priority`).
     replay: the last messages kept per topic for late subscribers.
     stale_s: age at which a published message that still waits is dropped.
     """

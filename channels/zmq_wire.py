@@ -29,10 +29,10 @@ from zmq.backend import Socket
 
 from channels.envelope import VERSION
 from channels.errors import AddressInUse, ChannelError
-from channels.priority import give_way, hurry, is_io_thread, threads
 from channels.security import Guard, Security
 from channels.socket import LoopSocket, receive
 from channels.spec import ChannelSpec, Limits, Timing
+from channels.thread_priority import give_way, hurry, is_io_thread, threads
 from channels.wire import Path, Receiver, Sent
 
 CLOSE_LINGER_MS = 200

@@ -88,6 +88,8 @@ def choose(train: Iterable[Example], per_module: int) -> list[Example]:
 
 
 def prompt(shown: Iterable[Example], docstring: str, instruction: str = INSTRUCTION) -> str:
-    """The plain few-shot form (meshnode/lm/prompts.py): instruction, solved examples, the question."""
+    """The plain few-shot form (meshnode/models/embedded/prompt_parsing.py): instruction, solved examples, the
+    question.
+    """
     blocks = [f"Docstring: {example['docstring']}\nModule: {example['answer']}" for example in shown]
     return "\n\n".join([instruction, *blocks, f"Docstring: {docstring}\nModule:"])

@@ -34,8 +34,8 @@ from examples.docstrings import Example
 from examples.model import Model, ModelError
 from examples.processes import ROOT, Failed, Process, Processes
 from examples.report import Report
-from meshnode.door.reach import past_proxies
-from meshnode.observe.logs import configure_logs
+from meshnode.core.logs import configure_logs
+from meshnode.models.gateway_address import past_proxies
 
 if TYPE_CHECKING:
     from meshnode.evaluation.results import EvaluationResult, Progress

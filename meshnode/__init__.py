@@ -26,6 +26,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 import channels
+from meshnode._moved import MOVED, MovedModules
 
 if not hasattr(channels, "__meshnode__"):
     raise ImportError(
@@ -34,11 +35,8 @@ if not hasattr(channels, "__meshnode__"):
     )
 
 if TYPE_CHECKING:
-    from meshnode.app import App
-    from meshnode.blocking import BlockingMesh, connect
-    from meshnode.carried import StandIn, register
-    from meshnode.config import Config
-    from meshnode.data_files import read_examples
+    from meshnode.core.config.node import Config
+    from meshnode.core.user_types import StandIn, register
     from meshnode.errors import (
         AppError,
         BudgetUsedUp,
@@ -57,30 +55,35 @@ if TYPE_CHECKING:
         Unreachable,
         WorkerCrashed,
     )
+    from meshnode.evaluation.datasets import read_examples
     from meshnode.mesh import Member, MemberChange, Mesh
     from meshnode.node import Node
-    from meshnode.progress import show_progress
-    from meshnode.roles import ecosystem, role
-    from meshnode.standalone import variables_at
+    from meshnode.node.blocking_client import BlockingMesh, connect
+    from meshnode.node.standalone_variables import variables_at
+    from meshnode.optimisation.progress_display import show_progress
+    from meshnode.programs.app import App
+    from meshnode.programs.roles import ecosystem, role
 
 __version__ = "0.2.0"
 
+sys.meta_path.insert(0, MovedModules())
+
 _HOME = {
-    "App": "meshnode.app",
-    "BlockingMesh": "meshnode.blocking",
-    "Config": "meshnode.config",
+    "App": "meshnode.programs.app",
+    "BlockingMesh": "meshnode.node.blocking_client",
+    "Config": "meshnode.core.config.node",
     "Member": "meshnode.mesh",
     "MemberChange": "meshnode.mesh",
     "Mesh": "meshnode.mesh",
     "Node": "meshnode.node",
-    "StandIn": "meshnode.carried",
-    "connect": "meshnode.blocking",
-    "ecosystem": "meshnode.roles",
-    "read_examples": "meshnode.data_files",
-    "register": "meshnode.carried",
-    "role": "meshnode.roles",
-    "show_progress": "meshnode.progress",
-    "variables_at": "meshnode.standalone",
+    "StandIn": "meshnode.core.user_types",
+    "connect": "meshnode.node.blocking_client",
+    "ecosystem": "meshnode.programs.roles",
+    "read_examples": "meshnode.evaluation.datasets",
+    "register": "meshnode.core.user_types",
+    "role": "meshnode.programs.roles",
+    "show_progress": "meshnode.optimisation.progress_display",
+    "variables_at": "meshnode.node.standalone_variables",
 }
 
 # Modules that people use by their own names: `meshnode.runs.load("last")`.
@@ -122,7 +125,7 @@ __all__ = [
 
 
 def __getattr__(name: str) -> Any:
-    if name in _MODULES:
+    if name in _MODULES or name in MOVED:
         return import_module(f"{__name__}.{name}")
     home = _HOME.get(name) or ("meshnode.errors" if name in __all__ else None)
     if home is None:

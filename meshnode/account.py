@@ -15,7 +15,7 @@ from typing import Any
 
 import msgspec
 
-from meshnode.text.json_text import to_json
+from meshnode.core.text.json_text import to_json
 from meshnode.usage import Tally, Use, counted_also
 
 MAX_STEPS = 200

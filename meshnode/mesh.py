@@ -16,7 +16,7 @@ from consensus.machines import formats
 from consensus.machines.composite import Change, Command, Machine, Result
 
 if TYPE_CHECKING:
-    from meshnode.freshness import Freshness
+    from meshnode.core.state_freshness import Freshness
 
 MemberState: TypeAlias = Literal["alive", "suspect", "dead", "left"]
 Role: TypeAlias = Literal["node", "client"]

@@ -25,11 +25,11 @@ from dataclasses import dataclass, field
 from graphlib import CycleError, TopologicalSorter
 from typing import Any, TypeAlias
 
+from meshnode.core.text.redaction import redacted_message
 from meshnode.errors import AppError, InvalidInput, MeshError
-from meshnode.evaluation.fleet import Distributed
-from meshnode.evaluation.single import run_program
+from meshnode.evaluation.scheduler.node_tracker import Distributed
+from meshnode.evaluation.single_call import run_program
 from meshnode.mesh import Mesh
-from meshnode.text.redaction import redacted_message
 
 Function: TypeAlias = Callable[[Mapping[str, Any]], Any]  # plain (called in a thread) or async
 #: (name, attributes) -> a context that lasts as long as what it describes

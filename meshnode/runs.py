@@ -17,21 +17,21 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from meshnode.decoding import UNDECODABLE
+from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.core.text.json_text import from_json
 from meshnode.evaluation import forward_rows
 from meshnode.evaluation.comparison import Comparison, compare, diff_of
 from meshnode.evaluation.journal import SPAN
-from meshnode.evaluation.kept import KeptRow, account_of, to_kept
 from meshnode.evaluation.results import percent
-from meshnode.evaluation.tables import frame, html_table
-from meshnode.storage import default_url, open_runs
-from meshnode.storage.runs import LAST, Finished, Point, Run, Runs, Scored, run_called
-from meshnode.storage.standing import standing
-from meshnode.text.json_text import from_json
+from meshnode.evaluation.store import default_url, open_runs
+from meshnode.evaluation.store.run_liveness import standing
+from meshnode.evaluation.store.runs import LAST, Finished, Point, Run, Runs, Scored, run_called
+from meshnode.evaluation.stored_row import KeptRow, account_of, to_kept
+from meshnode.evaluation.table_export import frame, html_table
 from meshnode.usage import Tally, Use
 
 if TYPE_CHECKING:
-    from meshnode.optimisation.space import Trial
+    from meshnode.optimisation.search_space import Trial
 
 PAGE = 500
 

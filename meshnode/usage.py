@@ -18,7 +18,7 @@ from typing import Any
 import msgspec
 
 from channels.text import readable
-from meshnode.text.redaction import hide_in_text
+from meshnode.core.text.redaction import hide_in_text
 
 MAX_MODELS = 32  # a program that makes up names must not fill the node's memory, or Prometheus'
 OTHER = "other"

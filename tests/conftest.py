@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 from hypothesis import settings
 
-from meshnode.observe.logs import log_as_a_library
+from meshnode.core.logs import log_as_a_library
 from tests.node_logs import NODE_LOGS
 from tests.redis_server import RedisServer, need_redis
 
@@ -53,7 +53,7 @@ if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
 #: All that shares nodes whose workers import DSPy, which takes seconds: one worker of the test run takes them all.
 DSPY = "tests/meshnode/integrations/dspy/"
 #: The tests that import the provider SDKs (tests/lazy.py) share a worker for the same reason.
-GATEWAY = "tests/meshnode/door/"
+GATEWAY = "tests/meshnode/server/gateway/"
 #: Where files take long though their tests are few. They are begun first, so that nobody is left alone with one at the
 #: end; the rest follows by the number of tests, as xdist would have it for all.
 LONG = (DSPY, GATEWAY, "tests/netns/", "tests/e2e/", "tests/examples/", "tests/meshnode/cli/", "tests/simulation/")

@@ -29,22 +29,21 @@ IMPURE = {
 ABOVE = (
     "evaluation",
     "optimisation",
-    "observe",
+    "server",
     "integrations",
-    "lm_cache",
-    "variables.py",
-    "sessions.py",
-    "tools.py",
-    "demos",
+    "models/cache",
+    "state/variables.py",
+    "state/sessions.py",
+    "programs/tools.py",
     "pipelines.py",
 )
 # The node's inside, which they may not.
-INSIDE = ("meshnode.node", "meshnode.runtime", "meshnode.membership", "meshnode.workers")
+INSIDE = ("meshnode.node", "meshnode.core.runtime", "meshnode.cluster.membership", "meshnode.workers")
 # What the rest of the node may see of the package that keeps its state on disk: the front, and two doors for people.
-DURABLE = "meshnode.persistence"
+DURABLE = "meshnode.state.wal"
 DOORS = {f"{DURABLE}.inspection", f"{DURABLE}.disaster_recovery"}
 # What that package may see.
-BELOW_DURABLE = {DURABLE, "channels.chance", "channels.priority", "meshnode.errors", "meshnode.identity"}
+BELOW_DURABLE = {DURABLE, "channels.rng", "channels.thread_priority", "meshnode.errors", "meshnode.core.node_identity"}
 
 
 def modules(*places: str) -> list[Path]:
@@ -117,7 +116,11 @@ def test_consensus_is_pure_and_imports_no_other_layer() -> None:
 
 def test_what_controllers_decide_with_is_pure() -> None:
     """The simulator drives the same code; the others keep decisions, ask models, and belong to a running node."""
-    pure = [path for path in modules("meshnode/controllers") if path.stem not in ("book", "quality", "service")]
+    pure = [
+        path
+        for path in modules("meshnode/node/controllers")
+        if path.stem not in ("decision_log", "model_quality", "service", "routes", "node_bindings", "model_bindings")
+    ]
     assert offenders(pure, "meshnode.node", "meshnode.models", "channels", *IMPURE) == {}
 
 
@@ -127,7 +130,7 @@ def test_above_the_facade_nothing_sees_the_node_or_its_channels() -> None:
 
 
 def test_the_state_on_disk_is_seen_only_by_its_front_and_sees_nothing_of_the_node() -> None:
-    inside = modules("meshnode/persistence")
+    inside = modules("meshnode/state/wal")
     hidden = {f"{DURABLE}.{path.stem}" for path in inside} - DOORS
     outside = [path for path in modules("meshnode", "benchmarks", "examples") if path not in inside]
     seen = offenders(outside, DURABLE)
@@ -161,7 +164,9 @@ def test_no_circle_runs_through_the_modules_or_the_packages_of_meshnode() -> Non
         package = ".".join(module.split(".")[:2])
         by_package.setdefault(package, set()).update(".".join(name.split(".")[:2]) for name in seen)
         by_package[package].discard(package)
-    assert by_package["meshnode.node"] >= {"meshnode.membership", "meshnode.replication"}, "the rule sees nothing"
+    assert by_package["meshnode.node"] >= {"meshnode.cluster.membership", "meshnode.state.replication"}, (
+        "the rule sees nothing"
+    )
     for graph in (by_module, by_package):
         del graph["meshnode"]  # the front door: it hands names on when they are asked for
         TopologicalSorter(graph).prepare()  # raises CycleError, which names the circle

@@ -26,7 +26,7 @@ from benchmarks.consensus import node
 from benchmarks.consensus.__main__ import children, line, spawn
 from benchmarks.measure import drive
 from benchmarks.transports import environment
-from meshnode.runtime.loop import run
+from meshnode.core.runtime.event_loop import run
 
 MODULE = "benchmarks.consensus.calls"
 LOADS = (1, 16, 256)

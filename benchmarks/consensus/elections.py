@@ -18,7 +18,7 @@ from functools import partial
 from consensus.raft import Configuration, Raft, Settings, founding
 from consensus.raft.effects import Apply, Effect, Persist, Role, Send
 from consensus.raft.messages import NOOP
-from meshnode.replication.replica import SPREAD_S, TICK_S
+from meshnode.state.replication.replica import SPREAD_S, TICK_S
 from tests.simulation.network import Clock
 
 SETTINGS = Settings(reserve_ticks=1)

@@ -18,7 +18,7 @@ from pathlib import Path
 import meshnode
 from benchmarks.measure import drive
 from benchmarks.transports import node_settings
-from meshnode.runtime.loop import run
+from meshnode.core.runtime.event_loop import run
 
 VARIABLE = "temperature"
 

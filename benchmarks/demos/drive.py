@@ -22,17 +22,17 @@ from consensus.machines.rounds import OpenRound, RoundState
 from consensus.raft import client_sessions as clients
 from consensus.selection.agreement import Rules, check_proof
 from examples.docstrings import Example
-from meshnode.demos import Selection
-from meshnode.demos.bench import Bench
-from meshnode.demos.journal import Kept
-from meshnode.demos.result import selection_of
-from meshnode.demos.task import Task
-from meshnode.demos.validator import Said, Validator
+from meshnode.core.node_identity import node_id_of, verify
+from meshnode.core.serialization import pack, unpack
 from meshnode.evaluation import metrics
-from meshnode.evaluation.messages import RunTask, TaskReply
-from meshnode.identity import node_id_of, verify
+from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
 from meshnode.mesh import Member, Mesh, State
-from meshnode.values import pack, unpack
+from meshnode.optimisation.demos import Selection
+from meshnode.optimisation.demos.journal import Kept
+from meshnode.optimisation.demos.program_runner import Bench
+from meshnode.optimisation.demos.result import selection_of
+from meshnode.optimisation.demos.round_spec import Task
+from meshnode.optimisation.demos.validator import Said, Validator
 from tests.meshnode.instant_state import InstantState
 
 DEADLINE_S = 3600.0  # never reached: no step is cut short, so what is chosen does not hang on this machine's speed

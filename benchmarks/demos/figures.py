@@ -42,9 +42,9 @@ from consensus.selection.agreement import Rules, conclude
 from consensus.selection.candidates import Candidate, set_digest
 from consensus.selection.scores import SALT_BYTES, SCALE, Commitment, Reveal
 from examples.docstrings import Example
-from meshnode.demos.trace import trace_of
-from meshnode.demos.validator import TICK_S, TIMING, Said
-from meshnode.identity import verify
+from meshnode.core.node_identity import verify
+from meshnode.optimisation.demos.trace import trace_of
+from meshnode.optimisation.demos.validator import TICK_S, TIMING, Said
 from tests.simulation.network import Clock, Faults, Network
 
 SIZES = (4, 7, 31, 100)

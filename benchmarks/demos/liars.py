@@ -17,9 +17,9 @@ import msgspec
 
 from consensus.selection.candidates import Merged
 from consensus.selection.scores import SCALE
-from meshnode.demos.bench import Bench
-from meshnode.demos.origin import written
-from meshnode.demos.trace import LABELLED
+from meshnode.optimisation.demos.program_runner import Bench
+from meshnode.optimisation.demos.provenance import written
+from meshnode.optimisation.demos.trace import LABELLED
 
 _TRACE = msgspec.json.encode([{"says": "a run that never was"}])
 

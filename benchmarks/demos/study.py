@@ -35,8 +35,8 @@ from consensus.selection.candidates import Candidate, Merged, merge
 from consensus.selection.choice import Weights, choose
 from consensus.selection.scores import SCALE, qualities
 from examples.docstrings import Example
-from meshnode.demos.bench import Bench
-from meshnode.demos.task import Task
+from meshnode.optimisation.demos.program_runner import Bench
+from meshnode.optimisation.demos.round_spec import Task
 
 NODES = 4
 DRAWS = 4
@@ -136,7 +136,7 @@ async def _bootstrapped(bench: Bench, task: Task, place: int, name: str, k: int)
 
 
 async def _alone(bench: Bench, task: Task, k: int) -> list[Any]:
-    """As `meshnode.demos.select` chooses without the mesh."""
+    """As `meshnode.optimisation.demos.select` chooses without the mesh."""
     until = asyncio.get_running_loop().time() + task.deadline_s
     found = await bench.demos(bench.source, 4 * k, task.round_id, until)
     merged = merge(Candidate(demo, trace, "alone") for demo, trace in found)

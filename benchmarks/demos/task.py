@@ -21,8 +21,8 @@ from examples import docstrings
 from examples.app import choose, prompt
 from examples.docstrings import DEV_SHARE, Example
 from meshnode.evaluation import metrics
-from meshnode.lm import nearest
-from meshnode.lm.prompts import UNKNOWN, Message
+from meshnode.models.embedded import nearest_neighbour
+from meshnode.models.embedded.prompt_parsing import UNKNOWN, Message
 
 PROGRAM = "docstring"
 PER_MODULE = 5
@@ -40,7 +40,7 @@ def docstring() -> Callable[..., dict[str, str]]:
         state: Mapping[str, Any] | None = None,
     ) -> dict[str, str]:
         asked = prompt((state or {}).get("demos", ()), inputs["docstring"])
-        return {"answer": nearest.answer([Message("user", asked)]).strip()}
+        return {"answer": nearest_neighbour.answer([Message("user", asked)]).strip()}
 
     return run
 
@@ -77,7 +77,7 @@ def teacher(train: Sequence[Example]) -> dict[str, Any]:
 
 @lru_cache(maxsize=1 << 13)
 def _counted(text: str) -> tuple[tuple[str, float], ...]:
-    return tuple((term, 1.0 + math.log(n)) for term, n in Counter(nearest.terms(text)).items())
+    return tuple((term, 1.0 + math.log(n)) for term, n in Counter(nearest_neighbour.terms(text)).items())
 
 
 class Quick:

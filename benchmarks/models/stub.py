@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import json
 
-from meshnode.runtime.loop import run
+from meshnode.core.runtime.event_loop import run
 
 CHOICE = {"index": 0, "finish_reason": "stop", "message": {"role": "assistant", "content": "hello there"}}
 USAGE = {"prompt_tokens": 9, "completion_tokens": 9, "total_tokens": 18}

@@ -25,7 +25,7 @@ so no wall clock, right or wrong, ends a session; a change of leader can only le
 
 Everything here is a function of the entries applied, in their order: same entries, same answers, same bytes of
 snapshot. Nothing iterates over a set or reads a clock, and no answer has words that a library or a version of Python
-chose. How deep an entry may nest is counted (consensus/nesting.py).
+chose. How deep an entry may nest is counted (consensus/nested_msgpack.py).
 """
 
 from __future__ import annotations
@@ -38,11 +38,11 @@ from typing import Any, TypeAlias
 import msgspec
 
 from consensus.bft.certificate import Verify
-from consensus.decoding import UNDECODABLE
+from consensus.decode_errors import UNDECODABLE
 from consensus.errors import ConsensusError
 from consensus.machines import formats, ledger, rounds, sessions, variables
 from consensus.machines.values import Refusal, RefusedByRule, refuse
-from consensus.nesting import MALFORMED, MAX_NESTING, decode, is_too_deep
+from consensus.nested_msgpack import MALFORMED, MAX_NESTING, decode, is_too_deep
 from consensus.raft import client_sessions as clients
 
 _PART_VARIABLES = 64

@@ -25,7 +25,7 @@ from typing import Annotated, Any, NamedTuple, TypeAlias, TypeVar
 import msgspec
 from msgspec import Meta
 
-from consensus.nesting import MALFORMED, decode
+from consensus.nested_msgpack import MALFORMED, decode
 
 T = TypeVar("T")
 Natural: TypeAlias = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]

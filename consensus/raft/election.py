@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from operator import attrgetter
 
-from consensus.raft import membership, reads, replication, reserve
+from consensus.raft import deferred_followers, membership, reads, replication
 from consensus.raft import transfer as handover
 from consensus.raft.durability import persist_hard_state, send
 from consensus.raft.effects import Role
@@ -103,7 +103,7 @@ def rest(state: State) -> int:
 def _tick_leader(state: State, leadership: Leadership) -> None:
     since = leadership.holding_since
     if since is not None and state.now - since >= state.settings.reserve_ticks:
-        reserve.spread(state)
+        deferred_followers.spread(state)
     if is_ill(state):
         handover.resign(state)
     elif _is_deserted(state, leadership):
@@ -111,7 +111,7 @@ def _tick_leader(state: State, leadership: Leadership) -> None:
     elif state.now >= leadership.heartbeat_at:
         handover.maybe_hand_over(state)
         membership.welcome(state)
-        reserve.relax(state)
+        deferred_followers.relax(state)
         replication.heartbeat(state)
     elif state.commit_index == state.log.last_index:
         replication.announce(state, state.commit_index)

@@ -10,7 +10,7 @@ from itertools import repeat
 from operator import attrgetter
 
 from consensus.errors import Backlogged, EntryTooLarge, ProtocolViolation, TransferUnderWay
-from consensus.raft import commit, membership, reads, reserve, transfer
+from consensus.raft import commit, deferred_followers, membership, reads, transfer
 from consensus.raft.durability import send
 from consensus.raft.effects import Accepted, LostLog
 from consensus.raft.messages import AppendReject, AppendReply, Entry, Forgotten
@@ -95,7 +95,7 @@ def maybe_commit(state: State) -> None:
         if state.leadership is None:
             return
     if state.settings.reserve_ticks:
-        reserve.review(state)
+        deferred_followers.review(state)
     if state.waiting_reads or leadership.waiting_followers:
         reads.ask(state)
     if index == state.log.last_index and leadership.announced_at < state.now:

@@ -12,7 +12,7 @@ from typing import Annotated, Any, TypeAlias
 import msgspec
 from msgspec import Meta
 
-from consensus import nesting
+from consensus import nested_msgpack
 from consensus.raft.configuration import Configuration
 
 Natural: TypeAlias = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
@@ -199,4 +199,4 @@ _configuration_decoder = msgspec.msgpack.Decoder(Configuration)
 
 def configuration_of(entry: Entry) -> Configuration:
     """The configuration that an entry of kind CONFIGURATION holds."""
-    return nesting.decode(_configuration_decoder, entry.data)
+    return nested_msgpack.decode(_configuration_decoder, entry.data)

@@ -132,6 +132,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from consensus.raft import (
+    deferred_followers,
     election,
     follower,
     leader,
@@ -139,7 +140,6 @@ from consensus.raft import (
     messages,
     reads,
     replication,
-    reserve,
     snapshots,
     statistics,
     transfer,
@@ -284,7 +284,7 @@ class Raft:
     def spread(self) -> list[Effect]:
         """Send those who were left to wait (`Settings.reserve_ticks`) what has gathered for them."""
         if self.state.leadership is not None:
-            reserve.spread(self.state)
+            deferred_followers.spread(self.state)
         return self._effects()
 
     def read(self, ids: list[Any]) -> list[Effect]:

@@ -14,7 +14,7 @@ import msgspec
 from consensus.bft.certificate import Verify, proves
 from consensus.bft.messages import Certificate, digest_of
 from consensus.bft.quorum import Round
-from consensus.nesting import MALFORMED, decode
+from consensus.nested_msgpack import MALFORMED, decode
 from consensus.selection.candidates import Candidate, Merged, demo_error, merge, set_digest, trace_error
 from consensus.selection.choice import MAX_CHOSEN, Chosen, Weights, result_digest, select
 from consensus.selection.scores import SCALE, Reveal

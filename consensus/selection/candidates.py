@@ -15,7 +15,7 @@ from typing import TypeAlias
 import msgspec
 
 from consensus.bft.quorum import Round
-from consensus.nesting import MALFORMED
+from consensus.nested_msgpack import MALFORMED
 
 MAX_DEMO_BYTES = 16 * 1024
 MAX_TRACE_BYTES = 16 * 1024

@@ -19,8 +19,8 @@ if TYPE_CHECKING:
 
 def main() -> None:
     """Run the command line with this process' arguments, and exit."""
+    from meshnode.core.host.safe_stdout import open_standard_streams
     from meshnode.errors import ConfigError, MeshError
-    from meshnode.host.printing import open_standard_streams
 
     open_standard_streams()
     for stream in (sys.stdout, sys.stderr):
@@ -108,8 +108,8 @@ def _meant(error: click.UsageError) -> str:
 
 
 def _fail(message: str, code: int) -> NoReturn:
-    from meshnode.text.redaction import hide_in_text
-    from meshnode.text.visible import visible
+    from meshnode.core.text.redaction import hide_in_text
+    from meshnode.core.text.terminal_escaping import visible
 
     sys.stderr.write(f"error: {visible(' '.join(hide_in_text(message).split()))}\n")
     sys.exit(code)

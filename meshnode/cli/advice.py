@@ -24,9 +24,9 @@ _STATES = {"advised": "advised", "measured": "done, being measured", "kept": "do
 @click.pass_context
 def advice(ctx: click.Context, everything: bool, watch: bool, node: str | None, as_json: bool) -> None:
     """Tell what controllers advise or have done, and why."""
-    from meshnode.cli.client import get
+    from meshnode.cli.http_client import get
     from meshnode.cli.output import print_json, print_table, say
-    from meshnode.host.local_nodes import find_any
+    from meshnode.core.host.node_registry import find_any
 
     if ctx.invoked_subcommand is not None:
         return
@@ -116,7 +116,7 @@ def set_(
 
 def _post(ctx: click.Context, node: str | None, body: dict[str, Any], as_json: bool) -> Any:
     """What the node answers; None once it was printed as JSON."""
-    from meshnode.cli.client import post
+    from meshnode.cli.http_client import post
     from meshnode.cli.output import print_json
 
     named = node or (ctx.parent.params["node"] if ctx.parent is not None else None)
@@ -143,7 +143,7 @@ def _number(text: str | None) -> float | str | None:
 
 
 def _watch(node: str | None, found: list[dict[str, Any]], as_json: bool) -> None:
-    from meshnode.cli.client import get
+    from meshnode.cli.http_client import get
     from meshnode.cli.output import print_json, print_line, say_that_it_waits
 
     say_that_it_waits("decisions")

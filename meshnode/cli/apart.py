@@ -14,9 +14,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias, cast
 
 if TYPE_CHECKING:
-    from meshnode.config import Config
-    from meshnode.identity import Identity
-    from meshnode.observe.logs import LogFormat
+    from meshnode.core.config.node import Config
+    from meshnode.core.logs import LogFormat
+    from meshnode.core.node_identity import Identity
 
 Tell: TypeAlias = "Callable[[Config, LogFormat], None]"
 Start: TypeAlias = "tuple[Config, LogFormat, Identity | None]"
@@ -38,8 +38,8 @@ class Child:
             found: dict[str, Any] = json.loads(said)
         except ValueError:
             return os.waitstatus_to_exitcode(status)
-        from meshnode.identity import Identity
-        from meshnode.settled import Settled
+        from meshnode.core.config.resolved import Settled
+        from meshnode.core.node_identity import Identity
 
         who = found["identity"]
         identity = Identity(bytes.fromhex(who[0]), bytes.fromhex(who[1]), who[2]) if who else None
@@ -48,7 +48,7 @@ class Child:
 
 def begin() -> Child | Tell:
     """Fork. Returns the child here, and in the child how to tell what it read. Call it before there are threads."""
-    from meshnode.runtime.first_process import leave_first_process
+    from meshnode.core.runtime.zombie_reaper import leave_first_process
 
     leave_first_process()  # while there is little to copy
     _load_what_both_need()
@@ -70,13 +70,13 @@ def _load_what_both_need() -> None:
         import logging  # noqa: F401
 
         load_codec()
-        import meshnode.identity  # noqa: F401
+        import meshnode.core.node_identity  # noqa: F401
 
 
 def _tell(pipe: int, config: Config, log_format: LogFormat) -> NoReturn:
+    from meshnode.core.config.resolved import told
+    from meshnode.core.node_identity import load_identity
     from meshnode.errors import ConfigError
-    from meshnode.identity import load_identity
-    from meshnode.settled import told
 
     try:
         identity = load_identity(config.data_dir)

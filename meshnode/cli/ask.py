@@ -30,8 +30,8 @@ def ask(
 
     The answer is printed as it comes. Without QUESTION, it is read from standard input.
     """
-    from meshnode.cli.ask_events import events_of
-    from meshnode.cli.ask_waiting import told_while_waiting
+    from meshnode.cli.ask_progress import told_while_waiting
+    from meshnode.cli.ask_stream import events_of
     from meshnode.cli.models import reached
     from meshnode.cli.output import print_json
 

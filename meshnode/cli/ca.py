@@ -47,9 +47,9 @@ def init(out: Path, key_file: Path, as_json: bool) -> None:
     from dataclasses import replace
 
     from meshnode.cli.output import print_json, say
+    from meshnode.cluster.security.certificates import make_authority
+    from meshnode.cluster.security.keyfile import load_keys, save_keys
     from meshnode.errors import ConfigError
-    from meshnode.security.certificates import make_authority
-    from meshnode.security.keyfile import load_keys, save_keys
 
     content = load_keys(key_file)
     if content.authority is not None:
@@ -72,7 +72,7 @@ def request(data_dir: Path, as_json: bool) -> None:
     A node that was never started gets its id now.
     """
     from meshnode.cli.output import print_json, print_line
-    from meshnode.identity import load_identity
+    from meshnode.core.node_identity import load_identity
 
     node_id = load_identity(data_dir).node_id
     print_json({"node_id": node_id}) if as_json else print_line(node_id)
@@ -99,9 +99,9 @@ def sign(
     """Certify a node."""
     from meshnode.cli.output import print_json, say
     from meshnode.cli.output_files import check_outputs
-    from meshnode.identity import load_identity
-    from meshnode.security.certificates import CERTIFICATE_FILE, load_authority
-    from meshnode.security.keyfile import write_secret
+    from meshnode.cluster.security.certificates import CERTIFICATE_FILE, load_authority
+    from meshnode.cluster.security.keyfile import write_secret
+    from meshnode.core.node_identity import load_identity
 
     if data_dir is not None:
         node_id = load_identity(data_dir).node_id
@@ -128,9 +128,9 @@ def revoke(node_id: str, authority: Path, node: str | None, as_json: bool) -> No
 
     Every node closes its connections to it.
     """
-    from meshnode.cli.client import post
+    from meshnode.cli.http_client import post
     from meshnode.cli.output import print_json, say
-    from meshnode.security.certificates import load_authority
+    from meshnode.cluster.security.certificates import load_authority
 
     _check_id(node_id)
     statement = load_authority(authority).revoke(node_id)

@@ -10,7 +10,7 @@ import click
 from meshnode.cli.options import TakesValues, json_option, node_option
 
 if TYPE_CHECKING:
-    from meshnode.host.local_nodes import LocalNode
+    from meshnode.core.host.node_registry import LocalNode
 
 
 @click.command(cls=TakesValues)
@@ -27,7 +27,7 @@ def call(method: str, args: str, to: str | None, timeout_s: float | None, node: 
 
     ARGS-JSON is one JSON value. Anything else is taken as text.
     """
-    from meshnode.cli.client import post
+    from meshnode.cli.http_client import post
     from meshnode.cli.output import print_json
 
     del as_json  # the answer is JSON either way: it may be any value
@@ -45,10 +45,10 @@ def leave(node: str | None, as_json: bool) -> None:
 
     The node finishes its tasks first.
     """
-    from meshnode.cli.client import get, post
+    from meshnode.cli.http_client import get, post
     from meshnode.cli.output import print_json, say
+    from meshnode.core.host.node_registry import find, process_start
     from meshnode.errors import MeshTimeout
-    from meshnode.host.local_nodes import find, process_start
 
     found = find(node)
     started = found.pid and process_start(found.pid)
@@ -69,9 +69,9 @@ def leave(node: str | None, as_json: bool) -> None:
 
 def _asked(node: str | None, to: str | None, method: str) -> LocalNode:
     """The node to ask: any that runs here for what another one answers, and for an ecosystem, which is the mesh's."""
-    from meshnode.cli.client import get
+    from meshnode.cli.http_client import get
+    from meshnode.core.host.node_registry import find, find_any, running
     from meshnode.errors import MeshError
-    from meshnode.host.local_nodes import find, find_any, running
 
     if to is not None:
         return find_any(node)
@@ -94,8 +94,8 @@ def _asked(node: str | None, to: str | None, method: str) -> LocalNode:
 
 
 def _parse(text: str) -> Any:
+    from meshnode.core.text.parse_values import json_or_text
     from meshnode.errors import InvalidInput
-    from meshnode.text.typed import json_or_text
 
     try:
         return json_or_text(text)

@@ -179,8 +179,8 @@ def _process_hints(nodes: list[dict[str, Any]], program: str | None) -> dict[str
 
 def _a_program(nodes: list[dict[str, Any]]) -> str | None:
     """The first of the mesh's programs, if it has any."""
-    from meshnode.cli.client import get
-    from meshnode.host.local_nodes import LocalNode
+    from meshnode.cli.http_client import get
+    from meshnode.core.host.node_registry import LocalNode
 
     programs = get(LocalNode(nodes[0]["http"]), "/programs")
     return programs[0]["name"] if programs else None

@@ -194,7 +194,7 @@ def _open_network(project: Project) -> None:
 
 def _key_of(nodes: Any) -> bytes:
     """The mesh key of a cluster that exists, else a new one."""
-    from meshnode.security.keyfile import KeyFile, make_key, save_keys
+    from meshnode.cluster.security.keyfile import KeyFile, make_key, save_keys
 
     for node in nodes:
         packed = _docker_bytes("cp", f"{node['container']}:{_KEY_DIRECTORY}/{_KEY_NAME}", "-")
@@ -270,7 +270,7 @@ def _first(said: str) -> str:
 @contextlib.contextmanager
 def _locked() -> Iterator[None]:
     """One `up` or `down` at a time."""
-    from meshnode.host.local_nodes import runtime_dir
+    from meshnode.core.host.node_registry import runtime_dir
 
     with open(runtime_dir() / "cluster.lock", "w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)

@@ -75,7 +75,7 @@ def status() -> list[dict[str, Any]]:
 @contextlib.contextmanager
 def _state() -> Iterator[list[dict[str, Any]]]:
     """The nodes as kept, locked against another `up` or `down`; written back in any case."""
-    from meshnode.host.local_nodes import read_private, runtime_dir
+    from meshnode.core.host.node_registry import read_private, runtime_dir
 
     with open(runtime_dir() / "cluster.lock", "w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
@@ -87,14 +87,14 @@ def _state() -> Iterator[list[dict[str, Any]]]:
 
 
 def _write(nodes: list[dict[str, Any]]) -> None:
-    from meshnode.host.local_nodes import runtime_dir, write_private
+    from meshnode.core.host.node_registry import runtime_dir, write_private
 
     write_private(runtime_dir() / "cluster.json", {"nodes": nodes})
 
 
 def _spawn(name: str, seed: str | None, arguments: list[str], data_dir: Path | None) -> dict[str, Any]:
-    from meshnode.host.local_nodes import cache_dir, process_start, runtime_dir
-    from meshnode.host.private_files import private_opener
+    from meshnode.core.host.node_registry import cache_dir, process_start, runtime_dir
+    from meshnode.core.host.private_files import private_opener
 
     ready_file = runtime_dir() / f"{name}.ready"
     ready_file.unlink(missing_ok=True)
@@ -131,8 +131,8 @@ def _spawn(name: str, seed: str | None, arguments: list[str], data_dir: Path | N
 
 
 def _wait_ready(node: dict[str, Any]) -> None:
+    from meshnode.core.host.node_registry import read_private
     from meshnode.errors import MeshError
-    from meshnode.host.local_nodes import read_private
 
     def ready_or_gone() -> bool:
         node["ready"] = read_private(Path(node["ready_file"]))
@@ -154,8 +154,8 @@ def _shown(node: dict[str, Any]) -> dict[str, Any]:
 
 
 def _check_free(name: str) -> None:
+    from meshnode.core.host.node_registry import running
     from meshnode.errors import MeshError
-    from meshnode.host.local_nodes import running
 
     for other in running():
         if other.name == name:
@@ -166,7 +166,7 @@ def _check_free(name: str) -> None:
 
 
 def _is_running(node: dict[str, Any]) -> bool:
-    from meshnode.host.local_nodes import is_running
+    from meshnode.core.host.node_registry import is_running
 
     with contextlib.suppress(ChildProcessError):
         # Ours, if this very command started it: a child that has ended stays until it is waited for.

@@ -7,8 +7,8 @@ from typing import Any
 
 import click
 
+from meshnode.cli.node_options import load, settings_options
 from meshnode.cli.options import json_option, node_option
-from meshnode.cli.settings import load, settings_options
 
 
 @click.command()
@@ -32,14 +32,14 @@ def config(file: Path | None, node: str | None, as_json: bool, **settings: Any) 
 
 
 def _of_start(file: Path | None, settings: dict[str, Any]) -> tuple[dict[str, Any], dict[str, str]]:
-    from meshnode.text.redaction import hide_secrets
+    from meshnode.core.text.redaction import hide_secrets
 
     effective = load(file, **settings)
     return hide_secrets(effective.model_dump(mode="json")), effective.sources
 
 
 def _of_node(node: str) -> tuple[dict[str, Any], dict[str, str]]:
-    from meshnode.cli.client import get
+    from meshnode.cli.http_client import get
 
     found = get(node, "/config")
     return found["values"], found["sources"]

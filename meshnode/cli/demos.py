@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from meshnode.cli.data import columns_option, data_argument
-from meshnode.cli.files import FILE
+from meshnode.cli.dataset_options import columns_option, data_argument
+from meshnode.cli.file_options import FILE
 from meshnode.cli.options import json_option, node_option
 
 if TYPE_CHECKING:
-    from meshnode.demos import Selection
+    from meshnode.optimisation.demos import Selection
 
 proof_argument = click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
 
@@ -54,8 +54,8 @@ def select(
     """
     import msgspec
 
-    from meshnode.cli.client import post_for_lines
-    from meshnode.cli.data import look_at
+    from meshnode.cli.dataset_options import look_at
+    from meshnode.cli.http_client import post_for_lines
     from meshnode.cli.output import say
     from meshnode.cli.output_files import check_outputs, write_result
 
@@ -126,8 +126,8 @@ def verify(file: Path) -> None:
 def _live(program: str) -> Iterator[Callable[[dict[str, Any]], None]]:
     """Where the round is: in a terminal one line, written over; else a line for each phase. On stderr."""
     from meshnode.cli.output import say
-    from meshnode.demos.progress import RoundProgress, describe
-    from meshnode.text.visible import visible
+    from meshnode.core.text.terminal_escaping import visible
+    from meshnode.optimisation.demos.progress import RoundProgress, describe
 
     writes_over = sys.stderr.isatty()
     before = ""
@@ -153,8 +153,8 @@ def _checked(file: Path) -> Selection:
     import msgspec
 
     from consensus.selection.agreement import Proof
-    from meshnode.demos import of_proof
     from meshnode.errors import InvalidInput
+    from meshnode.optimisation.demos import of_proof
 
     try:
         proof = msgspec.json.decode(file.read_bytes(), type=Proof)

@@ -15,13 +15,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import click
 
-from meshnode.cli.finding import Check
+from meshnode.cli.doctor_findings import Check
 from meshnode.cli.options import json_option, node_option
 
 if TYPE_CHECKING:
     from meshnode.cli.doctor_keys import NodeKeys
-    from meshnode.cli.reach import Answer
-    from meshnode.host.local_nodes import LocalNode
+    from meshnode.cli.join_probe import Answer
+    from meshnode.core.host.node_registry import LocalNode
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -56,8 +56,8 @@ def doctor(
     channels, as a node that joins would use them. It asks each model of the mesh for one token. Exit 1 if something
     is wrong; a hint names what only costs time.
     """
-    from meshnode.addresses import split_address
     from meshnode.cli.output import print_json, print_table
+    from meshnode.core.addresses import split_address
 
     asked = list(dict.fromkeys([*addresses, *seeds]))
     for address in asked:
@@ -90,10 +90,10 @@ def doctor(
 
 
 def _here() -> Iterator[Check]:
+    from meshnode.core.host.failed_writes import full_disk
+    from meshnode.core.host.node_registry import runtime_dir
+    from meshnode.core.host.user_directories import state_dir
     from meshnode.errors import ConfigError
-    from meshnode.host.failed_writes import full_disk
-    from meshnode.host.local_nodes import runtime_dir
-    from meshnode.host.user_places import state_dir
 
     try:
         yield Check("runtime directory", True, str(runtime_dir()))
@@ -115,8 +115,8 @@ def _local(wanted: str | None, key_file: Path | None) -> Iterator[Check]:
     """The node that is named, or all that run here; and of the members that they miss each once."""
     from meshnode.cli.doctor_keys import check_keys, keys_of
     from meshnode.cli.doctor_models import check_models
+    from meshnode.core.host.node_registry import find, running
     from meshnode.errors import MeshError
-    from meshnode.host.local_nodes import find, running
 
     try:
         nodes = running() if wanted is None else [find(wanted)]
@@ -159,7 +159,7 @@ def _local(wanted: str | None, key_file: Path | None) -> Iterator[Check]:
 
 def _health(node: LocalNode) -> dict[str, Any] | str:
     """What a node on this machine tells of itself; a text says why it does not."""
-    from meshnode.cli.client import get
+    from meshnode.cli.http_client import get
     from meshnode.errors import MeshError
 
     try:
@@ -178,7 +178,7 @@ def _silent(node: LocalNode, why: str) -> Check:
 
 def _key_here(address: str) -> Path | None:
     """The key of the mesh that the node at this address is in, if a node of that mesh runs here."""
-    from meshnode.cli.joining import settings_of_mesh
+    from meshnode.cli.temporary_node import settings_of_mesh
 
     used = settings_of_mesh([address]).get("key_file")
     return Path(used) if used is not None and os.access(used, os.R_OK) else None
@@ -194,7 +194,7 @@ class Missing(NamedTuple):
 
 def _node(keys: NodeKeys, given: Path | None, health: dict[str, Any]) -> tuple[list[Check], list[Missing]]:
     """What is found at a node on this machine, and whom it misses."""
-    from meshnode.cli.client import get
+    from meshnode.cli.http_client import get
     from meshnode.errors import MeshError
 
     found = keys.node
@@ -217,8 +217,8 @@ def _node(keys: NodeKeys, given: Path | None, health: dict[str, Any]) -> tuple[l
 
 def _part(title: str, part: dict[str, Any]) -> Check:
     """How a part of a node is."""
-    from meshnode.cli.show import details
-    from meshnode.host.failed_writes import ADVICE
+    from meshnode.cli.status import details
+    from meshnode.core.host.failed_writes import ADVICE
 
     told = details(part)
     if part.get("status") in ("ok", "off"):
@@ -232,7 +232,7 @@ def _part(title: str, part: dict[str, Any]) -> Check:
 
 def _programs(found: LocalNode) -> Iterator[Check]:
     """Programs that some node of the mesh offers and can't build."""
-    from meshnode.cli.client import get
+    from meshnode.cli.http_client import get
     from meshnode.errors import MeshError
 
     try:
@@ -260,8 +260,8 @@ def _own_address(
 
     From behind address translation it need not, from here: only another machine can tell.
     """
-    from meshnode.addresses import split_address
-    from meshnode.cli.reach import Answer, ask
+    from meshnode.cli.join_probe import Answer, ask
+    from meshnode.core.addresses import split_address
 
     me = next((member for member in members if member["node_id"] == node.node_id), None)
     if me is None:
@@ -290,8 +290,8 @@ def _own_address(
 
 def _elsewhere(address: str, key_file: Path | None, name: str = "") -> Iterator[Check]:
     """Everything a joiner needs of a node: its name, its gossip, its key, its clock, its channels, its own address."""
-    from meshnode.addresses import join_address, split_address
-    from meshnode.cli.reach import Answer, ask
+    from meshnode.cli.join_probe import Answer, ask
+    from meshnode.core.addresses import join_address, split_address
 
     host, port = split_address(address)
     title = name or address
@@ -338,7 +338,7 @@ def _elsewhere(address: str, key_file: Path | None, name: str = "") -> Iterator[
 
 def _line(name: str, places: Mapping[str, str]) -> Check:
     """Whether small calls, replicated writes and linearizable reads go straight to these (members by name)."""
-    from meshnode.addresses import split_address
+    from meshnode.core.addresses import split_address
 
     refusals = _side_by_side(lambda place: _tcp_refusal(*split_address(place)), places)
     closed = {place: refusal for place, refusal in zip(places, refusals, strict=True) if refusal}
@@ -361,7 +361,7 @@ def _straight(node: LocalNode, members: list[dict[str, Any]]) -> Check:
 
 
 def _why_silent(port: int, key_file: Path | None) -> str:
-    from meshnode.security.replay import SKEW_S
+    from meshnode.cluster.security.replay_protection import SKEW_S
 
     advice = f"start the node, or let UDP {port} pass the firewalls in both directions"
     if key_file is None:
@@ -391,7 +391,7 @@ def _answered(
 
 
 def _clock(title: str, ahead_s: float | None) -> Check:
-    from meshnode.security.replay import SKEW_S
+    from meshnode.cluster.security.replay_protection import SKEW_S
 
     if ahead_s is None:
         return Check(f"{title}: clock", True, "it does not tell")
@@ -404,8 +404,8 @@ def _clock(title: str, ahead_s: float | None) -> Check:
 
 def _advertised(title: str, host: str, port: int, found: list[str], told: Answer, key_file: Path | None) -> Check:
     """Whether others, told of this node by gossip, reach it by the address it gives itself."""
-    from meshnode.addresses import split_address
-    from meshnode.cli.reach import Answer, ask
+    from meshnode.cli.join_probe import Answer, ask
+    from meshnode.core.addresses import split_address
 
     name = f"{title}: advertised address"
     advertised_host, advertised_port = split_address(told.address)

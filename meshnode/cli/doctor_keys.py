@@ -6,8 +6,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from meshnode.cli.finding import Check
-from meshnode.host.local_nodes import LocalNode
+from meshnode.cli.doctor_findings import Check
+from meshnode.core.host.node_registry import LocalNode
 
 
 @dataclass(frozen=True)
@@ -37,8 +37,8 @@ class NodeKeys:
 
 def keys_of(node: LocalNode) -> NodeKeys:
     """What a node tells of its keys, and what its file holds now."""
-    from meshnode.cli.client import get
-    from meshnode.cli.joining import seen_from_here
+    from meshnode.cli.http_client import get
+    from meshnode.cli.temporary_node import seen_from_here
     from meshnode.errors import ConfigError, MeshError
 
     try:
@@ -100,6 +100,6 @@ def _agree(some: Sequence[str], others: Sequence[str]) -> bool:
 
 
 def _ids(file: Path) -> list[str]:
-    from meshnode.security.keyfile import load_keys
+    from meshnode.cluster.security.keyfile import load_keys
 
     return [key.key_id for key in load_keys(file).keys]

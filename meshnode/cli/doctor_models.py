@@ -6,12 +6,12 @@ from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from meshnode.cli.client import get, post
-from meshnode.cli.finding import Check
+from meshnode.cli.doctor_findings import Check
+from meshnode.cli.http_client import get, post
 from meshnode.errors import MeshError
 
 if TYPE_CHECKING:
-    from meshnode.host.local_nodes import LocalNode
+    from meshnode.core.host.node_registry import LocalNode
 
 TIMEOUT_S = 120.0  # a node gives up before
 SILENT_S = 5.0  # for what is known to be in trouble

@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from meshnode.cli.options import json_option, node_option
-from meshnode.text.money import amount
+from meshnode.core.text.money import amount
 
 EVERY_S = 1.0
 
@@ -60,7 +60,7 @@ def restart(role: str, where: str | None, node: str | None, as_json: bool) -> No
 
     What it was doing is done again: no call is lost.
     """
-    from meshnode.cli.client import post
+    from meshnode.cli.http_client import post
     from meshnode.cli.output import print_json, say
 
     done = post(node, "/ecosystems/restart", {"role": role, "node": where})
@@ -85,7 +85,7 @@ def _show(name: str | None, node: str | None, *, watch: bool, as_json: bool) -> 
 
 
 def _pictures(node: str | None, name: str | None, *, watch: bool) -> Iterator[list[dict[str, Any]]]:
-    from meshnode.cli.client import get
+    from meshnode.cli.http_client import get
     from meshnode.errors import InvalidInput
 
     while True:
@@ -118,7 +118,7 @@ def _watch(pictures: Iterator[list[dict[str, Any]]]) -> None:
     from rich.table import Table
     from rich.text import Text
 
-    from meshnode.text.visible import visible
+    from meshnode.core.text.terminal_escaping import visible
 
     with Live(screen=True, auto_refresh=False) as live:
         for roles in pictures:

@@ -21,12 +21,12 @@ from msgspec.structs import replace
 from channels.text import readable
 from meshnode.cli.output import say
 from meshnode.cli.output_files import OutputFile, publish
+from meshnode.core.host.atomic_files import is_stream
+from meshnode.core.text.json_text import to_json
 from meshnode.errors import InvalidInput
-from meshnode.evaluation.kept import KeptRow
-from meshnode.evaluation.messages import TaskError
-from meshnode.evaluation.tables import CsvLines, plain
-from meshnode.host.atomic_files import is_stream
-from meshnode.text.json_text import to_json
+from meshnode.evaluation.scheduler.messages import TaskError
+from meshnode.evaluation.stored_row import KeptRow
+from meshnode.evaluation.table_export import CsvLines, plain
 
 WORST = 3
 _OF_ITS_RUN = ("node", "seconds")

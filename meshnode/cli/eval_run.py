@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from meshnode.cli.eval_rows import Rows
-    from meshnode.config import Config
+    from meshnode.core.config.node import Config
     from meshnode.evaluation.results import Progress
 
 CHUNK_BYTES = 64 * 1024
@@ -22,10 +22,10 @@ def on_a_node(
     program: str, examples: Examples, options: dict[str, Any], node: str | None, keep: bool | None, rows: Rows
 ) -> dict[str, Any]:
     """On a running node, which takes the examples as it needs them. "page": where the run is shown, if it is kept."""
-    from meshnode.cli.client import post_lines
-    from meshnode.cli.resuming import telling_how_to_resume
+    from meshnode.cli.http_client import post_lines
+    from meshnode.cli.resume_hint import telling_how_to_resume
+    from meshnode.core.host.node_registry import NO_NODE, find_any
     from meshnode.errors import MeshError
-    from meshnode.host.local_nodes import NO_NODE, find_any
 
     try:
         target = find_any(node)
@@ -62,13 +62,13 @@ def in_this_process(
     load_log()
     import msgspec
 
-    from meshnode.cli.joining import own_node
-    from meshnode.cli.resuming import telling_how_to_resume
+    from meshnode.cli.resume_hint import telling_how_to_resume
+    from meshnode.cli.temporary_node import own_node
+    from meshnode.core.logs import configure_logs
+    from meshnode.core.runtime.event_loop import run
+    from meshnode.core.text.json_text import to_json
     from meshnode.evaluation.results import row_with_its_run
-    from meshnode.observe.logs import configure_logs
-    from meshnode.runtime.loop import run
-    from meshnode.storage import default_url
-    from meshnode.text.json_text import to_json
+    from meshnode.evaluation.store import default_url
 
     options = {**options, "keep": keep is not False}
     if keep:
@@ -101,7 +101,7 @@ def in_this_process(
 
 
 def _chunks(options: dict[str, Any], examples: Examples) -> Iterator[bytes]:
-    from meshnode.text.json_text import to_json
+    from meshnode.core.text.json_text import to_json
 
     chunk = bytearray(to_json(options) + b"\n")
     yield bytes(chunk)

@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
-from meshnode.cli.data import columns_option, data_argument, metric_option
-from meshnode.cli.files import FILE
-from meshnode.cli.joining import own_node_options
+from meshnode.cli.dataset_options import columns_option, data_argument, metric_option
+from meshnode.cli.file_options import FILE
 from meshnode.cli.options import json_option, node_option
+from meshnode.cli.temporary_node import own_node_options
 
 if TYPE_CHECKING:
     from meshnode.cli.eval_rows import Rows
-    from meshnode.evaluation.kept import KeptRow
+    from meshnode.evaluation.stored_row import KeptRow
 
 SECONDS = click.FloatRange(0.001, 86_400)
 EXIT_FAILED = 1
@@ -95,13 +95,13 @@ def evaluate(
     DATA are files, or patterns of names, with JSON lines, JSON, CSV, TSV or Parquet, also compressed. - is standard
     input.
     """
-    from meshnode.cli.data import look_at
+    from meshnode.cli.dataset_options import look_at
     from meshnode.cli.eval_rows import Rows
     from meshnode.cli.eval_run import in_this_process, on_a_node
-    from meshnode.cli.files import config_files, read_object
-    from meshnode.cli.joining import own_config
+    from meshnode.cli.file_options import config_files, read_object
     from meshnode.cli.output import print_line, reserve_stdout, say
     from meshnode.cli.output_files import check_outputs
+    from meshnode.cli.temporary_node import own_config
     from meshnode.errors import InvalidInput
 
     mode = _distributed(distributed)
@@ -223,7 +223,7 @@ def _print(result: dict[str, Any], worst: list[KeptRow], predicted: list[str]) -
 
 def _tell_of_kinds(worst: list[KeptRow]) -> None:
     from meshnode.cli.output import say
-    from meshnode.evaluation.fit import kind_apart
+    from meshnode.evaluation.metric_precheck import kind_apart
 
     pairs = ((row.example, row.prediction) for row in worst if row.error is None)
     told = (kind_apart(one, other) for one, other in pairs if isinstance(one, Mapping) and isinstance(other, Mapping))

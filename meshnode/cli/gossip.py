@@ -19,7 +19,7 @@ def event(name: str, payload: str | None, node: str | None, as_json: bool) -> No
 
     Nodes with @app.on_event(NAME) act on it. PAYLOAD is JSON, of up to 512 bytes. Anything else is taken as text.
     """
-    from meshnode.cli.client import post
+    from meshnode.cli.http_client import post
     from meshnode.cli.output import print_json, say
 
     answer = post(node, "/event", {"name": name, "payload": _value(payload)})
@@ -50,7 +50,7 @@ def query(name: str, payload: str | None, timeout_s: float, node: str | None, as
     """
     import json
 
-    from meshnode.cli.client import post
+    from meshnode.cli.http_client import post
     from meshnode.cli.output import print_json, print_table, say
 
     body = {"name": name, "payload": _value(payload), "timeout_s": timeout_s}

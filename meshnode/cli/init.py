@@ -46,8 +46,8 @@ def init(directory: Path, as_json: bool) -> None:
     The README beside it has the commands that run it. Files that are there are not overwritten.
     """
     from meshnode.cli.output import print_json, say
+    from meshnode.core.host.atomic_files import write_atomic
     from meshnode.errors import MeshError
-    from meshnode.host.atomic_files import write_atomic
 
     files = {"app.py": APP, "dev.jsonl": "".join(map(_example, SUMS)), "README.md": README}
     if taken := [name for name in files if os.path.lexists(directory / name)]:

@@ -19,7 +19,7 @@ import click
 from meshnode.cli.options import json_option, node_option
 
 if TYPE_CHECKING:
-    from meshnode.security.keyfile import KeyFile
+    from meshnode.cluster.security.keyfile import KeyFile
 
 PATH = click.Path(path_type=Path)
 key_file_option = click.option(
@@ -45,7 +45,7 @@ def keygen(out: Path, as_json: bool) -> None:
     The key is a file that every node of the mesh needs, and nobody else may have.
     """
     from meshnode.cli.output import print_json, say
-    from meshnode.security.keyfile import KeyFile, make_key, save_keys
+    from meshnode.cluster.security.keyfile import KeyFile, make_key, save_keys
 
     key = make_key()
     save_keys(out, KeyFile((key,)), new=True)
@@ -71,7 +71,7 @@ def list_(path: Path, as_json: bool) -> None:
 
     The nodes use the first one, and accept all of them.
     """
-    from meshnode.security.keyfile import load_keys
+    from meshnode.cluster.security.keyfile import load_keys
 
     _print(load_keys(path), as_json=as_json)
 
@@ -88,7 +88,7 @@ def install(path: Path, source: Path | None, no_reload: bool, as_json: bool) -> 
 
     They don't use it yet.
     """
-    from meshnode.security.keyfile import load_keys, make_key
+    from meshnode.cluster.security.keyfile import load_keys, make_key
 
     content = load_keys(path)
     known = {key.key_id for key in content.keys}
@@ -108,7 +108,7 @@ def use(key_id: str, path: Path, no_reload: bool, as_json: bool) -> None:
 
     All nodes must accept it already.
     """
-    from meshnode.security.keyfile import load_keys
+    from meshnode.cluster.security.keyfile import load_keys
 
     _change(path, load_keys(path).used(key_id), no_reload=no_reload, as_json=as_json)
 
@@ -123,7 +123,7 @@ def remove(key_id: str, path: Path, no_reload: bool, as_json: bool) -> None:
 
     Whoever has no other key is shut out at once.
     """
-    from meshnode.security.keyfile import load_keys
+    from meshnode.cluster.security.keyfile import load_keys
 
     _change(path, load_keys(path).removed(key_id), no_reload=no_reload, as_json=as_json)
 
@@ -133,7 +133,7 @@ def remove(key_id: str, path: Path, no_reload: bool, as_json: bool) -> None:
 @json_option
 def reload(node: str | None, as_json: bool) -> None:
     """Have a node read its mesh key file again."""
-    from meshnode.cli.client import post
+    from meshnode.cli.http_client import post
     from meshnode.cli.output import print_json, say
 
     told = post(node, "/security/reload")
@@ -146,7 +146,7 @@ def reload(node: str | None, as_json: bool) -> None:
 
 
 def _change(path: Path, content: KeyFile, *, no_reload: bool, as_json: bool) -> None:
-    from meshnode.security.keyfile import save_keys
+    from meshnode.cluster.security.keyfile import save_keys
 
     save_keys(path, content)
     told = {} if no_reload else tell_nodes(path)
@@ -155,9 +155,9 @@ def _change(path: Path, content: KeyFile, *, no_reload: bool, as_json: bool) -> 
 
 def tell_nodes(path: Path) -> dict[str, Any]:
     """Let every node that runs here with this very file read it again; returns what each says, by name."""
-    from meshnode.cli.client import get, post
-    from meshnode.cli.joining import seen_from_here
-    from meshnode.host.local_nodes import running
+    from meshnode.cli.http_client import get, post
+    from meshnode.cli.temporary_node import seen_from_here
+    from meshnode.core.host.node_registry import running
 
     told = {}
     for node in running():

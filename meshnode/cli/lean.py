@@ -38,7 +38,7 @@ def load_settings() -> None:
     plugins = ModuleType("pydantic.plugin._loader")
     plugins.get_plugins = tuple  # type: ignore[attr-defined] # there are none
     with _instead({plugins.__name__: plugins}):
-        import meshnode.config  # noqa: F401 - for what it leaves out
+        import meshnode.core.config.node  # noqa: F401 - for what it leaves out
 
 
 class _WhenUsed:

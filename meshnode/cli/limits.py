@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from meshnode.cli.options import json_option, node_option
-from meshnode.text.money import amount, dollars
+from meshnode.core.text.money import amount, dollars
 
 _AGO = re.compile(r"(\d+(?:\.\d+)?)\s*([mhdw])")
 _SECONDS = {"m": 60, "h": 3600, "d": 86_400, "w": 7 * 86_400}
@@ -37,7 +37,7 @@ def limit(node: str | None, as_json: bool, **given: Any) -> None:
 
     Without arguments, list the limits.
     """
-    from meshnode.cli.client import get, post
+    from meshnode.cli.http_client import get, post
     from meshnode.cli.output import print_json, print_table, say
 
     asked = {name: value for name, value in given.items() if value}
@@ -81,7 +81,7 @@ def limit(node: str | None, as_json: bool, **given: Any) -> None:
 @json_option
 def spend(node: str | None, as_json: bool, by: str, since: str | None) -> None:
     """Tell what the models of the mesh have cost."""
-    from meshnode.cli.client import get
+    from meshnode.cli.http_client import get
     from meshnode.cli.output import print_json, print_table, say
 
     found = get(node, f"/models/spent?by={by}&since={_since(since)}")

@@ -38,16 +38,16 @@ def serve(host: str, port: int, key_file: Path | None, ready_file: Path | None, 
 
     It prints its address.
     """
-    from meshnode.lm.limits import Settings
-    from meshnode.lm.server import run_server
+    from meshnode.models.embedded.rate_limits import Settings
+    from meshnode.models.embedded.server import run_server
 
     key = None if key_file is None else _read_key(key_file)
     run_server(host, port, Settings(key=key, **behaviour), ready_file=ready_file)
 
 
 def _read_key(path: Path) -> str:
+    from meshnode.core.text.text_files import read_text
     from meshnode.errors import ConfigError
-    from meshnode.text.files import read_text
 
     key = read_text(path, called="--key-file").strip()
     if not key:

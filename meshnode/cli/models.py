@@ -11,7 +11,7 @@ from meshnode.cli.limits import limit
 from meshnode.cli.options import json_option, node_option
 
 if TYPE_CHECKING:
-    from meshnode.host.local_nodes import LocalNode
+    from meshnode.core.host.node_registry import LocalNode
 
 
 @click.group(invoke_without_command=True)
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 @click.pass_context
 def models(ctx: click.Context, node: str | None, as_json: bool) -> None:
     """List the models of the mesh, and how they do."""
-    from meshnode.cli.client import get
+    from meshnode.cli.http_client import get
     from meshnode.cli.output import print_json, print_table, say
 
     if ctx.invoked_subcommand is not None:
@@ -45,7 +45,7 @@ def env(ctx: click.Context, node: str | None, as_json: bool) -> None:
     Clients of OpenAI and Anthropic ask the mesh after: eval "$(meshnode models env)"
     """
     from meshnode.cli.output import print_json, print_text
-    from meshnode.door.reach import Reach
+    from meshnode.models.gateway_address import Reach
 
     found = reached(node or _of_the_group(ctx))
     base = f"http://{found.http}"
@@ -72,7 +72,7 @@ def reload(ctx: click.Context, node: str | None, as_json: bool) -> None:
 
     Calls under way go on.
     """
-    from meshnode.cli.client import post
+    from meshnode.cli.http_client import post
     from meshnode.cli.output import print_json, say
     from meshnode.errors import MeshError
 
@@ -91,8 +91,8 @@ models.add_command(limit)
 
 def reached(wanted: str | None) -> LocalNode:
     """The node, with the key to its models. Raises MeshError if that is not known here."""
+    from meshnode.core.host.node_registry import find_any
     from meshnode.errors import MeshError
-    from meshnode.host.local_nodes import find_any
 
     found = find_any(wanted)
     if found.model_key is None:

@@ -11,14 +11,14 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from meshnode.cli.data import columns_option, data_argument, metric_option
-from meshnode.cli.files import FILE
-from meshnode.cli.joining import own_node_options
+from meshnode.cli.dataset_options import columns_option, data_argument, metric_option
+from meshnode.cli.file_options import FILE
 from meshnode.cli.options import json_option, node_option, pairs_of
 from meshnode.cli.runs import runs_option
+from meshnode.cli.temporary_node import own_node_options
 
 if TYPE_CHECKING:
-    from meshnode.config import Config
+    from meshnode.core.config.node import Config
     from meshnode.optimisation.results import OptimisationProgress, OptimisationResult
 
 Show = Callable[["OptimisationProgress"], None]
@@ -102,13 +102,13 @@ def optimize(
 
     The run is kept, and --resume goes on with it. DATA are files, as for `meshnode eval`.
     """
-    from meshnode.cli.data import look_at
-    from meshnode.cli.files import config_files, read_object
+    from meshnode.cli.dataset_options import look_at
+    from meshnode.cli.file_options import config_files, read_object
     from meshnode.cli.output import print_json, reserve_stdout
     from meshnode.cli.output_files import check_outputs, write_result
+    from meshnode.core.text.parse_values import json_or_text
     from meshnode.errors import ConfigError
-    from meshnode.storage import default_url
-    from meshnode.text.typed import json_or_text
+    from meshnode.evaluation.store import default_url
 
     if node is not None and (app or seed):
         raise click.BadParameter("asks a running node; leave out --app and --seed", param_hint="--node")
@@ -145,10 +145,10 @@ def _work(
     config: Config,
     show: Show,
 ) -> OptimisationResult:
-    from meshnode.cli.joining import own_node
-    from meshnode.cli.resuming import telling_how_to_resume
-    from meshnode.observe.logs import configure_logs
-    from meshnode.runtime.loop import run
+    from meshnode.cli.resume_hint import telling_how_to_resume
+    from meshnode.cli.temporary_node import own_node
+    from meshnode.core.logs import configure_logs
+    from meshnode.core.runtime.event_loop import run
 
     configure_logs(config.log_level)
     kept: list[str] = []
@@ -163,9 +163,9 @@ def _work(
 
 def _config(app: str | None, seeds: tuple[str, ...], key_file: Path | None, node: str | None) -> Config:
     """A node of this process' own: alone with an app, or a client of the mesh that `seeds` or a local node is in."""
-    from meshnode.cli.joining import own_config
+    from meshnode.cli.temporary_node import own_config
+    from meshnode.core.host.node_registry import NO_NODE
     from meshnode.errors import MeshError
-    from meshnode.host.local_nodes import NO_NODE
 
     if not app and not seeds:
         try:
@@ -178,8 +178,8 @@ def _config(app: str | None, seeds: tuple[str, ...], key_file: Path | None, node
 
 
 def _gossip_of(node: str | None) -> str:
-    from meshnode.cli.client import get
-    from meshnode.host.local_nodes import find_any
+    from meshnode.cli.http_client import get
+    from meshnode.core.host.node_registry import find_any
 
     target = find_any(node)
     if target.gossip:
@@ -196,7 +196,7 @@ def _variable(text: str) -> tuple[str, str | None]:
 
 
 def _lines(path: Path) -> list[str]:
-    from meshnode.text.files import read_text
+    from meshnode.core.text.text_files import read_text
 
     found = [line.strip() for line in read_text(path, called="--instructions").splitlines() if line.strip()]
     if not found:

@@ -1,6 +1,7 @@
 """How results look: one JSON value, or tables in a terminal. Nothing but results goes to stdout.
 
-Every command writes by these functions only: they show what users wrote as text (`meshnode.text.visible`).
+Every command writes by these functions only: they show what users wrote as text
+(`meshnode.core.text.terminal_escaping`).
 """
 
 from __future__ import annotations
@@ -12,8 +13,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Literal, TextIO
 
 from meshnode.cli.tables import draw, width_of
-from meshnode.host.printing import Printed
-from meshnode.text.visible import visible, visible_json
+from meshnode.core.host.safe_stdout import Printed
+from meshnode.core.text.terminal_escaping import visible, visible_json
 
 CELL = 60  # characters of a user's text in a table
 CELL_OF_SCRIPTS = 500

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import IO
 
 from meshnode.cli.output import print_text, result_stream
+from meshnode.core.host.atomic_files import AtomicFile, descriptor_of, is_stream
 from meshnode.errors import ConfigError, MeshError
-from meshnode.host.atomic_files import AtomicFile, descriptor_of, is_stream
 
 _KEY_HEADER = re.compile(rb"^meshnode-[a-z-]+ 1\r?$", re.MULTILINE)
 

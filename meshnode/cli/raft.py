@@ -11,7 +11,7 @@ import click
 from meshnode.cli.options import json_option, node_option
 
 if TYPE_CHECKING:
-    from meshnode.persistence.disaster_recovery import Standing
+    from meshnode.state.wal.disaster_recovery import Standing
 
 data_dir_argument = click.argument("data_dir", metavar="DATA-DIR", type=click.Path(path_type=Path))
 yes_option = click.option("--yes", is_flag=True, help="Do it. Without --yes nothing is changed.")
@@ -56,7 +56,7 @@ def remove(target: str, node: str | None, as_json: bool) -> None:
 
 
 def _change(op: str, target: str, node: str | None, as_json: bool, done: Callable[[Any], str]) -> None:
-    from meshnode.cli.client import post
+    from meshnode.cli.http_client import post
     from meshnode.cli.output import print_json, say
 
     after = post(node, "/raft", {"op": op, "node": target})
@@ -85,7 +85,7 @@ def recover(data_dir: Path, yes: bool, as_json: bool) -> None:
 
     from meshnode.cli.output import print_json, say
     from meshnode.errors import MeshError
-    from meshnode.persistence import disaster_recovery
+    from meshnode.state.wal import disaster_recovery
 
     if not yes:
         standing = disaster_recovery.look(data_dir)
@@ -112,7 +112,7 @@ def forget(data_dir: Path, yes: bool, as_json: bool) -> None:
     """
     from meshnode.cli.output import print_json, say
     from meshnode.errors import MeshError
-    from meshnode.persistence import disaster_recovery
+    from meshnode.state.wal import disaster_recovery
 
     if not yes:
         raise MeshError("nothing was changed; --yes sets this node's part of the mesh's state aside")
@@ -138,7 +138,7 @@ def repair(data_dir: Path, yes: bool, as_json: bool) -> None:
 
     from meshnode.cli.output import print_json, say
     from meshnode.errors import MeshError
-    from meshnode.persistence import disaster_recovery
+    from meshnode.state.wal import disaster_recovery
 
     loss = disaster_recovery.look_for_loss(data_dir)
     aside = disaster_recovery.accept_loss(data_dir) if yes and loss.reason is not None else None

@@ -17,11 +17,11 @@ def reload(everywhere: bool, node: str | None, as_json: bool) -> None:
     If the app does not load, the node goes on with what it has. Handlers run in the node itself, so they need a
     restart.
     """
-    from meshnode.cli.client import post
+    from meshnode.cli.http_client import post
     from meshnode.cli.output import print_json, say
+    from meshnode.core.host.node_registry import find, find_any
     from meshnode.errors import AppError
-    from meshnode.host.local_nodes import find, find_any
-    from meshnode.reloading import TIMEOUT_S
+    from meshnode.workers.deploy.reload import TIMEOUT_S
 
     asked = find_any(node) if everywhere else find(node)
     reloaded = post(asked, "/reload", {"all": everywhere}, timeout_s=TIMEOUT_S + 5.0)["reloaded"]

@@ -6,12 +6,12 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from meshnode.cli.output import CELL, print_json_list, print_line, print_pairs, print_table, say
-from meshnode.evaluation.tables import error_line, line_of, plain
-from meshnode.text.money import dollars
+from meshnode.core.text.money import dollars
+from meshnode.evaluation.table_export import error_line, line_of, plain
 
 if TYPE_CHECKING:
     from meshnode.evaluation.comparison import Comparison
-    from meshnode.evaluation.kept import KeptRow
+    from meshnode.evaluation.stored_row import KeptRow
     from meshnode.runs import KeptRun
 
 
@@ -27,8 +27,8 @@ def print_rows(
 
     predicted: see `split`. none: what to say if there is no row. scored: whether the rows have scores.
     """
-    from meshnode.evaluation.kept import ANSWER, split
-    from meshnode.text.json_text import to_json
+    from meshnode.core.text.json_text import to_json
+    from meshnode.evaluation.stored_row import ANSWER, split
 
     if as_json:
         print_json_list(to_json(plain(row)).decode() for row in rows)

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from meshnode.cli.options import json_option
-from meshnode.text.money import amount
+from meshnode.core.text.money import amount
 
 if TYPE_CHECKING:
-    from meshnode.storage.runs import Run, Runs
+    from meshnode.evaluation.store.runs import Run, Runs
     from meshnode.usage import Use
 
 POINTS = 200  # of a long evaluation's curve
@@ -36,7 +36,7 @@ def runs() -> None:
 def list_runs(limit: int, url: str | None, as_json: bool) -> None:
     """List runs, the newest first."""
     from meshnode.cli.output import print_json, print_table, say
-    from meshnode.storage.standing import how_to_go_on, standing
+    from meshnode.evaluation.store.run_liveness import how_to_go_on, standing
 
     with _store(url) as store:
         found = store.list_runs(limit=limit)
@@ -51,8 +51,8 @@ def list_runs(limit: int, url: str | None, as_json: bool) -> None:
         if (broken_off := next(filter(how_to_go_on, found), None)) is not None:
             say(f"to go on with {broken_off.run_id}, {how_to_go_on(broken_off)}")
     else:
-        from meshnode.storage import default_url
-        from meshnode.text.redaction import hide_in_text
+        from meshnode.core.text.redaction import hide_in_text
+        from meshnode.evaluation.store import default_url
 
         place = hide_in_text(url or default_url())
         say(f"no run is kept in {place}; `meshnode page` shows those that a node keeps elsewhere")
@@ -71,7 +71,7 @@ def show(run: str, rows: bool, failed: bool, worst: int | None, url: str | None,
     RUN is an id, or `last` for the newest, which is also shown without it.
     """
     from meshnode.cli.output import print_json, say
-    from meshnode.storage.standing import how_to_go_on
+    from meshnode.evaluation.store.run_liveness import how_to_go_on
 
     with _store(url) as store:
         from meshnode.runs import find
@@ -137,7 +137,7 @@ def prune(older_than: float | None, max_size: str | None, dry_run: bool, url: st
     from pydantic import ByteSize, TypeAdapter, ValidationError
 
     from meshnode.cli.output import print_json, print_table, say
-    from meshnode.storage.pruning import prune as forget
+    from meshnode.evaluation.store.pruning import prune as forget
 
     if older_than is None and max_size is None:
         raise click.UsageError("say which runs to delete: --older-than DAYS, --max-size SIZE, or both")
@@ -202,8 +202,8 @@ def _print(
     from meshnode.cli.output import print_pairs, print_table, print_text
     from meshnode.cli.plot import plot
     from meshnode.cli.run_rows import spent_in_words
-    from meshnode.storage.pruning import UNASKED
-    from meshnode.storage.standing import standing
+    from meshnode.evaluation.store.pruning import UNASKED
+    from meshnode.evaluation.store.run_liveness import standing
 
     summary = run.summary or {}
     shown = {name: value for name, value in summary.items() if not isinstance(value, dict | list)}
@@ -270,7 +270,7 @@ def _curve(store: Runs, run: Run) -> tuple[list[tuple[float, float]], str]:
 
 @contextmanager
 def _store(url: str | None) -> Iterator[Runs]:
-    from meshnode.storage import default_url, open_runs
+    from meshnode.evaluation.store import default_url, open_runs
 
     store = open_runs(url or default_url())
     try:
@@ -282,7 +282,7 @@ def _store(url: str | None) -> Iterator[Runs]:
 def _plain(run: Run) -> dict[str, Any]:
     import msgspec
 
-    from meshnode.storage.standing import standing
+    from meshnode.evaluation.store.run_liveness import standing
 
     return {**msgspec.to_builtins(run), "standing": standing(run)}
 

@@ -8,14 +8,14 @@ import signal
 import sys
 from typing import TYPE_CHECKING, Any
 
-from meshnode.host.ready_file import clear_ready_file, write_ready_file
+from meshnode.core.host.ready_file import clear_ready_file, write_ready_file
 
 if TYPE_CHECKING:
     import asyncio
 
     from meshnode import Config, Node
-    from meshnode.identity import Identity
-    from meshnode.observe.logs import LogFormat
+    from meshnode.core.logs import LogFormat
+    from meshnode.core.node_identity import Identity
 
 #: How long threads of the app may go on once the node has stopped.
 THREADS_S = 3.0
@@ -27,14 +27,14 @@ def serve(config: Config, log_format: LogFormat, identity: Identity | None = Non
     """Run a node with these settings; return when it has left. Raises ConfigError and what else `Node` does."""
     load()
 
-    from meshnode.host import descriptors
-    from meshnode.host.printing import Printed
-    from meshnode.observe.logs import configure_logs
-    from meshnode.runtime.loop import run
+    from meshnode.core.host import file_descriptors
+    from meshnode.core.host.safe_stdout import Printed
+    from meshnode.core.logs import configure_logs
+    from meshnode.core.runtime.event_loop import run
 
     sys.stdout, sys.stderr = Printed(1), Printed(2)  # handlers print here, too
     configure_logs(config.log_level, form=log_format)
-    descriptors.raise_limit()
+    file_descriptors.raise_limit()
     run(_serve(config, identity))
 
 
@@ -45,12 +45,8 @@ def load() -> None:
     with seldom_used():
         load_codec()
         load_log()
-        import meshnode.cli.neighbours
-        import meshnode.node
-        import meshnode.observe.logs
-        import meshnode.runtime.loop  # noqa: F401 - they are only loaded
 
-        with contextlib.suppress(ImportError):  # `meshnode.runtime.loop` does without where there is none
+        with contextlib.suppress(ImportError):  # `meshnode.core.runtime.event_loop` does without where there is none
             import uvloop  # noqa: F401
 
 
@@ -59,10 +55,10 @@ async def _serve(config: Config, identity: Identity | None) -> None:
 
     from channels.errors import AddressInUse
     from meshnode import ConfigError, MeshError, Node
-    from meshnode.cli.neighbours import instead_of_its_port, refuse_pages
-    from meshnode.host.local_nodes import running
-    from meshnode.in_use import refuse_if_in_use
-    from meshnode.node.patience import tell_while_joining
+    from meshnode.cli.startup_hints import instead_of_its_port, refuse_pages
+    from meshnode.core.host.directory_lock import refuse_if_in_use
+    from meshnode.core.host.node_registry import running
+    from meshnode.node.join_progress import tell_while_joining
 
     if config.data_dir is not None:
         refuse_if_in_use(config.data_dir)  # it may be the one whose file is at the same place
@@ -120,8 +116,8 @@ def _end_without_threads() -> None:
 async def _run(node: Node, told: asyncio.Event) -> None:
     import gc
 
-    from meshnode.host import descriptors
-    from meshnode.host.local_nodes import registered
+    from meshnode.core.host import file_descriptors
+    from meshnode.core.host.node_registry import registered
 
     with registered(node.ready, node.token, node.model_key if node.ready["http"] else None):
         if node.config.ready_file is not None:
@@ -132,7 +128,7 @@ async def _run(node: Node, told: asyncio.Event) -> None:
         # or for 100 where much is loaded, whatever is urgent meanwhile.
         gc.collect()
         gc.freeze()
-        await _first_of(told.wait(), node.wait_left(), descriptors.watch())
+        await _first_of(told.wait(), node.wait_left(), file_descriptors.watch())
         await node.leave()
 
 
@@ -197,8 +193,8 @@ def _greet(node: Node) -> None:
 def _tell_doubts(node: Node) -> None:
     import structlog
 
-    from meshnode.cli.neighbours import doubts
-    from meshnode.host.local_nodes import running
+    from meshnode.cli.startup_hints import doubts
+    from meshnode.core.host.node_registry import running
 
     log = structlog.get_logger("meshnode.start")
     for doubt in doubts(node.mesh.me, node.mesh_id, node.members(), running()):

@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from meshnode.cli.settings import load, settings_options
+from meshnode.cli.node_options import load, settings_options
 
 if TYPE_CHECKING:
     from meshnode import Config
-    from meshnode.observe.logs import LogFormat
+    from meshnode.core.logs import LogFormat
 
 
 @click.command()

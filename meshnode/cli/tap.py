@@ -27,7 +27,7 @@ def tap(node: str | None, as_json: bool, wanted: str, count: int | None) -> None
 
     Each span is printed as it ends, and so is each change of the mesh. Ctrl-C ends it.
     """
-    from meshnode.cli.client import get_lines
+    from meshnode.cli.http_client import get_lines
     from meshnode.cli.output import print_json, print_line, say_that_it_waits
 
     say_that_it_waits("operations")

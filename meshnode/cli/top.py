@@ -11,8 +11,8 @@ import click
 
 from meshnode.cli.options import node_option
 from meshnode.cli.output import CELL, COPIED, brief
-from meshnode.cli.show import is_past_client, load
-from meshnode.text.visible import visible
+from meshnode.cli.status import is_past_client, load
+from meshnode.core.text.terminal_escaping import visible
 
 if TYPE_CHECKING:
     from rich.console import Group, RenderableType
@@ -53,7 +53,7 @@ def events(node: str | None) -> Iterator[dict[str, Any]]:
     """The sections of GET /events as they change. Raises Unreachable."""
     import json
 
-    from meshnode.cli.client import get_text_lines
+    from meshnode.cli.http_client import get_text_lines
 
     for line in get_text_lines(node, "/events"):
         if line.startswith("data: "):

@@ -126,7 +126,7 @@ def watch(name: str, after: int | None, node: str | None, as_json: bool) -> None
     Ctrl-C ends it. With --json each line is one JSON value. Where changes had to be left out, the next one says
     which versions are missing.
     """
-    from meshnode.cli.client import get_lines
+    from meshnode.cli.http_client import get_lines
     from meshnode.cli.output import print_json, print_line, say_that_it_waits
 
     say_that_it_waits(f"changes of {name}")
@@ -179,7 +179,7 @@ def register(
     The same declaration again is no error.
     """
     from meshnode.cli.output import print_json, say
-    from meshnode.text.typed import typed_list
+    from meshnode.core.text.parse_values import typed_list
 
     body = {
         "op": "register",
@@ -247,13 +247,13 @@ def copy(target: str | None, source: str | None, node: str | None, as_json: bool
 
 
 def _get(node: str | None, path: str) -> Any:
-    from meshnode.cli.client import get
+    from meshnode.cli.http_client import get
 
     return get(node, path)
 
 
 def _post(node: str | None, name: str, body: dict[str, Any]) -> Any:
-    from meshnode.cli.client import post
+    from meshnode.cli.http_client import post
 
     return post(node, f"/variables/{_quoted(name)}", body, timeout_s=20.0)
 

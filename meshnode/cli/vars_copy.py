@@ -55,8 +55,8 @@ def at_node(node: str | None) -> Iterator[Home]:
     """Where a running node has them."""
     from urllib.parse import quote
 
-    from meshnode.cli.client import get, post
-    from meshnode.host.local_nodes import find_any
+    from meshnode.cli.http_client import get, post
+    from meshnode.core.host.node_registry import find_any
 
     found = find_any(node)
 
@@ -83,8 +83,8 @@ def at_node(node: str | None) -> Iterator[Home]:
 def at_url(place: str, flag: str) -> Iterator[Home]:
     """A home by its URL, or by a file that holds it."""
     from meshnode import variables_at
-    from meshnode.observe.logs import configure_logs
-    from meshnode.text.files import path_of, read_text
+    from meshnode.core.logs import configure_logs
+    from meshnode.core.text.text_files import path_of, read_text
 
     url = place if ":" in place else read_text(path_of(place), called=flag, error=ConfigError).strip()
     if url.startswith("memory:"):

@@ -28,7 +28,7 @@ def inspect(context: click.Context, path: Path, first: int, as_json: bool) -> No
     import msgspec
 
     from meshnode.cli.output import print_json, print_line, say
-    from meshnode.persistence.inspection import inspect as read
+    from meshnode.state.wal.inspection import inspect as read
 
     damaged = []
     wanted = []

@@ -7,7 +7,7 @@
     coordinator  the front door, `evaluate`: from examples to rows
     scoring      from a reply to a row; metrics: exact, contains, f1, semantic, or your own
     tally        rows in input order, progress; results: what is handed over
-    journal      keeps finished rows in `meshnode.storage`, for a run to be resumed
+    journal      keeps finished rows in `meshnode.evaluation.store`, for a run to be resumed
 
 What is promised: every example is counted exactly once; what the program itself raises is one failed row; what the
 infrastructure does wrong is tried again elsewhere and never becomes a score; a local and a distributed run give equal

@@ -16,8 +16,8 @@ from typing import Any, Literal, TypeAlias
 
 import msgspec
 
-from meshnode.storage.runs import Scored
-from meshnode.text.json_text import to_json
+from meshnode.core.text.json_text import to_json
+from meshnode.evaluation.store.runs import Scored
 
 EXACT = 500
 RESAMPLES = 1000

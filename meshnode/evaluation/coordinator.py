@@ -22,26 +22,26 @@ from uuid import uuid4
 import structlog
 from msgspec.structs import replace as replace_in
 
+from meshnode.core.serialization import pack, unpack
+from meshnode.core.task_context import Asking
+from meshnode.core.text.redaction import hide_in_text
 from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError, MeshTimeout, WorkerCrashed
-from meshnode.evaluation.candidates import pause_s, refuse_mixture
+from meshnode.evaluation.budget import keep_told, spent_on, used_up, within_budget
 from meshnode.evaluation.dataset import Examples, as_mapping, batches, size_of
-from meshnode.evaluation.effects import Fail, Send, Starved, Stuck
-from meshnode.evaluation.fleet import Distributed, Fleet, patience_s
 from meshnode.evaluation.journal import Journal, open_journal
-from meshnode.evaluation.kept import Details
-from meshnode.evaluation.messages import RunTask, TaskError, TaskReply
 from meshnode.evaluation.metrics import Metric
-from meshnode.evaluation.performer import LEFT, Performer, Trouble
-from meshnode.evaluation.plan import Limits, Plan
 from meshnode.evaluation.results import EvaluationResult, Progress, Row, Spent
+from meshnode.evaluation.row_aggregator import Tally
+from meshnode.evaluation.scheduler.effects import Fail, Send, Starved, Stuck
+from meshnode.evaluation.scheduler.eligible_nodes import pause_s, refuse_mixture
+from meshnode.evaluation.scheduler.executor import LEFT, Performer, Trouble
+from meshnode.evaluation.scheduler.messages import RunTask, TaskError, TaskReply
+from meshnode.evaluation.scheduler.node_tracker import Distributed, Fleet, patience_s
+from meshnode.evaluation.scheduler.plan import Limits, Plan
 from meshnode.evaluation.scoring import Scorer
-from meshnode.evaluation.spending import keep_told, spent_on, used_up, within_budget
-from meshnode.evaluation.tally import Tally
+from meshnode.evaluation.store.runs import Runs
+from meshnode.evaluation.stored_row import Details
 from meshnode.mesh import Mesh
-from meshnode.storage.runs import Runs
-from meshnode.tasks.asking import Asking
-from meshnode.text.redaction import hide_in_text
-from meshnode.values import pack, unpack
 
 log = structlog.get_logger("meshnode.evaluation")
 

@@ -8,12 +8,12 @@ from collections.abc import AsyncIterable, AsyncIterator, Iterable, Iterator, Ma
 from pathlib import Path
 from typing import Any, TypeAlias
 
-from meshnode.data_files import DataFiles
-from meshnode.data_files.columnar import rows_of
-from meshnode.data_files.sources import MAX_LINE_BYTES as MAX_LINE_BYTES
 from meshnode.errors import InvalidInput
+from meshnode.evaluation.datasets import DataFiles
+from meshnode.evaluation.datasets.columnar import rows_of
+from meshnode.evaluation.datasets.file_source import MAX_LINE_BYTES as MAX_LINE_BYTES
 
-#: What `evaluate` takes: a path or several (see `meshnode.data_files`), or examples from any source.
+#: What `evaluate` takes: a path or several (see `meshnode.evaluation.datasets`), or examples from any source.
 Examples: TypeAlias = "str | Path | Iterable[Any] | AsyncIterable[Any]"
 
 BATCH = 64

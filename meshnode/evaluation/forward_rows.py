@@ -9,10 +9,10 @@ from __future__ import annotations
 from typing import Any
 
 from meshnode.account import MAX_STEP_BYTES, MAX_STEPS, Account, Step
-from meshnode.evaluation.tables import plain
-from meshnode.text.json_text import to_json
+from meshnode.core.serialization import unpack
+from meshnode.core.text.json_text import to_json
+from meshnode.evaluation.table_export import plain
 from meshnode.usage import Tally, Use
-from meshnode.values import unpack
 
 KIND = "dspy"
 TAG = "\0mesh"  # the key that marks a serialized DSPy or pydantic value

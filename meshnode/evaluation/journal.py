@@ -18,12 +18,12 @@ from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from meshnode.errors import AppError, InvalidInput, TooLarge, UnknownMethod
-from meshnode.evaluation.kept import Details, to_finished, to_row
 from meshnode.evaluation.metrics import Metric
 from meshnode.evaluation.results import EvaluationResult, Row
-from meshnode.storage import default_url, open_runs
-from meshnode.storage.runs import Finished, Run, Runs, RunWriter, run_called, storable
-from meshnode.storage.standing import SignsOfLife, take_up
+from meshnode.evaluation.store import default_url, open_runs
+from meshnode.evaluation.store.run_liveness import SignsOfLife, take_up
+from meshnode.evaluation.store.runs import Finished, Run, Runs, RunWriter, run_called, storable
+from meshnode.evaluation.stored_row import Details, to_finished, to_row
 
 T = TypeVar("T")
 

@@ -1,8 +1,8 @@
 """How good a prediction is: built-in metrics by name, and what any metric must return.
 
 A metric is DSPy's: `(example, prediction, trace=None) -> float | bool`. The built-ins compare `example["answer"]`, a
-text or a list of equally right ones, with `prediction["answer"]`, as `meshnode.evaluation.wording` brings both into one
-form: SQuAD's normalisation, but no sign, decimal point or lone letter is lost.
+text or a list of equally right ones, with `prediction["answer"]`, as `meshnode.evaluation.answer_normalization` brings
+both into one form: SQuAD's normalisation, but no sign, decimal point or lone letter is lost.
 
     exact      1 if equal, else 0 (`dspy.evaluate.answer_exact_match`, but "5" is not "-5", and "A" is not "")
     contains   1 if the prediction contains the answer as whole words
@@ -30,12 +30,12 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from meshnode.errors import UnknownMethod
-from meshnode.evaluation.wording import are_equal, choice_of, number_of, same_form, text_of, words_of
-from meshnode.evaluation.wording import normalize as normalize
-from meshnode.models.calls import Origin
+from meshnode.evaluation.answer_normalization import are_equal, choice_of, number_of, same_form, text_of, words_of
+from meshnode.evaluation.answer_normalization import normalize as normalize
+from meshnode.models.request_types import Origin
 
 if TYPE_CHECKING:
-    from meshnode.app import App
+    from meshnode.programs.app import App
 
 #: (example, prediction, trace=None) -> float | bool; called with two arguments
 Metric: TypeAlias = Callable[..., Any]
@@ -67,7 +67,7 @@ def of_app(app: App) -> Mapping[str, Metric]:
     # By name, for DSPy is an extra that the core never imports; a metric that uses it has imported it.
     if not app.metrics or app.lm_builder is None or "dspy" not in sys.modules:
         return app.metrics
-    with_model = import_module("meshnode.integrations.dspy.judging").with_model
+    with_model = import_module("meshnode.integrations.dspy.default_lm").with_model
     return {name: with_model(app, metric) for name, metric in app.metrics.items()}
 
 
@@ -156,7 +156,7 @@ def semantic_of(model: str) -> Metric:
     """The same by a model of the mesh, for a node's workers: they compute the metrics that are told by name."""
 
     def embed(texts: Sequence[str]) -> Sequence[Sequence[float]]:
-        from meshnode.models.worker import models_of  # whoever measures otherwise needs none of it
+        from meshnode.models.worker_client import models_of  # whoever measures otherwise needs none of it
 
         vectors: Sequence[Sequence[float]] = models_of(Origin()).embed(model, texts)
         return vectors

@@ -6,9 +6,9 @@ from typing import Any, Literal, TypeAlias
 
 import msgspec
 
-from meshnode.evaluation.messages import TaskError
-from meshnode.evaluation.tables import frame, html_table
-from meshnode.evaluation.tables import plain as plain
+from meshnode.evaluation.scheduler.messages import TaskError
+from meshnode.evaluation.table_export import frame, html_table
+from meshnode.evaluation.table_export import plain as plain
 
 Mode: TypeAlias = Literal["distributed", "local"]
 

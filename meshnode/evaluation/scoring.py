@@ -9,11 +9,11 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from typing import Any
 
+from meshnode.core.tracebacks import tell
 from meshnode.evaluation import metrics
-from meshnode.evaluation.fields import as_fields
-from meshnode.evaluation.messages import TaskError, TaskReply
+from meshnode.evaluation.metric_arguments import as_fields
 from meshnode.evaluation.results import Row
-from meshnode.tasks.blame import tell
+from meshnode.evaluation.scheduler.messages import TaskError, TaskReply
 
 METRIC_THREADS = 8
 

@@ -14,9 +14,9 @@ from collections.abc import Callable, Sequence
 from functools import cache, partial
 from typing import Any
 
-from meshnode.door.reach import BASE_VARIABLE, Reach, reach_here, running_here
+from meshnode.core.import_hooks import when_imported
 from meshnode.errors import ConfigError
-from meshnode.integrations.imported import when_imported
+from meshnode.models.gateway_address import BASE_VARIABLE, Reach, reach_here, running_here
 
 PROVIDER = "mesh"
 PREFIX = f"{PROVIDER}/"

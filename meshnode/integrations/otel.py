@@ -12,8 +12,8 @@ from collections.abc import Callable, Mapping
 from itertools import starmap
 from urllib.parse import urlsplit
 
+from meshnode.core.tracing import Span, Spans
 from meshnode.errors import ConfigError
-from meshnode.spans import Span, Spans
 
 try:
     from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter

@@ -1,11 +1,12 @@
-"""Shared variables in Redis, or Valkey: implements `meshnode.homes.log.Log` on two keys.
+"""Shared variables in Redis, or Valkey: implements `meshnode.state.backends.log_protocol.Log` on two keys.
 
     {PREFIX}:log     a stream: an entry's id is its index, `5-0`; its fields are its mark and its data
     {PREFIX}:state   a hash: home, index and mark of the newest entry; kept, kept_mark and snapshot of all up to there
 
 Each step is one script, which Redis runs alone and whole: entries, place and snapshot always fit together, and an
 answer that was lost on the way leaves nothing half-done. What Redis itself may lose (the last second of its append-only
-file, what a replica did not have yet) shows by the marks; `meshnode.homes.state` says what becomes of it.
+file, what a replica did not have yet) shows by the marks; `meshnode.state.backends.log_backed_state` says what becomes
+of it.
 """
 
 from __future__ import annotations
@@ -22,9 +23,9 @@ from redis import exceptions
 from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
 
+from meshnode.core.config.state_url import HomeUrl
 from meshnode.errors import ConfigError, MeshError, Overloaded
-from meshnode.homes.log import Entry, Log, Page, Parted, Place, Trouble, Whole
-from meshnode.homes.url import HomeUrl
+from meshnode.state.backends.log_protocol import Entry, Log, Page, Parted, Place, Trouble, Whole
 
 ANSWER_S = 5.0  # for one answer, more than WAIT_MS
 WAIT_MS = 2000  # between looks whether the home is still what it was

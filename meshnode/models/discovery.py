@@ -10,10 +10,10 @@ from collections.abc import Iterable
 
 import msgspec
 
-from meshnode.decoding import UNDECODABLE
+from meshnode.core.config.models import ModelSettings, checked
+from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.errors import ConfigError, MeshError
-from meshnode.models.connections import Server
-from meshnode.models.settings import ModelSettings, checked
+from meshnode.models.http_client import Server
 
 USUAL = {"vLLM": 8000, "llama.cpp": 8080, "Ollama": 11434}
 TIMEOUT_S = 2.0

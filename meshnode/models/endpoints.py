@@ -6,20 +6,20 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable
 
+from meshnode.core.config.models import ModelSettings
+from meshnode.core.text.redaction import register_secret, url_secrets
 from meshnode.errors import ConfigError
-from meshnode.models.asked import counts_if_asked
-from meshnode.models.calls import Answer, Backend, Call, Guard, Usage
-from meshnode.models.figures import Figures, with_figures
-from meshnode.models.guards.breaker import Breaker, with_breaker
-from meshnode.models.guards.patience import with_time_limits
-from meshnode.models.guards.redaction import with_redaction
-from meshnode.models.guards.throttle import Throttle, with_throttle
+from meshnode.models.advertisements import Offer, OfferState, next_version
+from meshnode.models.api_fallback import backend_of
+from meshnode.models.billable import counts_if_asked
+from meshnode.models.endpoint_statistics import Figures, with_figures
 from meshnode.models.limits.prices import price_of
-from meshnode.models.offers import Offer, OfferState, next_version
+from meshnode.models.middleware.circuit_breaker import Breaker, with_breaker
+from meshnode.models.middleware.redaction import with_redaction
+from meshnode.models.middleware.throttle import Throttle, with_throttle
+from meshnode.models.middleware.timeouts import with_time_limits
 from meshnode.models.providers import Findable, provider_of
-from meshnode.models.settings import ModelSettings
-from meshnode.models.speaking import backend_of
-from meshnode.text.redaction import register_secret, url_secrets
+from meshnode.models.request_types import Answer, Backend, Call, Guard, Usage
 
 TRY_S = 1.0  # after a server began to fail it is looked whether it is there again; then after twice that, and so on
 TRY_MAX_S = 30.0

@@ -17,10 +17,10 @@ from typing import Protocol, TypeAlias
 
 import msgspec
 
-from channels.chance import chance
-from meshnode.decoding import UNDECODABLE
-from meshnode.models.calls import Answer, Call
-from meshnode.models.offers import Offer
+from channels.rng import chance
+from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.models.advertisements import Offer
+from meshnode.models.request_types import Answer, Call
 
 MAX_CONVERSATIONS = 4096
 SLOWER = 4

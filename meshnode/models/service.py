@@ -21,29 +21,29 @@ from typing import TYPE_CHECKING, Any
 import structlog
 
 from consensus.machines.ledger import NANO, NONE, Rules
-from meshnode.decoding import UNDECODABLE
+from meshnode.core.config.models import Given, ModelSettings, limits_of, settings_of
+from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.core.tracing import Spans
 from meshnode.errors import ConfigError, MeshError, MeshTimeout, UnknownMethod, Unreachable
 from meshnode.mesh import Caller, Mesh
-from meshnode.models.calls import Answer, Call, Origin, Usage
-from meshnode.models.limits.days import WhatTime
-from meshnode.models.limits.ending import IsConfigured
-from meshnode.models.limits.remains import Remains
+from meshnode.models.advertisements import Offer, Told, WhatIsOffered, no_such_model, packed, unpacked
+from meshnode.models.limits.budget_calendar import WhatTime
+from meshnode.models.limits.remove_limit import IsConfigured
 from meshnode.models.limits.service import Limits, Waiting
-from meshnode.models.limits.spending import Spending, Spent
-from meshnode.models.offers import Offer, Told, WhatIsOffered, no_such_model, packed, unpacked
-from meshnode.models.peers import AskModel, HasHeard, Part, Peers, told
-from meshnode.models.settings import Given, ModelSettings, limits_of, settings_of
-from meshnode.models.waits import Refusing
-from meshnode.spans import Spans
-from meshnode.tasks.unwanted import unwanted
+from meshnode.models.limits.spend_checkpoint import Remains
+from meshnode.models.limits.spend_records import Spending, Spent
+from meshnode.models.remote_endpoints import AskModel, HasHeard, Part, Peers, told
+from meshnode.models.request_types import Answer, Call, Origin, Usage
+from meshnode.models.retry_waiters import Refusing
+from meshnode.programs.tasks.abandoned import unwanted
 from meshnode.usage import Use
 
 if TYPE_CHECKING:
-    from meshnode.models.asking import Messages, Said
-    from meshnode.models.choosing import Chooser
+    from meshnode.models.dispatch import Ways
     from meshnode.models.endpoints import Endpoint
-    from meshnode.models.guards.sharing import Cache
-    from meshnode.models.ways import Ways
+    from meshnode.models.middleware.single_flight import Cache
+    from meshnode.models.model_groups import Chooser
+    from meshnode.models.python_api import Messages, Said
 
 log = structlog.get_logger("meshnode.models")
 
@@ -105,7 +105,7 @@ class Models:
 
     @cached_property
     def _ways(self) -> Ways:
-        from meshnode.models.ways import Ways
+        from meshnode.models.dispatch import Ways
 
         return Ways(self._endpoints.get, self._peers.of, lambda: self._names, self._cache, self._spans)
 
@@ -154,21 +154,21 @@ class Models:
         timeout_s, reuse: see `Call`. Raises as `ask` does, BudgetUsedUp, and for a server's refusal InvalidInput,
         Overloaded or RemoteError with what it said.
         """
-        from meshnode.models import asking
+        from meshnode.models import python_api
 
-        return await asking.chat(self.ask, model, messages, **fields)
+        return await python_api.chat(self.ask, model, messages, **fields)
 
     def stream(self, model: str, messages: Messages, **fields: Any) -> AsyncIterator[str]:
         """The same, as the text comes. Closed or dropped early, the model stops."""
-        from meshnode.models import asking
+        from meshnode.models import python_api
 
-        return asking.stream(self.ask, model, messages, **fields)
+        return python_api.stream(self.ask, model, messages, **fields)
 
     async def embed(self, model: str, texts: str | Sequence[str], **fields: Any) -> list[list[float]]:
         """A vector for each text; raises as `chat` does."""
-        from meshnode.models import asking
+        from meshnode.models import python_api
 
-        return await asking.embed(self.ask, model, texts, **fields)
+        return await python_api.embed(self.ask, model, texts, **fields)
 
     def offers(self) -> list[tuple[str, Offer]]:
         """What the mesh offers, this node included: the node's id and its offer, by model."""
@@ -260,10 +260,10 @@ class Models:
         """New endpoints for all that is not offered in just this way already."""
         if not wanted:
             return {}
-        from meshnode.models.choosing import Chooser
         from meshnode.models.endpoints import Endpoint  # a node that offers none needs no client of model servers
         from meshnode.models.limits.accounts import configured_rules
-        from meshnode.models.limits.guard import warn_without_price, with_limits
+        from meshnode.models.limits.middleware import warn_without_price, with_limits
+        from meshnode.models.model_groups import Chooser
 
         made: dict[str, Endpoint | Chooser] = {}
         for name, settings in wanted.items():

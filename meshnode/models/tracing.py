@@ -11,9 +11,9 @@ from typing import Any
 
 import msgspec
 
-from meshnode.decoding import UNDECODABLE
-from meshnode.models.calls import Answer, Backend, Call, Form, Usage
-from meshnode.spans import HEADER, Open, Spans, await_begun
+from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.core.tracing import HEADER, Open, Spans, await_begun
+from meshnode.models.request_types import Answer, Backend, Call, Form, Usage
 
 _OPERATIONS: dict[Form, str] = {"embeddings": "embeddings"}  # all others are chats
 

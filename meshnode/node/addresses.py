@@ -11,10 +11,10 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from meshnode.addresses import has_port, is_here, join_address, split_address
+from meshnode.core.addresses import has_port, is_here, join_address, split_address
 
 if TYPE_CHECKING:
-    from meshnode.config import Config
+    from meshnode.core.config.node import Config
 
 GOSSIP, HTTP = 0, 5  # offsets from the base port; the channels stand between, +1 to +4
 _SIOCGIFADDR = 0x8915  # ioctl(2): the first IPv4 address of an interface

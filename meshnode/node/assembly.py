@@ -14,42 +14,42 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from meshnode.controllers.service import Controllers
-from meshnode.demos import Demos
-from meshnode.door.reach import Reach
-from meshnode.ecosystems.service import Ecosystems
+from meshnode.cluster.membership.service import Membership
+from meshnode.cluster.membership.settings import PROFILES
+from meshnode.cluster.security.factory import open_security
+from meshnode.core.node_identity import PEERS_FILE, Identity, load_mesh_id
+from meshnode.core.runtime.task_supervisor import Supervisor
+from meshnode.core.tracing import Spans
 from meshnode.errors import MeshError
-from meshnode.identity import PEERS_FILE, Identity, load_mesh_id
-from meshnode.loading import refuse_while_loading
-from meshnode.membership.service import Membership
-from meshnode.membership.settings import PROFILES
 from meshnode.mesh import Member, MemberChange
-from meshnode.models.offers import EVENT
+from meshnode.models.advertisements import EVENT
+from meshnode.models.gateway_address import Reach
 from meshnode.models.service import Models
-from meshnode.node.binding import Bound, bind, record_of
+from meshnode.node.components import Parts
+from meshnode.node.controllers.node_bindings import turn_cache, turn_models, turn_workers
+from meshnode.node.controllers.service import Controllers
 from meshnode.node.direct_links import LinkNegotiator
-from meshnode.node.directory import Directory
 from meshnode.node.dispatch import Dispatch
 from meshnode.node.events import NodeEvents
 from meshnode.node.facade import NodeMesh
-from meshnode.node.home import Home
-from meshnode.node.parts import Parts
-from meshnode.node.roll_call import RollCall
-from meshnode.node.turning import turn_cache, turn_models, turn_workers
-from meshnode.node.work import Work
-from meshnode.replication.messages import RAFT, REACHED, SUBMIT, SUBMITTED
-from meshnode.replication.service import Replication
-from meshnode.runtime.supervision import Supervisor
-from meshnode.security.opening import open_security
-from meshnode.sessions import Sessions
-from meshnode.spans import Spans
-from meshnode.variables import Variables
+from meshnode.node.listeners import Bound, bind, record_of
+from meshnode.node.member_directory import Directory
+from meshnode.node.membership_log import RollCall
+from meshnode.node.state_backend import Home
+from meshnode.node.task_service import Work
+from meshnode.optimisation.demos import Demos
+from meshnode.programs.import_guard import refuse_while_loading
+from meshnode.state.replication.messages import RAFT, REACHED, SUBMIT, SUBMITTED
+from meshnode.state.replication.service import Replication
+from meshnode.state.sessions import Sessions
+from meshnode.state.variables import Variables
+from meshnode.workers.ecosystems.service import Ecosystems
 
 if TYPE_CHECKING:
-    from meshnode.app import App
-    from meshnode.config import Config
-    from meshnode.lm_cache.service import LmCache
-    from meshnode.security.setup import Secured
+    from meshnode.cluster.security.keyed_mesh import Secured
+    from meshnode.core.config.node import Config
+    from meshnode.models.cache.service import LmCache
+    from meshnode.programs.app import App
 
 
 class Assembly(msgspec.Struct, frozen=True, kw_only=True):
@@ -212,9 +212,9 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
         config = self.config
         if not config.lm_cache or config.role == "client":
             return None, {}
-        from meshnode.lm_cache.door import Door
-        from meshnode.lm_cache.service import LmCache
-        from meshnode.lm_cache.store import Store
+        from meshnode.models.cache.service import LmCache
+        from meshnode.models.cache.store import Store
+        from meshnode.models.cache.worker_socket import Door
 
         cache = LmCache(self.mesh, Store(config.lm_cache), timeout_s=config.lm_cache_timeout_s)
         self.stack.push_async_callback(cache.close)
@@ -242,7 +242,7 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
         """How worker processes of this node find the way to the models."""
         if self.app is None:
             return {}
-        from meshnode.models.worker_door import WorkerDoor
+        from meshnode.models.worker_socket import WorkerDoor
 
         door = WorkerDoor(models.ask)
         self.stack.push_async_callback(door.close)

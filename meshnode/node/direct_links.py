@@ -12,7 +12,7 @@ import structlog
 from channels.direct_handshake import HANDSHAKE_TIMEOUT_S, TOKEN_BYTES, LinkAcceptor, Ticket, dial
 from channels.framed_tcp import cipher_for
 from channels.transport import Channel, ChannelName, Channels
-from meshnode.addresses import split_address
+from meshnode.core.addresses import split_address
 from meshnode.errors import ConfigError, MeshError
 from meshnode.mesh import Caller, Member, Mesh, Request
 

@@ -2,7 +2,8 @@
 
 Two kinds of command share the wire. Ours begin with "mesh." and carry a typed struct, encoded and validated by
 msgspec. All others are handlers that users declared with `@app.handler`; they travel on inference and carry any value
-that `meshnode.values` can pack. A responder that returns at once is answered at once: no task is made for it.
+that `meshnode.core.serialization` can pack. A responder that returns at once is answered at once: no task is made for
+it.
 """
 
 from __future__ import annotations
@@ -19,15 +20,15 @@ import msgspec
 from channels.errors import Fault
 from channels.text import with_readable_text
 from channels.transport import Channel, ChannelName, Channels, FaultError, Incoming, Reply
-from meshnode.decoding import UNDECODABLE
+from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.core.serialization import pack, unpack
+from meshnode.core.task_context import answer_at, depth_heard
+from meshnode.core.tracebacks import redacted_fault
+from meshnode.core.tracing import Open, Spans, await_within, opened_here
 from meshnode.errors import MeshError, Unreachable
 from meshnode.mesh import Caller, Event, R, Request, Responder
 from meshnode.node.admission import INTERNAL_PREFIX
 from meshnode.recovery import Category, category_of
-from meshnode.spans import Open, Spans, await_within, opened_here
-from meshnode.tasks.asking import answer_at, depth_heard
-from meshnode.tasks.blame import redacted_fault
-from meshnode.values import pack, unpack
 
 OURS = INTERNAL_PREFIX
 OBSERVING = "mesh.observe."
@@ -170,7 +171,7 @@ class Dispatch:
         timeout_s: float,
         context: Mapping[str, str] | None = None,
     ) -> Awaitable[bytes]:
-        """Ask a peer with a body that is encoded; for a user's handler on inference, by `meshnode.values`.
+        """Ask a peer with a body that is encoded; for a user's handler on inference, by `meshnode.core.serialization`.
 
         context: what goes with it, beside the trace.
         """

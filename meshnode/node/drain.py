@@ -12,15 +12,15 @@ from typing import TYPE_CHECKING
 
 import structlog
 
-from meshnode.models.peers import HasHeard
+from meshnode.models.remote_endpoints import HasHeard
 from meshnode.node.admission import TOOL, is_work
 
 if TYPE_CHECKING:
-    from meshnode.config import Config
-    from meshnode.models.calls import Origin
+    from meshnode.core.config.node import Config
+    from meshnode.models.request_types import Origin
     from meshnode.node.admission import Admission
+    from meshnode.node.components import Parts
     from meshnode.node.dispatch import Dispatch
-    from meshnode.node.parts import Parts
 
 log = structlog.get_logger("meshnode.drain")
 

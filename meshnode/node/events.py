@@ -1,6 +1,6 @@
 """Events and queries as users see them: values instead of bytes, `(payload, context)` as handlers have it.
 
-Gossip carries them (`meshnode.membership.events` says what that promises); here they only become values.
+Gossip carries them (`meshnode.cluster.membership.user_events` says what that promises); here they only become values.
 """
 
 from __future__ import annotations
@@ -13,10 +13,10 @@ from typing import Any
 import structlog
 
 from channels.text import readable
+from meshnode.cluster.membership.user_events import Events
+from meshnode.core.serialization import pack, unpack
 from meshnode.errors import InvalidInput, MeshError
-from meshnode.membership.events import Events
 from meshnode.node.dispatch import Context
-from meshnode.values import pack, unpack
 
 log = structlog.get_logger("meshnode.events")
 

@@ -8,13 +8,13 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from meshnode.core.serialization import pack, unpack
+from meshnode.core.task_context import depth_told, tool_depth
 from meshnode.errors import InvalidInput, MeshError, Unreachable
-from meshnode.evaluation.messages import RunTask
+from meshnode.evaluation.scheduler.messages import RunTask
 from meshnode.mesh import E, Event, Member, MemberChange, R, Request, Responder, State
-from meshnode.node.directory import Directory
 from meshnode.node.dispatch import Dispatch
-from meshnode.tasks.asking import depth_told, tool_depth
-from meshnode.values import pack, unpack
+from meshnode.node.member_directory import Directory
 
 
 class NodeMesh:

@@ -21,44 +21,44 @@ from typing import TYPE_CHECKING, Any, Literal
 import structlog
 
 from consensus.machines import formats
-from meshnode.configured_secrets import secret_values
-from meshnode.door.key import model_key
+from meshnode.core.config.secrets import secret_values
+from meshnode.core.host import failed_writes, file_descriptors
+from meshnode.core.host.node_registry import node_token
+from meshnode.core.logs import log_as_a_library, logging_of, restore_logs, the_node_here
+from meshnode.core.node_identity import Identity, load_identity
+from meshnode.core.text.redaction import register_secret
+from meshnode.core.tracing import Spans, within
 from meshnode.errors import Closed, ConfigError, InvalidInput, MeshError
-from meshnode.evaluation.under_way import UnderWay
-from meshnode.host import descriptors, failed_writes
-from meshnode.host.local_nodes import node_token
-from meshnode.identity import Identity, load_identity
+from meshnode.evaluation.active_runs import UnderWay
 from meshnode.mesh import Member, MemberChange
 from meshnode.node.admission import Admission
 from meshnode.node.assembly import Assembly
-from meshnode.node.directory import Directory
+from meshnode.node.components import Parts
+from meshnode.node.data_directory import hold
 from meshnode.node.dispatch import Dispatch
 from meshnode.node.drain import Drain, drain_timeout_s
 from meshnode.node.events import NodeEvents
 from meshnode.node.facade import NodeMesh
-from meshnode.node.holding import hold
-from meshnode.node.parts import Parts
-from meshnode.node.quorum import lost_quorum
-from meshnode.observe.health import state_health, write_health
-from meshnode.observe.logs import log_as_a_library, logging_of, restore_logs, the_node_here
-from meshnode.observe.on_demand import OnDemand
-from meshnode.observe.viewers import answer_viewers
-from meshnode.spans import Spans, within
-from meshnode.text.redaction import register_secret
+from meshnode.node.member_directory import Directory
+from meshnode.node.quorum_diagnosis import lost_quorum
+from meshnode.server.gateway.api_key import model_key
+from meshnode.server.health import state_health, write_health
+from meshnode.server.on_demand import OnDemand
+from meshnode.server.status.peer_handlers import answer_viewers
 
 if TYPE_CHECKING:
-    from meshnode.app import App
-    from meshnode.config import Config
-    from meshnode.demos import Demos
-    from meshnode.ecosystems.service import Ecosystems
+    from meshnode.cluster.security.keyed_mesh import Secured
+    from meshnode.core.config.node import Config
     from meshnode.evaluation.results import EvaluationResult, Progress
     from meshnode.models.service import Models
-    from meshnode.observe.server import HttpServer
+    from meshnode.optimisation.demos import Demos
     from meshnode.optimisation.results import OptimisationResult
     from meshnode.pipelines import Pipeline, PipelineResult
-    from meshnode.security.setup import Secured
-    from meshnode.sessions import Session
-    from meshnode.variables import Variables
+    from meshnode.programs.app import App
+    from meshnode.server.http_server import HttpServer
+    from meshnode.state.sessions import Session
+    from meshnode.state.variables import Variables
+    from meshnode.workers.ecosystems.service import Ecosystems
 
 log = structlog.get_logger("meshnode.node")
 
@@ -76,12 +76,14 @@ class Node:
         """app: also where it is, "app:app". identity: who it is, for who has read that already (`load_identity`)."""
         log_as_a_library()
         if config is None:
-            from meshnode.config import Config  # loads pydantic, which a node that is given its settings does without
+            from meshnode.core.config.node import (
+                Config,  # loads pydantic, which a node that is given its settings does without
+            )
 
             config = Config()
         self.config = config
         if app is not None:
-            from meshnode.app import check_app
+            from meshnode.programs.app import check_app
 
             check_app(app)
         self.app = None if isinstance(app, str) else app
@@ -142,7 +144,7 @@ class Node:
 
     async def _load_app(self, location: str) -> None:
         """It may take long, run a loop of its own, and set up logging: none of that is to reach this node."""
-        from meshnode.shipping.awaited import load_accepted
+        from meshnode.workers.deploy.initial_app import load_accepted
 
         try:
             self.app = await load_accepted(self.config, location)
@@ -166,7 +168,7 @@ class Node:
 
     def _serve_http(self, listener: socket.socket, model_key: str, stack: AsyncExitStack) -> None:
         def load() -> Callable[[], HttpServer]:
-            from meshnode.node.web import server_of
+            from meshnode.node.http_setup import server_of
 
             return lambda: server_of(self, listener, token=self.token, model_key=model_key)
 
@@ -310,7 +312,7 @@ class Node:
         state["storage"] = write_health(state["storage"], self._failed_writes.reasons(), self.config.data_dir)
         if (problem := lost_quorum(status, self.directory.get)) is not None:
             state["consensus"].setdefault("problem", problem)
-        return {**self._running().health(), **state, "descriptors": descriptors.describe()}
+        return {**self._running().health(), **state, "descriptors": file_descriptors.describe()}
 
     def progress(self) -> list[dict[str, Any]]:
         """The evaluations this node runs now and the last few it ran, in plain values."""
@@ -383,7 +385,7 @@ class Node:
 
         Raises UnknownMethod, InvalidInput (it names the argument), MeshTimeout, Unreachable, or RemoteError.
         """
-        from meshnode.tasks.tool_calls import call_tool
+        from meshnode.programs.tasks.tool_calls import call_tool
 
         return await call_tool(self.mesh, peer, name, args, timeout_s=timeout_s)
 
@@ -404,11 +406,11 @@ class Node:
         out of its time is a failed row; with `retry_timeouts=True` other nodes try it first. keep: keep the rows in the
         user's store, to be looked at by the page, `meshnode runs` and `meshnode.runs`; the oldest go by themselves.
         """
-        from meshnode.evaluation.asked import EVALUATE, check_asked, check_options
+        from meshnode.evaluation.autosave import kept_unasked
         from meshnode.evaluation.coordinator import evaluate
-        from meshnode.evaluation.given_state import state_as_json
-        from meshnode.evaluation.unasked import kept_unasked
-        from meshnode.program_state import check_values
+        from meshnode.evaluation.options import EVALUATE, check_asked, check_options
+        from meshnode.evaluation.state_loading import state_as_json
+        from meshnode.programs.state_validation import check_values
 
         if self._left.is_set():
             raise Closed("this node is leaving; ask another")
@@ -451,9 +453,9 @@ class Node:
 
         See `meshnode.optimisation.optimizer.optimize` for the options, the result and the errors.
         """
-        from meshnode.evaluation.asked import OPTIMIZE, check_asked, check_options
+        from meshnode.evaluation.options import OPTIMIZE, check_asked, check_options
         from meshnode.optimisation.optimizer import optimize
-        from meshnode.optimisation.space import by_name, domains
+        from meshnode.optimisation.search_space import by_name, domains
 
         if self._left.is_set():
             raise Closed("this node is leaving; ask another")

@@ -22,9 +22,9 @@ import msgspec
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.journal import SPAN, Journal, RunJournal, who
 from meshnode.evaluation.results import EvaluationResult
-from meshnode.optimisation.space import Trial, best_of
-from meshnode.storage.runs import Run, Runs, RunWriter, State, run_called
-from meshnode.storage.standing import SignsOfLife, take_up
+from meshnode.evaluation.store.run_liveness import SignsOfLife, take_up
+from meshnode.evaluation.store.runs import Run, Runs, RunWriter, State, run_called
+from meshnode.optimisation.search_space import Trial, best_of
 
 KIND = "optimisation"
 

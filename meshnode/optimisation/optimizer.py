@@ -17,28 +17,28 @@ from typing import Any
 import msgspec
 import structlog
 
+from meshnode.core.serialization import pack
+from meshnode.core.text.json_text import to_json
 from meshnode.errors import AppError, InvalidInput, MeshError
 from meshnode.evaluation.coordinator import Evaluation, Settings
 from meshnode.evaluation.dataset import Examples, read_all
-from meshnode.evaluation.fleet import Distributed
-from meshnode.evaluation.given_state import state_as_object
 from meshnode.evaluation.metrics import Metric
-from meshnode.evaluation.plan import Limits
 from meshnode.evaluation.results import EvaluationResult, Row, plain
+from meshnode.evaluation.scheduler.node_tracker import Distributed
+from meshnode.evaluation.scheduler.plan import Limits
+from meshnode.evaluation.state_loading import state_as_object
+from meshnode.evaluation.store.runs import Runs
 from meshnode.mesh import Mesh
 from meshnode.optimisation import registry
+from meshnode.optimisation.autosave import open_history
 from meshnode.optimisation.history import History
-from meshnode.optimisation.keeping import open_history
-from meshnode.optimisation.pace import Pace
+from meshnode.optimisation.rate_limiter import Pace
 from meshnode.optimisation.results import OptimisationProgress, OptimisationResult
-from meshnode.optimisation.space import Candidate, Domain, Space, State, Trial, best_of, digest
-from meshnode.optimisation.stateless import takes_state
+from meshnode.optimisation.search_space import Candidate, Domain, Space, State, Trial, best_of, digest
+from meshnode.optimisation.state_precheck import takes_state
 from meshnode.optimisation.strategies import Strategy
-from meshnode.program_state import TAKES_NONE
+from meshnode.programs.state_validation import TAKES_NONE
 from meshnode.recovery import Severity, category_of_name
-from meshnode.storage.runs import Runs
-from meshnode.text.json_text import to_json
-from meshnode.values import pack
 
 log = structlog.get_logger("meshnode.optimisation")
 

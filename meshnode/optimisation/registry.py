@@ -13,7 +13,7 @@ from importlib.metadata import entry_points
 from typing import Any, TypeAlias
 
 from meshnode.errors import AppError, InvalidInput
-from meshnode.optimisation.space import Space
+from meshnode.optimisation.search_space import Space
 from meshnode.optimisation.strategies import Beam, Bootstrap, Genetic, RandomSearch, Strategy
 
 #: (space, rng, **options) -> a strategy

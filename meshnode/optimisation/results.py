@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from meshnode.optimisation.space import Trial
+from meshnode.optimisation.search_space import Trial
 
 
 class OptimisationResult(msgspec.Struct, frozen=True, kw_only=True):

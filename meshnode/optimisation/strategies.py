@@ -13,8 +13,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Protocol
 
-from meshnode.optimisation import variation
-from meshnode.optimisation.space import Candidate, Space, Trial
+from meshnode.optimisation import mutation as variation
+from meshnode.optimisation.search_space import Candidate, Space, Trial
 
 
 class Strategy(Protocol):

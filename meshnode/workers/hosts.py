@@ -13,10 +13,10 @@ import threading
 from collections.abc import Callable
 from typing import Protocol, TypeAlias
 
-from meshnode.app import App
+from meshnode.programs.app import App
+from meshnode.workers.process_stats import Vitals
 from meshnode.workers.protocol import FromWorker, Ready, Stop, ToWorker
 from meshnode.workers.runner import Runner
-from meshnode.workers.vitals import Vitals
 
 Received: TypeAlias = Callable[[str, list[FromWorker]], None]  # (worker, messages), on the pool's loop
 Exited: TypeAlias = Callable[[str, str], None]  # (worker, how it ended), on the pool's loop

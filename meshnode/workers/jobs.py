@@ -9,7 +9,7 @@ from dataclasses import dataclass
 import msgspec
 
 from meshnode.errors import MeshError, WorkerCrashed
-from meshnode.tasks.result import TaskReply
+from meshnode.programs.tasks.result import TaskReply
 from meshnode.workers.protocol import Run, RunTool, Task
 
 

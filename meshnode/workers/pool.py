@@ -14,19 +14,20 @@ from uuid import uuid4
 from msgspec.structs import replace
 
 from channels.errors import Fault
-from meshnode.app import App
+from meshnode.core.serialization import pack, unpack
+from meshnode.core.task_context import one_deeper
 from meshnode.errors import AppError, Closed, InvalidInput, MeshError, Overloaded, WorkerCrashed, error_of, from_fault
-from meshnode.roles import Group
-from meshnode.tasks.asking import one_deeper
-from meshnode.tasks.result import TaskReply
-from meshnode.tasks.time_limits import UNDECLARED, run_s
-from meshnode.tasks.unwanted import unwanted
+from meshnode.programs.app import App
+from meshnode.programs.roles import Group
+from meshnode.programs.tasks.abandoned import unwanted
+from meshnode.programs.tasks.result import TaskReply
+from meshnode.programs.tasks.timeouts import UNDECLARED, run_s
 from meshnode.usage import Tally
-from meshnode.values import pack, unpack
 from meshnode.workers.assignment import Assignment
+from meshnode.workers.build_failures import Unbuilt
+from meshnode.workers.health_timer import Watch
 from meshnode.workers.hosts import Host, ThreadHost
 from meshnode.workers.jobs import Job, Limits, NoWorker, digest_of
-from meshnode.workers.overdue import Overdue
 from meshnode.workers.protocol import (
     MAX_ATTEMPTS,
     Asked,
@@ -45,10 +46,9 @@ from meshnode.workers.protocol import (
     ToolCall,
     Variables,
 )
-from meshnode.workers.staff import Member, Staff
+from meshnode.workers.supervisor import Member, Staff
+from meshnode.workers.timeout_enforcement import Overdue
 from meshnode.workers.tool_calls import OnToolCall, ToolCalls
-from meshnode.workers.unbuilt import Unbuilt
-from meshnode.workers.watch import Watch
 
 OVERDUE_S = 2.0  # past its time, before a worker that does not speak is disturbed, and again before it is killed
 MAX_TOOL_CALLS = 256

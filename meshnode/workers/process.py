@@ -18,14 +18,15 @@ from typing import NoReturn
 
 import zmq
 
-from channels.beats import next_beat
 from channels.socket import LoopSocket
-from meshnode.app import load_app
+from channels.timer_alignment import next_beat
+from meshnode.core.text.redaction import hide_in_text, register_secret
+from meshnode.core.tracebacks import one_line, user_traceback
 from meshnode.errors import AppError
 from meshnode.integrations.dspy_provider import offer_here as offer_models
-from meshnode.tasks.blame import one_line, user_traceback
-from meshnode.text.redaction import hide_in_text, register_secret
-from meshnode.workers.output import Output
+from meshnode.programs.app import load_app
+from meshnode.workers.code_version import loaded_version
+from meshnode.workers.output_capture import Output
 from meshnode.workers.protocol import (
     Begin,
     Failed,
@@ -38,7 +39,6 @@ from meshnode.workers.protocol import (
     encode,
 )
 from meshnode.workers.runner import Runner
-from meshnode.workers.version import loaded_version
 
 HELLO_TIMEOUT_MS = 30_000
 FAREWELL_MS = 5_000

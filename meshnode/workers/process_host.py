@@ -26,14 +26,14 @@ import structlog
 import zmq
 
 from channels.socket import LoopSocket
-from meshnode.decoding import UNDECODABLE
-from meshnode.host.socket_places import no_place, socket_directory
-from meshnode.text.redaction import registered_secrets
-from meshnode.workers import descendants
-from meshnode.workers.guardian import Guardian
+from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.core.host.socket_directories import no_place, socket_directory
+from meshnode.core.text.redaction import registered_secrets
+from meshnode.workers import process_tree
 from meshnode.workers.hosts import Exited, Received
+from meshnode.workers.orphan_cleanup import Guardian
+from meshnode.workers.process_stats import Vitals, read_vitals
 from meshnode.workers.protocol import Begin, FromWorker, Hello, ToWorker, decode_from_worker, encode
-from meshnode.workers.vitals import Vitals, read_vitals
 
 log = structlog.get_logger("meshnode.workers")
 
@@ -83,7 +83,7 @@ class ProcessHost:
         if not os.path.exists(self._endpoint.removeprefix("ipc://")):
             self._listen()
         begin = Begin(name, self._location, _import_path(self.folder), threads, registered_secrets())
-        environment = {**self._environment, descendants.VARIABLE: self._mark_of(name)}
+        environment = {**self._environment, process_tree.VARIABLE: self._mark_of(name)}
         worker = self._workers[name] = ProcessWorker(self, name, begin, self._endpoint, environment, self.folder)
         self._guardian.add(worker.pid)
         return worker
@@ -116,7 +116,7 @@ class ProcessHost:
         if self._workers.pop(worker.name, None) is not None:
             self._guardian.remove(worker.pid)
             # Aside: there may be thousands of processes to look at.
-            self._sweeper.submit(descendants.end_marked, self._mark_of(worker.name))
+            self._sweeper.submit(process_tree.end_marked, self._mark_of(worker.name))
             self._exited(worker.name, worker.how)
 
     def _listen(self) -> None:

@@ -8,12 +8,12 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
+from meshnode.core.serialization import pack
 from meshnode.errors import AppError
-from meshnode.values import pack
 
 if TYPE_CHECKING:
-    from meshnode.models.blocking import BlockingModels
-    from meshnode.models.calls import Origin
+    from meshnode.models.blocking_api import BlockingModels
+    from meshnode.models.request_types import Origin
 
 #: (name, arguments) -> the tool's value, or an awaitable of it in an async program
 CallTool = Callable[[str, dict[str, Any]], Any]
@@ -64,16 +64,16 @@ class ProgramSession:
     @property
     def models(self) -> BlockingModels:
         """The models of the mesh: `session.models.chat("small", "Why?").text`, awaited in an async program."""
-        from meshnode.models.worker import models_of  # only for programs that ask by it
+        from meshnode.models.worker_client import models_of  # only for programs that ask by it
 
         return models_of(self.origin)
 
     @property
     def origin(self) -> Origin:
         """On whose behalf this run asks models."""
-        from meshnode.models.calls import Origin
-        from meshnode.spans import traceparent
-        from meshnode.workers.output import said_in_logs
+        from meshnode.core.tracing import traceparent
+        from meshnode.models.request_types import Origin
+        from meshnode.workers.output_capture import said_in_logs
 
         around = said_in_logs.get()
         trace = traceparent(around["trace"], around["span"]) if "span" in around else ""

@@ -13,9 +13,9 @@ from typing import TypeAlias
 import msgspec
 
 from channels.text import kind_of, with_readable_text
-from meshnode.roles import Group
-from meshnode.tasks.result import TaskError, TaskReply
-from meshnode.text.redaction import redacted_message
+from meshnode.core.text.redaction import redacted_message
+from meshnode.programs.roles import Group
+from meshnode.programs.tasks.result import TaskError, TaskReply
 from meshnode.usage import Use
 
 MAX_ATTEMPTS = 3
@@ -25,13 +25,13 @@ class Task(msgspec.Struct, array_like=True, frozen=True, kw_only=True):
     """One run of a program.
 
     program: its name in the app. state: the program's state as JSON, None for as built. inputs: a mapping, packed by
-    `meshnode.values`. metric: the name of a metric to score with, if any. example: what the metric compares with,
-    packed; None: the inputs. timeout_s: how long the program may run, from its start in the worker.
+    `meshnode.core.serialization`. metric: the name of a metric to score with, if any. example: what the metric compares
+    with, packed; None: the inputs. timeout_s: how long the program may run, from its start in the worker.
     attempt: 1 for the first try anywhere. id: the caller's own, for logs.
     caller, session: who asks, and in which session; told to the program. variables: what is registered in that session,
     packed; newer than what the node pushed. depth: how many tool calls led here. trace: what its log lines say of the
     operation. accounted: whether the result is to tell what the program did. mark: the pool's own, for what the run
-    asks of models (`meshnode.tasks.unwanted`).
+    asks of models (`meshnode.programs.tasks.abandoned`).
     """
 
     program: str

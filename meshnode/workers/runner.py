@@ -23,18 +23,19 @@ from typing import Any, TypeAlias
 from channels.errors import Fault
 from meshnode import usage
 from meshnode.account import Keeping
-from meshnode.app import App
-from meshnode.declarations import guarded, variables_here
-from meshnode.door.reach import running_here
+from meshnode.core.serialization import pack, unpack
+from meshnode.core.task_context import tool_depth
+from meshnode.core.tracebacks import redacted_fault, tell
 from meshnode.errors import Closed, InvalidInput, MeshError, MeshTimeout, UnknownMethod, from_fault
-from meshnode.tasks.asking import tool_depth
-from meshnode.tasks.blame import redacted_fault, tell
-from meshnode.tasks.result import TaskError, TaskReply
-from meshnode.tasks.time_limits import UNDECLARED, build_s, built_late, ran_late, run_s
-from meshnode.values import pack, unpack
-from meshnode.workers.output import said_in_logs
+from meshnode.models.gateway_address import running_here
+from meshnode.programs.app import App
+from meshnode.programs.tasks.result import TaskError, TaskReply
+from meshnode.programs.tasks.timeouts import UNDECLARED, build_s, built_late, ran_late, run_s
+from meshnode.state.variable_declarations import guarded, variables_here
+from meshnode.workers.output_capture import said_in_logs
+from meshnode.workers.process_stats import name_thread
+from meshnode.workers.program_builder import Program, Programs
 from meshnode.workers.program_session import ProgramSession, Tools
-from meshnode.workers.programs import Program, Programs
 from meshnode.workers.protocol import (
     Asked,
     Built,
@@ -55,7 +56,6 @@ from meshnode.workers.protocol import (
     Variables,
 )
 from meshnode.workers.threads import Interrupted, Job, Threads
-from meshnode.workers.vitals import name_thread
 
 STUCK_AFTER_S = 1.0  # how long an interrupted run may take to end
 ENDS_S = 1.0  # how long a run may go on by itself that nobody waits for any more
@@ -408,14 +408,14 @@ class Runner:
             raise InvalidInput(f"program {task.program!r}: its inputs are a mapping by name, not a {kind}")
         if task.metric is None:
             return inputs, None, True
-        from meshnode.evaluation import fields, metrics  # only a worker that scores needs them
+        from meshnode.evaluation import metric_arguments, metrics
 
         metric = metrics.find(task.metric, metrics.of_app(self._app))
         # Unpacked anew, for the program may have changed its inputs.
-        example = fields.as_fields(unpack(task.example if task.example is not None else task.inputs))
+        example = metric_arguments.as_fields(unpack(task.example if task.example is not None else task.inputs))
 
         def score(prediction: Any) -> float:
-            return metrics.score(metric, example, fields.as_fields(prediction))
+            return metrics.score(metric, example, metric_arguments.as_fields(prediction))
 
         return inputs, score, any(metric is quick for quick in metrics.IMMEDIATE)
 

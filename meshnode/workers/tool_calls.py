@@ -6,12 +6,12 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeAlias
 
+from meshnode.core.serialization import pack, unpack
+from meshnode.core.task_context import tool_depth
+from meshnode.core.text.redaction import redacted_message
+from meshnode.core.tracebacks import redacted_fault
 from meshnode.errors import Closed, MeshTimeout
-from meshnode.tasks.asking import tool_depth
-from meshnode.tasks.blame import redacted_fault
-from meshnode.tasks.unwanted import unwanted
-from meshnode.text.redaction import redacted_message
-from meshnode.values import pack, unpack
+from meshnode.programs.tasks.abandoned import unwanted
 from meshnode.workers.hosts import Worker
 from meshnode.workers.jobs import Job
 from meshnode.workers.protocol import Run, Task, ToolAnswer, ToolCall

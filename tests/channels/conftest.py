@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 from msgspec import structs
 
+from channels.channel_set import FourChannels
 from channels.codec import Codec, JsonCodec
-from channels.four import FourChannels
 from channels.memory import Network
 from channels.peers import Peer
 from channels.spec import CHANNELS, ChannelSpec, Limits, Timing

@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator
 import pytest
 from msgspec import structs
 
+from channels.channel_set import FourChannels
 from channels.errors import (
     Closed,
     DeadlineExceeded,
@@ -19,7 +20,6 @@ from channels.errors import (
     UnknownCommand,
     Unreachable,
 )
-from channels.four import FourChannels
 from channels.router import Router
 from channels.spec import CHANNELS, Limits
 from channels.transport import CHANNEL_NAMES, Channel, ChannelName, Channels, FaultError, Incoming

@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from channels import backlog
+from channels import overflow_policy
 from channels.codec import MessagePackCodec
 from channels.envelope import Event, Publish, Subscribe
 from channels.outbox import OVERHEAD, Outbox
@@ -82,7 +82,7 @@ async def test_of_what_a_peer_does_not_take_the_oldest_goes_and_the_bytes_are_st
     assert link.peer.out_bytes == len(waiting) * (100 + OVERHEAD)
 
 
-@pytest.mark.parametrize("rule", [backlog.drop_oldest, backlog.drop_older])
+@pytest.mark.parametrize("rule", [overflow_policy.drop_oldest, overflow_policy.drop_older])
 def test_messages_of_the_protocol_stay(rule: Any) -> None:
     waiting: list[Any] = [Subscribe({"a": 0}), *(publication(n) for n in range(1, 10)), Subscribe({"b": 0})]
     dropped = rule(waiting, 4)
@@ -93,11 +93,11 @@ def test_messages_of_the_protocol_stay(rule: Any) -> None:
 
 def test_of_one_key_the_newest_stays_in_its_place() -> None:
     waiting: list[Any] = [publication(n) for n in range(1, 7)] + [Event("do", b"", 0.0, 10.0)] * 2
-    backlog.drop_older(waiting, 100)
+    overflow_policy.drop_older(waiting, 100)
     assert [getattr(message, "sequence", None) for message in waiting] == [4, 5, 6, 0, 0]
 
 
 def test_what_is_past_its_deadline_goes() -> None:
     waiting: list[Any] = [Publish("t", n, b"", 0.0, float(n)) for n in range(6)] + [Subscribe({})]
-    assert [message.sequence for message in backlog.drop_stale(waiting, 3.0)] == [0, 1, 2, 3]
+    assert [message.sequence for message in overflow_policy.drop_stale(waiting, 3.0)] == [0, 1, 2, 3]
     assert [type(message) for message in waiting] == [Publish, Publish, Subscribe]

@@ -11,9 +11,9 @@ import msgspec
 import pytest
 import zmq
 
+from channels.channel_set import FourChannels
 from channels.envelope import VERSION
 from channels.errors import AddressInUse, Unreachable
-from channels.four import FourChannels
 from channels.security import Security, new_keys
 from channels.transport import CHANNEL_NAMES
 from channels.zeromq import open_channels

@@ -7,8 +7,8 @@ from contextvars import ContextVar
 
 import pytest
 
+from channels.channel_set import FourChannels
 from channels.errors import DeadlineExceeded, Refused
-from channels.four import FourChannels
 from channels.transport import ChannelName, Incoming
 from tests.channels.conftest import Mesh
 from tests.waiting import until

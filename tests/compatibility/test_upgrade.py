@@ -9,10 +9,10 @@ import sys
 import pytest
 
 from meshnode import Config, Node
-from meshnode.security.keyfile import KeyFile, make_key, save_keys
+from meshnode.cluster.security.keyfile import KeyFile, make_key, save_keys
 from tests.compatibility.releases import HERE, RELEASES, ROOT, code_of
 from tests.e2e.conftest import get
-from tests.meshnode.security.parts import certify, new_authority
+from tests.meshnode.cluster.security.parts import certify, new_authority
 from tests.waiting import wait_until
 
 NODES = 3  # at first all of the first release

@@ -57,10 +57,10 @@ def dumped():
 async def write():
     """As a user of that release would: a mesh with a key, variables, limits, and runs that are kept everywhere."""
     from app import app
-
-    import meshnode
     from meshnode.lm.server import running
     from meshnode.replication import replica
+
+    import meshnode
 
     replica.SNAPSHOT_EVERY = 60  # so that the log has a snapshot, and entries behind it
     config = meshnode.Config(name="keeper", port=0, data_dir="data", key_file="mesh.key")

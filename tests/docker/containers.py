@@ -15,7 +15,7 @@ from typing import Any, TypeAlias
 from testcontainers.core.container import DockerContainer
 from testcontainers.core.network import Network
 
-from meshnode.security.keyfile import KeyFile, make_key, save_keys
+from meshnode.cluster.security.keyfile import KeyFile, make_key, save_keys
 from tests.waiting import wait_until
 
 PATIENCE_S = 90.0

@@ -12,13 +12,13 @@ import click
 import pytest
 
 from meshnode.cli.start import start
-from meshnode.config import Config
-from meshnode.models.settings import ModelSettings
-from meshnode.observe.http import build
-from meshnode.observe.page import _FILES
+from meshnode.core.config.models import ModelSettings
+from meshnode.core.config.node import Config
+from meshnode.server.app import build
+from meshnode.server.routes.dashboard import _FILES
 from tests.docs.pages import PAGES, ROOT, Piece, anchors, blocks, code, links
-from tests.meshnode.observe.standin import StandIn
-from tests.meshnode.observe.test_http import routes_of
+from tests.meshnode.server.standin import StandIn
+from tests.meshnode.server.test_app import routes_of
 
 LANGUAGES = {"sh", "python", "toml", "json", "text"}
 SETTING = re.compile(r"MESHNODE_[A-Z][A-Z_]*[A-Z]")

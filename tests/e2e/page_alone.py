@@ -7,7 +7,7 @@ from importlib.resources import files
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
-from meshnode.observe.page import _FILES
+from meshnode.server.routes.dashboard import _FILES
 
 if TYPE_CHECKING:
     from playwright.sync_api import Page, Route
@@ -70,7 +70,7 @@ def show(
             route.fulfill(json=known[asked])
         else:
             name, media_type = _FILES["/runs" if asked.startswith("/runs/") else asked]
-            route.fulfill(content_type=media_type, body=(files("meshnode.observe") / "dashboard" / name).read_bytes())
+            route.fulfill(content_type=media_type, body=(files("meshnode.server") / "dashboard" / name).read_bytes())
 
     page.route(f"{ADDRESS}/**", answer)
     page.goto(f"{ADDRESS}{path}")

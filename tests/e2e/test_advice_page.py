@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from meshnode.controllers.book import Book, Decision
+from meshnode.node.controllers.decision_log import Book, Decision
 from tests.e2e.conftest import Cluster
 from tests.e2e.test_page import PATIENCE_MS, browser, complaints, look, page  # noqa: F401 - fixtures
 

@@ -16,7 +16,7 @@ from tests.waiting import wait_until
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="kills processes by what Linux tells of them")
 
-APP = "tests.meshnode.ecosystems.app:app"
+APP = "tests.meshnode.workers.ecosystems.app:app"
 CALLS = 150
 AT_ONCE = 12
 

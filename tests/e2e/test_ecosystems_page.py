@@ -22,7 +22,7 @@ def test_roles_are_shown_and_started_anew_with_the_token(
 ) -> None:
     from playwright.sync_api import expect
 
-    node = cluster.start("node-1", app="tests.meshnode.ecosystems.app:app", arguments=("--page-edits",))
+    node = cluster.start("node-1", app="tests.meshnode.workers.ecosystems.app:app", arguments=("--page-edits",))
     look(page, node)
     cache = page.locator("#role-rows tr", has_text="inference.cache")
     expect(page.locator("#role-rows tr")).to_have_count(5, timeout=PATIENCE_MS)

@@ -21,7 +21,7 @@ from typing import Any
 import pytest
 
 import meshnode
-from meshnode.replication.feed import KEPT
+from meshnode.state.replication.change_feed import KEPT
 from tests import stuck
 from tests.e2e.conftest import Cluster
 

@@ -6,13 +6,13 @@ import shutil
 import msgspec
 import pytest
 
-from meshnode.evaluation.kept import Details, to_finished
-from meshnode.evaluation.messages import TaskError
+from meshnode.core.serialization import pack
 from meshnode.evaluation.results import Row
-from meshnode.storage import open_runs
-from meshnode.storage.run_by import WHO
-from meshnode.storage.runs import Finished
-from meshnode.values import pack
+from meshnode.evaluation.scheduler.messages import TaskError
+from meshnode.evaluation.store import open_runs
+from meshnode.evaluation.store.run_owner import WHO
+from meshnode.evaluation.store.runs import Finished
+from meshnode.evaluation.stored_row import Details, to_finished
 from tests.compatibility.releases import HERE
 from tests.e2e.conftest import Cluster
 from tests.e2e.test_page import browser, chromium, complaints, page  # noqa: F401 - fixtures

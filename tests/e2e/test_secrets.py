@@ -8,7 +8,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import httpx
 import pytest
 
-from meshnode.text.redaction import HIDDEN
+from meshnode.core.text.redaction import HIDDEN
 from tests.e2e.conftest import PATIENCE_S, ROOT
 from tests.waiting import wait_until
 

@@ -20,7 +20,7 @@ import httpx
 import pytest
 
 from meshnode.cli import main
-from meshnode.security.keyfile import load_keys
+from meshnode.cluster.security.keyfile import load_keys
 from tests.e2e.conftest import PATIENCE_S, Cluster, RunningNode, get
 from tests.waiting import wait_until
 

@@ -15,10 +15,10 @@ import pytest
 from examples.app import app, choose, prompt
 from examples.docstrings import Example
 from examples.model import Model, ModelError
-from meshnode.lm.limits import Settings
-from meshnode.lm.nearest import answer
-from meshnode.lm.prompts import Message
-from meshnode.lm.server import running
+from meshnode.models.embedded.nearest_neighbour import answer
+from meshnode.models.embedded.prompt_parsing import Message
+from meshnode.models.embedded.rate_limits import Settings
+from meshnode.models.embedded.server import running
 
 pytestmark = pytest.mark.xdist_group("examples")  # one data set for all tests that read it
 

@@ -9,8 +9,8 @@ import pytest
 
 from examples.inference import app, check, validate
 from meshnode import Config, Node, RemoteError
-from meshnode.lm.server import running
-from meshnode.spans import Span
+from meshnode.core.tracing import Span
+from meshnode.models.embedded.server import running
 from tests.waiting import until
 
 ROOT = Path(__file__).parents[2]

@@ -1,4 +1,4 @@
-"""What cannot be served is told in one line; what can is asked in tests/meshnode/door/test_real_model.py."""
+"""What cannot be served is told in one line; what can is asked in tests/meshnode/server/gateway/test_real_model.py."""
 
 from __future__ import annotations
 

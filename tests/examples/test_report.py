@@ -6,8 +6,8 @@ import msgspec
 from rich.console import Console
 
 from examples.report import Report
-from meshnode.evaluation.messages import TaskError
 from meshnode.evaluation.results import EvaluationResult, Progress, Row
+from meshnode.evaluation.scheduler.messages import TaskError
 
 
 def result(score: float, nodes: dict[str, int], retries: int) -> EvaluationResult:

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from consensus.machines.composite import Change, Command, Machine, Result, decode_result, encode_command
 from consensus.machines.values import Refusal, RefusedByRule
 from consensus.raft import client_sessions as clients
+from meshnode.core.state_freshness import Freshness
 from meshnode.errors import InvalidInput
-from meshnode.freshness import Freshness
 from meshnode.mesh import Consistency
 
 

@@ -3,11 +3,11 @@
 import meshnode
 from meshnode import account, usage
 from meshnode.account import MAX_STEP_BYTES, MAX_STEPS, Account, Keeping
-from meshnode.evaluation.kept import Details, to_finished
 from meshnode.evaluation.results import Row
-from meshnode.observe.kept_answers import rows
+from meshnode.evaluation.store import open_runs
+from meshnode.evaluation.stored_row import Details, to_finished
 from meshnode.runs import load
-from meshnode.storage import open_runs
+from meshnode.server.run_queries import rows
 from meshnode.usage import Use
 from tests.meshnode.models.stub import Stub, said
 

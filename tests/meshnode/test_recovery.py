@@ -9,8 +9,8 @@ import httpx
 import pytest
 import structlog
 
+from meshnode.core.logs import say_where
 from meshnode.errors import InvalidInput, MeshError, Overloaded, RemoteError, Unreachable
-from meshnode.observe.logs import say_where
 from meshnode.recovery import OURS, Category, Helps, Severity, category_of, category_of_status
 
 ROOT = Path(__file__).parents[2]

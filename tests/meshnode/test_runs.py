@@ -11,10 +11,10 @@ import meshnode.runs
 from meshnode.cli import runs as cli_runs
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.coordinator import evaluate
-from meshnode.evaluation.kept import split
-from meshnode.evaluation.tables import CsvLines, error_line
+from meshnode.evaluation.store import open_runs
+from meshnode.evaluation.stored_row import split
+from meshnode.evaluation.table_export import CsvLines, error_line
 from meshnode.runs import KeptRun
-from meshnode.storage import open_runs
 from tests.meshnode.evaluation.mesh import MeshStandIn, Node, client, mesh_of
 
 DATA = [{"question": text, "answer": text.upper()} for text in ("x", "=1+1", "c<b>", "boom", "né")]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from meshnode.observe.health import model_health
+from meshnode.server.health import model_health
 from meshnode.usage import MAX_MODELS, OTHER, Tally
 
 

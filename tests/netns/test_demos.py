@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.meshnode.demos.app import examples
+from tests.meshnode.optimisation.demos.app import examples
 from tests.netns.conftest import MORE, Lab, in_lab
 from tests.waiting import wait_until
 
@@ -22,7 +22,7 @@ PATIENCE_S = 120  # reached on failure only
 def four(tmp_path: Path) -> Iterator[Lab]:
     with in_lab(tmp_path, "local", MORE) as lab:
         lab.environment |= {
-            "MESHNODE_APP": "tests.meshnode.demos.app:app",
+            "MESHNODE_APP": "tests.meshnode.optimisation.demos.app:app",
             "MESHNODE_WORKERS": "1",
             "DEMOS_DELAY_S": "0.05",  # so that the cut comes before the decision
         }

@@ -11,8 +11,8 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from meshnode.membership.messages import Exchange, Ping
-from meshnode.membership.settings import LAN, Settings
+from meshnode.cluster.membership.messages import Exchange, Ping
+from meshnode.cluster.membership.settings import LAN, Settings
 from tests.simulation.membership import Cluster, Node
 
 SLICE_S = 0.003  # of a core, before another node has its turn

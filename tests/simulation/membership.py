@@ -15,9 +15,9 @@ from functools import lru_cache
 
 import msgspec
 
-from meshnode.membership import beliefs, members
-from meshnode.membership.effects import Changed, Duplicated, Effect, Heard, Send, SendReliable
-from meshnode.membership.messages import (
+from meshnode.cluster.membership import member_table, member_view
+from meshnode.cluster.membership.effects import Changed, Duplicated, Effect, Heard, Send, SendReliable
+from meshnode.cluster.membership.messages import (
     Alive,
     Exchange,
     Ping,
@@ -27,15 +27,15 @@ from meshnode.membership.messages import (
     decode_update,
     encode,
 )
-from meshnode.membership.settings import LAN, Settings
-from meshnode.membership.swim import Swim
+from meshnode.cluster.membership.settings import LAN, Settings
+from meshnode.cluster.membership.swim import Swim
+from meshnode.core.runtime.ticks import Ticks
 from meshnode.mesh import MemberChange
-from meshnode.runtime.ticks import Ticks
 from tests.simulation.network import Clock, Faults, Network
 
 _UDP_HEADER = 28 + 16  # IPv4 and UDP, and the envelope
-vars(beliefs)["decode_update"] = lru_cache(maxsize=200_000)(decode_update)
-vars(members)["digest_of"] = lru_cache(maxsize=200_000)(members.digest_of)
+vars(member_view)["decode_update"] = lru_cache(maxsize=200_000)(decode_update)
+vars(member_table)["digest_of"] = lru_cache(maxsize=200_000)(member_table.digest_of)
 
 
 def make_record(name: str, *, started: int = 1000, address: str | None = None, node_id: str | None = None) -> Record:
@@ -122,7 +122,7 @@ class Cluster:
             table = node.swim._beliefs.table
             for record, alive in everyone:
                 if record is not node.swim.me:
-                    table.add(members.Known(record, alive, "alive", record.incarnation, b"", 0))
+                    table.add(member_table.Known(record, alive, "alive", record.incarnation, b"", 0))
         gc.enable()
         return nodes
 

@@ -9,7 +9,7 @@ import math
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from meshnode.membership.settings import LAN, Settings
+from meshnode.cluster.membership.settings import LAN, Settings
 from meshnode.mesh import MemberChange
 from tests.simulation.membership import Cluster, Node, make_record
 from tests.simulation.network import Faults

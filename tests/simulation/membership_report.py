@@ -15,7 +15,7 @@ from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass
 from functools import partial
 
-from meshnode.membership.settings import LAN
+from meshnode.cluster.membership.settings import LAN
 from tests.simulation.membership import plain_swim
 from tests.simulation.membership_measures import (
     FalseDeaths,

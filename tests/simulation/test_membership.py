@@ -8,8 +8,8 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from meshnode.membership.messages import DATAGRAM_BYTES, SEAL_BYTES
-from meshnode.membership.settings import LAN
+from meshnode.cluster.membership.messages import DATAGRAM_BYTES, SEAL_BYTES
+from meshnode.cluster.membership.settings import LAN
 from tests.simulation.crowded import Machine
 from tests.simulation.membership import Cluster, Node, make_record, plain_swim
 from tests.simulation.membership_measures import (

@@ -7,11 +7,11 @@ becomes a dict with one key that no honest dict has, `TAG`:
     {TAG: "prediction", "fields": {…}, "completions": {name: [values]} | None, "predictor": its name | None}
     {TAG: "model", "class": name, "fields": {…}}    a pydantic model: DSPy's own, or one in the program's signatures
     {TAG: "enum", "class": name, "member": name}
-    {TAG: "object", "class": name, "held": …}       whatever `meshnode.carried` or `exact` take apart
+    {TAG: "object", "class": name, "held": …}       whatever `meshnode.core.user_types` or `exact` take apart
     {TAG: "tool", "name": name}                     one of the program's own tools: the receiver has it, too
     {TAG: "absent", "type": name, "where": path}    in a reply: what can't travel; it arrives as a `StandIn`
     {TAG: "dict", "items": [[key, value], …]}       a dict that itself holds the key TAG
-    {TAG: "packed", "bytes": base64}                only within JSON: what JSON lacks, by `meshnode.values`
+    {TAG: "packed", "bytes": base64}                only within JSON: what JSON lacks, by `meshnode.core.serialization`
 
 Models are rebuilt field by field without running their validators: they ran where the value was made, and some of
 DSPy's read files or fetch addresses (dspy.Image does).
@@ -28,12 +28,12 @@ from typing import Any, TypeAlias, get_args, get_type_hints
 import dspy
 from pydantic import BaseModel
 
-from meshnode import carried
-from meshnode.carried import StandIn
+from meshnode.core import user_types
+from meshnode.core.serialization import pack, unpack
+from meshnode.core.user_types import StandIn
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.forward_rows import TAG as TAG
-from meshnode.integrations.dspy import exact
-from meshnode.values import pack, unpack
+from meshnode.integrations.dspy import exact_types
 
 MAX_DEPTH = 60
 
@@ -155,16 +155,16 @@ class _Encoder:
         return self._object(value, kind, depth)
 
     def _object(self, value: Any, kind: type, depth: int) -> Any:
-        taken = exact.take(value) or carried.take(value)
+        taken = exact_types.take(value) or user_types.take(value)
         if taken is None:
             return self._plain(value)
         # In a call it must be known that the other side can make one; what comes back is shown as far as it can.
-        if self._absent is None and carried.is_data(kind) and carried.find(taken[0]) is not kind:
+        if self._absent is None and user_types.is_data(kind) and user_types.find(taken[0]) is not kind:
             raise NotCarried(f"a {kind.__qualname__}, which neither the program's signatures nor its modules have")
         return {TAG: "object", "class": taken[0], "held": self.encode(taken[1], depth + 1)}
 
     def _plain(self, value: Any) -> Any:
-        """Whatever `meshnode.values` carries, unless it would arrive as another type."""
+        """Whatever `meshnode.core.serialization` carries, unless it would arrive as another type."""
         try:
             packed = pack(value)
             if type(unpack(packed)) is not type(value):
@@ -245,7 +245,7 @@ class _Decoder:
             case "prediction":
                 return _prediction(_fields(part("fields")), part("completions"), part("predictor"), self._signature_of)
             case "model":
-                return carried.make_object(self._class(part("class"), BaseModel), _fields(part("fields")))
+                return user_types.make_object(self._class(part("class"), BaseModel), _fields(part("fields")))
             case "enum":
                 try:
                     return self._class(part("class"), enum.Enum)[str(part("member"))]
@@ -263,9 +263,9 @@ class _Decoder:
         raise InvalidInput(f"a value is tagged {str(value[TAG])[:40]!r}, which is not known here")
 
     def _object(self, name: str, held: Any) -> Any:
-        made = exact.make(name, held)
+        made = exact_types.make(name, held)
         if made is None:
-            made = carried.make(name, held)
+            made = user_types.make(name, held)
             if type(made) is StandIn and self._strict:
                 raise InvalidInput(f"{name[:80]!r} is no type that is known here")
         return made

@@ -18,13 +18,10 @@ import msgspec
 from dspy.teleprompt import Teleprompter
 
 from consensus.selection.choice import Weights
-from meshnode.app import App
-from meshnode.demos import RoundProgress, Selection
-from meshnode.demos.contexts import RUNS
-from meshnode.demos.select import Demos
+from meshnode.core.serialization import pack
 from meshnode.errors import InvalidInput, MeshError
 from meshnode.evaluation import metrics
-from meshnode.evaluation.candidates import can_run, why_none
+from meshnode.evaluation.scheduler.eligible_nodes import can_run, why_none
 from meshnode.integrations.dspy import state
 from meshnode.integrations.dspy.codec import NotCarried
 from meshnode.integrations.dspy.demos import show
@@ -32,7 +29,10 @@ from meshnode.integrations.dspy.internals import mark_compiled
 from meshnode.integrations.dspy.proxy import local, program_of
 from meshnode.integrations.dspy.structure import classes_of, named_predictors
 from meshnode.mesh import Mesh
-from meshnode.values import pack
+from meshnode.optimisation.demos import RoundProgress, Selection
+from meshnode.optimisation.demos.scoring_contexts import RUNS
+from meshnode.optimisation.demos.select import Demos
+from meshnode.programs.app import App
 
 
 class DemoConsensus(Teleprompter):

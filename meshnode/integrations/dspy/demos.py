@@ -21,12 +21,12 @@ from typing import Any
 import dspy
 import msgspec
 
-from meshnode.demos.task import BOOTSTRAP, BOOTSTRAPPED, TRACED
 from meshnode.errors import InvalidInput
 from meshnode.evaluation import metrics
 from meshnode.integrations.dspy import internals
 from meshnode.integrations.dspy.codec import Classes, NotCarried, decode, encode
 from meshnode.integrations.dspy.structure import named_predictors
+from meshnode.optimisation.demos.round_spec import BOOTSTRAP, BOOTSTRAPPED, TRACED
 
 Demo = Mapping[str, Any]
 

@@ -20,11 +20,11 @@ from typing import Any
 
 import dspy
 
+from meshnode.core.text.redaction import current_redaction, redacted_message
 from meshnode.errors import InvalidInput, RemoteError
 from meshnode.integrations.dspy.codec import Classes, NotCarried, decode, encode
 from meshnode.integrations.dspy.structure import named_predictors, submodules
 from meshnode.recovery import Helps, category_of
-from meshnode.text.redaction import current_redaction, redacted_message
 
 _CHARACTERS = 20_000
 _LOOPBACK = ("localhost", "127.", "[::1]", "0.0.0.0")

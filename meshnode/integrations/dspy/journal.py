@@ -13,12 +13,12 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Any
 
+from meshnode.core.serialization import pack, unpack
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.forward_rows import KIND
-from meshnode.storage import default_url, open_runs
-from meshnode.storage.runs import Finished
-from meshnode.storage.standing import SignsOfLife, take_up
-from meshnode.values import pack, unpack
+from meshnode.evaluation.store import default_url, open_runs
+from meshnode.evaluation.store.run_liveness import SignsOfLife, take_up
+from meshnode.evaluation.store.runs import Finished
 
 PAGE = 500
 

@@ -27,14 +27,13 @@ import dspy
 import structlog
 from dspy.utils import BaseCallback
 
-from meshnode.app import App
-from meshnode.copies.built import Built
+from meshnode.core.serialization import pack, unpack
+from meshnode.core.task_context import SESSION_SETTING, session_here
 from meshnode.errors import AppError, InvalidInput, MeshError, MeshTimeout, RemoteError
-from meshnode.evaluation.messages import TaskError
-from meshnode.in_time import await_in_time, run_in_time
-from meshnode.integrations.dspy import failures, held, models, state
+from meshnode.evaluation.scheduler.messages import TaskError
+from meshnode.integrations.dspy import failures, lm_serialization, program_attributes, state
 from meshnode.integrations.dspy.codec import Classes, NotCarried, decode, encode
-from meshnode.integrations.dspy.forwards import ONCE, Forwards
+from meshnode.integrations.dspy.forward_scheduler import ONCE, Forwards
 from meshnode.integrations.dspy.journal import Journal, key_of
 from meshnode.integrations.dspy.settings import describe as describe_settings
 from meshnode.integrations.dspy.signatures import signature_from_data
@@ -56,8 +55,9 @@ from meshnode.integrations.dspy.worker import (
     models_of,
 )
 from meshnode.mesh import Mesh
-from meshnode.tasks.asking import SESSION_SETTING, session_here
-from meshnode.values import pack, unpack
+from meshnode.programs.app import App
+from meshnode.programs.isolation.program_copies import Built
+from meshnode.programs.local_timeout import await_in_time, run_in_time
 
 log = structlog.get_logger("meshnode.dspy")
 T = TypeVar("T")
@@ -161,8 +161,8 @@ class Link:
             call = {
                 "args": [encode(value, classes, name=f"argument {place}") for place, value in enumerate(args, 1)],
                 "kwargs": {key: encode(value, classes, name=key) for key, value in kwargs.items()},
-                "lm": models.describe(settings.lm),
-                "adapter": models.describe_adapter(settings.adapter),
+                "lm": lm_serialization.describe(settings.lm),
+                "adapter": lm_serialization.describe_adapter(settings.adapter),
                 "async": is_async,
                 "settings": {
                     "max_trace_size": settings.max_trace_size,
@@ -190,12 +190,13 @@ class Link:
                 more["own"] = own
         except NotCarried as error:
             raise Changed(f"{error} can't travel") from None
-        if changes := held.changed_since_built(self._built[name].program, module):
+        if changes := program_attributes.changed_since_built(self._built[name].program, module):
             if self._app is None or keeps_of(self._app, name) != "caller":
                 raise Changed(
-                    f"{held.names(changes)} changed since it was built (@app.program's `keeps` lets it travel)"
+                    f"{program_attributes.names(changes)} changed since it was built "
+                    "(@app.program's `keeps` lets it travel)"
                 )
-            more["held"], absent = held.as_data(changes, classes)
+            more["held"], absent = program_attributes.as_data(changes, classes)
             if absent:
                 raise Changed(f"{absent[0]} changed since it was built, and can't travel")
         return more
@@ -395,7 +396,7 @@ class _Done:
     def replay(self, module: Any) -> None:
         """Bring trace, usage and history to where DSPy would have put them, and what it kept into the program."""
         if self.changes:
-            held.put_all(module, self.changes, classes_of(module))
+            program_attributes.put_all(module, self.changes, classes_of(module))
         trace = dspy.settings.trace
         if trace is not None and dspy.settings.max_trace_size > 0:
             for step in self.trace:

@@ -17,16 +17,16 @@ from typing import Any
 import dspy
 
 import meshnode
-from meshnode.app import App
-from meshnode.config import Config
-from meshnode.copies.built import Built
-from meshnode.integrations.dspy import models, state, worker
+from meshnode.core.config.node import Config
+from meshnode.core.serialization import pack, unpack
+from meshnode.integrations.dspy import lm_serialization, state, worker
 from meshnode.integrations.dspy.codec import NotCarried
 from meshnode.integrations.dspy.link import Known, Link
 from meshnode.integrations.dspy.proxy import is_remote, local, proxied
 from meshnode.integrations.dspy.structure import digest, plain_attributes
 from meshnode.integrations.dspy.worker import CALL, Served
-from meshnode.values import pack, unpack
+from meshnode.programs.app import App
+from meshnode.programs.isolation.program_copies import Built
 
 ProgramMeta: Any = type(dspy.Module)
 PROGRAM = "proxied"
@@ -50,10 +50,10 @@ class Proxying:
         self.link = _LoopLink(self._client)
         self._undo = [
             _patched(ProgramMeta, "__call__", self._make(ProgramMeta.__call__)),
-            _patched(models, "describe", self._describe(models.describe)),
-            _patched(state, "describe", self._describe(models.describe)),
-            _patched(worker, "make", self._make_model(models.make)),
-            _patched(state, "make", self._make_model(models.make)),
+            _patched(lm_serialization, "describe", self._describe(lm_serialization.describe)),
+            _patched(state, "describe", self._describe(lm_serialization.describe)),
+            _patched(worker, "make", self._make_model(lm_serialization.make)),
+            _patched(state, "make", self._make_model(lm_serialization.make)),
         ]
 
     def close(self) -> None:

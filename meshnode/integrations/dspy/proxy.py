@@ -14,12 +14,12 @@ from typing import Any
 import dspy
 import structlog
 
-from meshnode.copies.arrays import untouched
 from meshnode.errors import InvalidInput
-from meshnode.evaluation.given_state import state_as_json
-from meshnode.integrations.dspy.compiled import give_state
+from meshnode.evaluation.state_loading import state_as_json
+from meshnode.integrations.dspy.compiled_state import give_state
 from meshnode.integrations.dspy.link import Link
 from meshnode.integrations.dspy.structure import submodules
+from meshnode.programs.isolation.copy_on_write_arrays import untouched
 
 log = structlog.get_logger("meshnode.dspy")
 

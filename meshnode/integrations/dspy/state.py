@@ -22,7 +22,7 @@ import msgspec
 
 from meshnode.errors import AppError, InvalidInput
 from meshnode.integrations.dspy.codec import Classes, decode, encode, fields_of
-from meshnode.integrations.dspy.models import check_sampling, describe, make
+from meshnode.integrations.dspy.lm_serialization import check_sampling, describe, make
 from meshnode.integrations.dspy.structure import digest, named_predictors
 
 MAX_BYTES = 2 * 1024 * 1024

@@ -15,7 +15,7 @@ from typing import Any
 
 import dspy
 
-from meshnode.carried import look_in
+from meshnode.core.user_types import look_in
 from meshnode.integrations.dspy.codec import TOOL, known_classes
 
 _MODULE_PATH = re.compile(r"\b(?:\w+\.)+(?=\w)")

@@ -19,21 +19,21 @@ import dspy
 from dspy.utils import BaseCallback
 
 from meshnode import account, usage
-from meshnode.app import App
-from meshnode.carried import look_in
-from meshnode.copies.built import Built, copied_also
-from meshnode.door.reach import running_here
+from meshnode.core.text.redaction import redacted_message, register_secret
+from meshnode.core.user_types import look_in
 from meshnode.errors import InvalidInput
-from meshnode.integrations.dspy import demos, failures, held, state
+from meshnode.integrations.dspy import demos, failures, program_attributes, state
+from meshnode.integrations.dspy.cache_setup import share_in_worker
 from meshnode.integrations.dspy.codec import Classes, NotCarried, decode, encode_what_can
 from meshnode.integrations.dspy.internals import UsageTracker
-from meshnode.integrations.dspy.models import as_models, check_sampling, make, make_adapter
+from meshnode.integrations.dspy.lm_serialization import as_models, check_sampling, make, make_adapter
 from meshnode.integrations.dspy.settings import read as read_settings
-from meshnode.integrations.dspy.sharing import share_in_worker
 from meshnode.integrations.dspy.signatures import signature_as_data_that_can
 from meshnode.integrations.dspy.structure import classes_of, named_predictors, submodules
 from meshnode.integrations.dspy_provider import SETTING
-from meshnode.text.redaction import redacted_message, register_secret
+from meshnode.models.gateway_address import running_here
+from meshnode.programs.app import App
+from meshnode.programs.isolation.program_copies import Built, copied_also
 
 CALL = "mesh.dspy.call"
 REPLY = "mesh.dspy.reply"
@@ -140,7 +140,7 @@ class Served:
         if "held" in call:
             if self._keeps != "caller":
                 raise InvalidInput('what its caller keeps in a program travels if it is declared with keeps="caller"')
-            held.put_all(module, call["held"], self._classes)
+            program_attributes.put_all(module, call["held"], self._classes)
         recording = Recording(module, self._classes, None if self._keeps == "worker" else self._before(call))
         if call["async"]:
             return self._serve_async(recording, module.acall(*args, **kwargs), settings)
@@ -156,7 +156,7 @@ class Served:
         if "held" not in call:
             return self._built
         module = self._built.fresh()
-        held.put_all(module, call["held"], self._classes)
+        program_attributes.put_all(module, call["held"], self._classes)
         return module
 
     async def _serve_async(self, recording: Recording, run: Awaitable[Any], settings: dict[str, Any]) -> Any:
@@ -304,7 +304,9 @@ class Recording:
             "error": failures.describe(self.error, self._module, self._classes) if self.error else None,
         }
         if self._before is not None:
-            changed, lost = held.as_data(held.left_by_run(self._before, self._module), self._classes)
+            changed, lost = program_attributes.as_data(
+                program_attributes.left_by_run(self._before, self._module), self._classes
+            )
             absent += lost
             if changed:
                 reply["changed"] = changed

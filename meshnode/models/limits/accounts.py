@@ -7,12 +7,12 @@ from collections.abc import Mapping
 from typing import Any, get_args
 
 from consensus.machines.ledger import NANO, Kind, Per, Rules
+from meshnode.core.config.limits import LEAST_TOKENS
+from meshnode.core.config.models import ModelSettings
+from meshnode.core.text.money import dollars
 from meshnode.errors import InvalidInput
-from meshnode.models.calls import Call
-from meshnode.models.limits.book import SCOPES
-from meshnode.models.limits.sections import LEAST_TOKENS
-from meshnode.models.settings import ModelSettings
-from meshnode.text.money import dollars
+from meshnode.models.limits.spend_database import SCOPES
+from meshnode.models.request_types import Call
 
 #: What a section of the configuration calls them.
 _CONFIGURED = {

@@ -12,8 +12,8 @@ from pathlib import Path
 import msgspec
 
 from consensus.machines.ledger import NANO
-from meshnode.models.calls import Call, Usage
-from meshnode.models.settings import ModelSettings
+from meshnode.core.config.models import ModelSettings
+from meshnode.models.request_types import Call, Usage
 from meshnode.usage import Use
 
 _PER_TOKEN = NANO / 1_000_000  # of a price for a million tokens

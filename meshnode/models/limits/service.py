@@ -15,16 +15,16 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 import structlog
 
-from channels.chance import chance
+from channels.rng import chance
 from channels.transport import ChannelName
 from consensus.machines.ledger import NANO, NONE, By, Kind, Ledger, Limit, Per, Rules, Take, Taken
+from meshnode.core.text.money import dollars
 from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError, NoLeader, Overloaded
 from meshnode.mesh import Mesh, Request
 from meshnode.models.limits.accounts import name_of, shown
-from meshnode.models.limits.agreeing import agree
-from meshnode.models.limits.days import Days, WhatTime, period_of
-from meshnode.models.limits.remains import Remains
-from meshnode.text.money import dollars
+from meshnode.models.limits.budget_calendar import Days, WhatTime, period_of
+from meshnode.models.limits.set_limit import agree
+from meshnode.models.limits.spend_checkpoint import Remains
 
 if TYPE_CHECKING:
     from meshnode.models.limits.shares import Charge, Shares

@@ -14,12 +14,12 @@ from collections.abc import Callable, Collection
 from importlib.metadata import entry_points
 from typing import Protocol, TypeAlias, runtime_checkable
 
+from meshnode.core.config.models import ModelSettings
 from meshnode.errors import ConfigError
-from meshnode.models.calls import Answer, Call, Form
 from meshnode.models.providers.anthropic import Anthropic
 from meshnode.models.providers.gemini import Gemini
 from meshnode.models.providers.openai import OpenAI
-from meshnode.models.settings import ModelSettings
+from meshnode.models.request_types import Answer, Call, Form
 
 GROUP = "meshnode.providers"
 

@@ -7,14 +7,14 @@ from typing import Any
 
 import msgspec
 
-from meshnode.models.bodies import encode, object_of, with_fields
-from meshnode.models.calls import Answer, Call, Form
-from meshnode.models.connections import Reply, Server
-from meshnode.models.counting import Counted
-from meshnode.models.events import DONE_EVENT
-from meshnode.models.providers.replies import as_openai, begun, passed, whole
-from meshnode.models.settings import ModelSettings
-from meshnode.models.translation.anthropic import ChatOfMessages, to_chat, to_messages
+from meshnode.core.config.models import ModelSettings
+from meshnode.core.sse import DONE_EVENT
+from meshnode.models.http_client import Reply, Server
+from meshnode.models.json_bodies import encode, object_of, with_fields
+from meshnode.models.providers.http_responses import as_openai, begun, passed, whole
+from meshnode.models.request_types import Answer, Call, Form
+from meshnode.models.token_usage import Counted
+from meshnode.models.translation.chat_to_anthropic import ChatOfMessages, to_chat, to_messages
 from meshnode.models.translation.stream import Translated
 
 BASE = "https://api.anthropic.com/v1"

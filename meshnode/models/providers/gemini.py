@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Collection
 from urllib.parse import quote
 
-from meshnode.models.bodies import encode, object_of
-from meshnode.models.calls import Answer, Call, Form
-from meshnode.models.connections import Reply, Server
-from meshnode.models.counting import Counted, usage_in
-from meshnode.models.events import DONE_EVENT
+from meshnode.core.config.models import ModelSettings
+from meshnode.core.sse import DONE_EVENT
+from meshnode.models.http_client import Reply, Server
+from meshnode.models.json_bodies import encode, object_of
 from meshnode.models.providers.anthropic import asks_usage
-from meshnode.models.providers.replies import as_openai, begun, passed, whole
-from meshnode.models.settings import ModelSettings
-from meshnode.models.translation.gemini import ChatOfGemini, from_embeddings, to_chat, to_embeddings, to_gemini
+from meshnode.models.providers.http_responses import as_openai, begun, passed, whole
+from meshnode.models.request_types import Answer, Call, Form
+from meshnode.models.token_usage import Counted, usage_in
+from meshnode.models.translation.chat_to_gemini import ChatOfGemini, from_embeddings, to_chat, to_embeddings, to_gemini
 from meshnode.models.translation.stream import Translated
 
 BASE = "https://generativelanguage.googleapis.com/v1beta"

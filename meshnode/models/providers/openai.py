@@ -12,12 +12,12 @@ from typing import Any
 
 import msgspec
 
-from meshnode.models.bodies import fields_of, with_fields
-from meshnode.models.calls import PATHS, Answer, Call, Form
-from meshnode.models.connections import Reply, Server
-from meshnode.models.counting import Counted
-from meshnode.models.providers.replies import begun, passed, whole
-from meshnode.models.settings import ModelSettings
+from meshnode.core.config.models import ModelSettings
+from meshnode.models.http_client import Reply, Server
+from meshnode.models.json_bodies import fields_of, with_fields
+from meshnode.models.providers.http_responses import begun, passed, whole
+from meshnode.models.request_types import PATHS, Answer, Call, Form
+from meshnode.models.token_usage import Counted
 
 BASE = "https://api.openai.com/v1"
 

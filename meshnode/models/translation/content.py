@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from meshnode.decoding import UNDECODABLE
+from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.errors import InvalidInput
 
 

@@ -7,11 +7,11 @@ from typing import Any, Protocol
 
 import msgspec
 
-from meshnode.decoding import UNDECODABLE
+from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.core.sse import DONE, Events, data_of
 from meshnode.errors import RemoteError
-from meshnode.models.bodies import encode
-from meshnode.models.calls import Pieces, Usage
-from meshnode.models.events import DONE, Events, data_of
+from meshnode.models.json_bodies import encode
+from meshnode.models.request_types import Pieces, Usage
 
 
 class Translator(Protocol):

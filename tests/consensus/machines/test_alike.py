@@ -9,7 +9,7 @@ import pytest
 from consensus.machines.composite import Machine, Outcome, decode_result, encode_command, nests_too_deep
 from consensus.machines.values import Declaration, Refusal
 from consensus.machines.variables import Register, Set, Unregister
-from consensus.nesting import MAX_NESTING
+from consensus.nested_msgpack import MAX_NESTING
 from consensus.raft import client_sessions as clients
 
 

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from meshnode.host.local_nodes import registered
+from meshnode.core.host.node_registry import registered
 from tests.meshnode.cli.command import CommandLine
-from tests.meshnode.observe.standin import TOKEN, StandIn, serve
+from tests.meshnode.server.standin import TOKEN, StandIn, serve
 
 
 @pytest.fixture

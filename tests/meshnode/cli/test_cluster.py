@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from meshnode.host.local_nodes import registered
+from meshnode.core.host.node_registry import registered
 from tests.meshnode.cli.command import CommandLine
 from tests.ports import free_base
 

@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 
+from meshnode.core.host.node_registry import registered
 from meshnode.errors import AppError, RemoteError
-from meshnode.host.local_nodes import registered
 from meshnode.mesh import Member
-from meshnode.reloading import Reload, Reloaded
+from meshnode.workers.deploy.reload import Reload, Reloaded
 from tests.meshnode.cli.command import CommandLine
-from tests.meshnode.observe.standin import TOKEN, StandIn
+from tests.meshnode.server.standin import TOKEN, StandIn
 from tests.ports import free_base
 
 MEMBER = {

@@ -14,10 +14,10 @@ import pytest
 
 from meshnode import Config, Node
 from meshnode.cli import doctor
-from meshnode.host import local_nodes
-from meshnode.host.local_nodes import LocalNode
-from meshnode.membership.datagrams import Plain
-from meshnode.membership.messages import Alive, JoinAnswer, JoinRequest, Record, decode_datagram, encode
+from meshnode.cluster.membership.messages import Alive, JoinAnswer, JoinRequest, Record, decode_datagram, encode
+from meshnode.cluster.membership.udp_transport import Plain
+from meshnode.core.host import node_registry
+from meshnode.core.host.node_registry import LocalNode
 from tests.meshnode.cli.command import CommandLine
 from tests.ports import free_base
 
@@ -65,7 +65,7 @@ async def test_the_key_of_a_mesh_that_runs_here_need_not_be_named(meshnode: Comm
     key = tmp_path / "mesh.key"
     assert (await meshnode.run("keygen", "--out", str(key))).code == 0
     async with Node(Config(name="keyed", port=0, gossip_profile="local", key_file=key)) as node:
-        with local_nodes.registered(node.ready, node.token):
+        with node_registry.registered(node.ready, node.token):
             checks = await healthy(meshnode, node.ready["gossip"])
             by_name = await healthy(meshnode, f"localhost:{port_of(node.ready['gossip'])}")
     assert checks["mesh key"]["found"] == by_name["mesh key"]["found"] == "accepted"
@@ -125,7 +125,7 @@ async def test_a_node_that_is_not_running_is_one_finding_for_people_and_all_chec
 
 async def test_what_is_found_of_a_part_begins_with_its_status_for_scripts(meshnode: CommandLine) -> None:
     async with Node(Config(name="whole", port=0, gossip_profile="local")) as node:
-        with local_nodes.registered(node.ready, node.token):
+        with node_registry.registered(node.ready, node.token):
             outcome = await meshnode.run("doctor", "--json")
     found = {one["check"]: one["found"] for one in outcome.json["checks"]}
     assert found["whole: membership"] == "ok alive=1"
@@ -147,7 +147,7 @@ async def test_a_closed_port_for_replicated_writes_is_a_hint_and_no_problem(mesh
         ) as narrow:
             address = narrow.ready["gossip"]
             async with Node(Config(name="wide", port=0, seeds=[address], gossip_profile="local")) as wide:
-                with local_nodes.registered(wide.ready, wide.token):
+                with node_registry.registered(wide.ready, wide.token):
                     outcome = await meshnode.run("doctor", address)
     hints = [line for line in outcome.out.splitlines() if "small calls and variables" in line]
     assert outcome.code == 0
@@ -189,7 +189,7 @@ async def test_a_clock_that_is_too_far_off_is_found(meshnode: CommandLine) -> No
 def test_each_node_of_this_machine_is_examined(monkeypatch: pytest.MonkeyPatch) -> None:
     base = free_base()
     nodes = [LocalNode(f"127.0.0.1:{base + number}", name=name) for number, name in enumerate("ab")]
-    monkeypatch.setattr(local_nodes, "running", lambda: nodes)
+    monkeypatch.setattr(node_registry, "running", lambda: nodes)
     assert [(one.check, one.ok) for one in doctor._local(None, None)] == [("a", False), ("b", False)]
-    monkeypatch.setattr(local_nodes, "running", list)
+    monkeypatch.setattr(node_registry, "running", list)
     assert [(one.check, one.ok) for one in doctor._local(None, None)] == [("local node", True)]

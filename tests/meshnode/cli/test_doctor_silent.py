@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
-from meshnode.cli import client, doctor, doctor_models
+from meshnode.cli import doctor, doctor_models, http_client
+from meshnode.core.host import node_registry
+from meshnode.core.host.node_registry import LocalNode
 from meshnode.errors import Unreachable
-from meshnode.host import local_nodes
-from meshnode.host.local_nodes import LocalNode
 from tests.meshnode.cli.command import CommandLine
-from tests.meshnode.observe.standin import StandIn
+from tests.meshnode.server.standin import StandIn
 
 TROUBLE = "no leader: 1 of 3 voters is there; bring back beta, gamma"
 
@@ -27,8 +27,8 @@ def test_silent_nodes_are_asked_at_once_and_named_once(monkeypatch: pytest.Monke
         together.wait(60)  # breaks if they are asked one after the other
         raise Unreachable(f"{node.http} gave no answer within 5 s; see its log")
 
-    monkeypatch.setattr(local_nodes, "running", lambda: nodes)
-    monkeypatch.setattr(client, "get", get)
+    monkeypatch.setattr(node_registry, "running", lambda: nodes)
+    monkeypatch.setattr(http_client, "get", get)
     found = list(doctor._local(None, None))
     assert [(one.check, one.ok) for one in found] == [("a", False), ("b", False), ("c", False)]
     assert "kill -CONT 2" in found[1].advice

@@ -11,11 +11,11 @@ import pytest
 
 from meshnode import Config, Node
 from meshnode.cli.commands import cli
-from meshnode.cli.neighbours import doubts
-from meshnode.host.local_nodes import LocalNode, registered
+from meshnode.cli.startup_hints import doubts
+from meshnode.core.host.node_registry import LocalNode, registered
 from meshnode.mesh import Member, MemberState
 from tests.meshnode.cli.command import CommandLine
-from tests.meshnode.observe.standin import StandIn
+from tests.meshnode.server.standin import StandIn
 from tests.ports import free_base
 
 

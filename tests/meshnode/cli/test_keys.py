@@ -8,7 +8,7 @@ import pytest
 
 from meshnode import Config
 from tests.meshnode.cli.command import CommandLine
-from tests.meshnode.observe.standin import StandIn
+from tests.meshnode.server.standin import StandIn
 
 
 async def test_a_node_that_names_the_key_file_as_seen_from_its_own_folder_is_told_too(

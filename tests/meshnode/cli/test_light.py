@@ -6,7 +6,7 @@ import asyncio
 import sys
 
 from tests.meshnode.cli.command import CommandLine
-from tests.meshnode.observe.standin import StandIn
+from tests.meshnode.server.standin import StandIn
 
 HEAVY = {"asyncio", "cryptography", "httpx", "pydantic", "rich", "sqlalchemy", "starlette", "structlog", "zmq"}
 #: What a command that only asks a node needs neither.
@@ -87,14 +87,16 @@ async def test_importing_meshnode_loads_nothing_of_it_but_the_front_door(meshnod
 
 
 async def test_a_node_loads_what_reads_files_and_kept_runs_only_when_asked(meshnode: CommandLine) -> None:
-    loaded = await loaded_by(meshnode, "-c", "import meshnode.node, meshnode.observe.http")
-    assert "meshnode.observe.kept" in loaded
-    assert loaded & {"meshnode.data_files", "meshnode.observe.kept_answers", "meshnode.runs", "sqlalchemy"} == set()
+    loaded = await loaded_by(meshnode, "-c", "import meshnode.node, meshnode.server.app")
+    assert "meshnode.server.routes.runs" in loaded
+    assert (
+        loaded & {"meshnode.evaluation.datasets", "meshnode.server.run_queries", "meshnode.runs", "sqlalchemy"} == set()
+    )
 
 
 async def test_a_look_at_the_mesh_loads_no_heavy_package(meshnode: CommandLine, node: StandIn) -> None:
     loaded = await loaded_by(meshnode, "-m", "meshnode", "members")
-    assert "meshnode.cli.client" in loaded
+    assert "meshnode.cli.http_client" in loaded
     assert loaded & (HEAVY | BESIDE) == set()
 
 

@@ -8,15 +8,15 @@ import sys
 import pytest
 from click.testing import CliRunner
 
-from meshnode.cli import client
+from meshnode.cli import http_client
 from meshnode.cli.gossip import query
 from meshnode.cli.output import say_that_it_waits
 from meshnode.cli.vars import variables
 
 
 def test_where_nothing_is_there_yet_the_next_step_is_told(monkeypatch):
-    monkeypatch.setattr(client, "get", lambda *_, **__: [])
-    monkeypatch.setattr(client, "post", lambda *_, **__: {"answers": [], "asked": 1})
+    monkeypatch.setattr(http_client, "get", lambda *_, **__: [])
+    monkeypatch.setattr(http_client, "post", lambda *_, **__: {"answers": [], "asked": 1})
     assert "meshnode vars register NAME TYPE INITIAL" in CliRunner().invoke(variables, ["list"]).output
     assert CliRunner().invoke(variables, ["list", "--json"]).stdout == "[]\n"
     assert "@app.on_query('free')" in CliRunner().invoke(query, ["free"]).output
@@ -34,7 +34,7 @@ def test_a_command_that_waits_says_so_in_a_terminal(monkeypatch, is_terminal, to
 def test_examples_that_are_to_be_typed_are_asked_for():
     keyboard, terminal = os.openpty()
     os.write(keyboard, b'{"question": "a", "answer": "A"}\n\x04')
-    typing = "from meshnode.cli.data import look_at; print([*look_at(['-'], [], 'exact').examples])"
+    typing = "from meshnode.cli.dataset_options import look_at; print([*look_at(['-'], [], 'exact').examples])"
     done = subprocess.run([sys.executable, "-c", typing], stdin=terminal, capture_output=True, text=True, check=True)
     os.close(keyboard)
     os.close(terminal)

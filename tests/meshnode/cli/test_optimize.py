@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
+from meshnode.evaluation.store import open_runs
 from meshnode.optimisation.history import load_trials
-from meshnode.storage import open_runs
 from tests.meshnode.cli.command import CommandLine
-from tests.meshnode.observe.standin import StandIn
+from tests.meshnode.server.standin import StandIn
 
 APP = """
 import asyncio

@@ -7,11 +7,11 @@ from contextlib import closing
 import pytest
 
 from meshnode.cli.output_files import OutputFile, check_outputs, publish, write_result
+from meshnode.cluster.security.certificates import make_authority
+from meshnode.cluster.security.keyfile import KeyFile, make_key, save_keys
+from meshnode.core.host.ready_file import clear_ready_file, write_ready_file
 from meshnode.errors import ConfigError, MeshError
-from meshnode.host.ready_file import clear_ready_file, write_ready_file
-from meshnode.security.certificates import make_authority
-from meshnode.security.keyfile import KeyFile, make_key, save_keys
-from meshnode.storage import open_runs
+from meshnode.evaluation.store import open_runs
 
 APP = """
 import atexit, os, sys, meshnode

@@ -1,7 +1,7 @@
 """What `meshnode runs show` says of a run."""
 
 from meshnode.cli.runs import _print
-from meshnode.storage.runs import Run
+from meshnode.evaluation.store.runs import Run
 
 RUN = Run(
     run_id="r1",

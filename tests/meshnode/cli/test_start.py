@@ -20,9 +20,9 @@ from typing import Any
 import pytest
 
 from meshnode.cli import serve
-from meshnode.config import Config
+from meshnode.core.config.node import Config
+from meshnode.core.host.node_registry import is_running, running
 from meshnode.errors import MeshError
-from meshnode.host.local_nodes import is_running, running
 from tests.meshnode.cli.command import CommandLine
 from tests.ports import free_base
 

@@ -9,7 +9,7 @@ import pytest
 from meshnode.cli import vars as vars_command
 from tests.meshnode.cli.command import CommandLine
 from tests.meshnode.cli.terminal import in_a_terminal
-from tests.meshnode.observe.standin import StandIn
+from tests.meshnode.server.standin import StandIn
 
 
 async def test_a_value_may_begin_with_a_minus(meshnode: CommandLine, node: StandIn) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from meshnode import Config, Node, variables_at
-from meshnode.host import local_nodes
+from meshnode.core.host import node_registry
 from tests.meshnode.cli.command import CommandLine
 from tests.ports import free_base
 from tests.redis_server import RedisServer
@@ -18,7 +18,7 @@ from tests.redis_server import RedisServer
 @pytest.fixture
 async def mesh() -> AsyncIterator[Node]:
     async with Node(Config(name="one", port=0, gossip_profile="local", workers=0)) as node:
-        with local_nodes.registered(node.ready, node.token):
+        with node_registry.registered(node.ready, node.token):
             yield node
 
 

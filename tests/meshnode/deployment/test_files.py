@@ -16,7 +16,7 @@ import jsonschema
 import pytest
 import yaml
 
-from meshnode.config import Config
+from meshnode.core.config.node import Config
 from meshnode.errors import ConfigError
 
 FILES = Path(__file__).parents[3] / "docker"

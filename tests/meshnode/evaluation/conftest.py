@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from meshnode.evaluation import fleet
+from meshnode.evaluation.scheduler import node_tracker
 
 
 @pytest.fixture(autouse=True)
@@ -22,4 +22,4 @@ async def quiet_loop() -> AsyncIterator[None]:
 
 @pytest.fixture(autouse=True)
 def little_patience(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(fleet, "AUTO_PATIENCE_S", 0.1)
+    monkeypatch.setattr(node_tracker, "AUTO_PATIENCE_S", 0.1)

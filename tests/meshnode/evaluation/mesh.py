@@ -11,13 +11,13 @@ from typing import Any
 
 import msgspec
 
+from meshnode.core.serialization import pack, unpack
 from meshnode.errors import MeshTimeout, Overloaded, UnknownMethod, Unreachable
 from meshnode.evaluation import metrics
-from meshnode.evaluation.fields import Fields
-from meshnode.evaluation.messages import RunTask, TaskError, TaskReply
+from meshnode.evaluation.metric_arguments import Fields
 from meshnode.evaluation.results import EvaluationResult
+from meshnode.evaluation.scheduler.messages import RunTask, TaskError, TaskReply
 from meshnode.mesh import Member, MemberChange, MemberState, Mesh
-from meshnode.values import pack, unpack
 from tests import waiting
 
 Program = Callable[[dict[str, Any]], Any]

@@ -3,7 +3,7 @@
 import random
 
 from meshnode.evaluation.comparison import compare, diff_of
-from meshnode.storage.runs import Scored
+from meshnode.evaluation.store.runs import Scored
 
 
 def scored(scores, digests=None):

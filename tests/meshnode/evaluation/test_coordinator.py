@@ -12,15 +12,15 @@ from typing import Any
 import pytest
 import structlog
 
+from meshnode.core.serialization import unpack
 from meshnode.errors import (
     AppError,
     InvalidInput,
     UnknownMethod,
 )
 from meshnode.evaluation.coordinator import Evaluation, Settings, evaluate
-from meshnode.evaluation.messages import RunTask, TaskReply
 from meshnode.evaluation.results import Progress, Row
-from meshnode.values import unpack
+from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
 from tests.meshnode.evaluation.mesh import MeshStandIn, Node, as_mesh, double, examples, mesh_of, rows, until
 
 

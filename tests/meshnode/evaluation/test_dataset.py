@@ -9,9 +9,9 @@ from typing import Any
 import pandas
 import pytest
 
-from meshnode.data_files import DataFiles
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.dataset import MAX_LINE_BYTES, as_mapping, read_all, size_of
+from meshnode.evaluation.datasets import DataFiles
 
 
 def write(path: Path, data: bytes) -> Path:

@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from meshnode.core.serialization import unpack
 from meshnode.errors import (
     AppError,
     MeshTimeout,
@@ -19,12 +20,11 @@ from meshnode.errors import (
     Unreachable,
     WorkerCrashed,
 )
-from meshnode.evaluation import fleet
 from meshnode.evaluation.coordinator import Evaluation, Settings, evaluate
-from meshnode.evaluation.messages import RunTask, TaskReply
-from meshnode.evaluation.plan import Limits
-from meshnode.evaluation.single import run_program
-from meshnode.values import unpack
+from meshnode.evaluation.scheduler import node_tracker
+from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
+from meshnode.evaluation.scheduler.plan import Limits
+from meshnode.evaluation.single_call import run_program
 from tests.meshnode.evaluation.mesh import MeshStandIn, Node, as_mesh, client, double, examples, mesh_of, until
 
 
@@ -160,7 +160,7 @@ async def test_a_node_that_can_not_build_the_program_is_named_in_the_result() ->
 
 
 async def test_distributed_gives_up_when_no_peer_comes_back(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(fleet, "PATIENCE_S", 0.1)
+    monkeypatch.setattr(node_tracker, "PATIENCE_S", 0.1)
     mesh, nodes = mesh_of(1, double, delay_s=0.002)
     work = asyncio.ensure_future(evaluate(as_mesh(mesh), "qa", examples(100), distributed=True))
     await until(lambda: sum(nodes[0].seen.values()) > 10)

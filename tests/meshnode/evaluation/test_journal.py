@@ -19,15 +19,15 @@ import msgspec
 import pytest
 
 from meshnode import runs as runs_of
+from meshnode.core.serialization import pack, unpack
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.coordinator import Evaluation, Settings, evaluate
 from meshnode.evaluation.journal import RunJournal, resume_run, start_run
-from meshnode.evaluation.kept import to_kept
-from meshnode.evaluation.messages import RunTask, TaskError, TaskReply
 from meshnode.evaluation.results import EvaluationResult, Progress, Row
-from meshnode.storage import Runs, default_url, open_runs
-from meshnode.storage.runs import Finished, StorageError
-from meshnode.values import pack, unpack
+from meshnode.evaluation.scheduler.messages import RunTask, TaskError, TaskReply
+from meshnode.evaluation.store import Runs, default_url, open_runs
+from meshnode.evaluation.store.runs import Finished, StorageError
+from meshnode.evaluation.stored_row import to_kept
 from tests.meshnode.evaluation.mesh import MeshStandIn, Node, as_mesh, client, mesh_of, until
 
 ROOT = Path(__file__).parents[3]
@@ -201,8 +201,8 @@ COORDINATOR = textwrap.dedent(
     import asyncio, os, sys
     from meshnode.evaluation.coordinator import evaluate
     from meshnode.evaluation.journal import resume_run, start_run
-    from meshnode.storage import open_runs
-    from meshnode.values import pack, unpack
+    from meshnode.evaluation.store import open_runs
+    from meshnode.core.serialization import pack, unpack
     from tests.meshnode.evaluation.mesh import as_mesh, mesh_of
 
     url, run_id, asked, count, hang_from = sys.argv[1:]

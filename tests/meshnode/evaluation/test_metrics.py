@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshnode.errors import UnknownMethod
-from meshnode.evaluation.fields import Fields
+from meshnode.evaluation.metric_arguments import Fields
 from meshnode.evaluation.metrics import METRICS, choice, contains, exact, f1, find, number, score, semantic, semantic_by
 
 

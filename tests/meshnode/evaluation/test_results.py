@@ -11,9 +11,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshnode.evaluation.messages import TaskError
 from meshnode.evaluation.results import EvaluationResult, Row, percent
-from meshnode.evaluation.tally import Tally
+from meshnode.evaluation.row_aggregator import Tally
+from meshnode.evaluation.scheduler.messages import TaskError
 
 
 def test_json_is_what_the_public_surface_says() -> None:

@@ -10,9 +10,9 @@ from dataclasses import dataclass, field
 import pytest
 
 from meshnode.errors import Overloaded
-from meshnode.evaluation.capacity import Capacity
-from meshnode.evaluation.effects import Cancel, Count, Effect, Send
-from meshnode.evaluation.plan import Failure, Limits, Plan
+from meshnode.evaluation.scheduler.effects import Cancel, Count, Effect, Send
+from meshnode.evaluation.scheduler.node_capacity import Capacity
+from meshnode.evaluation.scheduler.plan import Failure, Limits, Plan
 from tests.simulation.network import Clock
 
 PLACES = 8  # in a node's line, or as many as it has slots

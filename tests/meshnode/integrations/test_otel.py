@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import meshnode
-from meshnode.spans import Span
+from meshnode.core.tracing import Span
 from tests.e2e.app import app
 
 pytest.importorskip("opentelemetry.exporter.otlp.proto.http", reason="the extra otel is not installed")

@@ -9,7 +9,7 @@ from typing import Any
 from urllib.request import Request, urlopen
 
 import meshnode
-from meshnode.door.reach import reach_here, running_here
+from meshnode.models.gateway_address import reach_here, running_here
 
 app = meshnode.App()
 

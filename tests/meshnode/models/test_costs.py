@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from meshnode.errors import InvalidInput, MeshTimeout, RemoteError
-from meshnode.models.calls import Call
+from meshnode.models.request_types import Call
 from tests.meshnode.models.stub import Stub, Way, raw, said, silence, whole
 from tests.meshnode.models.test_mesh import mesh
 

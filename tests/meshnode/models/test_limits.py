@@ -13,21 +13,21 @@ import pytest
 
 from consensus.machines.formats import NEWEST, SINCE
 from consensus.machines.ledger import NANO, NONE, Limit, Rules
-from meshnode.app import load_app
-from meshnode.config import Config
+from meshnode.core.config.node import Config
 from meshnode.errors import BudgetUsedUp, InvalidInput, RemoteError
-from meshnode.models.calls import Call, Origin, Usage
 from meshnode.models.limits.accounts import fields_of, read_budget, read_rules
-from meshnode.models.limits.ending import end
-from meshnode.models.limits.remains import Remains
+from meshnode.models.limits.remove_limit import end
 from meshnode.models.limits.service import Limits
-from meshnode.models.limits.spending import Spending, Spent, Sum
+from meshnode.models.limits.spend_checkpoint import Remains
+from meshnode.models.limits.spend_records import Spending, Spent, Sum
+from meshnode.models.request_types import Call, Origin, Usage
 from meshnode.node import Node
+from meshnode.programs.app import load_app
 from meshnode.recovery import Category, Helps
-from meshnode.replication.following import Following
-from meshnode.replication.messages import Part
-from meshnode.replication.submission import Submission
 from meshnode.runs import load, newest
+from meshnode.state.replication.feed_follower import Following
+from meshnode.state.replication.messages import Part
+from meshnode.state.replication.write_submission import Submission
 from tests.meshnode.models.stub import Stub, Way, said, talks, whole
 from tests.meshnode.models.test_mesh import mesh, until
 

@@ -13,12 +13,12 @@ from typing import Any
 import pytest
 
 import meshnode
-from meshnode.app import load_app
-from meshnode.config import Config
+from meshnode.core.config.node import Config
 from meshnode.errors import ConfigError, InvalidInput, MeshTimeout, RemoteError, UnknownMethod
 from meshnode.models import discovery
-from meshnode.models.calls import Call
+from meshnode.models.request_types import Call
 from meshnode.node import Node
+from meshnode.programs.app import load_app
 from tests.meshnode.models.stub import Stub, events, said, silence, streamed, talks, whole
 from tests.waiting import until
 

@@ -8,10 +8,10 @@ from collections.abc import Callable, Collection
 
 import pytest
 
-from channels.chance import chance
-from meshnode.models.calls import Answer, Call
-from meshnode.models.guards.retry import Patience, ask_until_answered
-from meshnode.models.guards.throttle import Throttle, with_throttle
+from channels.rng import chance
+from meshnode.models.middleware.retry import Patience, ask_until_answered
+from meshnode.models.middleware.throttle import Throttle, with_throttle
+from meshnode.models.request_types import Answer, Call
 from tests.meshnode.models.clock import run
 
 CALL = Call("small", "chat", b'{"messages":[]}')

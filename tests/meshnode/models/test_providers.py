@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 
+from meshnode.core.config.models import ModelSettings
+from meshnode.core.sse import Events, data_of
 from meshnode.errors import InvalidInput, RemoteError
-from meshnode.models.calls import Answer, Backend, Call, Form, Usage
-from meshnode.models.events import Events, data_of
+from meshnode.models.api_fallback import backend_of
 from meshnode.models.providers import provider_of
-from meshnode.models.settings import ModelSettings
-from meshnode.models.speaking import backend_of
+from meshnode.models.request_types import Answer, Backend, Call, Form, Usage
 from tests.meshnode.models.stub import (
     USAGE,
     Asked,

@@ -2,8 +2,8 @@
 
 import pytest
 
-from meshnode.models.calls import Answer, Call
-from meshnode.models.guards.redaction import with_redaction
+from meshnode.models.middleware.redaction import with_redaction
+from meshnode.models.request_types import Answer, Call
 
 KEY = b"madeUp+0123456789"
 

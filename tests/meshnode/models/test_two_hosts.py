@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import AsyncExitStack
 
-from meshnode.config import Config
+from meshnode.core.config.node import Config
 from meshnode.node import Node
 from tests.lazy import openai
 from tests.meshnode.models.stub import Asked, Stub, Write, said

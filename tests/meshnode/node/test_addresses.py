@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from meshnode.config import Config
+from meshnode.core.config.node import Config
 from meshnode.node.addresses import http_address, may_move, new_host_of
 
 

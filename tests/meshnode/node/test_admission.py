@@ -7,12 +7,12 @@ import asyncio
 import pytest
 
 import meshnode
-from meshnode.evaluation.messages import RunTask
-from meshnode.models.calls import Call
-from meshnode.models.peers import AskModel
-from meshnode.node.home import Home
-from meshnode.node.work import Work
-from meshnode.values import pack, unpack
+from meshnode.core.serialization import pack, unpack
+from meshnode.evaluation.scheduler.messages import RunTask
+from meshnode.models.remote_endpoints import AskModel
+from meshnode.models.request_types import Call
+from meshnode.node.state_backend import Home
+from meshnode.node.task_service import Work
 from tests.meshnode.models.stub import Stub, said
 from tests.meshnode.nodes import Nodes
 from tests.ports import free_base

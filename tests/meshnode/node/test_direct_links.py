@@ -15,9 +15,9 @@ from channels import outbox
 from channels.direct_handshake import TOKEN_BYTES, Ticket, dial
 from channels.router import Router
 from meshnode.node.direct_links import LinkNegotiator
-from meshnode.replication.messages import Locate
+from meshnode.state.replication.messages import Locate
+from tests.meshnode.cluster.security.conftest import new_key_file
 from tests.meshnode.nodes import Nodes
-from tests.meshnode.security.conftest import new_key_file
 from tests.waiting import until
 
 

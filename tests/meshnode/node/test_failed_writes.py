@@ -7,12 +7,12 @@ import subprocess
 import pytest
 
 from meshnode.cli.doctor import _part
-from meshnode.controllers.book import Book, Decision
-from meshnode.host import failed_writes
-from meshnode.models.calls import Origin, Usage
-from meshnode.models.limits.spending import Spending
+from meshnode.core.host import failed_writes
+from meshnode.evaluation.store import buffered_writer
+from meshnode.models.limits.spend_records import Spending
+from meshnode.models.request_types import Origin, Usage
+from meshnode.node.controllers.decision_log import Book, Decision
 from meshnode.runs import load, newest
-from meshnode.storage import autosave
 from tests.e2e.app import app
 from tests.waiting import until
 
@@ -77,7 +77,7 @@ async def test_runs_survive_a_full_disk(disk, nodes, monkeypatch, scheme):
 
 
 async def test_spend_decisions_and_peers_survive_a_full_disk(disk, nodes, monkeypatch):
-    monkeypatch.setattr("meshnode.membership.service._KEEP_PEERS_S", 0.05)
+    monkeypatch.setattr("meshnode.cluster.membership.service._KEEP_PEERS_S", 0.05)
     node = await nodes.start("one", data_dir=disk)
     filler = fill(disk)
     assert "is full" in node.health()["storage"]["problem"]
@@ -112,7 +112,7 @@ async def test_an_optimisation_is_written_by_the_last_retry_at_shutdown(obstacle
 
 
 async def test_a_run_that_overflows_the_buffer_is_stored_as_stopped(obstacle, nodes, monkeypatch):
-    monkeypatch.setattr(autosave, "MAX_BUFFERED_BYTES", 1)
+    monkeypatch.setattr(buffered_writer, "MAX_BUFFERED_BYTES", 1)
     node = await nodes.start("one", app=app, workers=1)
     assert "retry buffer is full" in (await node.evaluate("reverse", DATA)).save_error
     await recover(node, obstacle)
@@ -122,7 +122,7 @@ async def test_a_run_that_overflows_the_buffer_is_stored_as_stopped(obstacle, no
 async def test_a_failed_snapshot_is_reported_until_one_succeeds(disk, nodes, monkeypatch):
     node = await nodes.start("one", data_dir=disk)
     await node.variables.register("n", int, 0)
-    monkeypatch.setattr("meshnode.replication.replica.SNAPSHOT_EVERY", 1)
+    monkeypatch.setattr("meshnode.state.replication.replica.SNAPSHOT_EVERY", 1)
     filler = fill(disk)
     await node.variables.set("n", 1)  # the log's segment is preallocated
     await until(lambda: "a Raft snapshot" in node.health()["storage"]["unwritten"], "the snapshot to fail")

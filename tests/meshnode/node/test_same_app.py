@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 import meshnode
-from meshnode.app import load_app
-from meshnode.evaluation.candidates import versions_of
-from meshnode.reloading import Reload
+from meshnode.evaluation.scheduler.eligible_nodes import versions_of
+from meshnode.programs.app import load_app
+from meshnode.workers.deploy.reload import Reload
 from tests.waiting import until
 
 APP = """

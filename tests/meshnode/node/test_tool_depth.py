@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 import meshnode
-from meshnode.tasks.asking import MAX_TOOL_DEPTH, tool_depth
+from meshnode.core.task_context import MAX_TOOL_DEPTH, tool_depth
 
 SETTINGS: dict[str, Any] = {"port": 0, "http": False, "gossip_profile": "local"}
 

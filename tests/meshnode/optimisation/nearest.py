@@ -7,9 +7,9 @@ from typing import Any
 
 import msgspec
 
+from meshnode.core.serialization import pack, unpack
 from meshnode.errors import InvalidInput
-from meshnode.evaluation.messages import RunTask, TaskReply
-from meshnode.values import pack, unpack
+from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
 from tests.meshnode.evaluation.mesh import MeshStandIn, Node, client
 
 

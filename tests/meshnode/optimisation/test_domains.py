@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from meshnode.errors import InvalidInput
-from meshnode.optimisation.space import OneOf, Range, domains
+from meshnode.optimisation.search_space import OneOf, Range, domains
 
 DESCRIBED: list[dict[str, Any]] = [
     {"name": "style", "type": "choice", "choices": ["plain", "rich"]},

@@ -8,15 +8,15 @@ from typing import Any
 import pytest
 
 from meshnode.errors import AppError, InvalidInput, MeshError, UnknownMethod
-from meshnode.evaluation.messages import RunTask, TaskReply
+from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
+from meshnode.evaluation.store import open_runs
 from meshnode.optimisation.history import load_trials
 from meshnode.optimisation.optimizer import optimize
-from meshnode.optimisation.pace import Pace
+from meshnode.optimisation.rate_limiter import Pace
 from meshnode.optimisation.results import OptimisationResult
-from meshnode.optimisation.space import Range, domains
-from meshnode.program_state import TAKES_NONE
-from meshnode.storage import open_runs
-from meshnode.tasks.result import TaskError
+from meshnode.optimisation.search_space import Range, domains
+from meshnode.programs.state_validation import TAKES_NONE
+from meshnode.programs.tasks.result import TaskError
 from tests.meshnode.evaluation.mesh import as_mesh
 from tests.meshnode.optimisation.nearest import Program, examples, mesh_with
 

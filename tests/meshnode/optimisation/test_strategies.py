@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from meshnode.errors import AppError, InvalidInput
-from meshnode.optimisation import registry, variation
-from meshnode.optimisation.space import Candidate, OneOf, Range, Space, Trial, best_of, digest, domains
+from meshnode.optimisation import mutation, registry
+from meshnode.optimisation.search_space import Candidate, OneOf, Range, Space, Trial, best_of, digest, domains
 from tests.meshnode.optimisation.nearest import examples
 
 SPACE = Space(
@@ -55,9 +55,9 @@ def play(name: str, seed: int, rounds: int = 6, **options: Any) -> list[Trial]:
 @pytest.mark.parametrize("seed", range(20))
 def test_drawn_changed_and_crossed_states_stay_within_the_space(seed: int) -> None:
     rng = random.Random(seed)
-    first, second = variation.draw(SPACE, rng), variation.draw(SPACE, rng)
+    first, second = mutation.draw(SPACE, rng), mutation.draw(SPACE, rng)
     for _ in range(30):
-        child = variation.mutate(variation.cross(first, second, SPACE, rng), SPACE, rng)
+        child = mutation.mutate(mutation.cross(first, second, SPACE, rng), SPACE, rng)
         for state in (first, second, child):
             assert_within(state)
         first, second = second, child
@@ -65,9 +65,9 @@ def test_drawn_changed_and_crossed_states_stay_within_the_space(seed: int) -> No
 
 def test_a_mutation_changes_one_part_only() -> None:
     rng = random.Random(1)
-    state = variation.draw(SPACE, rng)
+    state = mutation.draw(SPACE, rng)
     for _ in range(50):
-        changed = variation.mutate(state, SPACE, rng)
+        changed = mutation.mutate(state, SPACE, rng)
         assert sum(changed[part] != state[part] for part in state) <= 1
 
 

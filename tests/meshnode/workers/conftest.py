@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from meshnode.app import load_app
+from meshnode.core.serialization import pack, unpack
 from meshnode.errors import MeshTimeout
-from meshnode.tasks.result import TaskReply
-from meshnode.values import pack, unpack
+from meshnode.programs.app import load_app
+from meshnode.programs.tasks.result import TaskReply
 from meshnode.workers.pool import Limits, ThreadPool, WorkerPool
 from meshnode.workers.protocol import Task
 from tests.meshnode.workers.crowd import app

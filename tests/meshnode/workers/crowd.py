@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import meshnode
-from meshnode.tasks.asking import tool_depth
+from meshnode.core.task_context import tool_depth
 
 app = meshnode.App()
 style = app.variable("style", str, "plain")

@@ -11,10 +11,10 @@ import numpy
 import pytest
 
 import meshnode
-from meshnode.copies.built import LARGE
 from meshnode.errors import AppError
+from meshnode.programs.isolation.program_copies import LARGE
+from meshnode.workers.program_builder import Programs
 from meshnode.workers.program_session import ProgramSession, Tools
-from meshnode.workers.programs import Programs
 
 app = meshnode.App()
 SESSION = ProgramSession("s", "caller", 1, MappingProxyType({}), Tools(lambda name, args: None))
@@ -99,9 +99,9 @@ def test_a_program_that_may_keep_what_it_changes_does() -> None:
 
 
 def test_an_index_that_each_state_builds_is_in_memory_once() -> None:
-    from meshnode.copies import arrays
+    from meshnode.programs.isolation import copy_on_write_arrays
 
     programs = Programs(app)
     built = [programs.build("stated", b'{"n": %d}' % number) for number in range(3)]
     assert all(program.call({"text": "x"}, SESSION) for program in built)
-    assert sum(known._shape == (LARGE,) for known in arrays._known.values()) == 1
+    assert sum(known._shape == (LARGE,) for known in copy_on_write_arrays._known.values()) == 1

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from meshnode.errors import MeshTimeout, WorkerCrashed
-from meshnode.tasks.result import TaskReply
+from meshnode.programs.tasks.result import TaskReply
 from meshnode.workers.pool import WorkerPool
 from tests.meshnode.workers.conftest import answer, task
 from tests.waiting import until

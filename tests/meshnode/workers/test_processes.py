@@ -20,9 +20,9 @@ import psutil
 import pytest
 import zmq
 
-from meshnode.app import App, load_app
+from meshnode.core.serialization import unpack
 from meshnode.errors import AppError, MeshTimeout, WorkerCrashed
-from meshnode.values import unpack
+from meshnode.programs.app import App, load_app
 from meshnode.workers.hosts import ThreadHost
 from meshnode.workers.pool import Limits, WorkerPool
 from meshnode.workers.process_host import ProcessHost
@@ -100,9 +100,9 @@ def asked_often(monkeypatch: pytest.MonkeyPatch) -> None:
 
     One that is not given the processor is not silent to the pool, which looks at what the kernel says of it.
     """
-    monkeypatch.setattr("meshnode.workers.staff.PING_S", 0.1)
-    monkeypatch.setattr("meshnode.workers.watch.LOOK_S", 0.02)
-    monkeypatch.setattr("meshnode.workers.watch.CALM_S", 0.02)
+    monkeypatch.setattr("meshnode.workers.supervisor.PING_S", 0.1)
+    monkeypatch.setattr("meshnode.workers.health_timer.LOOK_S", 0.02)
+    monkeypatch.setattr("meshnode.workers.health_timer.CALM_S", 0.02)
 
 
 @pytest.mark.usefixtures("asked_often")
@@ -290,8 +290,8 @@ async def test_an_import_that_never_ends_is_an_error(tmp_path: Path) -> None:
 
 async def test_a_crash_loop_meets_its_limit_and_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     reports: list[str] = []
-    monkeypatch.setattr("meshnode.workers.staff.BACKOFF_S", 0.01)
-    monkeypatch.setattr("meshnode.workers.staff.CRASH_LOOP", 3)
+    monkeypatch.setattr("meshnode.workers.supervisor.BACKOFF_S", 0.01)
+    monkeypatch.setattr("meshnode.workers.supervisor.CRASH_LOOP", 3)
     text = f"{APP % 1}\nif Path(__file__).with_name('break').exists(): os._exit(5)\n"
     async with own_pool(text, tmp_path, monkeypatch, on_crash_loop=reports.append) as pool:
         await pool.start()
@@ -398,5 +398,5 @@ async def test_a_worker_process_imports_little(tmp_path: Path, monkeypatch: pyte
     assert not {
         name
         for name in loaded
-        if name.startswith(("meshnode.node", "meshnode.runtime", "meshnode.cli", "meshnode.config"))
+        if name.startswith(("meshnode.node", "meshnode.core.runtime", "meshnode.cli", "meshnode.core.config.node"))
     }

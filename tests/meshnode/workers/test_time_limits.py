@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from meshnode.app import App
 from meshnode.errors import AppError, MeshTimeout
+from meshnode.programs.app import App
 from meshnode.workers.pool import WorkerPool
 from tests.meshnode.workers.conftest import answer, task
 

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
+from meshnode.core.serialization import pack, unpack
 from meshnode.errors import AppError
-from meshnode.tasks.result import TaskReply
-from meshnode.values import pack, unpack
+from meshnode.programs.tasks.result import TaskReply
 from meshnode.workers.pool import ThreadPool, WorkerPool
 from meshnode.workers.protocol import Task
 from tests.meshnode.workers.conftest import LIMITS, answer, task

@@ -10,14 +10,14 @@ import math
 import random
 from dataclasses import dataclass, field
 
-from meshnode.controllers.book import Book
-from meshnode.controllers.choice import Choice, fact, spent
-from meshnode.controllers.demand import Demand
-from meshnode.controllers.engine import Engine
-from meshnode.controllers.knobs import Knob
-from meshnode.controllers.proposals import Value
-from meshnode.controllers.settings import Settings
-from meshnode.controllers.workers import BUSY, PACE, THREADS, WAITING, Workers
+from meshnode.core.config.controllers import Settings
+from meshnode.node.controllers.decision_log import Book
+from meshnode.node.controllers.demand_forecast import Demand
+from meshnode.node.controllers.engine import Engine
+from meshnode.node.controllers.model_choice import Choice, fact, spent
+from meshnode.node.controllers.parameters import Knob
+from meshnode.node.controllers.proposals import Value
+from meshnode.node.controllers.worker_count import BUSY, PACE, THREADS, WAITING, Workers
 
 STEP_S = 60.0
 DAY_S = 86_400.0

@@ -8,7 +8,7 @@ import pytest
 
 from consensus.machines import ledger
 from consensus.machines.ledger import Ledger, Limit, Rules
-from meshnode.models.limits.days import Days
+from meshnode.models.limits.budget_calendar import Days
 from meshnode.models.limits.shares import Charge, Shares, _Purse, _Share
 from tests.simulation.ledger import world
 from tests.simulation.ledger.world import World

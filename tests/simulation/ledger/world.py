@@ -1,9 +1,9 @@
 """A mesh that shares limits, in virtual time: production's ledger and shares, around a log whose leaders come and go.
 
-Leaders tell the log's time as `meshnode.replication.replica` does. Nodes have clocks of their own, and ask through a
-network that is slow, loses requests or answers, or brings them seconds later; they are cut off, die, and begin anew,
-most of them with what they had on their disks. The people's clock of one node is wrong by days, and is set to others;
-midnight is after 90 s. What nodes let pass is noted, with the world's own time, and judged by `broken`.
+Leaders tell the log's time as `meshnode.state.replication.replica` does. Nodes have clocks of their own, and ask
+through a network that is slow, loses requests or answers, or brings them seconds later; they are cut off, die, and
+begin anew, most of them with what they had on their disks. The people's clock of one node is wrong by days, and is set
+to others; midnight is after 90 s. What nodes let pass is noted, with the world's own time, and judged by `broken`.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import random
 from itertools import count
 
 from consensus.machines.ledger import Ledger, Limit, Rules, Take, Taken
-from meshnode.models.limits.days import DAY_S, Days, period_of
+from meshnode.models.limits.budget_calendar import DAY_S, Days, period_of
 from meshnode.models.limits.shares import Charge, Shares
 
 ADVANCE_S = 0.1

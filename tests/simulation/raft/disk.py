@@ -2,7 +2,7 @@
 
 What is written when, what it is reduced to, and how it is read back is production's: `Order`, `Buffer`, `Recovered`.
 Ours are the delays, and the crash: a write under way comes out of it whole or not at all. (That its bytes can be torn,
-and how that is told from damage, is tried in tests/meshnode/persistence.)
+and how that is told from damage, is tried in tests/meshnode/state/wal.)
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from consensus.raft import Configuration, HardState, Snapshot, Stored
 from consensus.raft.effects import StoreChunk
 from consensus.raft.messages import CONFIGURATION, configuration_of
 from consensus.raft.messages import Entry as CoreEntry
-from meshnode.persistence import format as frames
-from meshnode.persistence.buffer import Buffer
-from meshnode.persistence.format import Batch, Entry
-from meshnode.persistence.order import Order, Told
-from meshnode.persistence.raft_store import stored_of
-from meshnode.persistence.recovery import Recovered
+from meshnode.state.wal import format as frames
+from meshnode.state.wal.format import Batch, Entry
+from meshnode.state.wal.raft_store import stored_of
+from meshnode.state.wal.recovery import Recovered
+from meshnode.state.wal.write_buffer import Buffer
+from meshnode.state.wal.write_ordering import Order, Told
 
 Later = Callable[[float, Callable[[], None]], None]
 QUICK_S = (0.0002, 0.003)

@@ -23,8 +23,8 @@ from consensus.raft.effects import (
     StoreChunk,
 )
 from consensus.raft.messages import Message
-from meshnode.replication.batches import Batch, Batches
-from meshnode.replication.messages import LOST, UNKNOWN
+from meshnode.state.replication.messages import LOST, UNKNOWN
+from meshnode.state.replication.proposal_batches import Batch, Batches
 from tests.simulation.raft.disk import Disk
 from tests.simulation.raft.invariants import check
 from tests.simulation.raft.machine import Registers

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from consensus.raft.effects import Role
-from meshnode.replication.batches import Batch
+from meshnode.state.replication.proposal_batches import Batch
 from tests.simulation.network import Faults
 
 if TYPE_CHECKING:

@@ -14,6 +14,7 @@ from consensus.raft import (
     client_sessions,
     commit,
     configuration,
+    deferred_followers,
     election,
     follower,
     leader,
@@ -23,15 +24,14 @@ from consensus.raft import (
     node,
     reads,
     replication,
-    reserve,
     roles,
 )
 from consensus.raft.configuration import Configuration
 from consensus.raft.effects import ReadReady
 from consensus.raft.messages import HardState
 from consensus.raft.state import Durability, State, Stored, load
-from meshnode.persistence import recovery
-from meshnode.persistence.format import Batch
+from meshnode.state.wal import recovery
+from meshnode.state.wal.format import Batch
 from tests.simulation.raft.world import Aim, World
 
 Patch = pytest.MonkeyPatch
@@ -183,7 +183,7 @@ def take_the_term_from_the_log_alone(patch: Patch) -> None:
 
 
 def forget_the_reserve(patch: Patch) -> None:
-    patch.setattr(reserve, "spread", lambda _: None)
+    patch.setattr(deferred_followers, "spread", lambda _: None)
 
 
 # What a test aims at, where a random history seldom comes to what a rule is for. Beside each: of how many histories it

@@ -16,10 +16,10 @@ from consensus.raft.effects import LoadChunk, Persist, Restore, StoreChunk
 from consensus.raft.messages import HardState
 from meshnode.errors import MeshTimeout, Unreachable
 from meshnode.mesh import Caller, Member, MemberChange, MemberState
-from meshnode.persistence.repair import new_life
-from meshnode.replication.messages import RAFT, REACHED, SUBMIT, SUBMITTED
-from meshnode.replication.service import Replication
-from meshnode.variables import Variables
+from meshnode.state.replication.messages import RAFT, REACHED, SUBMIT, SUBMITTED
+from meshnode.state.replication.service import Replication
+from meshnode.state.variables import Variables
+from meshnode.state.wal.repair import new_life
 from tests.simulation.raft.disk import Disk
 
 DEAD_S = 3.0  # how long gossip takes to tell that somebody is gone

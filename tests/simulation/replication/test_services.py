@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from meshnode.errors import MeshError
-from meshnode.replication import restart, service, submission
-from meshnode.replication.reading import Barriers
-from meshnode.replication.standing import Standing
+from meshnode.state.replication import restart, service, write_submission
+from meshnode.state.replication.linearizable_reads import Barriers
+from meshnode.state.replication.replica_status import Standing
 from tests.simulation.replication.world import live_through
 
 SEEDS = max(3, int(os.environ.get("SEEDS", "0")) // 50)  # each takes as long as fifty of the core alone
@@ -35,12 +35,12 @@ def never_ask_whether_one_was_replaced(patch: Patch) -> None:
 
 
 def look_for_a_leader_though_nobody_waits(patch: Patch) -> None:
-    def prepared(self: submission.Submission[Any, Any], task: asyncio.Task[None]) -> None:
+    def prepared(self: write_submission.Submission[Any, Any], task: asyncio.Task[None]) -> None:
         self._finding = None
         if not task.cancelled() and self._queue:
             self._soon()
 
-    patch.setattr(submission.Submission, "_prepared", prepared)
+    patch.setattr(write_submission.Submission, "_prepared", prepared)
 
 
 def read_without_asking_anybody(patch: Patch) -> None:

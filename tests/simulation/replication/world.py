@@ -17,11 +17,11 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-from channels.chance import chance
+from channels.rng import chance
 from consensus.machines.ledger import Limit, Rules
 from meshnode.errors import Closed, NoLeader, OutcomeUnknown
-from meshnode.replication import replica, service
-from meshnode.variables import Watch
+from meshnode.state.replication import replica, service
+from meshnode.state.variables import Watch
 from tests.simulation.raft.checker import Operation, is_linearizable
 from tests.simulation.raft.invariants import check
 from tests.simulation.replication.loop import VirtualLoop, run

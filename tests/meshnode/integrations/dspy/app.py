@@ -12,7 +12,7 @@ import dspy
 from pydantic import BaseModel
 
 import meshnode
-from meshnode.declarations import variables_here
+from meshnode.state.variable_declarations import variables_here
 from tests.meshnode.integrations.dspy.drawn import Drawn
 
 app = meshnode.App()

@@ -21,7 +21,7 @@ os.environ["LITELLM_LOCAL_MODEL_COST_MAP"] = "true"
 import dspy
 
 import meshnode
-from meshnode.integrations.dspy.forwards import LIMITS, Forwards
+from meshnode.integrations.dspy.forward_scheduler import LIMITS, Forwards
 from tests.e2e.conftest import ROOT, Cluster, RunningNode
 from tests.meshnode.integrations.dspy.model import Model
 from tests.ports import HOST, free_base

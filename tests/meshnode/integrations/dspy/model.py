@@ -10,9 +10,9 @@ from collections import Counter
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
-from meshnode.lm import nearest, prompts
-from meshnode.lm.prompts import Message
-from meshnode.models.translation import responses
+from meshnode.models.embedded import nearest_neighbour, prompt_parsing
+from meshnode.models.embedded.prompt_parsing import Message
+from meshnode.models.translation import responses_to_chat
 
 
 class Model:
@@ -44,7 +44,7 @@ class Model:
             def _answer(self) -> None:
                 body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
                 if self.path.endswith("/responses"):  # as DSPy asks since 3.5
-                    said = responses.from_chat(model.answer(responses.to_chat(body)))
+                    said = responses_to_chat.from_chat(model.answer(responses_to_chat.to_chat(body)))
                 else:
                     said = model.answer(body)
                 text = json.dumps(said).encode()
@@ -89,7 +89,7 @@ class Model:
 
 
 def _say(messages: list[Message]) -> str:
-    prompt = prompts.read(messages)
+    prompt = prompt_parsing.read(messages)
     whole = "\n".join(message.text for message in messages)
     digest = hashlib.sha256(whole.encode()).hexdigest()[:8]
     if prompt.form == "plain":
@@ -97,8 +97,8 @@ def _say(messages: list[Message]) -> str:
     known = {"answer", "reasoning", "plan", "query", "kind"}
     if not set(prompt.defaults) <= known:
         values = dict.fromkeys(prompt.defaults, f"Say what it is, variant {digest}")
-        return prompts.write(prompt, values, f"because of {digest}")
-    text = nearest.answer(messages)
+        return prompt_parsing.write(prompt, values, f"because of {digest}")
+    text = nearest_neighbour.answer(messages)
     if "unknown" in text and "variant" in whole and int(digest, 16) % 3 == 0:
         return text.replace("unknown", "json")
     return text

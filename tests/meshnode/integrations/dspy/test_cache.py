@@ -13,13 +13,13 @@ from dspy.clients.cache import Cache
 from dspy.clients.call_result import CACHE_FORMAT
 
 import meshnode
-from meshnode.evaluation.messages import RunTask
+from meshnode.core.serialization import pack, unpack
+from meshnode.evaluation.scheduler.messages import RunTask
 from meshnode.integrations.dspy import cache
 from meshnode.integrations.dspy.cache import MeshCache, Refused, decode, encode
-from meshnode.integrations.dspy.sharing import share_in_worker
+from meshnode.integrations.dspy.cache_setup import share_in_worker
 from meshnode.integrations.dspy.worker import adapt
-from meshnode.lm_cache import DOOR_VARIABLE
-from meshnode.values import pack, unpack
+from meshnode.models.cache import DOOR_VARIABLE
 from tests.e2e.conftest import Cluster
 from tests.meshnode.integrations.dspy import app as programs
 from tests.meshnode.integrations.dspy.conftest import a_model, told_by

@@ -13,11 +13,11 @@ import dspy
 import pytest
 
 import meshnode
-from meshnode.demos import RoundProgress, of_proof
-from meshnode.demos.task import BOOTSTRAP, BOOTSTRAPPED, TRACED
 from meshnode.integrations.dspy import demos as on_a_worker
 from meshnode.integrations.dspy.worker import Served, adapt
-from meshnode.lm_cache import TAG
+from meshnode.models.cache import TAG
+from meshnode.optimisation.demos import RoundProgress, of_proof
+from meshnode.optimisation.demos.round_spec import BOOTSTRAP, BOOTSTRAPPED, TRACED
 from tests.e2e.conftest import Cluster
 from tests.meshnode.integrations.dspy.app import app, said_something
 from tests.meshnode.integrations.dspy.conftest import a_model, all_at_work, exact, examples, launch_node

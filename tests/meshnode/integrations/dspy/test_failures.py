@@ -8,9 +8,9 @@ import dspy
 import pytest
 
 import meshnode
+from meshnode.core.serialization import pack, unpack
 from meshnode.errors import RemoteError
 from meshnode.integrations.dspy.failures import describe, is_trouble, place_of, rebuild
-from meshnode.values import pack, unpack
 from tests.meshnode.integrations.dspy.conftest import a_model
 from tests.meshnode.integrations.dspy.model import Model
 

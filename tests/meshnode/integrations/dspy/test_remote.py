@@ -14,13 +14,13 @@ import dspy
 import pytest
 
 import meshnode
+from meshnode.core.serialization import pack
 from meshnode.errors import AppError, InvalidInput, RemoteError
-from meshnode.evaluation.messages import TaskReply
+from meshnode.evaluation.scheduler.messages import TaskReply
 from meshnode.integrations.dspy import codec, failures, is_remote
-from meshnode.integrations.dspy.forwards import Forwards
+from meshnode.integrations.dspy.forward_scheduler import Forwards
 from meshnode.integrations.dspy.worker import REPLY
 from meshnode.runs import load
-from meshnode.values import pack
 from tests.e2e.conftest import Cluster
 from tests.meshnode.integrations.dspy import app as programs
 from tests.meshnode.integrations.dspy.conftest import THOUGHTS, a_model, all_at_work, examples

@@ -16,7 +16,7 @@ from meshnode.integrations.dspy.codec import TAG, NotCarried, decode, encode
 from meshnode.integrations.dspy.signatures import signature_as_data, signature_from_data
 from meshnode.integrations.dspy.structure import classes_of, named_predictors
 from meshnode.integrations.dspy.worker import CALL, REPLY, Served
-from meshnode.workers.programs import Programs
+from meshnode.workers.program_builder import Programs
 from tests.meshnode.integrations.dspy import app as programs
 
 LM = {"model": "openai/tiny", "type": "chat", "cache": False, "kwargs": {}}

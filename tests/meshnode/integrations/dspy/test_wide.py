@@ -19,7 +19,7 @@ from click.testing import CliRunner
 
 import meshnode
 from meshnode.cli.runs import runs
-from meshnode.observe import kept_answers
+from meshnode.server import run_queries
 from tests.e2e.conftest import ROOT, Cluster
 from tests.meshnode.integrations.dspy.app import app
 from tests.meshnode.integrations.dspy.conftest import a_model, exact, examples
@@ -231,8 +231,8 @@ def test_every_runs_command_and_route_reads_a_named_run(
     assert json.loads(output("show monday --rows --json"))[0]["prediction"] == prediction
     assert "no scores" in output("diff monday monday")
     query = {"run": "monday", "other": "monday", "at": "0", "text": "named runs"}
-    assert [model["answered"] for model in kept_answers.describe(query)["models"]] == [2]
-    assert "list named runs" in kept_answers.rows(query)[0]["input"]
-    assert len(kept_answers.rows({**query, "whole": "1"})[0]["steps"]) == 2
-    assert kept_answers.search(query)["index"] == kept_answers.scores(query)["index"] == [0]
-    assert "metric" in kept_answers.beside(query)["apart"]
+    assert [model["answered"] for model in run_queries.describe(query)["models"]] == [2]
+    assert "list named runs" in run_queries.rows(query)[0]["input"]
+    assert len(run_queries.rows({**query, "whole": "1"})[0]["steps"]) == 2
+    assert run_queries.search(query)["index"] == run_queries.scores(query)["index"] == [0]
+    assert "metric" in run_queries.beside(query)["apart"]

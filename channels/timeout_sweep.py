@@ -1,0 +1,119 @@
+"""Time on one channel: whenever the alarm rings, who waits is looked at.
+
+While something waits, a sweep every 25 ms finds what is past its deadline, was cancelled, or is due to be tried again;
+with nothing waiting there is no timer. A stream that lasts for hours is no reason to look that often: while only
+streams and work for others go on, the sweep comes when the first of them ends. Housekeeping once a second closes idle
+links and tells subscriptions, as long as there are any.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+from channels.coarse_timer import Alarm
+from channels.direct_link_pool import DirectLinkPool
+from channels.envelope import Cancel
+from channels.errors import Fault
+from channels.link_events import Links
+from channels.peers import Peer, Peers
+from channels.pending_requests import Asked
+from channels.request_handling import Service
+from channels.sending import Sending
+from channels.spec import Timing
+from channels.timer_alignment import next_beat
+from channels.topics import Topics
+from channels.transport import ChannelName
+
+LATER_S = 1.0
+
+
+class Sweep:
+    """What one channel does as time passes."""
+
+    def __init__(
+        self,
+        name: ChannelName,
+        timing: Timing,
+        alarm: Alarm,
+        peers: Peers,
+        sending: Sending,
+        topics: Topics,
+        asked: Asked,
+        service: Service,
+        links: Links,
+        direct_links: DirectLinkPool,
+    ) -> None:
+        self._name = name
+        self._timing = timing
+        self._peers = peers
+        self._sending = sending
+        self._topics = topics
+        self._asked = asked
+        self._service = service
+        self._links = links
+        self._direct_links = direct_links
+        self._alarm = alarm
+        alarm.ring = self._sweep
+        self._loop = asyncio.get_running_loop()
+        self._housekeeping: asyncio.TimerHandle | None = None
+        peers.woken = self._keep_house_later
+
+    def stop(self) -> None:
+        """No more timers."""
+        self._peers.woken = lambda: None
+        if self._housekeeping is not None:
+            self._housekeeping.cancel()
+        self._alarm.close()
+
+    def _keep_house_later(self) -> None:
+        if self._housekeeping is None:
+            self._housekeeping = self._loop.call_at(
+                next_beat(self._loop, self._timing.housekeeping_s), self._keep_house
+            )
+
+    def _sweep(self) -> None:
+        now, delivery = time.monotonic(), self._sending.delivery
+        for call_id, peer, was_cancelled in self._asked.over(now):
+            self._stop_waiting(call_id, peer, cancelled=was_cancelled)
+        self._service.sweep(now)
+        self._peers.sweep(now)
+        busy = bool(self._asked.calls)
+        for peer in self._peers.awake():
+            waits = bool(peer.outbox)
+            if delivery is not None and delivery.sweep(peer, now):
+                waits = True
+            if waits and peer.path is None:
+                self._peers.open(peer, now)
+            busy = busy or waits or peer.opening is not None or peer.blocked
+        self._sending.unblock()
+        if busy:
+            self._alarm.set()
+            return
+        ends = [one.deadline for waiting in (self._asked.streams, self._service.works) for one in waiting.values()]
+        if ends:
+            self._alarm.set_later(min(min(ends) - now, LATER_S))
+
+    def _stop_waiting(self, call_id: int, peer: Peer, *, cancelled: bool) -> None:
+        """Nobody waits for a call any more: it was cancelled, or its time is up; tell the peer to stop working."""
+        self._sending.chunks.abandon(peer, call_id)
+        if cancelled:
+            self._asked.fail(peer, call_id, None)
+        else:
+            never_seen = peer.path is None and not peer.epoch
+            code, what = ("unreachable", "no link to") if never_seen else ("deadline_exceeded", "no reply from")
+            self._asked.fail(peer, call_id, Fault(code, f"{what} {peer.id} on {self._name} in the time given"))
+        if peer.path is not None:
+            self._sending.post(peer, Cancel(call_id), 0)
+
+    def _keep_house(self) -> None:
+        now = time.monotonic()
+        self._housekeeping = None
+        needed = self._peers.keep_house(now)
+        self._direct_links.sweep(now)
+        self._service.widen()
+        if self._topics.wanted():
+            self._links.tell_subscriptions(now - self._timing.refresh_s)
+            needed = True
+        if needed:
+            self._keep_house_later()

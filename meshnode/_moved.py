@@ -1,0 +1,81 @@
+"""Keeps the public import paths of earlier releases working.
+
+An old path yields the same module object as the new one, so `isinstance` and monkeypatching work through either. Type
+checkers do not see these aliases; new code uses the new paths.
+"""
+
+from __future__ import annotations
+
+import sys
+from importlib import import_module
+from importlib.machinery import ModuleSpec
+from importlib.util import find_spec
+from types import ModuleType
+
+#: Old path to new path, both below `meshnode`. A package's row also covers the submodules that kept their names.
+MOVED = {
+    "app": "programs.app",
+    "blocking": "node.blocking_client",
+    "blocking_state": "state.blocking_api",
+    "carried": "core.user_types",
+    "config": "core.config.node",
+    "data_files": "evaluation.datasets",
+    "declarations": "state.variable_declarations",
+    "demos": "optimisation.demos",
+    "door": "server.gateway",
+    "door.reach": "models.gateway_address",
+    "ecosystems": "workers.ecosystems",
+    "ecosystems.blocking": "workers.ecosystems.blocking_api",
+    "host": "core.host",
+    "host.local_nodes": "core.host.node_registry",
+    "lm": "models.embedded",
+    "lm.usage": "usage",
+    "models.asking": "models.python_api",
+    "models.blocking": "models.blocking_api",
+    "models.calls": "models.request_types",
+    "models.settings": "core.config.models",
+    "models.worker": "models.worker_client",
+    "observe": "server",
+    "observe.logs": "core.logs",
+    "optimisation.space": "optimisation.search_space",
+    "progress": "optimisation.progress_display",
+    "replication": "state.replication",
+    "roles": "programs.roles",
+    "sessions": "state.sessions",
+    "standalone": "node.standalone_variables",
+    "storage": "evaluation.store",
+    "tools": "programs.tools",
+    "values": "core.serialization",
+    "variables": "state.variables",
+    "watching": "state.watch",
+}
+
+
+def current_path(name: str) -> str | None:
+    """Return the current path of a module that has moved, or None for any other module."""
+    root, _, path = name.partition(".")
+    if root != "meshnode":
+        return None
+    if path in MOVED:
+        return f"meshnode.{MOVED[path]}"
+    package, _, child = path.partition(".")
+    return f"meshnode.{MOVED[package]}.{child}" if package in MOVED else None
+
+
+class MovedModules:
+    """The import finder and loader for old paths."""
+
+    def find_spec(self, name: str, _path: object = None, _target: object = None, /) -> ModuleSpec | None:
+        """Claim an old path whose module still exists."""
+        current = current_path(name)
+        if current is None or find_spec(current) is None:
+            return None
+        return ModuleSpec(name, self, loader_state=current)  # type: ignore[arg-type]  # importlib.abc is slow to import
+
+    def create_module(self, _spec: ModuleSpec) -> None:
+        """Let Python create the placeholder that `exec_module` replaces."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        """Register the real module under the old path."""
+        assert module.__spec__ is not None
+        sys.modules[module.__name__] = import_module(module.__spec__.loader_state)

@@ -1,0 +1,33 @@
+"""page: where a node's live page is."""
+
+from __future__ import annotations
+
+import click
+
+from meshnode.cli.options import node_option
+
+
+@click.command()
+@node_option
+@click.option(
+    "--token",
+    "show_token",
+    is_flag=True,
+    help="Print the node's token, too. The page asks for it before it changes something.",
+)
+@click.option("--open", "in_browser", is_flag=True, help="Open the page in the browser.")
+def page(node: str | None, show_token: bool, in_browser: bool) -> None:
+    """Print the address of a node's live page."""
+    from meshnode.cli.output import print_line
+    from meshnode.core.host.node_registry import find_any
+    from meshnode.errors import MeshError
+
+    found = find_any(node)
+    address = f"http://{found.http}/"
+    print_line(address)
+    if show_token:
+        if found.token is None:
+            raise MeshError("the node's token is known only on its own machine; ask there")
+        print_line(found.token)
+    if in_browser:
+        click.launch(address)

@@ -1,0 +1,102 @@
+"""The data files that a command is given: how they are named, and a first look at them before anything runs."""
+
+from __future__ import annotations
+
+import itertools
+import sys
+import warnings
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+import click
+
+data_argument = click.argument("data", metavar="DATA…", nargs=-1, required=True)
+columns_option = click.option(
+    "--map",
+    "columns",
+    metavar="NAME=COLUMN,…",
+    multiple=True,
+    help="Take NAME from this column of the data: question=prompt,answer=gold.",
+)
+
+
+def _named(context: click.Context, _parameter: click.Parameter, metric: str | None) -> str | None:
+    if metric is None and not context.resilient_parsing:
+        raise click.UsageError("say how answers are scored, for example --metric exact")
+    return metric
+
+
+metric_option = click.option(
+    "--metric",
+    metavar="M",
+    callback=_named,
+    help="exact, contains, f1, semantic, number, choice, or the name of an @app.metric.",
+)
+
+
+@dataclass(frozen=True)
+class Data:
+    """The examples of all files; how many there are, None if they can be read only once; and why the metric may not
+    fit them."""
+
+    examples: Iterable[Mapping[str, Any]]
+    total: int | None
+    misfit: str | None
+    paths: Sequence[str] = ()
+
+    @contextmanager
+    def in_use(self) -> Iterator[None]:
+        """Say what does not fit: to a person before the work, which may be stopped; to a script with the result."""
+        from meshnode.cli.output import say
+
+        told = f"warning: {self.misfit}" if self.misfit else ""
+        is_person = sys.stderr.isatty()
+        if told and is_person:
+            say(told)
+        yield
+        if told and not is_person:
+            say(told)
+
+
+def look_at(data: Sequence[str], columns: Sequence[str], metric: str) -> Data:
+    """Read the files once before anything starts: a bad line in the middle is told now. Raises InvalidInput."""
+    from meshnode.cli.output import say
+    from meshnode.evaluation.datasets import read_examples
+    from meshnode.evaluation.metric_precheck import LOOKED_AT
+
+    _show_warnings()
+    if "-" in data and sys.stdin.isatty():
+        say("type the examples, a JSON object a line; Ctrl-D ends them")
+    examples = read_examples(*data, columns=columns or None)
+    reading = iter(examples)
+    if not examples.can_be_read_again:
+        first = list(itertools.islice(reading, 1))  # more would keep a slow source waiting
+        return Data(itertools.chain(first, reading), None, _misfit(metric, first), examples.paths)
+    first = list(itertools.islice(reading, LOOKED_AT))
+    return Data(examples, len(first) + sum(1 for _ in reading), _misfit(metric, first), examples.paths)
+
+
+def _misfit(metric: str, examples: Sequence[Mapping[str, Any]]) -> str | None:
+    from meshnode.evaluation.metric_precheck import misfit
+    from meshnode.evaluation.metrics import METRICS
+
+    problem = misfit(metric, examples) if metric in METRICS else None
+    return problem and f"{problem} (unless the app has a metric {metric!r} of its own)"
+
+
+def _show_warnings() -> None:
+    """Show what the reader of files warns of as a line for people."""
+    from meshnode.cli.output import say
+    from meshnode.evaluation.datasets import DataWarning
+
+    others = warnings.showwarning
+
+    def show(message: Warning | str, category: type[Warning], *where: Any, **options: Any) -> None:
+        if issubclass(category, DataWarning):
+            say(f"warning: {message}")
+        else:
+            others(message, category, *where, **options)
+
+    warnings.showwarning = show

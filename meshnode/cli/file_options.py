@@ -1,0 +1,47 @@
+"""Input files that a command's flags name."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+if TYPE_CHECKING:
+    from meshnode.core.config.node import Config
+    from meshnode.errors import MeshError
+
+
+class _Typed(click.Path):
+    """A path as people write it: after `--flag=` the shell leaves `~` as it is."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        from meshnode.core.text.text_files import path_of
+
+        return super().convert(path_of(value), param, ctx)
+
+
+FILE = _Typed(path_type=Path)
+
+
+def config_files(config: Config | None) -> list[Path | None]:
+    """The settings file, and the files that the settings of a command's own node name."""
+    if config is None:
+        return []
+    from meshnode.core.config.sources import find_file
+
+    return [find_file(None), *(value for _, value in config if isinstance(value, Path))]
+
+
+def read_object(path: Path, called: str, error: type[MeshError]) -> dict[str, Any]:
+    """The JSON object in a file, a program's state. Raises `error`."""
+    from meshnode.core.text.text_files import read_text
+    from meshnode.evaluation.datasets.json_reader import STRICT
+
+    try:
+        value = STRICT.decode(read_text(path, called=called, error=error))
+    except (ValueError, RecursionError) as problem:
+        raise error(f"{called} {path}: {problem}; it must hold one JSON object") from None
+    if not isinstance(value, dict):
+        raise error(f"{called} {path} does not hold a JSON object")
+    return value

@@ -1,0 +1,197 @@
+"""members, status, health, programs, tools: what a node knows."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from meshnode.cli.options import json_option, node_option
+
+
+@click.command()
+@click.option("--releases", is_flag=True, help="Show each node's release and the version of its app.")
+@node_option
+@json_option
+def members(releases: bool, node: str | None, as_json: bool) -> None:
+    """List the nodes of the mesh, as one node sees them."""
+    from meshnode.cli.output import print_json, print_table, say
+
+    found = _get(node, "/members?releases" if releases else "/members")
+    if as_json:
+        print_json(found)
+        return
+    everybody, found = found, [one for one in found if not is_past_client(one)]
+    if past := len(everybody) - len(found):
+        say(f"left out: {past} client{'s' if past > 1 else ''} that came and went; --json has them")
+    if releases:
+        rows = ((one["name"], one["state"], one["release"], one["format"], one["app"]) for one in found)
+        print_table(("name", "state", "release", "#format", "app"), rows)
+        return
+    columns = ("name", "state", "address", "#round trip", "#busy", "role", "tags", "node id")
+    print_table(
+        columns,
+        (
+            (
+                one["name"],
+                one["state"],
+                one["address"],
+                _milliseconds(one.get("round_trip_s")),
+                load(one),
+                one["role"],
+                _tags(one["tags"]),
+                one["node_id"][:12],
+            )
+            for one in found
+        ),
+        spare=("node id", "role", "#round trip"),
+    )
+
+
+@click.command()
+@node_option
+@json_option
+def status(node: str | None, as_json: bool) -> None:
+    """Show what a node knows: mesh, leader, log, channels."""
+    from meshnode.cli.output import print_json, print_pairs, print_table
+
+    found = _get(node, "/status")
+    if as_json:
+        print_json(found)
+        return
+    names = {one["node_id"]: one["name"] for one in _get(node, "/members")}
+    print_pairs({name: _named(name, value, names) for name, value in found.items() if name != "channels"})
+    channels = found.get("channels") or {}
+    counted = ("sent", "received", "in_flight", "queued", "dropped", "links")
+    print_table(
+        ("channel", *(f"#{name.replace('_', ' ')}" for name in counted)),
+        ((name, *(_total(counts.get(column)) for column in counted)) for name, counts in channels.items()),
+    )
+
+
+@click.command()
+@node_option
+@json_option
+def health(node: str | None, as_json: bool) -> None:
+    """Show how the parts of a node are.
+
+    Exit 1 if one of them is not well.
+    """
+    from meshnode.cli.output import print_json, print_table, say
+
+    found = _get(node, "/health")
+    if as_json:
+        print_json(found)
+    else:
+        say(f"{found['status']}")
+        rows = ((name, part.get("status"), details(part)) for name, part in found["components"].items())
+        print_table(("component", "status", "details"), rows)
+    if found["status"] != "ok":
+        click.get_current_context().exit(1)
+
+
+@click.command()
+@node_option
+@json_option
+def programs(node: str | None, as_json: bool) -> None:
+    """List the programs of the mesh, and their nodes."""
+    from meshnode.cli.output import print_json, print_table, say
+
+    found = _get(node, "/programs")
+    if as_json:
+        print_json(found)
+    elif found:
+        print_table(("program", "nodes"), ((one["name"], ", ".join(one["nodes"]) or "none") for one in found))
+        for one in found:
+            for name, why in one.get("unable", {}).items():
+                say(f"{one['name']} can't be built on {name}: {why}")
+            if versions := one.get("versions"):
+                told = "; ".join(f"{version} on {', '.join(nodes)}" for version, nodes in versions.items())
+                say(f"{one['name']} comes from {len(versions)} versions of the app: {told}")
+    else:
+        say("no node has a program; start one with: meshnode start --app MODULE:ATTR")
+
+
+@click.command()
+@node_option
+@json_option
+def tools(node: str | None, as_json: bool) -> None:
+    """List a node's tools, and their arguments."""
+    from meshnode.cli.output import print_json, print_table, say
+
+    found = _get(node, "/tools")
+    if as_json:
+        print_json(found)
+    elif found:
+        rows = ((one["name"], _arguments(one["parameters"]), one["description"]) for one in found)
+        print_table(("tool", "arguments", "what it does"), rows)
+    else:
+        say("this node has no tools; declare one with @app.tool")
+
+
+def _named(key: str, value: Any, names: dict[str, str]) -> object:
+    """A value of the status, with names beside ids where it tells of nodes."""
+    if key not in ("leader", "voters", "learners", "outdated"):
+        return _plain(value)
+    ids = value if isinstance(value, list) else [value] if value else []
+    return ", ".join(f"{names.get(one, 'unknown')} ({one[:12]})" for one in ids) or "none"
+
+
+def _arguments(schema: dict[str, Any]) -> str:
+    """ "word: string, limit: integer = 3"."""
+    needed = schema.get("required", [])
+    told = []
+    for name, about in schema.get("properties", {}).items():
+        kind = about.get("type") or ("one of " + "|".join(map(str, about["enum"])) if "enum" in about else "any")
+        told.append(f"{name}: {kind}" + ("" if name in needed else f" = {about.get('default')!r}"))
+    return ", ".join(told)
+
+
+def details(component: dict[str, Any]) -> str:
+    """A component's plain figures; what is nested, or zero, only --json shows."""
+    shown = ((key, value) for key, value in component.items() if key != "status" and not isinstance(value, dict | list))
+    return ", ".join(f"{key}={_plain(value)}" for key, value in shown if value)
+
+
+def _get(node: str | None, path: str) -> Any:
+    from meshnode.cli.http_client import get
+
+    return get(node, path)
+
+
+def _milliseconds(seconds: float | None) -> str:
+    return "-" if seconds is None else f"{1000 * seconds:.1f} ms"
+
+
+def is_past_client(member: dict[str, Any]) -> bool:
+    """Scripts, notebooks and commands join as clients; nobody misses them."""
+    return member.get("role") == "client" and member["state"] in ("left", "dead")
+
+
+def load(member: dict[str, Any]) -> str:
+    """ "2/8": tasks that run, of those it can run at once; one more may be on its way to a worker."""
+    if not member.get("slots") or member["state"] in ("left", "dead"):
+        return "-"
+    return f"{min(member.get('busy', 0), member['slots'])}/{member['slots']}"
+
+
+def _tags(tags: dict[str, str]) -> str:
+    return " ".join(f"{key}={value}" for key, value in sorted(tags.items()))
+
+
+def _plain(value: Any) -> object:
+    """What a person reads: lists and objects without brackets, and without what is empty."""
+    match value:
+        case list():
+            return ", ".join(map(str, value)) or None
+        case dict():
+            shown = ((name, one) for name, one in value.items() if one and not isinstance(one, dict))
+            return ", ".join(f"{name} {_plain(one)}" for name, one in shown) or None
+        case float():
+            return f"{value:.3g}"
+    return value
+
+
+def _total(value: Any) -> object:
+    """A count, or the sum of counts by reason."""
+    return sum(value.values()) if isinstance(value, dict) else 0 if value is None else value

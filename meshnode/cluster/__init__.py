@@ -1,0 +1,1 @@
+"""Cluster formation: gossip membership, and authentication and encryption between nodes."""

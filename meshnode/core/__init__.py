@@ -1,0 +1,1 @@
+"""Foundations shared by every other package: configuration, serialization, logging, tracing and host facilities."""

@@ -1,0 +1,72 @@
+"""What `[limits.user.NAME]` and `[limits.program.NAME]` sections say, beside those of models.
+
+[limits.user.alice]
+requests_per_minute = 60
+budget_usd = 5
+budget_per = "day"
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Literal
+
+import msgspec
+
+from consensus.machines.ledger import LARGEST, NANO, Rules
+from meshnode.core.config.validation import misfit
+from meshnode.errors import ConfigError
+
+LEAST_TOKENS = 50  # a short question and a word or two
+_SCOPES = ("user", "program")
+
+
+class _Section(msgspec.Struct, frozen=True, kw_only=True):
+    requests_per_minute: int = 0
+    tokens_per_minute: int = 0
+    parallel: int = 0
+    budget_usd: float = 0.0
+    budget_per: Literal["day", "month", "ever"] = "ever"
+
+
+def read_limits(sections: Any) -> dict[str, Rules]:
+    """The rules by account, "user alice". Raises ConfigError that names the section, the setting and the rule."""
+    if not isinstance(sections, Mapping):
+        raise ConfigError("limits: these are sections; write [limits.user.NAME] or [limits.program.NAME]")
+    found = {}
+    for scope, named in sections.items():
+        if scope not in _SCOPES or not isinstance(named, Mapping):
+            raise ConfigError(
+                f"limits.{scope}: limits are for a user or a program: [limits.user.NAME], [limits.program.NAME]; "
+                "those of a model stand in its own section"
+            )
+        for name, values in named.items():
+            found[f"{scope} {name}"] = _rules(f"limits.{scope}.{name}", values)
+    return found
+
+
+def _rules(where: str, values: Any) -> Rules:
+    if not isinstance(values, Mapping) or not values:
+        raise ConfigError(f"{where}: this is a section; write below it what is allowed: requests_per_minute = 60")
+    known = _Section.__struct_fields__
+    for field, value in values.items():
+        if field not in known:
+            import difflib
+
+            (near,) = difflib.get_close_matches(str(field), known, n=1, cutoff=0.0)
+            raise ConfigError(f"{where}: there is no setting {field!r}; did you mean {near!r}?")
+        if isinstance(value, int | float) and not 0 < value < LARGEST / NANO:
+            raise ConfigError(f"{where}.{field}: above 0, got {value}; leave it out for no limit")
+    try:
+        given = msgspec.convert(dict(values), _Section)
+    except msgspec.ValidationError as error:
+        raise ConfigError(misfit(where, _Section, error)) from None
+    check_tokens(where, given.tokens_per_minute)
+    money = round(given.budget_usd * NANO)
+    return Rules(given.requests_per_minute, given.tokens_per_minute, given.parallel, money, given.budget_per)
+
+
+def check_tokens(where: str, tokens: int | None) -> None:
+    """Raise ConfigError for a limit under which no call would ever be let through."""
+    if tokens and tokens < LEAST_TOKENS:
+        raise ConfigError(f"{where}.tokens_per_minute: one call needs {LEAST_TOKENS} or more, got {tokens}")

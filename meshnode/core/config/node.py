@@ -1,0 +1,337 @@
+"""One typed configuration, of four sources:
+
+    defaults < TOML file < `MESHNODE_…` environment < flags, or arguments
+
+`Config(...)` takes arguments over the environment; `Config.load` takes a file below them as well, as the command line
+does. `Config.sources` says of each setting where its value came from.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import json
+from collections.abc import Callable, Mapping
+from contextvars import ContextVar
+from pathlib import Path
+from types import MappingProxyType
+from typing import Annotated, Any, Literal, TypeVar
+
+from pydantic import ByteSize, Field, PrivateAttr, ValidationError, ValidationInfo, field_validator
+from pydantic.fields import FieldInfo
+from pydantic_settings import BaseSettings, NoDecode, PydanticBaseSettingsSource, SettingsConfigDict
+
+from meshnode.core.addresses import BASE_PORT, has_port, join_address, split_address
+from meshnode.core.config.controllers import read as read_controllers
+from meshnode.core.config.limits import read_limits
+from meshnode.core.config.models import checked, read_models
+from meshnode.core.config.parsing import as_meant
+from meshnode.core.config.sources import Given, find_file, no_setting, read_environment, read_file
+from meshnode.core.config.state_url import read_url
+from meshnode.core.text.redaction import HIDDEN, hide_secrets
+from meshnode.errors import ConfigError
+
+T = TypeVar("T")
+
+__all__ = ["BASE_PORT", "Config", "join_address", "split_address"]
+
+#: What `Config.load` found in the file, for the Config it makes; what an argument is called there.
+_file: ContextVar[Mapping[str, Given]] = ContextVar("_file", default=MappingProxyType({}))
+_name_of: ContextVar[Callable[[str], str]] = ContextVar("_name_of", default=lambda _: "argument")
+#: What the Config that is just made takes from file and environment.
+_below: ContextVar[Mapping[str, Given]] = ContextVar("_below", default=MappingProxyType({}))
+_SWITCHES = ("http", "page_edits", "spans", "insecure", "discover_models", "direct_links")
+
+
+class Config(BaseSettings):
+    """Settings of one node. Times are seconds. docs/settings.md has them as a table.
+
+    name: how people call the node. None: the host's name and the first digits of the node's id.
+    seeds: members to join by, HOST:PORT.
+    bind: the address to listen on. advertise: HOST or HOST:PORT by which others reach the node, if that differs.
+    port: the base port. Gossip uses it (UDP), the four channels the next four, HTTP the fifth. 0 takes free ones.
+    role: a "node" works and votes. A "client" joins, calls and evaluates, but runs no work, and votes only
+        in a mesh that it began, until nodes join.
+    voters: how many nodes vote on shared state; an odd number.
+    bootstrap_expect: how many nodes begin a new mesh together, each with the others as seeds. None: a node without
+        seeds, or the first of its own seeds, begins it.
+    worker_memory_mb: a worker process that holds more is ended, and its work repeated. None: no limit.
+    lm_cache: how much this node holds of the shared cache of models' answers ("64MiB"). 0: it takes no part.
+    lm_cache_timeout_s: how long to wait for that cache before the model is asked.
+    models: the models that this node offers to the mesh, by name (`meshnode.core.config.models`).
+    models_file: a TOML file with more of them. `meshnode models reload` reads it again.
+    model_urls: the short way: NAME=URL of a server with OpenAI's interface.
+    discover_models: offer what model servers on their usual ports of this host have.
+    limits: what users and programs may ask of models (`meshnode.core.config.limits`).
+    controllers: how far each controller may go, by kind (`meshnode.core.config.controllers`).
+    model_key_file: a file with the key that clients of the models bear at this node. None: the user's own, which stays
+        the same.
+    model_origins: pages that may ask the models from a browser: http://localhost:3000.
+    variables_url: where shared variables and sessions are kept; the same on every node. None: in the mesh itself.
+    accept_apps: the folder for apps that other nodes send (`meshnode app push`). None: no app is accepted.
+    data_dir: the folder for identity and state. None: nothing is kept, and each start is a new node.
+    key_file: the mesh's key (`meshnode keygen`). None: only a loopback address may be bound.
+    certificate_file: this node's certificate, if the mesh asks for one. None: identity.cert in data_dir.
+    insecure: 1: no encryption, even if there is a key. 2: not on a loopback address either.
+    direct_links: send small calls and replicated writes over direct TCP links, to peers that also enable them.
+    gossip_profile, gossip_transport: how patient gossip is, and "tcp" where UDP is blocked; the same on every node.
+    http_bind: the address on which HTTP listens. Whoever reaches it can read what this node knows. Changes take the
+        token.
+    token_file: a file with that token. None: a new one at each start.
+    page_edits: let the page change variables, with the token.
+    spans: keep a span of each operation, for `meshnode tap` and OpenTelemetry; under load only of some.
+    otlp: the URL of an OpenTelemetry collector to send the spans to; needs the extra otel.
+    """
+
+    model_config = SettingsConfigDict(extra="forbid", frozen=True)
+
+    name: str | None = Field(None, min_length=1, max_length=64)
+    seeds: Annotated[tuple[str, ...], NoDecode] = ()
+    bind: str = Field("127.0.0.1", min_length=1)
+    port: int = Field(BASE_PORT, ge=0, le=65530)
+    advertise: str | None = None
+    role: Literal["node", "client"] = "node"
+    tags: Annotated[dict[str, str], NoDecode] = {}
+    app: str | None = None
+    accept_apps: Path | None = None
+    workers: int = Field(1, ge=0, le=256)
+    worker_threads: int = Field(8, ge=1, le=256)
+    worker_memory_mb: int | None = Field(None, ge=16)
+    lm_cache: ByteSize = Field(ByteSize(0), ge=0)
+    lm_cache_timeout_s: float = Field(0.5, gt=0)
+    models: dict[str, Any] = {}
+    models_file: Path | None = None
+    model_urls: Annotated[dict[str, str], NoDecode] = {}
+    limits: dict[str, Any] = {}
+    discover_models: bool = False
+    controllers: dict[str, Any] = {}
+    model_key_file: Path | None = None
+    model_origins: Annotated[tuple[str, ...], NoDecode] = ()
+    variables_url: str | None = None
+    data_dir: Path | None = None
+    key_file: Path | None = None
+    certificate_file: Path | None = None
+    insecure: int = Field(0, ge=0, le=2)
+    voters: int = Field(5, ge=1, le=15)
+    bootstrap_expect: int | None = Field(None, ge=1, le=99)
+    join_timeout_s: float = Field(30.0, gt=0)
+    drain_timeout_s: float = Field(120.0, ge=0)
+    leave_timeout_s: float = Field(5.0, ge=0)
+    call_timeout_s: float = Field(30.0, gt=0)
+    task_timeout_s: float = Field(120.0, gt=0)
+    gossip_profile: Literal["lan", "wan", "local"] = "lan"
+    gossip_transport: Literal["udp", "tcp"] = "udp"
+    direct_links: bool = False
+    http: bool = True
+    http_bind: str = Field("127.0.0.1", min_length=1)
+    token_file: Path | None = None
+    page_edits: bool = False
+    spans: bool = True
+    otlp: str | None = None
+    log_level: Literal["debug", "info", "warning", "error"] = "info"
+    ready_file: Path | None = None
+
+    _sources: dict[str, str] = PrivateAttr(default_factory=dict)
+
+    def __init__(self, **values: Any) -> None:
+        known = type(self).model_fields
+        below = {**_file.get(), **read_environment(known)}
+        name_of = _name_of.get()
+        arguments = {name: Given(value, name_of(name)) for name, value in values.items()}
+        # What is given twice is replaced, not merged, as pydantic-settings would do with dictionaries.
+        token = _below.set({name: given for name, given in below.items() if name not in arguments})
+        try:
+            super().__init__(**values)
+        except ValidationError as error:
+            raise ConfigError(_one_line(error, {**below, **arguments})) from None
+        finally:
+            _below.reset(token)
+        self._sources.update({name: given.source for name, given in {**below, **arguments}.items()})
+
+    @property
+    def sources(self) -> dict[str, str]:
+        """Where each setting's value came from: "default", "mesh.toml:3", "MESHNODE_PORT", "--port", "argument"."""
+        return {name: self._sources.get(name, "default") for name in type(self).model_fields}
+
+    @classmethod
+    def settings_customise_sources(  # type: ignore[override] # called by name; the sources not named are not ours
+        cls, settings_cls: type[BaseSettings], *, init_settings: PydanticBaseSettingsSource, **_: Any
+    ) -> tuple[PydanticBaseSettingsSource, ...]:
+        """Arguments, and below them what `meshnode.core.config.sources` reads, which knows the places of things."""
+        return init_settings, _Below(settings_cls)
+
+    @field_validator("*", mode="before")
+    @classmethod
+    def _check_kind(cls, value: Any, info: ValidationInfo) -> Any:
+        # To pydantic true is a 1: `port = true` must not pass.
+        if isinstance(value, bool) and info.field_name not in _SWITCHES:
+            raise ValueError("input should not be true or false")
+        return as_meant(info.field_name or "", value)
+
+    @field_validator("seeds", "model_origins", mode="before")
+    @classmethod
+    def _split_list(cls, value: Any) -> Any:
+        return tuple(part.strip() for part in value.split(",") if part.strip()) if isinstance(value, str) else value
+
+    @field_validator("tags", "model_urls", mode="before")
+    @classmethod
+    def _split_pairs(cls, value: Any, info: ValidationInfo) -> Any:
+        """K=V,K=V, or a JSON object: what an environment variable can hold. A file may list them: ["K=V", "K=V"]."""
+        if isinstance(value, str) and value.lstrip().startswith("{"):
+            return json.loads(value)  # its error is a ValueError
+        parts = value.split(",") if isinstance(value, str) else value
+        if not isinstance(parts, list | tuple) or not all(isinstance(part, str) for part in parts):
+            return value
+        pairs = [pair.strip().partition("=") for pair in parts if pair.strip()]
+        if not all(key and equals for key, equals, _ in pairs):
+            raise ValueError(f"{info.field_name} are K=V,K=V or a JSON object")
+        return {key: text for key, _, text in pairs}
+
+    @field_validator("models", "controllers", "limits", mode="before")
+    @classmethod
+    def _read_models(cls, value: Any) -> Any:
+        """A JSON object: what an environment variable can hold."""
+        return json.loads(value) if isinstance(value, str) else value
+
+    @field_validator("models", "model_urls")
+    @classmethod
+    def _check_models(cls, value: dict[str, Any], info: ValidationInfo) -> dict[str, Any]:
+        for name, one in value.items():
+            if one == "":
+                raise ValueError(f"{name} has no address; write {name}=http://HOST:PORT/v1")
+            _as_value(checked, name, one if info.field_name == "models" else {"base": one})
+        return value
+
+    @field_validator("limits")
+    @classmethod
+    def _check_limits(cls, value: dict[str, Any]) -> dict[str, Any]:
+        _as_value(read_limits, value)
+        return value
+
+    @field_validator("controllers")
+    @classmethod
+    def _check_controllers(cls, value: dict[str, Any]) -> dict[str, Any]:
+        _as_value(read_controllers, value)
+        return value
+
+    @field_validator("models_file")
+    @classmethod
+    def _check_models_file(cls, value: Path | None) -> Path | None:
+        if value is not None:
+            _as_value(read_models, value)
+        return value
+
+    @field_validator("variables_url")
+    @classmethod
+    def _check_variables_url(cls, value: str | None) -> str | None:
+        if value is not None and not _as_value(read_url, value).is_redis:
+            raise ValueError("memory: is for scripts without a node; leave it out, and the mesh keeps them")
+        return value
+
+    @field_validator("seeds")
+    @classmethod
+    def _check_seeds(cls, value: tuple[str, ...]) -> tuple[str, ...]:
+        for seed in value:
+            _as_value(split_address, seed)
+        return value
+
+    @field_validator("model_origins")
+    @classmethod
+    def _check_origins(cls, value: tuple[str, ...]) -> tuple[str, ...]:
+        for origin in value:
+            scheme, separator, host = origin.partition("://")
+            if not (separator and scheme and host) or "/" in host:
+                raise ValueError(
+                    f"{origin!r} is no origin; write SCHEME://HOST:PORT, as the browser's address bar begins"
+                )
+        return value
+
+    @field_validator("advertise")
+    @classmethod
+    def _check_advertise(cls, value: str | None) -> str | None:
+        if value is None:
+            return None
+        host = _as_value(split_address, value)[0] if has_port(value) else value.strip("[]")
+        if not host or any(letter in host for letter in " /@,"):
+            raise ValueError("advertise is HOST or HOST:PORT")
+        try:
+            nowhere = ipaddress.ip_address(host).is_unspecified
+        except ValueError:
+            return value
+        if nowhere:
+            raise ValueError(f"others can't reach {host}, it stands for all addresses; name one of them")
+        return value
+
+    @field_validator("voters")
+    @classmethod
+    def _check_voters(cls, value: int) -> int:
+        if value % 2 == 0:
+            raise ValueError(f"an even number of voters tolerates no more failures than {value - 1}; take an odd one")
+        return value
+
+    @classmethod
+    def load(cls, file: Path | None = None, *, name_of: Callable[[str], str] | None = None, **arguments: Any) -> Config:
+        """Read a TOML file, the environment, and arguments; None among the arguments means "not given".
+
+        `file` None: what MESHNODE_CONFIG_FILE names, else ~/.config/meshnode/meshnode.toml or
+        /etc/meshnode/meshnode.toml, if there is one. `name_of` says how an argument is called where it came from:
+        "--port" for `port`.
+
+        Raises ConfigError naming the setting and its source.
+        """
+        path = find_file(file)
+        given = {name: value for name, value in arguments.items() if value is not None}
+        from_file = _file.set(read_file(path, cls.model_fields) if path is not None else {})
+        called = _name_of.set(name_of or (lambda _: "argument"))
+        try:
+            return cls(**given)
+        finally:
+            _file.reset(from_file)
+            _name_of.reset(called)
+
+
+class _Below(PydanticBaseSettingsSource):
+    """What was read of file and environment, as pydantic-settings takes it."""
+
+    def get_field_value(self, field: FieldInfo, field_name: str) -> tuple[Any, str, bool]:
+        """The value of one setting."""
+        del field
+        given = _below.get().get(field_name)
+        return (given.value if given is not None else None), field_name, False
+
+    def __call__(self) -> dict[str, Any]:
+        """All values."""
+        return {name: given.value for name, given in _below.get().items()}
+
+
+def _as_value(check: Callable[..., T], *args: Any) -> T:
+    """What `check` returns; what it finds wrong is told as pydantic wants it."""
+    try:
+        return check(*args)
+    except ConfigError as error:
+        raise ValueError(str(error)) from None
+
+
+#: What pydantic says in Python's words.
+_IN_TOML = {
+    "tuple_type": 'input should be a list: ["…", "…"]',
+    "dict_type": 'input should be a table: {name = "…"}',
+    "string_type": 'input should be a text: "…"',
+}
+
+
+def _one_line(error: ValidationError, given: Mapping[str, Given]) -> str:
+    """The setting, the rule it breaks, what was given, and where."""
+    first = error.errors()[0]
+    name = str(first["loc"][0]) if first["loc"] else ""
+    where = given[name].source if name in given else "default"
+    if first["type"] == "extra_forbidden":
+        return no_setting(name, Config.model_fields)
+    rule = _IN_TOML.get(first["type"]) or first["msg"].removeprefix("Value error, ")
+    told = hide_secrets({(last := str(first["loc"][-1])): first.get("input")})[last]
+    source = "" if where == "argument" else f"from {where}"
+    if name == "variables_url":  # its password may be what is wrong, and stand where none is looked for
+        told = HIDDEN
+    if rule.startswith(f"{name}."):  # it names the very place in a section: the whole of that would say less
+        return f"{rule} ({source})" if source else rule
+    told_by = ", ".join(filter(None, (f"got {told!r}", source)))
+    return f"{'.'.join(str(part) for part in first['loc'])}: {rule[:1].lower()}{rule[1:]} ({told_by})"

@@ -1,0 +1,88 @@
+"""Folders for the sockets by which a node and its workers talk.
+
+Each says in a file whose it is, so that the next node that starts removes those of nodes that were killed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import shutil
+import tempfile
+from pathlib import Path
+
+from meshnode.core.host.node_registry import process_start, read_private, runtime_dir, write_private
+from meshnode.errors import ConfigError
+
+_PREFIX = "meshnode-"
+_OWNER = "owner.json"
+_LONGEST_ENDPOINT = 100  # sockaddr_un holds 108 bytes
+
+
+def socket_directory() -> str:
+    """A new directory for a socket, of mode 0700. Raises OSError if there is no place for one."""
+    refusal = OSError(errno.ENAMETOOLONG, os.strerror(errno.ENAMETOOLONG))
+    for place in (tempfile.gettempdir, lambda: "/tmp", runtime_dir):  # noqa: S108 - mkdtemp makes it safe
+        try:
+            directory = tempfile.mkdtemp(prefix=_PREFIX, dir=place())
+        except OSError as error:
+            refusal = error
+        except ConfigError:  # there is no runtime directory either
+            break
+        else:
+            if len(f"ipc://{directory}/pool") <= _LONGEST_ENDPOINT:
+                with contextlib.suppress(OSError):  # without it the folder works, and stays if this process is killed
+                    _remove_left(Path(directory).parent)
+                    owner = {"pid": os.getpid(), "started": process_start(os.getpid()), "where": _where()}
+                    write_private(Path(directory, _OWNER), owner)
+                return directory
+            os.rmdir(directory)
+    raise refusal
+
+
+def _remove_left(place: Path) -> None:
+    """Remove folders of this user whose process is certainly gone; of all others nothing."""
+    for folder in place.glob(f"{_PREFIX}*"):
+        if folder.is_symlink() or (owner := read_private(folder / _OWNER)) is None or owner.get("where") != _where():
+            continue
+        pid, started = owner.get("pid"), owner.get("started")
+        if isinstance(pid, int) and isinstance(started, str) and _is_gone(pid, started):
+            shutil.rmtree(folder, ignore_errors=True)
+
+
+def _is_gone(pid: int, started: str) -> bool:
+    now = process_start(pid)
+    if now is not None:
+        return now != started  # its number is another's
+    try:
+        os.kill(pid, 0)
+    except ProcessLookupError:
+        return True
+    except OSError:
+        return False
+    return False
+
+
+def _where() -> str:
+    """Where process ids mean the same: until this machine starts anew, and within this container."""
+    try:
+        boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+        return f"{boot} {os.readlink('/proc/self/ns/pid')}"
+    except OSError:
+        return os.uname().nodename
+
+
+def door_directory() -> str:
+    """As `socket_directory`, when a node starts. Raises ConfigError."""
+    try:
+        return socket_directory()
+    except OSError as error:
+        raise no_place(error) from None
+
+
+def no_place(refusal: OSError) -> ConfigError:
+    """What to say where a socket can't be made."""
+    return ConfigError(
+        f"no place for the workers' socket ({refusal.strerror}); name a folder that can be written in TMPDIR"
+    )

@@ -1,0 +1,139 @@
+"""Who a node is: an Ed25519 key, and the id that is its hash.
+
+With a data directory the key is kept there (`identity.key`, readable by the owner only) and the node is the same one
+at its next start; without one, each start is a new node.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import secrets
+from dataclasses import dataclass, field
+from functools import cached_property
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from meshnode.core.host.atomic_files import write_atomic
+from meshnode.core.host.directory_lock import refuse_if_in_use
+from meshnode.errors import ConfigError
+
+if TYPE_CHECKING:
+    # Loaded when first used: 6 MB of a node, which a mesh without a key seldom needs.
+    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+# What lies in a data directory beside the state.
+KEY_FILE = "identity.key"
+MESH_FILE = "mesh_id"
+FOUNDING_FILE = "founding"
+PEERS_FILE = "peers.json"
+
+
+@dataclass(frozen=True)
+class Identity:
+    """A node's signing key. `node_id` is 32 hex digits: the first 16 bytes of SHA-256 of the public key.
+
+    secret, public_key: 32 raw bytes each; others check signatures with the latter.
+    """
+
+    secret: bytes = field(repr=False)
+    public_key: bytes = field(repr=False)
+    node_id: str
+
+    @cached_property
+    def key(self) -> Ed25519PrivateKey:
+        """What signs."""
+        from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+        return Ed25519PrivateKey.from_private_bytes(self.secret)
+
+    def sign(self, message: bytes) -> bytes:
+        """64 bytes (RFC 8032)."""
+        return self.key.sign(message)
+
+
+def node_id_of(public_key: bytes) -> str:
+    """The id that belongs to a raw Ed25519 public key."""
+    return hashlib.sha256(public_key).digest()[:16].hex()
+
+
+def verify(public_key: bytes, signature: bytes, message: bytes) -> bool:
+    """Whether the holder of a key signed this message."""
+    from cryptography.exceptions import InvalidSignature
+    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
+
+    try:
+        Ed25519PublicKey.from_public_bytes(public_key).verify(signature, message)
+    except (InvalidSignature, ValueError):
+        return False
+    return True
+
+
+def make_identity() -> Identity:
+    """A new node."""
+    return _identity(secrets.token_bytes(32))  # which is how RFC 8032 makes one
+
+
+def load_identity(data_dir: Path | None) -> Identity:
+    """The identity kept in a data directory, made and kept there at the first start.
+
+    Raises ConfigError if the directory can't be used or holds a damaged key, and DirectoryInUse if it has none while
+    a node works there: with another one that node could not start again.
+    """
+    if data_dir is None:
+        return make_identity()
+    path = data_dir / KEY_FILE
+    try:
+        data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+        if not path.exists():
+            refuse_if_in_use(data_dir)
+            identity = make_identity()
+            write_atomic(path, identity.secret)
+            return identity
+        secret = path.read_bytes()
+    except OSError as error:
+        raise ConfigError(f"data directory {data_dir}: {error.strerror}; name one you can write to") from None
+    if len(secret) != 32:
+        raise ConfigError(f"{path} is damaged ({len(secret)} bytes, not 32); restore it, or remove it to be a new node")
+    return _identity(secret)
+
+
+def load_mesh_id(data_dir: Path | None) -> str | None:
+    """The mesh this data directory belongs to; None if it has not been in one."""
+    if data_dir is None:
+        return None
+    try:
+        return (data_dir / MESH_FILE).read_text().strip() or None
+    except FileNotFoundError:
+        return None
+    except OSError as error:
+        raise ConfigError(f"{data_dir / MESH_FILE}: {error.strerror}") from None
+
+
+def begin_founding(data_dir: Path | None) -> None:
+    """Remember that this node founds a mesh whose log does not exist yet; a restart has to go on with that."""
+    if data_dir is not None:
+        write_atomic(data_dir / FOUNDING_FILE, b"")
+
+
+def is_founding(data_dir: Path | None) -> bool:
+    """Whether this node once began to found its mesh, and was ended before its log was there."""
+    return data_dir is not None and (data_dir / FOUNDING_FILE).exists()
+
+
+def end_founding(data_dir: Path | None) -> None:
+    """The log is there."""
+    if data_dir is not None:
+        (data_dir / FOUNDING_FILE).unlink(missing_ok=True)
+
+
+def keep_mesh_id(data_dir: Path | None, mesh_id: str) -> None:
+    """Remember the mesh, so that a restart never slips into another one."""
+    if data_dir is not None and load_mesh_id(data_dir) != mesh_id:
+        write_atomic(data_dir / MESH_FILE, mesh_id.encode())
+
+
+def _identity(secret: bytes) -> Identity:
+    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+    public_key = Ed25519PrivateKey.from_private_bytes(secret).public_key().public_bytes_raw()
+    return Identity(secret, public_key, node_id_of(public_key))

@@ -1,0 +1,70 @@
+"""JSON of users' values. Half an emoji, which UTF-8 can't carry, stands in it as JSON has it: `\\ud83d`.
+
+Python reads that back as it was, as do browsers and jq. msgspec writes and reads all the rest, ten times as fast.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Callable
+from typing import Any, Literal, TypeVar
+
+import msgspec
+
+from channels.text import readable_within
+
+T = TypeVar("T")
+
+
+def to_json(value: Any, unknown: Callable[[Any], Any] | None = None) -> bytes:
+    """A value as JSON: dates as text, bytes as base64, not-a-number as null, else what `unknown(value)` returns."""
+    try:
+        return msgspec.json.encode(value, enc_hook=unknown)
+    except UnicodeEncodeError:
+        plain = _without_nan(msgspec.to_builtins(value, enc_hook=unknown, str_keys=True))
+        return json.dumps(plain, ensure_ascii=False, separators=(",", ":")).encode(errors="backslashreplace")
+
+
+def to_common_json(
+    value: Any, unknown: Callable[[Any], Any] | None = None, *, order: Literal["sorted"] | None = None
+) -> bytes:
+    """JSON for readers that take no half emoji, our own consensus among them: there it is `\\\\ud83d`, plain text."""
+    try:
+        return msgspec.json.encode(value, enc_hook=unknown, order=order)
+    except UnicodeEncodeError:
+        plain = msgspec.to_builtins(value, enc_hook=unknown, str_keys=True)
+        return msgspec.json.encode(readable_within(plain), order=order)
+
+
+def from_json(data: bytes, kind: type[T] | Any = Any) -> T:
+    """The value, checked to be of a kind. Raises what `meshnode.core.decode_errors` lists."""
+    try:
+        value: T = msgspec.json.decode(data, type=kind)
+    except msgspec.ValidationError:
+        raise
+    except msgspec.DecodeError:
+        if b"\\ud" not in data and b"\\uD" not in data:
+            raise
+        try:
+            plain = json.loads(data, parse_constant=_refuse)
+        except ValueError:
+            plain = None
+        if plain is None:
+            raise  # it was something else: msgspec has said what
+        value = msgspec.convert(plain, kind)
+    return value
+
+
+def _without_nan(value: Any) -> Any:
+    if isinstance(value, float):
+        return value if math.isfinite(value) else None
+    if isinstance(value, dict):
+        return {key: _without_nan(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [_without_nan(item) for item in value]
+    return value
+
+
+def _refuse(constant: str) -> Any:
+    raise ValueError(f"{constant} is no JSON")

@@ -1,0 +1,104 @@
+"""Keeps an evaluation that nobody asked to keep: people look at its rows afterwards, and it costs them nothing before.
+
+Rows count as soon as they are there; the store gets them a little later, and a store that fails is retried and never
+fails the evaluation. What is kept so has bounds: see `meshnode.evaluation.store.pruning`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from typing import Any
+
+from meshnode.evaluation.journal import REFUSED, RunJournal, start_run, who
+from meshnode.evaluation.metrics import Metric
+from meshnode.evaluation.results import EvaluationResult, Row
+from meshnode.evaluation.store.buffered_writer import Autosave
+from meshnode.evaluation.store.pruning import UNASKED
+from meshnode.evaluation.stored_row import Details
+
+EVERY_S = 0.5  # between two writes to the store
+MOST_WAITING = 5_000  # rows; with more, the evaluation waits for the store after all
+
+Written = Callable[[Exception | None], None]
+
+
+class UnaskedJournal:
+    """A journal that nobody waits for."""
+
+    keeps_details = True
+
+    def __init__(self, journal: RunJournal, store: Autosave) -> None:
+        self._journal = journal
+        self._waiting = 0
+        self._store = store
+        self._error: str | None = None
+        self.run_id = journal.run_id
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether `close` was called."""
+        return self._journal.is_closed
+
+    @property
+    def save_error(self) -> str | None:
+        """A message for the caller if the store lacks any part of the run."""
+        return self._store.problem or self._error
+
+    async def rows(self) -> AsyncIterator[tuple[Row, bytes]]:
+        """Nothing: it is new."""
+        for row in list[tuple[Row, bytes]]():
+            yield row
+
+    def add(self, row: Row, digest: bytes, written: Written, details: Details = Details()) -> None:  # noqa: B008 - frozen
+        """Keep a row; it counts at once."""
+        self._waiting += 1
+        waits = self._waiting > MOST_WAITING
+
+        def noted(error: Exception | None) -> None:
+            self._waiting -= 1
+            if error is not None:
+                self._error = f"run {self.run_id} was not kept in full: {type(error).__name__}"
+            if waits:
+                written(None)
+
+        self._journal.add(row, digest, noted, details)
+        if not waits:
+            written(None)
+
+    async def close(self, result: EvaluationResult | None) -> None:
+        """Write what is left."""
+        await self._journal.close(result)
+
+
+@asynccontextmanager
+async def autosaving() -> AsyncIterator[Autosave]:
+    """A writer for one run. A run that is rejected before its first row leaves nothing behind."""
+    store, rejected = Autosave(), False
+    try:
+        yield store
+    except REFUSED:
+        rejected = True
+        raise
+    finally:
+        await asyncio.to_thread(store.close, rejected=rejected)
+
+
+@asynccontextmanager
+async def kept_unasked(program: str, *, metric: str | Metric, state: bytes | None) -> AsyncIterator[UnaskedJournal]:
+    """A journal in the user's own store of runs."""
+    async with autosaving() as store:
+        made = await asyncio.to_thread(
+            lambda: start_run(store, program, metric=metric, state=state, more=notes(), every_s=EVERY_S)
+        )
+        try:
+            yield UnaskedJournal(made, store)
+        finally:
+            if not made.is_closed:
+                await made.close(None)  # the evaluation was refused before it began
+
+
+def notes() -> dict[str, Any]:
+    """The settings that mark a run as kept unasked, and say whose it is."""
+    return {UNASKED: True, "by": who()}

@@ -1,0 +1,35 @@
+"""Which code page a spreadsheet wrote its table in: Excel's plain "CSV" has no mark, and the page of its machine."""
+
+from __future__ import annotations
+
+import warnings
+
+from meshnode.core.text.code_pages import likely_pages
+from meshnode.core.text.text_files import encoding_of, not_unicode
+from meshnode.errors import InvalidInput
+from meshnode.evaluation.datasets.file_source import Source
+
+
+class DataWarning(UserWarning):
+    """A file was read in a way that its owner should know of."""
+
+
+def page_of(source: Source) -> str | None:
+    """The code page of a table, None if it is Unicode; warns of one. Raises InvalidInput if it can't be told."""
+    head = source.head
+    if head.isascii() or encoding_of(head) != ("utf-8", 0):
+        return None
+    text = head.decode("utf-8", "surrogateescape")[:-3]  # the last letter may be cut off
+    strange = sum("\udc80" <= letter <= "\udcff" for letter in text)
+    if sum(letter > "\x7f" for letter in text) >= 2 * strange:
+        return None  # UTF-8, of which a few bytes at most went wrong: where it is read, the line is named
+    likely = likely_pages(head)
+    if len(likely) != 1:
+        raise InvalidInput(f"{source.name}: {not_unicode(source.name, head)}")
+    [page] = likely
+    warnings.warn(
+        f"{source.name} is not UTF-8; it was read as {page}. If letters are wrong, save it as CSV UTF-8",
+        DataWarning,
+        stacklevel=2,
+    )
+    return page

@@ -1,0 +1,140 @@
+"""Examples as CSV or TSV: one row each, a name for each column above them.
+
+Spreadsheets write what their country does: commas, or semicolons where the comma is a decimal sign, tabs in "Unicode
+text"; UTF-8 with a mark, UTF-16, or the code page of the machine; a title above the table, and empty rows. The
+delimiter is the one that splits the rows evenly, the header the first row as wide as they are. Every cell is text:
+"007" and "1.10" stay as they are. Where two delimiters fit equally, or a row does not fit, nothing is guessed.
+"""
+
+from __future__ import annotations
+
+import csv
+import itertools
+import re
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Literal
+
+from meshnode.errors import InvalidInput
+from meshnode.evaluation.datasets.file_source import MAX_LINE_BYTES, Text
+
+_SAMPLE_LINES = 200
+_QUOTES = "put a text that holds a delimiter or a line end in quotes"
+_DELIMITERS = {",": "commas", ";": "semicolons", "\t": "tabs"}
+_HINT = re.compile(r"\s*\"?sep=(.)\"?\s*", re.IGNORECASE)  # Excel's own: a first line that tells the delimiter
+
+
+@dataclass(frozen=True)
+class _Form:
+    """How a table is written. `quoting`, `skips_space`: as the csv module has them."""
+
+    delimiter: str
+    quoting: Literal[0, 3] = csv.QUOTE_MINIMAL
+    skips_space: bool = False
+
+    def rows(self, lines: Iterable[str]) -> Iterator[list[str]]:
+        return csv.reader(
+            lines, delimiter=self.delimiter, quoting=self.quoting, skipinitialspace=self.skips_space, strict=True
+        )
+
+
+def read_table(text: Text, *, is_named_so: bool) -> Iterator[dict[str, str]]:
+    """A dict of each row, its cells as text. `text` keeps its line ends as they are, for a cell may hold some.
+
+    is_named_so: the file's name says that it is a table, so it may have one column only. Raises InvalidInput, naming
+    the line, for what is no table, or can be read in two ways.
+    """
+    csv.field_size_limit(max(csv.field_size_limit(), MAX_LINE_BYTES))
+    lines = text.lines()
+    sample = list(itertools.islice(lines, _SAMPLE_LINES))
+    skipped = 0
+    if sample and (hint := _HINT.fullmatch(sample[0])):
+        form, skipped = _Form(hint[1]), 1
+    else:
+        form = _find_form(sample, text.name, is_named_so=is_named_so)
+    rows = form.rows(itertools.chain(sample[skipped:], lines))
+    names: list[str] = []
+    width = _usual_width(_sampled(form, sample[skipped:]))
+    while True:
+        try:
+            row = next(rows, None)
+        except csv.Error as error:
+            raise _bad_row(text.name, rows, skipped, f"{error}; a quote within a cell is written twice") from None
+        if row is None:
+            return
+        if not any(cell.strip() for cell in row):
+            continue
+        if not names:
+            if _is_header(row, width):
+                names = [cell.strip().strip("\ufeff") for cell in row]
+                if twice := [name for name, count in Counter(filter(None, names)).items() if count > 1]:
+                    raise _bad_row(text.name, rows, skipped, f"two columns are called {twice[0]!r}; rename one")
+            continue
+        if any(cell.strip() for cell in row[len(names) :]) or (len(row) == 1 < len(names)):
+            told = f"{len(row)} cells, but {len(names)} columns: {', '.join(filter(None, names))}"
+            raise _bad_row(text.name, rows, skipped, f"{told}; {_QUOTES}")
+        yield {name: cell for name, cell in itertools.zip_longest(names, row[: len(names)], fillvalue="") if name}
+
+
+def _find_form(sample: Sequence[str], name: str, *, is_named_so: bool) -> _Form:
+    """The form that splits most rows alike, and all that are below the header."""
+    fits: dict[_Form, tuple[bool, float]] = {}
+    for form in map(_form_of, _DELIMITERS, itertools.repeat(sample)):
+        rows = _sampled(form, sample) or []
+        if (width := _usual_width(rows)) > 1:
+            header = next((place for place, row in enumerate(rows) if _is_header(row, width)), len(rows))
+            table = rows[header:]
+            alike = sum(len(row) == width for row in table)
+            fits[form] = alike == len(table), alike / len(rows)
+    found = [form for form, fit in fits.items() if fit == max(fits.values())]
+    if len(found) > 1:
+        told = " and ".join(_DELIMITERS[form.delimiter] for form in found)
+        raise InvalidInput(f"{name}: {told} split its rows equally well; tell which: make sep=; its first line")
+    if found:
+        return found[0]
+    if is_named_so:
+        return _Form(",")
+    raise InvalidInput(
+        f"{name}: neither JSON nor a table with commas, semicolons or tabs; each line must be one JSON object, or save "
+        'the table as "CSV UTF-8"'
+    )
+
+
+def _form_of(delimiter: str, sample: Sequence[str]) -> _Form:
+    if delimiter == "\t":
+        # Often written by programs that know no quotes: there a lone one is a letter.
+        form = _Form(delimiter)
+        return form if _sampled(form, sample) is not None else _Form(delimiter, csv.QUOTE_NONE)
+    first = next((line for line in sample if delimiter in line), "")
+    return _Form(delimiter, skips_space=first.count(f"{delimiter} ") == first.count(delimiter))
+
+
+def _sampled(form: _Form, sample: Sequence[str]) -> list[list[str]] | None:
+    """The sample's rows that are not blank; None if it can't be of this form."""
+    rows: list[list[str]] = []
+    reader = form.rows(sample)
+    try:
+        rows.extend(row for row in reader if any(cell.strip() for cell in row))
+    except csv.Error:
+        # Only its last row may end within a cell: the sample does.
+        if reader.line_num < len(sample) or len(sample) < _SAMPLE_LINES:  # type: ignore[attr-defined]
+            return None
+    return rows
+
+
+def _usual_width(rows: Sequence[Sequence[str]] | None) -> int:
+    """The number of cells that most rows have; of equals that of the first, but one alone is no table."""
+    widths = Counter(len(row) for row in rows or ())
+    return max(widths, key=lambda width: (widths[width], width > 1), default=1)
+
+
+def _is_header(row: Sequence[str], width: int) -> bool:
+    """Whether it names the columns: as wide as the rows below, without a gap (pandas leaves its index unnamed)."""
+    filled = [bool(cell.strip()) for cell in row]
+    first, last = filled.index(True), len(filled) - filled[::-1].index(True)
+    return len(row) >= width and all(filled[first:last]) and (last - first > 1 or width == 1 or first > 0)
+
+
+def _bad_row(name: str, rows: Iterator[list[str]], skipped: int, problem: str) -> InvalidInput:
+    return InvalidInput(f"{name}, line {rows.line_num + skipped}: {problem}")  # type: ignore[attr-defined]

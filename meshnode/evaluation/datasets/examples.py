@@ -1,0 +1,100 @@
+"""The examples of one or many data files, read anew at each pass."""
+
+from __future__ import annotations
+
+import glob
+import os
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Any
+
+from meshnode.core.text.text_files import path_of
+from meshnode.errors import InvalidInput
+from meshnode.evaluation.datasets.code_pages import page_of
+from meshnode.evaluation.datasets.column_mapping import Columns, parse_columns, renamed
+from meshnode.evaluation.datasets.columnar import read_columnar
+from meshnode.evaluation.datasets.csv_reader import read_table
+from meshnode.evaluation.datasets.file_source import STANDARD_INPUT, Source, opened
+from meshnode.evaluation.datasets.json_reader import read_json
+
+_JSON = frozenset({".jsonl", ".ndjson", ".json", ".jsonlines"})
+_TABLES = frozenset({".csv", ".tsv", ".tab"})
+_YAML = frozenset({".yaml", ".yml"})
+
+
+class DataFiles(Iterable[dict[str, Any]]):
+    """The examples of files, in their order; each pass reads them anew, and holds a piece of one at a time.
+
+    Raises InvalidInput, naming file and line, for what can't be read, also if there is no example at all.
+    """
+
+    def __init__(self, paths: Iterable[str | Path], columns: Columns | None = None) -> None:
+        self.paths = [path for given in paths for path in _expanded(given)]
+        self._columns = parse_columns(columns)
+
+    def __iter__(self) -> Iterator[dict[str, Any]]:
+        for path in self.paths:
+            count = 0
+            for count, example in enumerate(read_file(path), 1):
+                try:
+                    yield renamed(example, self._columns) if self._columns else example
+                except InvalidInput as error:
+                    raise InvalidInput(f"{path}, example {count}: {error}") from None
+            if not count:
+                raise InvalidInput(f"{path}: there is no example in it; write one JSON object a line")
+
+    @property
+    def can_be_read_again(self) -> bool:
+        """Whether a second pass gives the same: not from standard input, or a pipe."""
+        return all(os.path.isfile(path) for path in self.paths)
+
+
+def read_examples(*paths: str | Path, columns: Columns | None = None) -> DataFiles:
+    """The examples of data files: JSON, CSV, TSV, Parquet or Arrow, compressed or not; `-` is standard input.
+
+    A path may be a pattern: "data/*.csv". `columns` maps names: `{"question": "prompt"}` or "question=prompt".
+    """
+    return DataFiles(paths, columns)
+
+
+def read_file(path: str | Path) -> Iterator[dict[str, Any]]:
+    """The examples of one file, as they stand in it."""
+    with opened(path) as source:
+        if source.is_parquet or source.is_arrow:
+            yield from read_columnar(source)
+            return
+        source.refuse_other_kinds()
+        if _is_json(source):
+            with source.text() as text:
+                yield from read_json(text)
+            return
+        suffix = _suffix(source)
+        if suffix in _YAML:
+            line = 'python -c "import json, sys, yaml; print(json.dumps(yaml.safe_load(sys.stdin)))"'
+            raise InvalidInput(f"{source.name}: YAML; convert it: {line} < {path} > {Path(path).stem}.json")
+        with source.text(page_of(source), newline="") as text:
+            yield from read_table(text, is_named_so=suffix in _TABLES)
+
+
+def _is_json(source: Source) -> bool:
+    """By how it begins; where that tells nothing, by its name."""
+    begins = source.head.lstrip(b"\xef\xbb\xbf\xff\xfe\0 \t\r\n\x1e")[:1]
+    return begins in (b"{", b"[") or not begins or _suffix(source) in _JSON
+
+
+def _suffix(source: Source) -> str:
+    suffixes = [suffix.lower() for suffix in source.path.suffixes]
+    return suffixes[-2] if source.packed and len(suffixes) > 1 else suffixes[-1] if suffixes else ""
+
+
+def _expanded(given: str | Path) -> list[str]:
+    """The path, or those that fit it as a pattern, sorted. Raises InvalidInput if none does."""
+    if str(given) == STANDARD_INPUT:
+        return [STANDARD_INPUT]
+    path = str(path_of(given))
+    if os.path.exists(path) or not glob.has_magic(path):
+        return [path]
+    found = sorted(glob.glob(path, recursive=True))
+    if not found:
+        raise InvalidInput(f"{path}: no file fits this pattern")
+    return found

@@ -1,0 +1,103 @@
+"""Which members may run a program, and what a failed call, or a run that failed there, says about its node."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from meshnode.errors import (
+    InvalidInput,
+    MeshError,
+    MeshTimeout,
+    UnknownMethod,
+    Unreachable,
+)
+from meshnode.evaluation.scheduler.messages import TaskReply
+from meshnode.evaluation.scheduler.plan import Failure
+from meshnode.mesh import Member
+from meshnode.recovery import Category, Helps, category_of_name
+
+#: Before a run is repeated, at first, by what helps it. 0: not at the same node.
+PAUSES_S = {Helps.ELSEWHERE: 0.0, Helps.LATER: 0.5, Helps.AT_ONCE: 0.02}
+
+
+#: What an error says of the call it ended; any other: it ran there, and went wrong there.
+_FAILURES = {
+    Category.BUSY: Failure.REFUSED,
+    Category.UNREACHED: Failure.UNREACHED,
+    Category.STOPPING: Failure.UNREACHED,
+    Category.UNSURE: Failure.GONE,
+    Category.ABSENT: Failure.INCAPABLE,
+    Category.SETTING: Failure.INCAPABLE,
+    Category.REQUEST: Failure.REJECTED,
+}
+
+
+def can_run(member: Member, program: str, tags: Mapping[str, str]) -> bool:
+    """Alive or suspect, a worker node, with the program, with slots, and with all these tags."""
+    return member.slots > 0 and still_has(member, program, tags)
+
+
+def still_has(member: Member, program: str, tags: Mapping[str, str]) -> bool:
+    """As `can_run`, or draining or replacing its workers: it takes no new tasks, but finishes its own."""
+    return (
+        member.state in ("alive", "suspect")
+        and member.role == "node"
+        and program in member.programs
+        and all(member.tags.get(key) == value for key, value in tags.items())
+    )
+
+
+def versions_of(members: Iterable[Member], program: str) -> dict[str, list[str]]:
+    """The versions of the app in which nodes have this program, each with their names; unknown ones left out."""
+    found: dict[str, list[str]] = {}
+    for member in members:
+        if member.app and still_has(member, program, {}):
+            found.setdefault(member.app, []).append(member.name)
+    return {version: sorted(found[version]) for version in sorted(found)}
+
+
+def refuse_mixture(members: Iterable[Member], program: str) -> None:
+    """Raise InvalidInput if not all nodes have this program from the same code."""
+    versions = versions_of(members, program)
+    if len(versions) > 1:
+        told = "; ".join(f"{version} on {', '.join(names)}" for version, names in versions.items())
+        raise InvalidInput(
+            f"{program!r} comes from {len(versions)} versions of the app: {told}; copy its files to all hosts, "
+            "then run `meshnode reload --all`"
+        )
+
+
+def why_none(others: Iterable[Member], program: str, tags: Mapping[str, str]) -> MeshError:
+    """The error that says why none of these members will do, and what to do about it."""
+    nodes = [member for member in others if member.state == "alive" and member.role == "node"]
+    if not nodes:
+        return Unreachable("no other node is alive in this mesh; start one with a --seed, or evaluate locally")
+    able = [member for member in nodes if program in member.programs]
+    if not able:
+        known = ", ".join(sorted({name for member in nodes for name in member.programs})) or "no program at all"
+        return UnknownMethod(f"none of {len(nodes)} other nodes has the program {program!r}; they have: {known}")
+    if not any(member.slots for member in able):
+        names = ", ".join(sorted(member.name for member in able))
+        return Unreachable(
+            f"the nodes that have {program!r} take no work: {names}; `meshnode health` there says why no worker starts"
+            ", unless the node is draining"
+        )
+    wanted = ", ".join(f"{key}={value}" for key, value in tags.items())
+    return Unreachable(f"no node that has {program!r} is tagged {wanted}; start one with --tag {wanted}")
+
+
+def classify(error: MeshError, *, silent: bool, retry_timeouts: bool = True) -> Failure:
+    """What a call's error says; `silent`: the whole time given passed, so the peer itself reported nothing.
+
+    retry_timeouts: whether an example that ran out of its time may have that time again, elsewhere.
+    """
+    if isinstance(error, MeshTimeout):
+        return Failure.GONE if silent else Failure.BROKE if retry_timeouts else Failure.REJECTED
+    return _FAILURES.get(error.category, Failure.BROKE)
+
+
+def pause_s(reply: TaskReply) -> float | None:
+    """For a run that failed for want of something at its node: one of `PAUSES_S`. None for an outcome, good or bad."""
+    if reply.error is None or reply.prediction:  # with a prediction it was the metric that raised
+        return None
+    return PAUSES_S.get(category_of_name(reply.error.type).helps)

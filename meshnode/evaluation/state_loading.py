@@ -1,0 +1,57 @@
+"""A program's state in whatever form its user has it: an object, JSON, a file of it, or a compiled DSPy program."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from importlib import import_module
+from pathlib import Path
+from typing import Any
+
+from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.core.text.json_text import from_json, to_json
+from meshnode.errors import InvalidInput
+from meshnode.evaluation.options import is_module
+
+
+def state_as_json(given: Any) -> bytes:
+    """The state as JSON; only what is in a file is known to be an object. Raises InvalidInput."""
+    if isinstance(given, bytes | bytearray | memoryview):
+        return bytes(given)
+    if isinstance(given, Mapping):
+        try:
+            return to_json(dict(given))
+        except (TypeError, ValueError, RecursionError) as error:
+            raise InvalidInput(f"a state holds what JSON can: {error}") from None
+    if isinstance(given, str | os.PathLike):
+        return _read(Path(given))
+    if is_module(given):
+        return bytes(import_module("meshnode.integrations.dspy.compiled_state").state_of(given))
+    raise InvalidInput(
+        f"the state is a {type(given).__name__}; give a dict, its JSON as bytes, the path of a JSON file, or a "
+        "compiled dspy.Module"
+    )
+
+
+def state_as_object(given: Any) -> Mapping[str, Any]:
+    """The same as an object. Raises InvalidInput."""
+    if isinstance(given, Mapping):
+        return given
+    return _object(state_as_json(given), "the state")
+
+
+def _read(path: Path) -> bytes:
+    try:
+        data = path.read_bytes()
+    except OSError as error:
+        raise InvalidInput(f"the state is read from {path}: {error.strerror or error}") from None
+    _object(data, f"the state in {path}")
+    return data
+
+
+def _object(data: bytes, called: str) -> dict[str, Any]:
+    try:
+        value: dict[str, Any] = from_json(data, dict[str, Any])
+    except UNDECODABLE as error:
+        raise InvalidInput(f"{called} is no JSON object ({error})") from None
+    return value

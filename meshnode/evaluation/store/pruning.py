@@ -1,0 +1,60 @@
+"""Bounds on what is kept: the oldest runs go first.
+
+Evaluations are kept without being asked for, so they also go without it: those marked `UNASKED` in their settings, once
+they are old or take too much together. What somebody asked to keep stays until somebody prunes.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+
+from meshnode.evaluation.store.run_liveness import may_go_on
+from meshnode.evaluation.store.runs import Run, Runs
+
+UNASKED = "kept_unasked"  # a setting's name
+MAX_AGE_S = 90 * 24 * 3600.0
+MAX_BYTES = 1 << 30
+EVERY_RUN = 1_000_000
+
+
+def prune(
+    runs: Runs,
+    *,
+    older_than_s: float | None = None,
+    max_bytes: int | None = None,
+    may_go: Callable[[Run], bool] | None = None,
+    dry: bool = False,
+) -> list[tuple[Run, int]]:
+    """Forget runs that are older than so many seconds, then the oldest until the rest takes at most `max_bytes`.
+
+    may_go: which runs this is about; None: all. dry: only tell. Runs under way stay. Returns what went, the oldest
+    first, each with its size in bytes.
+    """
+    now = time.time()
+    if max_bytes is not None and (everything := runs.size_of_all()) is not None and everything <= max_bytes:
+        max_bytes = None  # all of it fits: nothing needs to be measured
+    before: float | None = None
+    if max_bytes is None:
+        if older_than_s is None:
+            return []
+        before = now - older_than_s  # every evaluation asks, of a store of very many: the younger are not even loaded
+    ended = [run for run in runs.list_runs(limit=EVERY_RUN, before=before) if not may_go_on(run)]
+    oldest_first = [run for run in reversed(ended) if may_go is None or may_go(run)]
+    sizes = runs.sizes([run.run_id for run in oldest_first])
+    left = sum(sizes.values())
+    gone: list[tuple[Run, int]] = []
+    for run in oldest_first:
+        too_old = older_than_s is not None and now - run.created > older_than_s
+        if not too_old and (max_bytes is None or left <= max_bytes):
+            continue
+        left -= sizes[run.run_id]
+        gone.append((run, sizes[run.run_id]))
+        if not dry:
+            runs.delete_run(run.run_id)
+    return gone
+
+
+def prune_unasked(runs: Runs) -> None:
+    """Hold what was kept unasked within its bounds."""
+    prune(runs, older_than_s=MAX_AGE_S, max_bytes=MAX_BYTES, may_go=lambda run: bool(run.settings.get(UNASKED)))

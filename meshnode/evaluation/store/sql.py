@@ -1,0 +1,381 @@
+"""Runs in a database, by SQLAlchemy: SQLite by default, PostgreSQL with psycopg installed.
+
+The tables are made and changed by `MIGRATIONS`, each step in one transaction with its number, under a lock, so that
+several processes may open one database at once. A step that was released is never edited; add one.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any, TypeVar
+
+import msgspec
+import sqlalchemy as sa
+from sqlalchemy.engine import Connection
+from sqlalchemy.exc import IntegrityError, SQLAlchemyError
+
+from meshnode.errors import InvalidInput
+from meshnode.evaluation.store.runs import (
+    MAX_INDEX,
+    Checkpoint,
+    Finished,
+    Point,
+    Run,
+    Runs,
+    Scored,
+    State,
+    StorageError,
+    new_run,
+    no_such_run,
+)
+from meshnode.evaluation.store.sql_engines import first_line, give_back, is_lost, take_engine
+
+RETRY_S = 30.0  # how long to wait for a server that closed the connection: a restart is over sooner
+T = TypeVar("T")
+
+AT_ONCE = 500  # values in one list of a query; SQLite of before 2020 takes 999 at most
+MEASURED_AT_ONCE = 100  # runs; others wait to write meanwhile
+_LOCK = 0x6D657368  # "mesh": PostgreSQL's advisory lock while tables are changed
+
+_tables = sa.MetaData()
+_version = sa.Table("meshnode_schema", _tables, sa.Column("version", sa.Integer, nullable=False))
+_runs = sa.Table(
+    "meshnode_runs",
+    _tables,
+    sa.Column("run_id", sa.String(64), primary_key=True),
+    sa.Column("kind", sa.Text, nullable=False),
+    sa.Column("program", sa.Text, nullable=False),
+    sa.Column("created", sa.Double, nullable=False),
+    sa.Column("state", sa.Text, nullable=False),
+    sa.Column("settings", sa.Text, nullable=False),
+    sa.Column("summary", sa.Text),
+)
+_points = sa.Table(
+    "meshnode_points",
+    _tables,
+    sa.Column("id", sa.Integer, primary_key=True),
+    sa.Column("run_id", sa.String(64), sa.ForeignKey("meshnode_runs.run_id"), nullable=False, index=True),
+    sa.Column("name", sa.Text, nullable=False),
+    sa.Column("value", sa.Double, nullable=False),
+    sa.Column("step", sa.BigInteger, nullable=False),
+    sa.Column("at", sa.Double, nullable=False),
+)
+_checkpoints = sa.Table(
+    "meshnode_checkpoints",
+    _tables,
+    sa.Column("run_id", sa.String(64), sa.ForeignKey("meshnode_runs.run_id"), primary_key=True),
+    sa.Column("step", sa.BigInteger, primary_key=True),
+    sa.Column("state", sa.LargeBinary, nullable=False),
+)
+_finished = sa.Table(
+    "meshnode_finished",
+    _tables,
+    sa.Column("run_id", sa.String(64), sa.ForeignKey("meshnode_runs.run_id"), primary_key=True),
+    sa.Column("index", sa.BigInteger, primary_key=True),
+    sa.Column("digest", sa.LargeBinary, nullable=False),
+    sa.Column("score", sa.Double, nullable=False),
+    sa.Column("failed", sa.Boolean, nullable=False),
+    sa.Column("outcome", sa.LargeBinary, nullable=False),
+)
+
+#: Step N brings a database from version N to N + 1.
+MIGRATIONS: list[Sequence[sa.schema.ExecutableDDLElement]] = [
+    [sa.schema.CreateTable(table) for table in (_runs, _points, _checkpoints)]
+    + [sa.schema.CreateIndex(index) for index in _points.indexes],
+    [sa.schema.CreateTable(_finished)],
+]
+
+
+class SqlRuns(Runs):
+    """Runs in the database of an SQLAlchemy URL; "sqlite://" is one in memory."""
+
+    def __init__(
+        self, url: str, *, migrations: Sequence[Sequence[sa.schema.ExecutableDDLElement]] = MIGRATIONS
+    ) -> None:
+        self._engine = take_engine(url)
+        self._is_open = True
+        self._name = self._engine.url.render_as_string(hide_password=True)
+        self._lock = threading.Lock()  # SQLite writes one at a time anyway, and in memory there is one connection
+        self._was_reached = False
+        try:
+            self._run(lambda connection: _migrate(connection, migrations, self._name))
+            self._was_reached = True
+        except BaseException:
+            self.close()
+            raise
+
+    def create_run(
+        self, program: str, *, kind: str = "evaluation", settings: Mapping[str, Any] | None = None, run_id: str = ""
+    ) -> Run:
+        """A new run; see `Runs`."""
+        run = new_run(program, kind, settings, run_id)
+        row = {**msgspec.structs.asdict(run), "settings": _json(run.settings), "summary": _json(run.summary)}
+        try:
+            self._insert_once(_runs, row, known_by=("run_id", "created"))
+        except IntegrityError:
+            raise InvalidInput(f"there is a run {run.run_id!r} already; resume it, or choose another id") from None
+        return run
+
+    def end_run(self, run_id: str, state: State, summary: Mapping[str, Any] | None = None) -> None:
+        """Say how it ended; see `Runs`."""
+        change = _runs.update().where(_runs.c.run_id == run_id)
+        change = change.values(state=state, summary=None if summary is None else _json(summary))
+
+        def end(connection: Connection) -> None:
+            self._find(connection, run_id)
+            connection.execute(change)
+
+        self._run(end)
+
+    def load_run(self, run_id: str) -> Run:
+        """The run as it is now."""
+        return self._run(lambda connection: self._find(connection, run_id))
+
+    def list_runs(self, *, limit: int = 100, before: float | None = None) -> list[Run]:
+        """The newest first; see `Runs`."""
+        return self._run(lambda connection: self._newest(connection, limit, before))
+
+    def append_metric(self, run_id: str, name: str, value: float, *, step: int = 0) -> None:
+        """Add one value to the run's history."""
+        row = {"run_id": run_id, "name": name, "value": value, "step": step, "at": time.time()}
+        try:
+            self._insert_once(_points, row, known_by=("run_id", "name", "step", "at"))
+        except IntegrityError:
+            raise no_such_run(run_id, self.list_runs(limit=5)) from None
+
+    def load_history(self, run_id: str, name: str | None = None) -> list[Point]:
+        """All values of one metric, or of all, in the order they were added."""
+        columns = (_points.c.name, _points.c.value, _points.c.step, _points.c.at)
+        query = sa.select(*columns).where(_points.c.run_id == run_id).order_by(_points.c.id)
+        if name is not None:
+            query = query.where(_points.c.name == name)
+        return [Point(*row) for row in self._read(run_id, query)]
+
+    def checkpoint(self, run_id: str, step: int, state: bytes) -> None:
+        """Keep the state after a step; the same step again replaces it."""
+        insert = self._upsert(_checkpoints)
+        replace = insert.on_conflict_do_update(index_elements=["run_id", "step"], set_={"state": insert.excluded.state})
+        self._insert(run_id, replace, [{"run_id": run_id, "step": step, "state": state}])
+
+    def load_checkpoint(self, run_id: str) -> Checkpoint | None:
+        """The state of the highest step."""
+        query = sa.select(_checkpoints.c.step, _checkpoints.c.state).where(_checkpoints.c.run_id == run_id)
+        rows = self._read(run_id, query.order_by(_checkpoints.c.step.desc()).limit(1))
+        return Checkpoint(rows[0].step, bytes(rows[0].state)) if rows else None
+
+    def add_finished(self, run_id: str, rows: Sequence[Finished]) -> None:
+        """Journal finished examples in one transaction; see `Runs`."""
+        insert = self._upsert(_finished).on_conflict_do_nothing()
+        self._insert(run_id, insert, [{"run_id": run_id, **msgspec.structs.asdict(row)} for row in rows])
+
+    def load_finished(self, run_id: str, *, after: int = -1, limit: int = 500) -> list[Finished]:
+        """Journalled rows with an index above `after`, ascending."""
+        beyond = sa.and_(_finished.c.run_id == run_id, _finished.c.index > after)
+        return _to_finished(self._read(run_id, _select_finished(beyond).limit(limit)))
+
+    def load_scores(self, run_id: str, *, first: int = 0, last: int = MAX_INDEX) -> list[Scored]:
+        """Every journalled row of a range without its outcome; see `Runs`."""
+        table = _finished.c
+        query = sa.select(table.index, table.digest, table.score, table.failed).order_by(table.index)
+        query = query.where(table.run_id == run_id, table.index >= first, table.index <= last)
+        return [
+            Scored(index, bytes(digest), score, bool(failed))
+            for index, digest, score, failed in self._read(run_id, query)
+        ]
+
+    def load_rows(self, run_id: str, indexes: Sequence[int]) -> list[Finished]:
+        """The journalled rows with these indexes, ascending."""
+        wanted = sorted(set(indexes))
+        lists = [wanted[at : at + AT_ONCE] for at in range(0, len(wanted), AT_ONCE)]
+        of_run = _finished.c.run_id == run_id
+        queries = [_select_finished(sa.and_(of_run, _finished.c.index.in_(each))) for each in lists]
+        return _to_finished(self._read(run_id, *queries))
+
+    def size(self, run_id: str) -> int:
+        """About how many bytes the run takes."""
+        return sum(int(held) for _, held in self._read(run_id, *_measure([run_id])))
+
+    def sizes(self, run_ids: Sequence[str]) -> dict[str, int]:
+        """As `size`, of many at once; a run that is not there takes nothing."""
+        sizes = dict.fromkeys(run_ids, 0)
+        for at in range(0, len(run_ids), MEASURED_AT_ONCE):
+            for run_id, held in self._run(partial(_rows_of, _measure(run_ids[at : at + MEASURED_AT_ONCE]))):
+                sizes[run_id] += int(held)
+        return sizes
+
+    def size_of_all(self) -> int | None:
+        """An SQLite file's size, which its header tells; see `Runs`."""
+        if self._engine.dialect.name != "sqlite":
+            return None
+        query = "SELECT page_count * page_size FROM pragma_page_count(), pragma_page_size()"
+        try:
+            with self._lock, self._engine.connect() as connection:
+                return int(connection.exec_driver_sql(query).scalar() or 0)
+        except SQLAlchemyError as error:
+            raise StorageError(f"{self._name}: {first_line(error)}") from None
+
+    def delete_run(self, run_id: str) -> None:
+        """Forget a run with all that was kept of it."""
+
+        def delete(connection: Connection) -> None:
+            for table in (_finished, _checkpoints, _points, _runs):
+                connection.execute(table.delete().where(table.c.run_id == run_id))
+
+        def find_and_delete(connection: Connection) -> None:
+            self._find(connection, run_id)
+            delete(connection)
+
+        self._run(find_and_delete, again=delete)
+
+    def shrink(self) -> None:
+        """Write an SQLite file anew without its holes; other databases see to that themselves."""
+        if self._engine.dialect.name == "sqlite":
+            try:
+                with self._lock, self._engine.connect() as connection:
+                    driver = connection.connection.driver_connection
+                    assert driver is not None
+                    driver.execute("VACUUM")  # not within a transaction, which the engine would begin
+            except (SQLAlchemyError, sqlite3.Error) as error:
+                raise StorageError(f"{self._name}: {first_line(error)}") from None
+
+    def close(self) -> None:
+        """Close all connections."""
+        if self._is_open:
+            self._is_open = False
+            give_back(self._engine)
+
+    def _insert(self, run_id: str, statement: Any, rows: list[dict[str, Any]]) -> None:
+        if not rows:
+            return
+        try:
+            self._run(lambda connection: connection.execute(statement, rows))
+        except IntegrityError:
+            raise no_such_run(run_id, self.list_runs(limit=5)) from None
+
+    def _upsert(self, table: sa.Table) -> Any:
+        # Each dialect has an `insert` of its own with ON CONFLICT; those we support spell it alike.
+        if self._engine.dialect.name == "postgresql":
+            from sqlalchemy.dialects import postgresql
+
+            return postgresql.insert(table)
+        from sqlalchemy.dialects import sqlite
+
+        return sqlite.insert(table)
+
+    def _find(self, connection: Connection, run_id: str) -> Run:
+        row = connection.execute(sa.select(_runs).where(_runs.c.run_id == run_id)).first()
+        if row is None:
+            raise no_such_run(run_id, self._newest(connection, 5))
+        return _to_run(row)
+
+    def _newest(self, connection: Connection, limit: int, before: float | None = None) -> list[Run]:
+        query = sa.select(_runs).order_by(_runs.c.created.desc(), _runs.c.run_id.desc()).limit(limit)
+        if before is not None:
+            query = query.where(_runs.c.created < before)
+        return [_to_run(row) for row in connection.execute(query)]
+
+    def _read(self, run_id: str, *queries: sa.Select[Any]) -> list[Any]:
+        """What the queries find, one after the other, about a run that there must be."""
+
+        def read(connection: Connection) -> list[Any]:
+            self._find(connection, run_id)
+            return _rows_of(queries, connection)
+
+        return self._run(read)
+
+    def _insert_once(self, table: sa.Table, row: Mapping[str, Any], *, known_by: Sequence[str]) -> None:
+        """Add a row that no other has these columns of."""
+
+        def add(connection: Connection) -> None:
+            connection.execute(table.insert(), row)
+
+        def add_unless_there(connection: Connection) -> None:
+            same = sa.and_(*(table.c[column] == row[column] for column in known_by))
+            if connection.execute(sa.select(sa.literal(1)).select_from(table).where(same).limit(1)).first() is None:
+                add(connection)
+
+        self._run(add, again=add_unless_there)
+
+    def _run(self, work: Callable[[Connection], T], *, again: Callable[[Connection], T] | None = None) -> T:
+        """Do it in one transaction, anew if the server closed the connection meanwhile.
+
+        Then nobody knows whether it was committed. again: what to do instead, where to repeat it would be wrong.
+        """
+        until, pause_s = time.monotonic() + RETRY_S, 0.05
+        while True:
+            try:
+                with self._lock, self._engine.begin() as connection:
+                    return work(connection)
+            except IntegrityError:
+                raise
+            except SQLAlchemyError as error:
+                # One that was never reached is more likely to be named wrongly than to be away.
+                if not self._was_reached or not is_lost(error) or time.monotonic() + pause_s > until:
+                    raise StorageError(f"{self._name}: {first_line(error)}") from None
+            work = again or work
+            time.sleep(pause_s)
+            pause_s = min(2 * pause_s, 1.0)
+
+
+def _migrate(connection: Connection, migrations: Sequence[Sequence[sa.schema.ExecutableDDLElement]], name: str) -> None:
+    if connection.dialect.name == "postgresql":
+        connection.execute(sa.select(sa.func.pg_advisory_xact_lock(_LOCK)))
+    connection.execute(sa.schema.CreateTable(_version, if_not_exists=True))
+    version = connection.execute(sa.select(_version.c.version)).scalar()
+    if version is None:
+        connection.execute(_version.insert(), {"version": 0})
+    if (version or 0) > len(migrations):
+        raise StorageError(
+            f"{name}: its tables are of version {version}, this meshnode knows {len(migrations)}; upgrade it"
+        )
+    for step in migrations[version or 0 :]:
+        for statement in step:
+            connection.execute(statement)
+    connection.execute(_version.update().values(version=len(migrations)))
+
+
+def _measure(run_ids: Sequence[str]) -> list[sa.Select[Any]]:
+    """Ask for (run, about how many bytes it takes in one table)."""
+    queries = []
+    for table, blob, beside in (
+        (_finished, _finished.c.outcome, 80),
+        (_checkpoints, _checkpoints.c.state, 80),
+        (_points, None, 60),
+    ):
+        held = sa.func.count() * beside
+        if blob is not None:
+            held += sa.func.sum(sa.func.length(blob))
+        columns: list[sa.ColumnElement[Any]] = [table.c.run_id, held]
+        queries.append(sa.select(*columns).where(table.c.run_id.in_(run_ids)).group_by(table.c.run_id))
+    return queries
+
+
+def _rows_of(queries: Sequence[sa.Select[Any]], connection: Connection) -> list[Any]:
+    return [row for query in queries for row in connection.execute(query)]
+
+
+def _select_finished(where: sa.ColumnElement[bool]) -> sa.Select[Any]:
+    table = _finished.c
+    columns = (table.index, table.digest, table.score, table.failed, table.outcome)
+    return sa.select(*columns).where(where).order_by(table.index)
+
+
+def _to_finished(rows: Sequence[Any]) -> list[Finished]:
+    return [
+        Finished(index, bytes(digest), score, failed, bytes(outcome)) for index, digest, score, failed, outcome in rows
+    ]
+
+
+def _to_run(row: Any) -> Run:
+    values = dict(row._mapping)
+    values["settings"] = msgspec.json.decode(values["settings"])
+    values["summary"] = None if values["summary"] is None else msgspec.json.decode(values["summary"])
+    return Run(**values)
+
+
+def _json(value: Any) -> str:
+    return msgspec.json.encode(value).decode()

@@ -1,0 +1,152 @@
+"""Engines of SQLAlchemy for the databases that keep runs, with what each needs to be kept in one piece.
+
+SQLite writes ahead to a log (WAL), so that who reads waits for nobody. That log's index is memory that all processes
+share, which they can't across machines (sqlite.org/wal.html): there, a journal that is rolled back does it.
+
+PostgreSQL may close a connection at any time, for a restart or because it was idle: each is tried before it is used.
+Behind a pooler in transaction mode, what was prepared on one connection of the server is looked for on another: nothing
+is prepared.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+import threading
+import time
+from collections import Counter
+from functools import lru_cache
+from pathlib import Path
+from typing import Any
+
+import sqlalchemy as sa
+from sqlalchemy.engine import Connection
+from sqlalchemy.exc import ArgumentError, DBAPIError, NoSuchModuleError
+from sqlalchemy.pool import StaticPool
+
+from meshnode.core.host.private_files import create_database_file
+from meshnode.core.text.redaction import register_secret, url_secrets
+from meshnode.errors import ConfigError
+from meshnode.evaluation.store.filesystem_type import is_shared
+
+BUSY_S = 30  # how long to wait for another process's write to SQLite
+BUSY_PAUSE_S = 0.01
+_POSTGRES: dict[str, Any] = {
+    "prepare_threshold": None,
+    "connect_timeout": 10,  # seconds
+    "tcp_user_timeout": 30_000,  # ms; a firewall that forgot a connection answers nothing on it
+}
+
+_users: Counter[sa.Engine] = Counter()
+_lock = threading.Lock()
+
+
+def take_engine(url: str) -> sa.Engine:
+    """The engine for a URL, until `give_back`; raises what `make_engine` does.
+
+    A process has one for each place, and keeps it: it costs more to make than to use, as do the statements that it has
+    compiled, and every evaluation opens its store anew. What is in memory, or told from the working directory, is new.
+    """
+    register_secret(*url_secrets(url))
+    is_the_same_later = not url.startswith("sqlite") or url.startswith("sqlite:////")
+    with _lock:
+        engine = _kept_engine(url) if is_the_same_later else make_engine(url)
+        _users[engine] += 1
+        return engine
+
+
+def give_back(engine: sa.Engine) -> None:
+    """Close its connections, unless somebody else uses it."""
+    with _lock:
+        _users[engine] -= 1
+        if _users[engine] <= 0:
+            del _users[engine]
+            engine.dispose()
+
+
+@lru_cache(maxsize=8)
+def _kept_engine(url: str) -> sa.Engine:
+    return make_engine(url)
+
+
+def make_engine(url: str) -> sa.Engine:
+    """The engine for a URL. Raises ConfigError for what is no place for runs, or whose driver is missing."""
+    options: dict[str, Any] = {}
+    try:
+        parsed = sa.make_url(url)
+        if parsed.drivername in ("postgres", "postgresql"):
+            parsed = parsed.set(drivername="postgresql+psycopg")
+        if parsed.get_backend_name() not in ("sqlite", "postgresql"):
+            raise ConfigError(f"runs can't be kept in {parsed.get_backend_name()!r}; use sqlite, postgresql or file")
+        if parsed.get_backend_name() == "sqlite":
+            options = {"connect_args": {"timeout": BUSY_S, "check_same_thread": False}}
+            if not parsed.database or parsed.database == ":memory:":
+                options["poolclass"] = StaticPool
+        else:
+            options = {"pool_pre_ping": True}
+            if parsed.get_driver_name() == "psycopg":
+                options["connect_args"] = {key: value for key, value in _POSTGRES.items() if key not in parsed.query}
+        engine = sa.create_engine(parsed, **options)
+    except (ArgumentError, NoSuchModuleError) as error:
+        raise ConfigError(f"{url!r} is no place for runs: {first_line(error)}") from None
+    except ImportError as error:  # psycopg raises it, too, where it finds no libpq
+        raise ConfigError(
+            f"{url.partition('://')[0]} needs a driver that can't be loaded here ({first_line(error)}); "
+            "pip install 'meshnode[postgres]'"
+        ) from None
+    if engine.dialect.name == "sqlite":
+        sa.event.listen(engine, "do_connect", _create_sqlite_file)
+        sa.event.listen(engine, "connect", _set_up_sqlite)
+        sa.event.listen(engine, "begin", _begin_sqlite)
+    return engine
+
+
+def is_lost(error: Exception) -> bool:
+    """Whether a server closed the connection, or takes none now: another try may go well."""
+    if not isinstance(error, DBAPIError):
+        return False
+    if error.connection_invalidated:
+        return True
+    state = getattr(error.orig, "sqlstate", None)
+    if type(error.orig).__module__.partition(".")[0] != "psycopg" or not isinstance(error, sa.exc.OperationalError):
+        return False
+    # No state: it was not reached. 08: connections; 57P: it shuts down or starts; 53300: it has too many.
+    return state is None or state.startswith(("08", "57P", "53300"))
+
+
+def first_line(error: Exception) -> str:
+    """What a driver says, in one line."""
+    cause = getattr(error, "orig", None) or error
+    return (str(cause).strip().splitlines() or [type(cause).__name__])[0]
+
+
+def _create_sqlite_file(_dialect: object, _record: object, arguments: Any, options: dict[str, Any]) -> None:
+    if arguments[0] != ":memory:" and not options.get("uri"):
+        create_database_file(Path(arguments[0]))
+
+
+def _set_up_sqlite(connection: Any, _record: object) -> None:
+    connection.isolation_level = None  # the driver's own BEGIN comes too late for DDL; `_begin_sqlite` says it
+    file = connection.execute("PRAGMA database_list").fetchone()[2]
+    mode = "DELETE" if file and is_shared(Path(file)) else "WAL"
+    for pragma in (f"journal_mode = {mode}", "synchronous = FULL", "foreign_keys = ON"):
+        _patiently(connection, f"PRAGMA {pragma}")
+
+
+def _patiently(connection: Any, statement: str) -> None:
+    """Execute it, and wait for others where SQLite itself does not: to change a new database to WAL it makes a reading
+    lock a writing one, which it gives up at once if another connection is about to do the same."""
+    until = time.monotonic() + BUSY_S
+    while True:
+        try:
+            connection.execute(statement)
+        except sqlite3.OperationalError as error:
+            if error.sqlite_errorcode & 0xFF != sqlite3.SQLITE_BUSY or time.monotonic() > until:
+                raise
+            time.sleep(BUSY_PAUSE_S)
+        else:
+            return
+
+
+def _begin_sqlite(connection: Connection) -> None:
+    # IMMEDIATE waits for another process's write; a plain BEGIN that reads first would fail instead of waiting.
+    connection.exec_driver_sql("BEGIN IMMEDIATE")

@@ -1,0 +1,140 @@
+"""A row as it is kept: what went in, what came out, what it took. Written by a journal, read by people and by resuming.
+
+The outcome is a MessagePack array that only ever grows at its end. What a run of an earlier release did not keep has
+its default; what a later one keeps beyond this is skipped.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Any
+
+import msgspec
+
+from meshnode.account import Account
+from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.core.serialization import pack, unpack
+from meshnode.errors import MeshError
+from meshnode.evaluation.forward_rows import read_forward
+from meshnode.evaluation.results import Row
+from meshnode.evaluation.scheduler.messages import TaskError
+from meshnode.evaluation.store.runs import Finished
+
+ANSWER = "answer"  # what the built-in metrics compare
+
+
+class Details(msgspec.Struct, array_like=True, frozen=True, kw_only=True):
+    """What is known of a row beyond its result.
+
+    example: as it was packed. seconds: in the program and its metric. at: when it was done, seconds since 1970.
+    account: the models it asked, and its steps.
+    """
+
+    example: bytes = b""
+    seconds: float = 0.0
+    at: float = 0.0
+    account: Account | None = None
+
+
+class _Outcome(msgspec.Struct, array_like=True, frozen=True):
+    prediction: bytes
+    node: str
+    error: TaskError | None = None
+    details: Details = Details()
+
+
+class KeptRow(msgspec.Struct, frozen=True, kw_only=True):
+    """One example of a run, whole. example: None where the run did not keep it, as those of the first release."""
+
+    index: int
+    score: float
+    example: Any = None
+    prediction: Any = None
+    error: TaskError | None = None
+    node: str = ""
+    seconds: float = 0.0
+    at: float = 0.0
+    account: Account | None = None
+
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(_Outcome).decode
+
+
+def to_finished(row: Row, digest: bytes, first: int, details: Details) -> Finished:
+    """What the store gets. `first`: where this evaluation's rows begin among the run's."""
+    outcome = _Outcome(pack(row.prediction), row.node, row.error, details)
+    return Finished(first + row.index, digest, row.score, row.error is not None, _encode(outcome))
+
+
+def to_row(finished: Finished, first: int) -> Row:
+    """The result alone, as a resumed evaluation takes it."""
+    outcome = _decode(finished.outcome)
+    prediction, seconds = unpack(outcome.prediction), outcome.details.seconds
+    return Row(finished.index - first, finished.score, prediction, outcome.error, outcome.node, seconds)
+
+
+def to_kept(finished: Finished, first: int = 0) -> KeptRow:
+    """All that is known. A value that can't be read any more is told as such: the other rows go on being shown."""
+    try:
+        outcome = _decode(finished.outcome)
+    except UNDECODABLE:
+        return _forward_row(finished, first)
+    details = outcome.details
+    return KeptRow(
+        index=finished.index - first,
+        score=finished.score,
+        example=_read(details.example),
+        prediction=_read(outcome.prediction),
+        error=outcome.error,
+        node=outcome.node,
+        seconds=details.seconds,
+        at=details.at,
+        account=details.account,
+    )
+
+
+def account_of(finished: Finished) -> Account | None:
+    """What a row did, without its values."""
+    try:
+        return _decode(finished.outcome).details.account
+    except UNDECODABLE:
+        return _forward_row(finished, 0).account
+
+
+def _forward_row(finished: Finished, first: int) -> KeptRow:
+    """A row in the other stored format, that of named DSPy runs; a placeholder if it is in neither."""
+    index, score = finished.index - first, finished.score
+    try:
+        inputs, prediction, account = read_forward(finished.outcome)
+    except (MeshError, AttributeError, LookupError, TypeError, ValueError):
+        return KeptRow(index=index, score=score, prediction="<can't be read: unknown row format>")
+    return KeptRow(index=index, score=score, example=inputs, prediction=prediction, account=account)
+
+
+def _read(packed: bytes) -> Any:
+    if not packed:
+        return None
+    try:
+        return unpack(packed)
+    except MeshError as error:
+        return f"<can't be read: {error}>"
+
+
+def split(example: Any, prediction: Any, predicted: Collection[str] = (ANSWER,)) -> tuple[Any, Any, Any]:
+    """What a reader compares: the question, what was wanted, and what came, each without the other's fields.
+
+    Wanted is what the example names and the prediction, too; where they share no field, the example is all question.
+    predicted: the fields of other rows' predictions, which tell it for a row that failed and has none.
+    """
+    if prediction is None and isinstance(example, Mapping):
+        wanted = {name: value for name, value in example.items() if name in predicted}
+        asked = {name: value for name, value in example.items() if name not in wanted}
+        return (asked, wanted, None) if asked and wanted else (example, None, None)
+    if not isinstance(example, Mapping) or not isinstance(prediction, Mapping):
+        return example, None, prediction
+    wanted = {name: value for name, value in example.items() if name in prediction}
+    if not wanted:
+        return example, None, prediction
+    asked = {name: value for name, value in example.items() if name not in wanted}
+    return asked, wanted, {name: prediction[name] for name in wanted}

@@ -1,0 +1,130 @@
+"""Values in plain types, and rows as tables: for pandas, for notebooks, and as files that spreadsheets open."""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Iterable
+from importlib import import_module
+from typing import Any
+
+from meshnode.core.text.json_text import from_json, to_json
+from meshnode.errors import InvalidInput
+
+SHOWN = 200  # characters of a cell in a notebook
+#: A spreadsheet takes a cell that begins so for a formula, and runs it.
+FORMULA = ("=", "+", "-", "@", "\t", "\r")
+
+
+def plain(value: Any) -> Any:
+    """A value in JSON's own types: dates as text, bytes as base64, not-a-number as null, else its repr."""
+    return from_json(to_json(value, _array_or_repr))
+
+
+def columns_of(row: Any) -> dict[str, Any]:
+    """A row in columns: its own figures, then `input.NAME` for what went in and `prediction.NAME` for what came out."""
+    told: dict[str, Any] = {
+        "index": row.index,
+        "score": row.score,
+        "error": error_line(row),
+        "node": row.node,
+    }
+    if (seconds := getattr(row, "seconds", None)) is not None:
+        told["seconds"] = round(seconds, 6)
+    return told | _spread("input", getattr(row, "example", None)) | _spread("prediction", row.prediction)
+
+
+def error_line(row: Any) -> str | None:
+    """A row's error in a line, and whose it was: what the program returned is there if only its metric failed."""
+    if row.error is None:
+        return None
+    whose = "the metric: " if row.prediction is not None else ""
+    return f"{whose}{row.error.type}: {row.error.message}"
+
+
+def line_of(value: Any, most: int) -> str:
+    """A value in one line of at most so many characters: one field's text as it is, several with their names."""
+    if value is None:
+        return ""
+    told = plain(value)
+    if isinstance(told, dict) and len(told) == 1:
+        told = next(iter(told.values()))
+    if isinstance(told, dict):
+        text = " · ".join(f"{name}: {line_of(one, most)}" for name, one in told.items())
+    else:
+        text = told if isinstance(told, str) else to_json(told).decode()
+    text = " ".join(text[: 4 * most].split())
+    return text if len(text) <= most else f"{text[: most - 1]}…"
+
+
+def frame(rows: Iterable[Any]) -> Any:
+    """Rows as a pandas.DataFrame, by index. Raises InvalidInput where pandas is not installed."""
+    try:
+        pandas = import_module("pandas")
+    except ModuleNotFoundError:
+        raise InvalidInput("to_pandas needs pandas; pip install pandas") from None
+    found = [columns_of(row) for row in rows]
+    return pandas.DataFrame(found).set_index("index") if found else pandas.DataFrame()
+
+
+class CsvLines:
+    """Lines of a CSV file, its columns those of the first row; what later rows have beyond is in the last one, `more`.
+
+    Text that a spreadsheet would take for a formula has an apostrophe before it, as spreadsheets mark text themselves.
+    """
+
+    def __init__(self) -> None:
+        import csv
+
+        self._names: list[str] | None = None
+        self._buffer = io.StringIO()
+        self._writer = csv.writer(self._buffer, lineterminator="\r\n")
+
+    def line(self, row: Any) -> str:
+        """The next row; the first has the header before it."""
+        told = columns_of(row)
+        if self._names is None:
+            self._names = list(told)
+            self._writer.writerow([*self._names, "more"])
+        more = {name: value for name, value in told.items() if name not in self._names}
+        self._writer.writerow([*(_cell(told.get(name)) for name in self._names), _cell(more or None)])
+        written = self._buffer.getvalue()
+        self._buffer.seek(0)
+        self._buffer.truncate()
+        return written
+
+
+def html_table(title: str, rows: Iterable[Any]) -> str:
+    """A small table for a notebook; users' text stays text."""
+    import html
+
+    told = [columns_of(row) for row in rows]
+    names = list(dict.fromkeys(name for row in told for name in row))
+    head = "".join(f"<th>{html.escape(name)}</th>" for name in names)
+    body = "".join(
+        "<tr>" + "".join(f"<td>{html.escape(_short(row.get(name)))}</td>" for name in names) + "</tr>" for row in told
+    )
+    return f"<p>{html.escape(title)}</p><table><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table>"
+
+
+def _spread(name: str, value: Any) -> dict[str, Any]:
+    if value is None:
+        return {}
+    told = plain(value)
+    return {f"{name}.{key}": one for key, one in told.items()} if isinstance(told, dict) else {name: told}
+
+
+def _cell(value: Any) -> Any:
+    if value is None or isinstance(value, int | float):
+        return "" if value is None else value
+    text = value if isinstance(value, str) else to_json(value).decode()
+    return f"'{text}" if text.startswith(FORMULA) else text
+
+
+def _array_or_repr(value: Any) -> Any:
+    to_list = getattr(value, "tolist", None)
+    return to_list() if callable(to_list) else repr(value)
+
+
+def _short(value: Any) -> str:
+    text = "" if value is None else f"{value:.4g}" if isinstance(value, float) else str(value)
+    return text if len(text) <= SHOWN else f"{text[:SHOWN]}…"

@@ -1,0 +1,62 @@
+"""Types that `meshnode.core.serialization` sends as what they build on, and that a program's caller gets exactly as
+they were.
+
+OrderedDict, Counter, defaultdict    their items, in order; of a defaultdict also its factory, a builtin type
+numpy scalars                        as an array without dimensions
+numpy random generators              their kind and their state
+"""
+
+from __future__ import annotations
+
+import sys
+from collections import Counter, OrderedDict, defaultdict
+from typing import Any
+
+from meshnode.errors import InvalidInput
+
+_FACTORIES: dict[str, Any] = {kind.__name__: kind for kind in (int, float, str, bool, list, dict, set, tuple)}
+_DICTS: dict[str, Any] = {"OrderedDict": OrderedDict, "Counter": Counter}
+_SCALAR = "numpy scalar"
+_GENERATOR = "numpy generator"
+_BITS = frozenset({"PCG64", "PCG64DXSM", "MT19937", "Philox", "SFC64"})
+
+
+def take(value: Any) -> tuple[str, Any] | None:
+    """An object as its type's name and a value that holds what it held; None if it is of no such type."""
+    kind = type(value)
+    if _DICTS.get(kind.__name__) is kind:
+        return kind.__name__, [[key, item] for key, item in value.items()]
+    if kind is defaultdict:
+        factory = value.default_factory
+        if factory is None or _FACTORIES.get(getattr(factory, "__name__", "")) is factory:
+            return "defaultdict", [factory and factory.__name__, [[key, item] for key, item in value.items()]]
+    numpy = sys.modules.get("numpy")  # what made the value has imported it
+    if numpy is not None and isinstance(value, numpy.generic) and value.dtype.kind in "biufcmM":
+        return _SCALAR, numpy.asarray(value)
+    if kind.__module__.startswith("numpy.random") and kind.__name__ == "Generator":
+        bits = value.bit_generator
+        return (_GENERATOR, [type(bits).__name__, bits.state]) if type(bits).__name__ in _BITS else None
+    return None
+
+
+def make(name: str, held: Any) -> Any:
+    """Reverse of `take`; None for any other name. Raises InvalidInput for what no `take` has made."""
+    try:
+        if name in _DICTS:
+            made = _DICTS[name]()
+            made.update(OrderedDict(held))
+            return made
+        if name == "defaultdict":
+            factory, items = held
+            return defaultdict(None if factory is None else _FACTORIES[factory], items)
+        if name == _SCALAR:
+            return held[()]
+        if name == _GENERATOR and held[0] in _BITS:
+            from numpy import random
+
+            bits = getattr(random, held[0])()
+            bits.state = held[1]
+            return random.Generator(bits)
+    except (TypeError, ValueError, KeyError, IndexError) as error:
+        raise InvalidInput(f"no {name}: {type(error).__name__}: {error}") from None
+    return None

@@ -1,0 +1,167 @@
+"""Gives single calls to nodes, as they come, by evaluation's plan: the freer of two drawn, retries, hedges.
+
+An evaluation knows its examples; here each call of a program is one example that turns up by itself and is answered by
+itself. What no node could do is given back to the caller, to be run there. What ran out of its time has run: that is
+its outcome, here as in an evaluation.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import random
+from dataclasses import dataclass, replace
+
+from meshnode.core.serialization import unpack
+from meshnode.core.task_context import Asking
+from meshnode.errors import MeshError, MeshTimeout, Unreachable, WorkerCrashed
+from meshnode.evaluation.scheduler.effects import Fail, Send, Starved, Stuck
+from meshnode.evaluation.scheduler.eligible_nodes import why_none
+from meshnode.evaluation.scheduler.executor import Performer, Trouble
+from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
+from meshnode.evaluation.scheduler.node_tracker import Fleet
+from meshnode.evaluation.scheduler.plan import Limits, Plan
+from meshnode.integrations.dspy.worker import REPLY
+from meshnode.mesh import Mesh
+
+LOOK_EVERY_S = 0.2
+#: A call of a model takes seconds: nothing younger than half of one is late.
+LIMITS = Limits(hedge_least_ticks=25, max_losses=4, patience_ticks=150, remember_lost=False)
+#: For programs that have tools: a late call is waited for, or what its tools do would be done twice.
+ONCE = replace(LIMITS, hedge_factor=0.0)
+
+
+def asked_in_vain(reply: TaskReply) -> str | None:
+    """The `place_of` the model that a run failed for; None if it did not. Such a run may do better at another node."""
+    if b"trouble" not in reply.prediction:  # which spares the others being unpacked twice
+        return None
+    try:
+        told = unpack(reply.prediction)[REPLY]
+        return str(told.get("asked", "")) if "trouble" in told else None
+    except (MeshError, AttributeError, KeyError, TypeError):  # garbage: who reads the reply says so
+        return None
+
+
+@dataclass(slots=True)
+class _Forward:
+    example: bytes
+    state: bytes
+    asking: Asking
+    outcome: asyncio.Future[TaskReply]
+    reply: TaskReply | None = None
+
+    def give_back(self, reason: MeshError) -> None:
+        """Tell whoever waits."""
+        if not self.outcome.done():
+            self.outcome.set_exception(reason)
+
+
+class Forwards:
+    """The calls of one program that are under way. Lives on the node's loop; `timeout_s` is for one call."""
+
+    over = False
+
+    def __init__(self, mesh: Mesh, program: str, *, timeout_s: float, limits: Limits = LIMITS) -> None:
+        self._mesh = mesh
+        self._program = program
+        self._timeout_s = timeout_s
+        self._limits = limits
+        self._plan = Plan(limits, random.Random())
+        self._performer = Performer(mesh, self._plan, self, tick_s=limits.tick_s, retry_timeouts=False)
+        self._fleet = Fleet(
+            mesh, program, self._plan, self._performer.perform, distributed=True, tags={}, local_slots=0
+        )
+        self._numbers = itertools.count()
+        self._forwards: dict[int, _Forward] = {}
+        self._clock: asyncio.TimerHandle | None = None
+        self._looked_at = -1.0
+
+    async def run(self, example: bytes, state: bytes) -> TaskReply:
+        """The reply of the first node that gives one; cancelling ends it.
+
+        Raises MeshTimeout if it ran and took longer than it may. Any other MeshError: no node could do it.
+        """
+        loop = asyncio.get_running_loop()
+        self._look(loop.time())
+        if not self._plan.nodes:
+            others = [member for member in self._mesh.members() if member.node_id != self._mesh.me.node_id]
+            raise why_none(others, self._program, {})
+        asking = Asking()
+        await asking.ready()
+        number = next(self._numbers)
+        forward = self._forwards[number] = _Forward(example, state, asking, loop.create_future())
+        if self._clock is None:
+            self._clock = loop.call_later(self._limits.tick_s, self._keep_time)
+        try:
+            self._performer.perform(self._plan.add(number))
+            return await forward.outcome
+        except BaseException:
+            self._performer.perform(self._plan.drop(number))
+            raise
+        finally:
+            del self._forwards[number]
+
+    def statistics(self) -> dict[str, int]:
+        """Sends, and how many of them were retries and hedges."""
+        return {"sends": self._plan.sends, "retries": self._plan.retries, "hedges": self._plan.hedges}
+
+    def _keep_time(self) -> None:
+        loop = asyncio.get_running_loop()
+        self._look(loop.time())
+        self._performer.perform(self._plan.tick())
+        self._clock = loop.call_later(self._limits.tick_s, self._keep_time) if self._forwards else None
+
+    def _look(self, now: float) -> None:
+        if now >= self._looked_at + LOOK_EVERY_S:
+            self._looked_at = now
+            self._fleet.look()
+
+    # What its performer asks and tells (`performer.Owner`).
+
+    def task(self, send: Send) -> RunTask:
+        """A call as it travels."""
+        forward = self._forwards[send.index]
+        return RunTask(
+            program=self._program,
+            example=forward.example,
+            state=forward.state,
+            timeout_s=self._timeout_s,
+            attempt=send.attempt,
+            **forward.asking.told(),
+        )
+
+    def judge(self, send: Send, reply: TaskReply) -> Trouble | None:
+        """Keep a reply, and tell whether another node may do better."""
+        self._forwards[send.index].reply = reply
+        place = asked_in_vain(reply)
+        return None if place is None else Trouble(place=place)
+
+    def count(self, index: int, node: str) -> None:
+        """It is answered."""
+        del node
+        forward = self._forwards[index]
+        assert forward.reply is not None, "Count follows the reply it counts"
+        if not forward.outcome.done():
+            forward.outcome.set_result(forward.reply)
+
+    def fail(self, failed: Fail) -> None:
+        """It took too long, or nobody takes it, or it brought down every worker that did."""
+        self._forwards[failed.index].give_back(failed.reason)
+
+    def starve(self, starved: Starved) -> None:
+        """No node takes any."""
+        for forward in self._forwards.values():
+            forward.give_back(_not_run(starved.reason))
+
+    def lose(self, stuck: Stuck) -> None:
+        """It was lost with too many nodes."""
+        self._forwards[stuck.index].give_back(_not_run(stuck.reason))
+
+    def abort(self, index: int, error: Exception) -> None:
+        """Its own end alone."""
+        self._forwards[index].give_back(WorkerCrashed(f"{type(error).__name__}: {error}"))
+
+
+def _not_run(reason: MeshError) -> MeshError:
+    """The reason by which a call is given back to be run at its caller: a MeshTimeout would say that it has run."""
+    return Unreachable(str(reason)) if isinstance(reason, MeshTimeout) else reason

@@ -1,0 +1,125 @@
+"""What a program holds beside its predictors: what its user changed since it was built, what a run of it changed.
+
+Neither is part of its state, which is what optimizers change: demos, instructions, sampling settings.
+"""
+
+from __future__ import annotations
+
+import copy
+import inspect
+import threading
+from collections.abc import Iterable
+from functools import cache
+from types import CodeType
+from typing import Any
+
+import dspy
+
+from meshnode.errors import InvalidInput
+from meshnode.integrations.dspy.codec import Classes, NotCarried, decode, encode
+from meshnode.programs.isolation.program_copies import copied_also
+from meshnode.programs.isolation.state_diff import GONE, differences, name_of, put, told
+from meshnode.programs.referenced_globals import Reached, names_in
+
+copied_also(dspy.Module, dspy.Example, dspy.Completions)
+
+_one_at_a_time = threading.RLock()
+_WRAPPED = [(("attribute", "forward"),), (("attribute", "aforward"),)]
+_NONE: frozenset[str] = frozenset()
+_OF_MODULES = frozenset({"history", "callbacks", "_compiled"})
+_OF_PREDICTORS = _OF_MODULES | {"lm", "stage", "traces", "train"}
+_IN_STATE = _OF_PREDICTORS | {"demos", "signature", "config"}
+
+
+def changed_since_built(built: Any, module: Any) -> list[Any]:
+    """What differs between a program as it was built and as its user has it, beside its state."""
+    try:
+        found = list(differences(built, module, _hidden_from_callers))
+    except RuntimeError as error:  # such as "dictionary changed size during iteration"
+        raise NotCarried(f"a program that another thread changes ({error})") from None
+    # A forward set on the program itself, as GEPA does, has run here already: it is what has called the mesh's.
+    return [change for change in found if change[0] not in _WRAPPED]
+
+
+def left_by_run(built: Any, module: Any) -> list[Any]:
+    """What a run has changed in its copy of a program."""
+    return list(differences(built, module, _hidden_from_runs))
+
+
+def names(changes: Iterable[Any]) -> str:
+    """For a message: what was changed, and to what."""
+    found = [f"`{name_of(way)}`" + ("" if now is GONE else f" ({type(now).__name__})") for way, _, now in changes]
+    return ", ".join(found[:3]) + (f" and {len(found) - 3} more" if len(found) > 3 else "")
+
+
+def as_data(changes: Iterable[Any], classes: Classes) -> tuple[list[Any], list[str]]:
+    """Changes as they travel, and a word for each that can't."""
+    made: list[Any] = []
+    absent: list[str] = []
+    for way, was, now in changes:
+        try:
+            steps = [[kind, encode(step, classes)] for kind, step in way]
+            verb, *values = told(was, now)
+            made.append([steps, [verb, *(encode(value, classes, name=name_of(way)) for value in values)]])
+        except NotCarried as error:
+            absent.append(str(error))
+        except RuntimeError as error:  # as above
+            absent.append(f"`{name_of(way)}` ({error})")
+    return made, absent
+
+
+def put_all(module: Any, changes: Any, classes: Classes) -> None:
+    """Make changes that came as data in a program. Raises InvalidInput for what `as_data` has not made."""
+    if type(changes) is not list:
+        raise InvalidInput("changes of a program are a list")
+    with _one_at_a_time:  # what runs at the same time have added to one number adds up
+        _put_all(module, changes, classes)
+
+
+def _put_all(module: Any, changes: list[Any], classes: Classes) -> None:
+    for change in changes:
+        if type(change) is not list or len(change) != 2:
+            raise InvalidInput("a change of a program is a way and what to do at its end")
+        # Copied, for a set or an array is decoded as itself, and the same changes are made in two programs.
+        way, end = decode(change[0], classes), copy.deepcopy(decode(change[1], classes))
+        put(module, way, end)
+
+
+def _hidden_from_runs(before: Any, now: Any) -> frozenset[str]:
+    del now
+    if isinstance(before, dspy.Predict):
+        return _OF_PREDICTORS
+    return _OF_MODULES if isinstance(before, dspy.Module | dspy.BaseLM) else _NONE
+
+
+def _hidden_from_callers(before: Any, now: Any) -> frozenset[str]:
+    if not isinstance(before, dspy.Module):
+        return _OF_MODULES if isinstance(before, dspy.BaseLM) else _NONE
+    kind: Any = type(before)
+    # Optimizers leave notes in programs, such as their trials. What no code of the program's names, it can't see.
+    notes = {name for name in vars(now).keys() - vars(before).keys() if name not in _named_in(kind)}
+    return (_IN_STATE if isinstance(before, dspy.Predict) else _OF_MODULES) | notes
+
+
+def _named_in(kind: type) -> frozenset[str]:
+    """Every attribute that a module's class has, and that its code names, or the user's code that it calls."""
+    reached, names = _reached_from(kind)
+    if not reached.is_current():  # a cell of a notebook was run again
+        _reached_from.cache_clear()
+        names = _reached_from(kind)[1]
+    return names
+
+
+@cache
+def _reached_from(kind: type) -> tuple[Reached, frozenset[str]]:
+    found: set[str] = set()
+    for base in kind.__mro__:
+        if issubclass(base, dspy.Module) and base is not dspy.Module:
+            found |= vars(base).keys()
+            for member in vars(base).values():
+                function: Any = member.fget if isinstance(member, property) else member
+                function = inspect.unwrap(function)
+                if isinstance(code := getattr(function, "__code__", None), CodeType):
+                    found |= names_in(code)
+    reached = Reached(kind)
+    return reached, frozenset(found.union(*(names_in(function.__code__) for function in reached.functions)))

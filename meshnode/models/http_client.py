@@ -1,0 +1,398 @@
+"""HTTP/1.1 to one model server: connections that are kept, and no more work for a call than it takes.
+
+A general client spends 0.3 to 1 ms of processor time on a call, which is more than a node may add to it. This one does
+what a model server needs: POST and GET, JSON there, and back a whole body or one that is handed on as it arrives.
+
+    free connection, else a new one -> one write -> parser (httptools) -> one future -> the connection is free again
+
+Who stops waiting hangs up, so that the server stops working.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import AsyncIterator, Mapping
+from urllib.parse import urlsplit
+
+import httptools
+
+from meshnode.core.text.redaction import hide_in_text
+from meshnode.errors import ConfigError, MeshError, MeshTimeout, RemoteError, TooLarge, Unreachable
+from meshnode.models import http_proxy
+from meshnode.models.billable import has_reached
+
+MAX_BODY_BYTES = 64 * 1024 * 1024
+MAX_HEAD_BYTES = 64 * 1024
+THERE_S = 5.0
+IDLE_S = 50.0  # many servers and routers drop what was silent for a minute
+_PAUSE_BYTES = 256 * 1024  # of a stream that nobody reads; then its server has to wait
+_EVENTS = "text/event-stream"
+
+
+class Stream:
+    """The events of one answer as they arrive. What comes between two reads is one piece."""
+
+    __slots__ = ("_bytes", "_ended", "_error", "_line", "_pieces", "_waiter")
+
+    def __init__(self, line: Line) -> None:
+        self._line: Line | None = line  # None: it has sent all
+        self._pieces: list[bytes] = []
+        self._bytes = 0
+        self._ended = False
+        self._error: Exception | None = None
+        self._waiter: asyncio.Future[None] | None = None
+
+    def __aiter__(self) -> AsyncIterator[bytes]:
+        return self
+
+    async def __anext__(self) -> bytes:
+        while not self._pieces:
+            if self._error is not None:
+                raise self._error
+            if self._ended:
+                raise StopAsyncIteration
+            self._waiter = asyncio.get_running_loop().create_future()
+            try:
+                await self._waiter
+            finally:
+                self._waiter = None
+        piece = self._pieces[0] if len(self._pieces) == 1 else b"".join(self._pieces)
+        self._pieces.clear()
+        if self._bytes > _PAUSE_BYTES and self._line is not None:
+            self._line.resume()
+        self._bytes = 0
+        return piece
+
+    async def aclose(self) -> None:
+        """Stop reading; a server that is not done is hung up on."""
+        self._pieces.clear()
+        self._ended = True
+        if self._line is not None:
+            self._line.hang_up()
+            self._line = None
+
+    def __del__(self) -> None:
+        if self._line is not None:
+            self._line.hang_up()
+
+    def feed(self, pieces: list[bytes]) -> bool:
+        """Take what came; False: wait with more until it is read."""
+        self._pieces += pieces
+        self._bytes += sum(map(len, pieces))
+        self._wake()
+        return self._bytes <= _PAUSE_BYTES
+
+    def end(self, error: Exception | None = None) -> None:
+        """Nothing more comes."""
+        self._line, self._ended, self._error = None, True, error
+        self._wake()
+
+    def _wake(self) -> None:
+        if self._waiter is not None and not self._waiter.done():
+            self._waiter.set_result(None)
+
+
+class Reply:
+    """A server's answer: whole in `body`, or as `stream` if it consists of events. Header names are in lower case."""
+
+    __slots__ = ("body", "headers", "status", "stream")
+
+    def __init__(self, status: int, headers: dict[str, str], body: bytes | None, stream: Stream | None) -> None:
+        self.status = status
+        self.headers = headers
+        self.body = body
+        self.stream = stream
+
+
+class Line(asyncio.Protocol):
+    """One connection. At most one request is under way on it: from `ask` until its answer is complete."""
+
+    def __init__(self, server: Server) -> None:
+        self._server = server
+        self._parser = httptools.HttpResponseParser(self)
+        self._transport: asyncio.Transport | None = None
+        self._reply: asyncio.Future[Reply] | None = None  # until the first bytes of the body are there, or all of it
+        self._stream: Stream | None = None
+        self._status = 0
+        self._headers: dict[str, str] = {}
+        self._in_head = False
+        self._head_bytes = 0
+        self._body: list[bytes] = []
+        self._body_bytes = 0
+        self._under_way = False
+        self._complete = False
+        self._keep = False
+        self._ends_by_closing = False
+        self.heard = False  # anything of the answer
+        self.idle_since = 0.0
+
+    @property
+    def usable(self) -> bool:
+        """Whether it can take another request."""
+        return self._transport is not None and not self._transport.is_closing()
+
+    def ask(self, request: bytes, reply: asyncio.Future[Reply]) -> None:
+        """Send a request; `reply` gets its answer."""
+        assert self._transport is not None
+        self._reply, self._stream = reply, None
+        self._headers = {}
+        self._body.clear()
+        self._head_bytes = self._body_bytes = 0
+        self._in_head = True
+        self._under_way, self._complete, self.heard = True, False, False
+        self._transport.write(request)
+
+    def hang_up(self) -> None:
+        """Close it at once, whatever is under way."""
+        self._under_way = False
+        if self._transport is not None:
+            self._transport.abort()
+
+    def resume(self) -> None:
+        """The reader wants more."""
+        if self.usable and self._transport is not None:
+            self._transport.resume_reading()
+
+    # What asyncio calls.
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """It is open."""
+        self._transport = transport  # type: ignore[assignment] # uvloop's is none of asyncio's class, but does the same
+
+    def data_received(self, data: bytes) -> None:
+        """Bytes came; events are handed on at once."""
+        if not self._under_way:
+            self.hang_up()  # nobody asked
+            return
+        self.heard = True
+        try:
+            self._parser.feed_data(data)
+        except httptools.HttpParserError as error:
+            cause = error.__context__
+            self._fail(cause if isinstance(cause, MeshError) else self._server.fault("speaks no HTTP", "bad_answer"))
+            return
+        if self._in_head:
+            self._head_bytes += len(data)
+            if self._head_bytes > MAX_HEAD_BYTES:
+                self._fail(TooLarge(f"{self._server.origin} sent more than {MAX_HEAD_BYTES} bytes of headers"))
+            return
+        if self._stream is not None and self._body:
+            if not self._stream.feed(self._body) and not self._complete and self._transport is not None:
+                self._transport.pause_reading()
+            self._body.clear()
+            self._answer(None, self._stream)
+        if self._complete:
+            self._finish(keep=self._keep)
+
+    def connection_lost(self, error: Exception | None) -> None:
+        """It is closed. An answer of unknown length is complete by that."""
+        self._transport = None
+        self._server.lost(self)
+        if not self._under_way:
+            return
+        if self._ends_by_closing and error is None:
+            self._finish(keep=False)
+        else:
+            what = "hung up in the middle of its answer" if self.heard else "hung up without an answer"
+            self._fail(self._server.fault(what, "broken_off"))
+
+    # What the parser calls.
+
+    def on_header(self, name: bytes, value: bytes) -> None:
+        """One header."""
+        self._headers[name.decode("latin-1").lower()] = value.decode("latin-1")
+
+    def on_headers_complete(self) -> None:
+        """The body follows."""
+        self._in_head = False
+        headers = self._headers
+        self._status = self._parser.get_status_code()
+        self._ends_by_closing = "content-length" not in headers and "transfer-encoding" not in headers
+        if self._status == 200 and headers.get("content-type", "").startswith(_EVENTS):
+            self._stream = Stream(self)
+
+    def on_body(self, body: bytes) -> None:
+        """A part of the body."""
+        self._body.append(body)
+        if self._stream is None:
+            self._body_bytes += len(body)
+            if self._body_bytes > MAX_BODY_BYTES:
+                raise TooLarge(f"{self._server.origin} answered with more than {MAX_BODY_BYTES} bytes")
+
+    def on_message_complete(self) -> None:
+        """That was all; but an interim answer (1xx) is none."""
+        self._complete = self._status >= 200
+        self._keep = self._parser.should_keep_alive()  # it forgets when this returns
+        if not self._complete:
+            self._headers, self._in_head = {}, True
+
+    # Within.
+
+    def _answer(self, body: bytes | None, stream: Stream | None) -> None:
+        reply, self._reply = self._reply, None
+        if reply is not None and not reply.done():
+            reply.set_result(Reply(self._status, self._headers, body, stream))
+
+    def _finish(self, *, keep: bool) -> None:
+        self._under_way = False
+        stream, self._stream = self._stream, None
+        if stream is not None:
+            stream.end()
+            self._answer(None, stream)
+        else:
+            self._answer(b"".join(self._body), None)
+        if keep:
+            self._server.free(self)
+        elif self._transport is not None:
+            self._transport.close()
+
+    def _fail(self, error: MeshError) -> None:
+        self._under_way = False
+        stream, self._stream = self._stream, None
+        reply, self._reply = self._reply, None
+        if reply is not None and not reply.done():
+            reply.set_exception(error)
+        elif stream is not None:
+            stream.end(error)
+        self.hang_up()
+
+
+class Server:
+    """All connections to one model server. `base`: "http(s)://host[:port]/path"; paths below it are asked.
+
+    headers: sent with each request. Raises ConfigError for an address that is none.
+    """
+
+    def __init__(self, base: str, headers: Mapping[str, str], *, connect_timeout_s: float = 5.0) -> None:
+        try:
+            parts = urlsplit(base)
+            port = parts.port
+        except ValueError:
+            parts, port = urlsplit(""), None
+        if parts.scheme not in ("http", "https") or not parts.hostname or parts.username is not None:
+            raise ConfigError(f"{hide_in_text(base)!r} is no address of a model server; write http://HOST:PORT/v1")
+        self._host = parts.hostname
+        self._port = port or (443 if parts.scheme == "https" else 80)
+        self._ssl = ssl.create_default_context() if parts.scheme == "https" else None
+        self._proxy = http_proxy.proxy_to(self._host) if self._ssl is not None else None
+        self._connect_timeout_s = connect_timeout_s
+        self._path = parts.path.rstrip("/")
+        self._query = f"?{parts.query}" if parts.query else ""
+        self.origin = f"{parts.scheme}://{parts.netloc}"
+        fixed = {
+            "host": parts.netloc,
+            "accept-encoding": "identity",
+            "content-type": "application/json",
+            "user-agent": "meshnode",
+            **headers,
+        }
+        self._fixed = _lines(fixed)
+        self._idle: list[Line] = []
+        self._lines: set[Line] = set()
+        self._closed = False
+
+    async def post(self, path: str, body: bytes, headers: Mapping[str, str] | None = None) -> Reply:
+        """Ask; returns once the first bytes of the answer's body are there, or all of it if it is no stream.
+
+        Raises Unreachable (no connection), MeshTimeout (none in time), TooLarge, RemoteError (`code` "broken_off" or
+        "bad_answer"). Cancelled, it hangs up.
+        """
+        head = f"POST {self._path}/{path}{self._query} HTTP/1.1\r\ncontent-length: {len(body)}\r\n"
+        return await self._ask(head.encode("latin-1") + self._fixed + _lines(headers or {}) + b"\r\n" + body)
+
+    async def get(self, path: str) -> Reply:
+        """Read something; raises as `post` does."""
+        head = f"GET {self._path}/{path}{self._query} HTTP/1.1\r\n"
+        return await self._ask(head.encode("latin-1") + self._fixed + b"\r\n")
+
+    async def is_there(self) -> bool:
+        """Whether it answers what costs nothing, with whatever but a fault of its own."""
+        try:
+            async with asyncio.timeout(THERE_S):
+                return (await self.get("models")).status < 500
+        except (MeshError, TimeoutError):
+            return False
+
+    async def aclose(self) -> None:
+        """Hang up; who still waits for an answer gets `Unreachable`."""
+        self._closed = True
+        for line in list(self._lines):
+            line.hang_up()
+
+    async def _ask(self, request: bytes) -> Reply:
+        while True:
+            line = self._kept()
+            was_kept = line is not None
+            if line is None:
+                has_reached(a_model=False)
+                line = await self._connected()
+            reply: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
+            has_reached(a_model=True)
+            line.ask(request, reply)
+            try:
+                return await reply
+            except RemoteError as error:
+                if error.code == "bad_answer":
+                    has_reached(a_model=False)
+                # A server may close a connection in the moment in which we use it again; it has seen nothing then.
+                if not was_kept or line.heard:
+                    raise
+            except asyncio.CancelledError:
+                line.hang_up()
+                raise
+
+    def _kept(self) -> Line | None:
+        oldest = asyncio.get_running_loop().time() - IDLE_S
+        while self._idle:
+            line = self._idle.pop()
+            if line.usable and line.idle_since > oldest:
+                return line
+            line.hang_up()
+        return None
+
+    async def _connected(self) -> Line:
+        if self._closed:
+            raise Unreachable(f"{self.origin} is no longer offered here")
+        loop = asyncio.get_running_loop()
+        try:
+            async with asyncio.timeout(self._connect_timeout_s):
+                if self._proxy is None:
+                    _, line = await loop.create_connection(lambda: Line(self), self._host, self._port, ssl=self._ssl)
+                else:
+                    way = await http_proxy.connected(self._proxy, self._host, self._port)
+                    _, line = await loop.create_connection(
+                        lambda: Line(self), sock=way, ssl=self._ssl, server_hostname=self._host
+                    )
+        except TimeoutError:
+            raise MeshTimeout(f"{self.origin}: no connection within {self._connect_timeout_s:g} s") from None
+        except ssl.SSLError as error:
+            raise Unreachable(f"{self.origin}: {error.reason or 'TLS failed'}") from None
+        except OSError as error:
+            raise Unreachable(f"{self.origin}: {error.strerror or error}") from None
+        self._lines.add(line)
+        return line
+
+    # What lines tell.
+
+    def free(self, line: Line) -> None:
+        """Its answer is complete; it can take another request."""
+        line.idle_since = asyncio.get_running_loop().time()
+        self._idle.append(line)
+
+    def lost(self, line: Line) -> None:
+        """It is closed."""
+        self._lines.discard(line)
+        if line in self._idle:
+            self._idle.remove(line)
+
+    def fault(self, what: str, code: str) -> RemoteError:
+        """What to raise for an answer that is none."""
+        return RemoteError(f"{self.origin} {what}", code=code)
+
+
+def _lines(headers: Mapping[str, str]) -> bytes:
+    for name, value in headers.items():
+        if "\n" in name + value or "\r" in name + value:
+            raise ConfigError(f"header {name}: a value is one line")
+    return "".join(f"{name}: {value}\r\n" for name, value in headers.items()).encode("latin-1", "replace")

@@ -1,0 +1,174 @@
+"""Between an endpoint's throttle and its provider: asks the limits before a call, and tells them what it used."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+import msgspec
+import structlog
+
+from consensus.machines.ledger import Rules
+from meshnode.core.config.models import ModelSettings
+from meshnode.errors import BudgetUsedUp, Closed, InvalidInput, Unreachable
+from meshnode.models.limits.accounts import accounts_of, name_of
+from meshnode.models.limits.learned_limits import Lessons, told_limits
+from meshnode.models.limits.prices import USUAL_TOKENS, Price, longest_answer, price_of
+from meshnode.models.limits.service import Limits, clock
+from meshnode.models.limits.shares import Charge
+from meshnode.models.limits.spend_records import Spending
+from meshnode.models.request_types import Answer, Backend, Call, Usage
+from meshnode.models.upstream_errors import SHOULD_RETRY
+
+log = structlog.get_logger("meshnode.models")
+
+_FADES = 0.98
+#: Who counts the answer that came, however long it might have been.
+_BY_ANSWER = frozenset({"anthropic", "gemini"})
+
+
+class Habits:
+    """How many tokens a model's calls have, as far as they don't say: the most of late."""
+
+    def __init__(self) -> None:
+        self._a_byte = 0.3
+        self._answer = 250.0
+
+    def prompt(self, call: Call) -> int:
+        """Of the question."""
+        return math.ceil(len(call.body) * self._a_byte)
+
+    def total(self, call: Call, most: int | None) -> int:
+        """Of question and answer. most: what its vendor counts for the answer; None: that will be known afterwards."""
+        return self.prompt(call) + (math.ceil(self._answer) if most is None else most)
+
+    def longest(self, most: int | None, longest: int) -> int:
+        """Of the answer, for what it may cost; `longest`: of the model, if that is known.
+
+        What a model could write is a hundred times what it does. Were all that held for each call that names no limit,
+        a budget would be used up when it is half spent, and few calls could run at once.
+        """
+        usual = max(USUAL_TOKENS, 8 * math.ceil(self._answer))
+        return most if most is not None else min(usual, longest or usual)
+
+    def learn(self, call: Call, usage: Usage) -> None:
+        """What it was in the end."""
+        self._a_byte = min(1.0, max(usage.prompt / (len(call.body) or 1), self._a_byte * _FADES))
+        self._answer = max(float(usage.completion), self._answer * _FADES, 1.0)
+
+
+def warn_without_price(name: str, settings: ModelSettings) -> None:
+    """Say before the first call that all will be refused."""
+    if settings.budget_usd and price_of(name, settings) is None:
+        log.warning(f"{_unpriced(name)}; until then each call is refused")
+
+
+def _unpriced(name: str) -> str:
+    return (
+        f"there is a budget, and nobody knows the price of {name}: set price_input and price_output in [models.{name}]"
+    )
+
+
+def with_limits(backend: Backend, name: str, settings: ModelSettings, limits: Limits, spending: Spending) -> Backend:
+    """Let calls through as the mesh's limits allow, and note what they cost."""
+    price = price_of(name, settings)
+    habits = Habits()
+    lessons = Lessons()
+
+    def learn(now_s: float, answer: Answer) -> None:
+        learned, is_refusal = limits.learned(name), answer.status == 429
+        if (told := told_limits(answer.headers)) is not None:
+            lesson = lessons.hear(now_s, learned, told[0], is_near=is_refusal or told[1])
+        else:
+            lesson = None if is_refusal else lessons.go_on(now_s, learned)
+        if lesson is not None:
+            limits.learn(name, lesson)
+
+    async def enter(call: Call) -> Charge | Answer | None:
+        accounts = accounts_of(call)
+        try:
+            limited = await limits.rules(accounts, is_paid=price is not None and price.input + price.output > 0)
+        except InvalidInput as error:
+            return _refusal(str(error))
+        if not limited:
+            return None
+        most = longest_answer(call)
+        tokens, money = habits.total(call, most), 0
+        if settings.api in _BY_ANSWER:
+            tokens = min(tokens, habits.total(call, None))
+        if any(rules.money for _, rules in limited):
+            if price is None:
+                return _refusal(_unpriced(name))
+            money = price.at_most(len(call.body), habits.longest(most, price.longest))  # no token is less than a byte
+        too_much = _too_much(limited, tokens, most is not None and settings.api not in _BY_ANSWER)
+        if too_much is not None:
+            return _refusal(too_much)
+        least = min((rules.tokens for _, rules in limited if rules.tokens), default=tokens)
+        charge = Charge([account for account, _ in limited], min(tokens, least), money)
+        try:
+            await limits.enter(charge)
+        except BudgetUsedUp as error:
+            return _refusal(str(error), error.code)
+        return charge
+
+    async def answer_within_limits(call: Call) -> Answer:
+        charge = None if limits.is_open else await enter(call)
+        if isinstance(charge, Answer):
+            return charge
+
+        def over(usage: Usage, *, answered: bool = True) -> None:
+            usage.money = cost = _cost(price, usage)  # whoever asked is told of it, too
+            if answered:
+                spending.note(name, call.origin, usage, cost)
+            if charge is not None:
+                limits.leave(charge, tokens=usage.prompt + usage.completion, money=cost or 0)
+
+        try:
+            answer = await backend(call)
+        except (Unreachable, Closed):
+            over(Usage(), answered=False)
+            raise
+        except BaseException:
+            over(Usage(habits.prompt(call), estimated=True))  # it was asked, and may have been paid for
+            raise
+        if answer.status < 400:
+            if lessons.count(now := clock()):
+                learn(now, answer)
+        elif answer.status == 429 and answer.headers.get(SHOULD_RETRY) != "false":
+            learn(clock(), answer)
+        if answer.status >= 400:
+            over(Usage(), answered=False)
+            return answer
+
+        def read(_: BaseException | None, usage: Usage | None) -> None:
+            if usage is not None and not usage.estimated:
+                habits.learn(call, usage)
+            told = usage or Usage(estimated=True)
+            over(told if told.prompt else msgspec.structs.replace(told, prompt=habits.prompt(call)))
+
+        answer.when_read(read)
+        return answer
+
+    return answer_within_limits
+
+
+def _cost(price: Price | None, usage: Usage) -> int | None:
+    return None if price is None else price.of(usage)
+
+
+def _too_much(limited: Sequence[tuple[str, Rules]], tokens: int, is_sure: bool) -> str | None:
+    """Why a call would wait for ever."""
+    for account, rules in limited:
+        if is_sure and 0 < rules.tokens < tokens:
+            return (
+                f"this call may need {tokens:,} tokens, {name_of(account)} may use {rules.tokens:,} a minute: "
+                "lower its max_tokens, or raise the limit"
+            )
+    return None
+
+
+def _refusal(message: str, reason: str | None = None) -> Answer:
+    """Final: nobody is to ask again by himself. reason: the code of the error that Python code gets."""
+    error = {"message": message, "type": "insufficient_quota", "code": "limit_reached", "param": None}
+    body = {"error": {**error, "reason": reason} if reason is not None else error}
+    return Answer(402, msgspec.json.encode(body), headers={SHOULD_RETRY: "false", "content-type": "application/json"})

@@ -1,0 +1,53 @@
+"""Ends a limit that a person set, so that what the configuration gives holds again.
+
+The replicated state keeps both beside each other, and forgets with the last rule what was spent of a budget. So what a
+configuration gives stays there, unless no node's configuration says it any more.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any, ClassVar
+
+from channels.transport import ChannelName
+from consensus.machines.ledger import NONE, Limit, Rules
+from meshnode.errors import MeshError, UnknownMethod
+from meshnode.mesh import Mesh, Request
+from meshnode.models.limits.set_limit import agree
+
+ASK_S = 5.0
+
+
+class IsConfigured(Request[bool], array_like=True, frozen=True):
+    """Whether a node's configuration limits this account."""
+
+    command: ClassVar[str] = "mesh.models.configured"
+    channel: ClassVar[ChannelName] = "coordination"
+    reply: ClassVar[Any] = bool
+
+    account: str
+
+
+async def end(mesh: Mesh, account: str) -> Rules:
+    """End what a person set and what a server has shown; return what holds now. Raises NoLeader, OutcomeUnknown."""
+    await agree(mesh.state, Limit(account, NONE, "server"))
+    limited = await agree(mesh.state, Limit(account, NONE, "person"))
+    if limited.rules == NONE or await _may_be_configured(mesh, account):
+        return limited.rules
+    await agree(mesh.state, Limit(account, NONE, "configuration"))
+    return NONE
+
+
+async def _may_be_configured(mesh: Mesh, account: str) -> bool:
+    """Whether a node's configuration limits it; also while one can't be asked: a budget must not begin anew when that
+    comes back."""
+    members = mesh.members()
+    living = [member.node_id for member in members if member.state in ("alive", "suspect")]
+    if any(member.role == "node" and member.node_id not in living for member in members):
+        return True
+    asked = (mesh.request(node_id, IsConfigured(account), timeout_s=ASK_S) for node_id in living)
+    answers = await asyncio.gather(*asked, return_exceptions=True)
+    for one in answers:
+        if isinstance(one, BaseException) and not isinstance(one, MeshError):
+            raise one
+    return any(one is not False and not isinstance(one, UnknownMethod) for one in answers)  # 0.1.0 has no models

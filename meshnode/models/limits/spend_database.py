@@ -1,0 +1,97 @@
+"""The file in a node's data directory that remembers what models have cost: one SQLite database, opened when needed.
+
+What is written there survives the process, but not a machine that loses power: nothing is synced to the disk, so that
+writing takes microseconds.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import structlog
+
+from meshnode.core.host.private_files import create_database_file
+
+if TYPE_CHECKING:
+    import sqlite3  # loaded when a book is opened: many a node has nothing to remember
+
+log = structlog.get_logger("meshnode.models.limits")
+
+FILE = "spending.db"
+#: What limits are for, and what spending is told by.
+SCOPES = ("model", "user", "program", "run", "node")
+
+_TABLES = """
+CREATE TABLE IF NOT EXISTS spent (
+    hour INTEGER, model TEXT, program TEXT, run TEXT, node TEXT, user TEXT,
+    calls INTEGER, prompt INTEGER, completion INTEGER, money INTEGER, unpriced INTEGER,
+    PRIMARY KEY (hour, model, program, run, node, user)) WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS held (
+    account TEXT, period INTEGER, money INTEGER, PRIMARY KEY (account, period)) WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS noted (
+    account TEXT, period INTEGER, money INTEGER, PRIMARY KEY (account, period)) WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS cut_off (
+    hour INTEGER, model TEXT, program TEXT, run TEXT, node TEXT, user TEXT, money INTEGER);
+CREATE TABLE IF NOT EXISTS life (boot TEXT, life INTEGER);
+"""
+
+
+class Book:
+    """folder: where it is kept; None: in memory."""
+
+    def __init__(self, folder: Path | None) -> None:
+        self._path = None if folder is None else folder / FILE
+        self._database: sqlite3.Connection | None = None
+
+    @property
+    def is_kept(self) -> bool:
+        """Whether it outlives the process."""
+        return self._path is not None
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether nothing was ever written."""
+        return self._database is None and (
+            self._path is None or not self._path.exists() or not self._path.stat().st_size
+        )
+
+    def opened(self) -> sqlite3.Connection:
+        """The database. One that can't be read is set aside, and a new one begun. Raises sqlite3.Error."""
+        import sqlite3
+
+        if self._database is None:
+            try:
+                self._database = self._open()
+            except sqlite3.DatabaseError as error:
+                if self._path is None or isinstance(error, sqlite3.OperationalError):
+                    raise
+                aside, number = self._path.with_suffix(".damaged"), 1
+                while aside.exists():
+                    number += 1
+                    aside = self._path.with_suffix(f".damaged-{number}")
+                self._path.replace(aside)
+                log.warning("what models have cost can't be read; a new book is begun", kept=str(aside), why=str(error))
+                self._database = self._open()
+        return self._database
+
+    def close(self) -> None:
+        """Let go of the file."""
+        if self._database is not None:
+            self._database.close()
+            self._database = None
+
+    def _open(self) -> sqlite3.Connection:
+        import sqlite3
+
+        if self._path is not None:
+            create_database_file(self._path)
+        database = sqlite3.connect(self._path or ":memory:", timeout=0.5)
+        try:
+            database.execute("PRAGMA journal_mode = WAL")
+            database.execute("PRAGMA synchronous = OFF")  # a killed process loses nothing by it
+            database.executescript(_TABLES)
+        except sqlite3.Error:
+            database.close()
+            raise
+        return database

@@ -1,0 +1,146 @@
+"""What calls to this node's models have cost, by the hour and by whom they were for; kept in its data directory.
+
+Each node notes what it asked its own endpoints; `Spent` asks it for the sums, and who wants those of the mesh asks all.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from pathlib import Path
+from typing import Any, ClassVar, Literal, TypeAlias
+
+import msgspec
+
+from channels.transport import ChannelName
+from meshnode.core.host import failed_writes
+from meshnode.errors import StorageError
+from meshnode.mesh import Request
+from meshnode.models.limits.spend_database import Book
+from meshnode.models.request_types import Origin, Usage
+
+WRITE_S = 1.0  # so much is lost at most if the process is killed
+LARGEST_ANSWER = 1000
+
+By: TypeAlias = Literal["model", "program", "run", "node", "user"]
+
+_KEY = ("hour", "model", "program", "run", "node", "user")
+_ADD = """INSERT INTO spent VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
+    ON CONFLICT DO UPDATE SET calls = calls + excluded.calls, prompt = prompt + excluded.prompt,
+    completion = completion + excluded.completion, money = money + excluded.money,
+    unpriced = unpriced + excluded.unpriced"""
+
+
+_ALL = """(SELECT *, 0 AS cut FROM spent
+    UNION ALL SELECT hour, model, program, run, node, user, 0, 0, 0, money, 0, money FROM cut_off)"""
+
+
+class Sum(msgspec.Struct, array_like=True, frozen=True):
+    """Of all calls that have one name. money: billionths of a dollar; unpriced: calls whose price nobody knew.
+
+    cut_off: the part of the money that budgets count for calls which ended with their node, at their highest price.
+    """
+
+    name: str
+    calls: int = 0
+    prompt: int = 0
+    completion: int = 0
+    money: int = 0
+    unpriced: int = 0
+    cut_off: int = 0
+
+    def plus(self, other: Sum) -> Sum:
+        """Both together."""
+        return Sum(
+            self.name,
+            self.calls + other.calls,
+            self.prompt + other.prompt,
+            self.completion + other.completion,
+            self.money + other.money,
+            self.unpriced + other.unpriced,
+            self.cut_off + other.cut_off,
+        )
+
+
+class Spent(Request[list[Sum]], array_like=True, frozen=True):
+    """What a node's endpoints have cost since then (seconds since 1970), the dearest first. only: of this name."""
+
+    command: ClassVar[str] = "mesh.models.spent"
+    channel: ClassVar[ChannelName] = "coordination"
+    reply: ClassVar[Any] = list[Sum]
+
+    by: By = "model"
+    since: float = 0.0
+    only: str = ""
+
+
+class Spending:
+    """One node's book. folder: where it is kept; None: in memory."""
+
+    def __init__(self, folder: Path | None) -> None:
+        self.book = Book(folder)
+        self._failed_writes = failed_writes.current()
+        self.totals: dict[str, Sum] = {}  # since this process began, by model
+        self._new: dict[tuple[int | str, ...], list[int]] = {}
+        self._writing: asyncio.TimerHandle | None = None
+
+    def note(self, model: str, origin: Origin, usage: Usage, money: int | None) -> None:
+        """One call. money: what it cost; None: nobody knows."""
+        one = Sum(model, 1, usage.prompt, usage.completion, money or 0, int(money is None))
+        self.totals[model] = one if (known := self.totals.get(model)) is None else known.plus(one)
+        key = (int(time.time() // 3600), model, origin.program, origin.run, origin.node, origin.user)
+        row = self._new.setdefault(key, [0, 0, 0, 0, 0])
+        for at, amount in enumerate((1, one.prompt, one.completion, one.money, one.unpriced)):
+            row[at] += amount
+        if self._writing is None:
+            self._writing = asyncio.get_running_loop().call_later(WRITE_S, self.write)
+
+    def sums(self, by: By, since: float, only: str = "") -> list[Sum]:
+        """The sums by this column, highest cost first, including unwritten calls. only: a value to filter by.
+
+        Raises StorageError if the database cannot be read.
+        """
+        import sqlite3
+
+        self.write()
+        try:
+            sums = {one.name: one for one in self._stored_sums(by, since, only)}
+        except sqlite3.Error as error:
+            raise StorageError(f"cannot read model spend ({error}); {failed_writes.ADVICE}") from None
+        for key, row in self._new.items():
+            name = str(key[_KEY.index(by)])
+            if int(key[0]) >= since // 3600 and only in ("", name):
+                sums[name] = sums.get(name, Sum(name)).plus(Sum(name, *row))
+        return sorted(sums.values(), key=lambda one: (-one.money, -one.calls))[:LARGEST_ANSWER]
+
+    def _stored_sums(self, by: By, since: float, only: str) -> list[Sum]:
+        if self.book.is_empty:
+            return []
+        rows = self.book.opened().execute(
+            f"SELECT {by}, sum(calls), sum(prompt), sum(completion), sum(money), sum(unpriced), sum(cut) FROM {_ALL}"  # noqa: S608 - one of By
+            f" WHERE hour >= ? AND ? IN ('', {by}) GROUP BY 1 ORDER BY 5 DESC, 2 DESC LIMIT ?",
+            (int(since // 3600), only, LARGEST_ANSWER),
+        )
+        return [Sum(*row) for row in rows]
+
+    def write(self) -> None:
+        """Keep what is new. It is a row for each hour and caller, not for each call."""
+        if self._writing is not None:
+            self._writing.cancel()
+            self._writing = None
+        if self._new:
+            import sqlite3
+
+            try:
+                with self.book.opened() as database:
+                    database.executemany(_ADD, [(*key, *row) for key, row in self._new.items()])
+            except (sqlite3.Error, OSError) as error:
+                self._failed_writes.report(self, "model spend", error, self.write)
+                return
+            self._new = {}
+            self._failed_writes.clear(self)
+
+    def close(self) -> None:
+        """Keep what is new, and let go of the file."""
+        self.write()
+        self.book.close()

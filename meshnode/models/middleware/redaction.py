@@ -1,0 +1,107 @@
+"""Redacts a provider's errors on the node that holds its API key, before any peer or client sees them.
+
+Providers quote the key that they reject. Error responses, error events in streams, response headers and exceptions are
+redacted; generated text passes through unchanged.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import AsyncIterator
+from typing import Any
+
+from meshnode.core.sse import Events, data_of
+from meshnode.core.text.redaction import current_redaction, redacted_message
+from meshnode.errors import MeshError
+from meshnode.models.request_types import Answer, Backend, Call, Chunks, Usage
+
+# Quotes in generated text are escaped, so they do not match.
+_ERROR_FIELD = re.compile(rb'"(?:errors?|detail)"(?!\s*:\s*null)')
+_ERROR_EVENT = re.compile(rb"(?m)^(?:event: ?error|error:)")
+_OUTPUT_FIELDS = frozenset({"choices", "content", "output", "delta"})
+
+
+def with_redaction(backend: Backend) -> Backend:
+    """Wrap a provider's backend."""
+
+    async def request(call: Call) -> Answer:
+        try:
+            response = await backend(call)
+        except MeshError as error:
+            error.args = (redacted_message(error),)
+            raise
+        redact = current_redaction().known_values
+        response.headers = {name: redact(value) for name, value in response.headers.items()}
+        if response.body is None:
+            response.through(_RedactedStream)
+        elif response.status >= 300 or _ERROR_FIELD.search(response.body):
+            response.body = _redact_body(response.body, has_output=response.status < 300)
+        return response
+
+    return request
+
+
+class _RedactedStream:
+    """Passes on complete events only, so that a key split across two chunks is found."""
+
+    def __init__(self, source: Chunks) -> None:
+        self._source = source
+        self._events = Events()
+
+    @property
+    def usage(self) -> Usage | None:
+        """The source's token counts."""
+        return self._source.usage
+
+    def __aiter__(self) -> AsyncIterator[bytes]:
+        return self
+
+    async def __anext__(self) -> bytes:
+        while True:
+            try:
+                chunk = await self._source.__anext__()
+            except StopAsyncIteration:
+                if rest := self._events.rest():
+                    return _redact_event(rest)
+                raise
+            except MeshError as error:
+                error.args = (redacted_message(error),)
+                raise
+            if events := self._events.feed(chunk):
+                return b"".join(map(_redact_event, events))
+
+    async def aclose(self) -> None:
+        """Close the source."""
+        await self._source.aclose()
+
+
+def _redact_event(event: bytes) -> bytes:
+    if not _ERROR_FIELD.search(event) and not (b"error" in event and _ERROR_EVENT.search(event)):
+        return event
+    data = data_of(event)
+    if data and data in event:
+        return event.replace(data, _redact_body(data, has_output=True))
+    return _redact_body(event, has_output=True)  # no data line, or several
+
+
+def _redact_body(body: bytes, *, has_output: bool) -> bytes:
+    """Redact JSON after decoding it, so that escapes hide nothing and the result is valid; anything else as text."""
+    try:
+        decoded = json.loads(body)
+        redacted = _redact_errors(decoded) if has_output else current_redaction().data(decoded)
+    except (ValueError, RecursionError):
+        return bytes(current_redaction().data(body))
+    return body if redacted == decoded else json.dumps(redacted).encode()
+
+
+def _redact_errors(value: Any, *, is_output: bool = False) -> Any:
+    """Redact all of a successful response but the model's output. Some providers nest an error in a choice."""
+    if isinstance(value, list):
+        return [_redact_errors(item, is_output=is_output) for item in value]
+    if isinstance(value, dict):
+        return {
+            name: _redact_errors(item, is_output=name in _OUTPUT_FIELDS or (is_output and name != "error"))
+            for name, item in value.items()
+        }
+    return value if is_output else current_redaction().data(value)

@@ -1,0 +1,67 @@
+"""Time limits of a call: to its first token, between two tokens, and for the whole."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+
+from meshnode.errors import MeshTimeout
+from meshnode.models.request_types import Answer, Backend, Call, Chunks, Usage
+
+
+def with_time_limits(backend: Backend, *, first_token_s: float, gap_s: float, total_s: float) -> Backend:
+    """Hang up on a server that is too slow. The first token's limit holds for streamed calls only.
+
+    `Call.timeout_s` stands above `total_s`. Raises MeshTimeout, also while the answer is read.
+    """
+
+    async def answer_in_time(call: Call) -> Answer:
+        limit_s = call.timeout_s or total_s
+        ends = asyncio.get_running_loop().time() + limit_s
+        first_s = min(first_token_s, limit_s) if call.stream else limit_s
+        try:
+            async with asyncio.timeout(first_s):
+                answer = await backend(call)
+        except TimeoutError as error:
+            if isinstance(error, MeshTimeout):
+                raise
+            what = "began no answer" if call.stream else "gave no answer"
+            raise MeshTimeout(f"the model server {what} within {first_s:g} s") from None
+        if answer.body is None:
+            answer.through(lambda chunks: _Timed(chunks, gap_s, ends))
+        return answer
+
+    return answer_in_time
+
+
+class _Timed:
+    """Chunks, each within `gap_s`, the last before `ends`."""
+
+    def __init__(self, chunks: Chunks, gap_s: float, ends: float) -> None:
+        self._chunks = chunks
+        self._gap_s = gap_s
+        self._ends = ends
+
+    @property
+    def usage(self) -> Usage | None:
+        """As counted below."""
+        return self._chunks.usage
+
+    def __aiter__(self) -> AsyncIterator[bytes]:
+        return self
+
+    async def __anext__(self) -> bytes:
+        due = asyncio.get_running_loop().time() + self._gap_s
+        try:
+            async with asyncio.timeout_at(min(due, self._ends)):
+                return await self._chunks.__anext__()
+        except TimeoutError as error:
+            await self._chunks.aclose()
+            if isinstance(error, MeshTimeout):
+                raise
+            what = f"sent nothing for {self._gap_s:g} s" if due <= self._ends else "was not done in time"
+            raise MeshTimeout(f"the model server {what}, in the middle of its answer") from None
+
+    async def aclose(self) -> None:
+        """Hang up."""
+        await self._chunks.aclose()

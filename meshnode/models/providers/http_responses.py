@@ -1,0 +1,93 @@
+"""What model servers reply over HTTP, as answers: refusals explained, and what no client could read as errors."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Mapping
+
+from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.errors import RemoteError
+from meshnode.models.billable import has_reached
+from meshnode.models.http_client import Reply, Stream
+from meshnode.models.json_bodies import encode
+from meshnode.models.request_types import Answer, Pieces
+from meshnode.models.token_usage import usage_in
+from meshnode.models.upstream_errors import error_of, explained, refusal_in
+
+#: What an answer's headers tell its client; the others are about the connection, or the vendor's own business.
+_PASSED = frozenset({"content-type", "retry-after", "retry-after-ms", "x-should-retry", "x-request-id", "request-id"})
+_PASSED_FAMILIES = ("x-ratelimit-", "anthropic-ratelimit-", "openai-")
+
+
+def whole(reply: Reply, api: str) -> Answer:
+    """A reply that is all there. Raises RemoteError for what is no JSON."""
+    headers = passed(reply.headers)
+    if reply.body is None:
+        raise RemoteError("the model server answered with a stream that nobody asked for", code="bad_answer")
+    if reply.status >= 400:
+        has_reached(a_model=False)  # who refuses takes no money
+        return Answer(reply.status, reply.body, headers=explained(api, reply.status, headers, reply.body))
+    try:
+        return Answer(reply.status, reply.body, headers=headers, usage=usage_in(reply.body))
+    except UNDECODABLE:
+        kind = reply.headers.get("content-type", "nothing").partition(";")[0]
+        has_reached(a_model="json" in kind)  # a web page or a proxy's login is none
+        raise RemoteError(
+            f"the model server answered with {kind} instead of JSON; is its address right? Most end in /v1",
+            code="bad_answer",
+        ) from None
+
+
+async def begun(reply: Reply, api: str) -> Answer | Begun:
+    """A reply that comes bit by bit; an answer, if it is whole after all.
+
+    One that begins with an error is a refusal, though its status was 200. Raises RemoteError for an empty one.
+    """
+    if reply.stream is None:
+        return whole(reply, api)
+    try:
+        first = await anext(reply.stream)
+    except StopAsyncIteration:
+        raise RemoteError("the model server answered with nothing", code="broken_off") from None
+    if b'"error"' in first and (refused := refusal_in(first)) is not None:
+        await reply.stream.aclose()
+        status, body = refused
+        headers = {**passed(reply.headers), "content-type": "application/json"}
+        return Answer(status, body, headers=explained(api, status, headers, body))
+    return Begun(first, reply.stream)
+
+
+class Begun(Pieces):
+    """A stream of which the first piece was read already."""
+
+    def __init__(self, first: bytes, stream: Stream) -> None:
+        self._first = first
+        self._stream = stream
+
+    def __aiter__(self) -> AsyncIterator[bytes]:
+        return self
+
+    async def __anext__(self) -> bytes:
+        first, self._first = self._first, b""
+        return first or await self._stream.__anext__()
+
+    async def aclose(self) -> None:
+        """Hang up."""
+        self._first = b""
+        await self._stream.aclose()
+
+
+def passed(headers: Mapping[str, str]) -> dict[str, str]:
+    """The headers of an answer that concern its client."""
+    return {name: value for name, value in headers.items() if name in _PASSED or name.startswith(_PASSED_FAMILIES)}
+
+
+def as_openai(answer: Answer) -> Answer:
+    """Another vendor's refusal in the form that OpenAI's clients read."""
+    error = error_of(answer.body or b"")
+    told = {
+        "message": str(error.get("message") or f"the model server refused with status {answer.status}"),
+        "type": str(error.get("type") or error.get("status") or "error"),
+        "param": None,
+        "code": error.get("code"),
+    }
+    return Answer(answer.status, encode({"error": told}), headers=answer.headers)

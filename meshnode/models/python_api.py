@@ -1,0 +1,183 @@
+"""Questions in Python's own values, for whoever has no body of a vendor's interface at hand.
+
+Each function takes `ask`, a backend: a node's models, or those of a mesh as a worker process or blocking code has them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from typing import Any, SupportsFloat, TypeAlias
+
+import msgspec
+
+from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.core.sse import DONE, Events, data_of
+from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError, Overloaded, RemoteError, UnknownMethod
+from meshnode.models.error_messages import refused
+from meshnode.models.json_bodies import encode
+from meshnode.models.request_types import Answer, Backend, Call, Form, Usage
+from meshnode.models.upstream_errors import RETRY_AFTER_MS, TRIED_S, error_of, is_busy
+
+#: One question, or all messages so far: {"role": "user", "content": "…"}.
+Messages: TypeAlias = str | Sequence[Mapping[str, Any]]
+
+_GIVE = "give a question as text, or a list of messages: [{'role': 'user', 'content': 'Why?'}]"
+_NO_MESSAGE = (str, bytes, int, float, list, tuple, type(None))  # any other object may become one
+
+
+class Said(msgspec.Struct, frozen=True):
+    """An answer. body: all that the server said, as OpenAI's interface has it; endpoint: who answered, "node/model"."""
+
+    text: str
+    usage: Usage | None
+    endpoint: str
+    body: dict[str, Any]
+
+    def __str__(self) -> str:
+        return self.text
+
+
+async def chat(
+    ask: Backend,
+    model: str,
+    messages: Messages,
+    *,
+    timeout_s: float | None = None,
+    reuse: bool | None = None,
+    **fields: Any,
+) -> Said:
+    """Ask a model and wait for the whole answer."""
+    answer = await ask(
+        _call(model, "chat", {"messages": _listed(messages), **fields}, timeout_s=timeout_s, reuse=reuse)
+    )
+    said = await _read(answer)
+    try:
+        text = said["choices"][0]["message"].get("content") or ""
+    except (KeyError, IndexError, TypeError, AttributeError):
+        raise RemoteError(f"{answer.endpoint} answered with no message", code="bad_answer") from None
+    return Said(text, answer.usage, answer.endpoint, said)
+
+
+async def stream(
+    ask: Backend,
+    model: str,
+    messages: Messages,
+    *,
+    timeout_s: float | None = None,
+    reuse: bool | None = None,
+    **fields: Any,
+) -> AsyncIterator[str]:
+    """Ask a model and have the text as it comes."""
+    body = {"messages": _listed(messages), **fields, "stream": True}
+    answer = await ask(_call(model, "chat", body, timeout_s=timeout_s, reuse=reuse, stream=True))
+    if answer.status >= 400:
+        await _read(answer)
+    events = Events()
+    chunks = answer.chunks
+    try:
+        async for chunk in chunks:
+            for event in events.feed(chunk):
+                if text := _text_of(data_of(event)):
+                    yield text
+    finally:
+        await chunks.aclose()
+
+
+async def embed(
+    ask: Backend, model: str, texts: str | Sequence[str], *, timeout_s: float | None = None, **fields: Any
+) -> list[list[float]]:
+    """A vector for each text, in their order."""
+    several = [texts] if isinstance(texts, str) else _as_list(texts)
+    if several is None:
+        raise InvalidInput(f"the texts are a {type(texts).__name__}; give a text, or a list of them")
+    body = {"input": several, "encoding_format": "float", **fields}
+    answer = await ask(_call(model, "embeddings", body, timeout_s=timeout_s))
+    said = await _read(answer)
+    try:
+        found = sorted(said["data"], key=lambda one: one["index"])
+        return [list(one["embedding"]) for one in found]
+    except (KeyError, TypeError):
+        raise RemoteError(f"{answer.endpoint} answered with no vectors", code="bad_answer") from None
+
+
+def refusal_of(answer: Answer, body: bytes) -> MeshError:
+    """What a server refused with, as the error that Python code gets."""
+    error = error_of(body)
+    busy, headers = is_busy(answer.status), answer.headers
+    again_s = float(headers.get(RETRY_AFTER_MS, 0)) / 1000 if busy else 0.0
+    said, tried_s = str(error.get("message") or error.get("detail") or ""), float(headers.get(TRIED_S, 0))
+    message = refused(answer.endpoint, answer.status, said, again_s=again_s, tried_s=tried_s)
+    match answer.status:
+        case 400 | 413 | 422:
+            return InvalidInput(message)
+        case 402 if error.get("reason") == BudgetUsedUp.code:  # the mesh's own; a vendor's 402 is about its account
+            return BudgetUsedUp(message)
+        case 404:
+            return UnknownMethod(message)
+        case _ if busy:
+            return Overloaded(message, retry_after_s=again_s)
+        case status:
+            return RemoteError(message, code=f"http_{status}")
+
+
+async def _read(answer: Answer) -> dict[str, Any]:
+    body = await answer.read()
+    if answer.status >= 400:
+        raise refusal_of(answer, body)
+    try:
+        said: dict[str, Any] = msgspec.json.decode(body, type=dict)
+    except UNDECODABLE as error:
+        raise RemoteError(f"{answer.endpoint} answered with no JSON object: {error}", code="bad_answer") from None
+    return said
+
+
+def _call(
+    model: str,
+    form: Form,
+    body: Mapping[str, Any],
+    *,
+    timeout_s: float | None,
+    reuse: bool | None = None,
+    stream: bool = False,
+) -> Call:
+    """Raises InvalidInput for what no model can be asked with."""
+    if not isinstance(model, str):
+        raise InvalidInput(f"the model is a {type(model).__name__}; give its name, a text such as 'small'")
+    if not isinstance(timeout_s, SupportsFloat | None):
+        raise InvalidInput(f"timeout_s is {timeout_s!r}; give a number of seconds, or leave it out")
+    if isinstance(reuse, str):  # it would be a yes, whatever it says
+        raise InvalidInput(f"reuse is {reuse!r}; give True or False, or leave it out")
+    try:
+        encoded = encode({"model": model, **body})
+    except (TypeError, ValueError, OverflowError, msgspec.MsgspecError) as error:
+        raise InvalidInput(f"a call to a model has to become JSON: {error}") from None
+    return Call(model, form, encoded, stream=stream, timeout_s=timeout_s, reuse=reuse)
+
+
+def _as_list(given: Any) -> list[Any] | None:
+    return list(given) if isinstance(given, Iterable) and not isinstance(given, bytes) else None
+
+
+def _listed(messages: Messages) -> list[Any]:
+    if isinstance(messages, str):
+        return [{"role": "user", "content": messages}]
+    several = None if isinstance(messages, Mapping) else _as_list(messages)
+    if several is None:
+        raise InvalidInput(f"the messages are a {type(messages).__name__}; {_GIVE}")
+    for place, one in enumerate(several):
+        if isinstance(one, _NO_MESSAGE):
+            raise InvalidInput(f"message {place} is a {type(one).__name__}; {_GIVE}")
+    return several
+
+
+def _text_of(data: bytes) -> str:
+    if not data or data == DONE:
+        return ""
+    try:
+        said = msgspec.json.decode(data)
+    except UNDECODABLE:
+        raise RemoteError("a model server streams what is no JSON", code="bad_answer") from None
+    if isinstance(said, dict) and said.get("error"):
+        raise RemoteError(str(error_of(data).get("message")), code="broken_off")
+    choices = said.get("choices") if isinstance(said, dict) else None
+    return (choices[0].get("delta") or {}).get("content") or "" if choices else ""

@@ -1,0 +1,126 @@
+"""Tokens as servers tell them, each vendor otherwise: in whole answers, and in streams on their way to the client.
+
+| form | where |
+|---|---|
+| chat | `usage`, in a stream in its last event, or, with some servers, in one that has text as well |
+| responses | `usage`, in a stream within the `response` of the last event |
+| messages | `usage`; in a stream input in `message_start`, output so far in `message_delta`; cached come on top |
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+
+import msgspec
+
+from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.core.sse import Events, data_of
+from meshnode.models.request_types import Pieces, Usage
+
+
+class _Details(msgspec.Struct):
+    cached_tokens: int | None = None
+
+
+class _Usage(msgspec.Struct):
+    prompt_tokens: int | None = None
+    completion_tokens: int | None = None
+    prompt_tokens_details: _Details | None = None
+    input_tokens: int | None = None
+    output_tokens: int | None = None
+    input_tokens_details: _Details | None = None
+    cache_read_input_tokens: int | None = None
+    cache_creation_input_tokens: int | None = None
+
+
+class _Holder(msgspec.Struct):
+    usage: _Usage | None = None
+
+
+class _Said(msgspec.Struct):
+    """As much of an answer, or of an event, as tells its tokens."""
+
+    usage: _Usage | None = None
+    response: _Holder | None = None
+    message: _Holder | None = None
+    choices: list[msgspec.Raw] | None = None
+
+
+class _Whole(msgspec.Struct):
+    """As much of a whole answer. Its message is no holder of anything."""
+
+    usage: _Usage | None = None
+
+
+_said = msgspec.json.Decoder(_Said).decode
+_whole = msgspec.json.Decoder(_Whole).decode
+
+
+def usage_in(body: bytes) -> Usage | None:
+    """The tokens of a whole answer; None if it doesn't tell. Raises one of UNDECODABLE for what is no JSON object."""
+    usage = _whole(body).usage
+    return _added(Usage(), usage) if usage is not None else None
+
+
+def _added(known: Usage, told: _Usage) -> Usage:
+    """What was known, with what is told now in its place."""
+    details = told.prompt_tokens_details or told.input_tokens_details
+    cached = told.cache_read_input_tokens or (details.cached_tokens if details is not None else None)
+    prompt = told.prompt_tokens if told.prompt_tokens is not None else told.input_tokens
+    if prompt is not None:
+        prompt += (told.cache_read_input_tokens or 0) + (told.cache_creation_input_tokens or 0)
+    completion = told.completion_tokens if told.completion_tokens is not None else told.output_tokens
+    return Usage(
+        known.prompt if prompt is None else prompt,
+        known.completion if completion is None else completion,
+        known.cached if cached is None else cached,
+    )
+
+
+class Counted:
+    """A stream on its way to the client, whose tokens are counted as they go by.
+
+    show: whether the client asked for them; if not, an event of a chat that has nothing else is kept from it.
+    """
+
+    def __init__(self, source: Pieces, *, show: bool) -> None:
+        self._source = source
+        self._show = show
+        self._events = Events()
+        self.usage = Usage(estimated=True)
+
+    def __aiter__(self) -> AsyncIterator[bytes]:
+        return self
+
+    async def __anext__(self) -> bytes:
+        while True:
+            try:
+                piece = await self._source.__anext__()
+            except StopAsyncIteration:
+                if rest := self._events.rest():
+                    return rest
+                raise
+            if passing := b"".join([event for event in self._events.feed(piece) if self._take(event)]):
+                return passing
+
+    async def aclose(self) -> None:
+        """Hang up."""
+        await self._source.aclose()
+
+    def _take(self, event: bytes) -> bool:
+        """Count an event; whether the client is to see it."""
+        if b'"usage"' in event:
+            try:
+                said = _said(data_of(event))
+            except UNDECODABLE:
+                return True
+            holder = said if said.usage is not None else said.response or said.message
+            if holder is not None and holder.usage is not None:
+                # What message_start tells of the output is only its beginning.
+                estimated = said.message is not None
+                self.usage = _added(self.usage, holder.usage)
+                self.usage.estimated = estimated
+                return self._show or bool(said.choices) or said.choices is None
+        if self.usage.estimated and b'"delta"' in event:
+            self.usage.completion += 1  # nearly every server sends a token an event
+        return True

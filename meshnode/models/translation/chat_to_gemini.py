@@ -1,0 +1,251 @@
+"""OpenAI's chat and embeddings for an endpoint that speaks Gemini's interface, and its answers back."""
+
+from __future__ import annotations
+
+import base64
+import struct
+import time
+import uuid
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from meshnode.errors import InvalidInput
+from meshnode.models.translation.chat_to_anthropic import tool_call
+from meshnode.models.translation.content import (
+    CHAT_FIELDS,
+    address_of,
+    arguments_of,
+    data_url,
+    messages_of,
+    parts_of,
+    text_of,
+    without,
+)
+
+_TUNING = {
+    "temperature": "temperature",
+    "top_p": "topP",
+    "n": "candidateCount",
+    "seed": "seed",
+    "frequency_penalty": "frequencyPenalty",
+    "presence_penalty": "presencePenalty",
+}
+_FINISHED = {"MAX_TOKENS": "length", "STOP": "stop"}  # all others are about what may not be said
+_MODES = {"auto": "AUTO", "required": "ANY", "none": "NONE"}
+
+
+def to_gemini(body: Mapping[str, Any]) -> dict[str, Any]:
+    """A chat's body as one of generateContent. Raises InvalidInput for what that can't do."""
+    system: list[str] = []
+    contents: list[dict[str, Any]] = []
+    names: dict[str, str] = {}  # of tools, by the id of the call: results are told by name there
+    for message in messages_of(body):
+        role = message.get("role")
+        if role in ("system", "developer"):
+            system.append(text_of(message.get("content")))
+            continue
+        turn = "model" if role == "assistant" else "user"
+        parts = _parts(message, names)
+        if contents and contents[-1]["role"] == turn:
+            contents[-1]["parts"] += parts
+        elif parts:
+            contents.append({"role": turn, "parts": parts})
+    told = {**without(body, CHAT_FIELDS), "contents": contents}
+    if system:
+        told["systemInstruction"] = {"parts": [{"text": "\n\n".join(system)}]}
+    if config := _config(body):
+        told["generationConfig"] = {**config, **(told.get("generationConfig") or {})}
+    if tools := body.get("tools"):
+        told["tools"] = [{"functionDeclarations": [_tool(tool) for tool in tools]}]
+        if (choice := body.get("tool_choice")) is not None:
+            told["toolConfig"] = {"functionCallingConfig": _choice(choice)}
+    return told
+
+
+def _parts(message: Mapping[str, Any], names: dict[str, str]) -> list[dict[str, Any]]:
+    if message.get("role") == "tool":
+        identity = str(message.get("tool_call_id"))
+        result = {"result": text_of(message.get("content"))}
+        return [{"functionResponse": {"name": names.get(identity, identity), "response": result}}]
+    parts = [_part(part) for part in parts_of(message.get("content"))]
+    for call in message.get("tool_calls") or ():
+        name = str((call.get("function") or {}).get("name"))
+        names[str(call.get("id"))] = name
+        part: dict[str, Any] = {"functionCall": {"name": name, "args": arguments_of(call)}}
+        # Newer models refuse to go on if the signature of their thoughts does not come back with their call.
+        if signature := ((call.get("extra_content") or {}).get("google") or {}).get("thought_signature"):
+            part["thoughtSignature"] = signature
+        parts.append(part)
+    return parts
+
+
+def _part(part: Mapping[str, Any]) -> dict[str, Any]:
+    match part.get("type"):
+        case "text" | "refusal":
+            return {"text": part.get("text") or part.get("refusal") or ""}
+        case "image_url":
+            return _data(address_of(part))
+        case "file" if file := (part.get("file") or {}).get("file_data"):
+            return _data(file)
+        case "input_audio" if audio := part.get("input_audio"):
+            return {"inlineData": {"mimeType": f"audio/{audio.get('format')}", "data": audio.get("data")}}
+        case kind:
+            raise InvalidInput(f"messages: this model takes text, pictures, sound and files, no {kind}")
+
+
+def _data(url: str) -> dict[str, Any]:
+    found = data_url(url)
+    if found is None:
+        return {"fileData": {"fileUri": url}}
+    return {"inlineData": {"mimeType": found[0], "data": found[1]}}
+
+
+def _config(body: Mapping[str, Any]) -> dict[str, Any]:
+    config = {there: body[here] for here, there in _TUNING.items() if body.get(here) is not None}
+    if limit := body.get("max_completion_tokens") or body.get("max_tokens"):
+        config["maxOutputTokens"] = limit
+    if stop := body.get("stop"):
+        config["stopSequences"] = [stop] if isinstance(stop, str) else stop
+    wanted = body.get("response_format") or {}
+    if wanted.get("type") in ("json_object", "json_schema"):
+        config["responseMimeType"] = "application/json"
+        if schema := (wanted.get("json_schema") or {}).get("schema"):
+            config["responseJsonSchema"] = schema
+    if (effort := body.get("reasoning_effort")) in ("low", "medium", "high"):
+        config["thinkingConfig"] = {"thinkingLevel": effort}
+    return config
+
+
+def _tool(tool: Mapping[str, Any]) -> dict[str, Any]:
+    function = tool.get("function")
+    if not isinstance(function, dict):
+        raise InvalidInput("tools: this model takes functions only")
+    told = {"name": function.get("name"), "description": function.get("description") or ""}
+    if function.get("parameters"):
+        told["parametersJsonSchema"] = function["parameters"]
+    return told
+
+
+def _choice(choice: Any) -> dict[str, Any]:
+    if isinstance(choice, dict):
+        return {"mode": "ANY", "allowedFunctionNames": [(choice.get("function") or {}).get("name")]}
+    return {"mode": _MODES.get(str(choice), "AUTO")}
+
+
+def to_chat(said: Mapping[str, Any], model: str) -> dict[str, Any]:
+    """A whole answer as one of a chat."""
+    choices = []
+    for at, candidate in enumerate(said.get("candidates") or ()):
+        message = {"role": "assistant", "content": None, **_message(candidate, 0)}
+        choices.append({"index": at, "message": message, "finish_reason": _finished(candidate), "logprobs": None})
+    if not choices:  # it did not like the question
+        message = {"role": "assistant", "content": None}
+        choices = [{"index": 0, "message": message, "finish_reason": "content_filter", "logprobs": None}]
+    head = {"id": said.get("responseId") or _identity(), "object": "chat.completion", "created": int(time.time())}
+    return {**head, "model": model, "choices": choices, "usage": usage(said.get("usageMetadata") or {})}
+
+
+def usage(told: Mapping[str, Any]) -> dict[str, Any]:
+    """Tokens as a chat counts them: thoughts are part of what was said; a counter that is absent is 0."""
+    prompt = told.get("promptTokenCount") or 0
+    thoughts = told.get("thoughtsTokenCount") or 0
+    completion = (told.get("candidatesTokenCount") or 0) + thoughts
+    return {
+        "prompt_tokens": prompt,
+        "completion_tokens": completion,
+        "total_tokens": prompt + completion,
+        "prompt_tokens_details": {"cached_tokens": told.get("cachedContentTokenCount") or 0},
+        "completion_tokens_details": {"reasoning_tokens": thoughts},
+    }
+
+
+def _message(candidate: Mapping[str, Any], calls_before: int) -> dict[str, Any]:
+    """What one candidate says, in a chat's words; only the fields that there is something for."""
+    parts = (candidate.get("content") or {}).get("parts") or ()
+    said: dict[str, Any] = {}
+    calls: list[dict[str, Any]] = []
+    for part in parts:
+        if (text := part.get("text")) is not None:
+            name = "reasoning_content" if part.get("thought") else "content"
+            said[name] = said.get(name, "") + text
+        elif called := part.get("functionCall"):
+            call = tool_call(called.get("id") or _identity(), called.get("name"), called.get("args") or {})
+            if signature := part.get("thoughtSignature"):
+                call["extra_content"] = {"google": {"thought_signature": signature}}
+            calls.append({"index": calls_before + len(calls), **call})
+    if calls:
+        said["tool_calls"] = calls
+    return said
+
+
+def _finished(candidate: Mapping[str, Any]) -> str | None:
+    reason = candidate.get("finishReason")
+    if reason is None:
+        return None
+    called = any("functionCall" in part for part in (candidate.get("content") or {}).get("parts") or ())
+    return "tool_calls" if called and reason == "STOP" else _FINISHED.get(reason, "content_filter")
+
+
+def _identity() -> str:
+    return f"call_{uuid.uuid4().hex[:24]}"
+
+
+class ChatOfGemini:
+    """Events of streamGenerateContent, one after the other, as a chat's chunks."""
+
+    def __init__(self, model: str) -> None:
+        self._head = {
+            "id": f"chatcmpl-{uuid.uuid4().hex}",
+            "object": "chat.completion.chunk",
+            "created": int(time.time()),
+            "model": model,
+        }
+        self._calls = 0
+
+    def take(self, event: Mapping[str, Any]) -> list[dict[str, Any]]:
+        """The chunks that stand for one event."""
+        if error := event.get("error"):
+            return [{"error": error}]
+        chunks: list[dict[str, Any]] = []
+        finished = False
+        for at, candidate in enumerate(event.get("candidates") or ()):
+            delta = _message(candidate, self._calls)
+            self._calls += len(delta.get("tool_calls", ()))
+            reason = _finished(candidate)
+            if reason == "stop" and self._calls:
+                reason = "tool_calls"
+            finished = finished or reason is not None
+            choice = {"index": candidate.get("index", at), "delta": delta, "finish_reason": reason}
+            chunks.append({**self._head, "choices": [choice]})
+        if finished and (told := event.get("usageMetadata")):
+            chunks.append({**self._head, "choices": [], "usage": usage(told)})
+        return chunks
+
+    def end(self) -> list[dict[str, Any]]:
+        """Nothing more."""
+        return []
+
+
+def to_embeddings(body: Mapping[str, Any], model: str) -> dict[str, Any]:
+    """A call for vectors as one of batchEmbedContents."""
+    texts = body.get("input")
+    several = [texts] if isinstance(texts, str) else texts
+    if not isinstance(several, list) or not several or not all(isinstance(text, str) for text in several):
+        raise InvalidInput("input: this model embeds a text or a list of texts")
+    options = {"outputDimensionality": body["dimensions"]} if body.get("dimensions") else {}
+    common = {"model": f"models/{model}", **options}
+    return {"requests": [{**common, "content": {"parts": [{"text": text}]}} for text in several]}
+
+
+def from_embeddings(said: Mapping[str, Any], model: str, encoding: Any) -> dict[str, Any]:
+    """Their vectors as OpenAI's interface has them, in base64 if the client asked so."""
+    vectors = [one.get("values") or [] for one in said.get("embeddings") or ()]
+    data = [
+        {"object": "embedding", "index": at, "embedding": _packed(one) if encoding == "base64" else one}
+        for at, one in enumerate(vectors)
+    ]
+    return {"object": "list", "data": data, "model": model, "usage": {"prompt_tokens": 0, "total_tokens": 0}}
+
+
+def _packed(vector: Sequence[float]) -> str:
+    return base64.b64encode(struct.pack(f"<{len(vector)}f", *vector)).decode()

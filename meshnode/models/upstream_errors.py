@@ -1,0 +1,217 @@
+"""What a model server's refusal means: whether to ask again, and when. Each vendor says it otherwise.
+
+The findings are told in two headers that the vendors' own clients know, so they hold for guards, for other nodes and
+for whoever asked in the end:
+
+    x-should-retry: false    final: no money, no more today, or this was repeated often enough
+    retry-after-ms           milliseconds until it is worth another try
+
+| who | how it says when | what is final |
+|---|---|---|
+| OpenAI, and most | `retry-after`: seconds, a date; `x-ratelimit-reset-…`: "6m0s"; or words | codes of credit |
+| Azure | `retry-after-ms` | |
+| Anthropic | `retry-after`; 529 is an overload | a 429 without it: the spend limit |
+| Gemini | `RetryInfo.retryDelay` in the body, "34.07s" | a quota per day, and one of 0 |
+
+What Gemini's body says of a quota a minute is told as OpenAI does: `x-ratelimit-limit-requests`, `-tokens`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from time import time
+from typing import Any
+
+import msgspec
+
+from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.core.sse import data_of
+from meshnode.errors import MeshError, MeshTimeout
+from meshnode.models.request_types import Call
+from meshnode.recovery import Category, Helps, category_of_status
+
+SHOULD_RETRY = "x-should-retry"
+RETRY_AFTER_MS = "retry-after-ms"
+TRIED_S = "x-meshnode-tried-s"  # for how long the mesh has tried; for callers of this node
+LONGEST_WAIT_S = 3600.0
+
+_FAULTS = (Category.UNREACHED, Category.FAILED, Category.PROGRAM)  # the last: of the server's own code
+
+_FINAL_CODES = frozenset(
+    {
+        "insufficient_quota",
+        "billing_hard_limit_reached",
+        "billing_not_active",
+        "account_deactivated",
+        "access_terminated",
+        "credit_balance_too_low",
+        "spend_limit_reached",
+    }
+)
+_STATUS = {"rate_limit_error": 429, "overloaded_error": 529, "invalid_request_error": 400, "authentication_error": 401}
+_DURATION = re.compile(r"(?:(\d+)d)?(?:(\d+)h)?(?:(\d+)m(?!s))?(?:(\d+(?:\.\d+)?)s)?(?:(\d+(?:\.\d+)?)ms)?")
+_IN_WORDS = re.compile(r"(?:try again|retry)(?: your request)? (?:in|after) ((?:\d+(?:\.\d+)?(?:ms|[dhms]))+)", re.I)
+
+
+def is_fault(call: Call, error: BaseException) -> bool:
+    """Whether an error tells that the server does not work.
+
+    Not if its caller went away, or gave it less time than its settings do; nor if the call was wrong, or refused here.
+    """
+    if isinstance(error, MeshTimeout):
+        return call.timeout_s is None
+    return isinstance(error, MeshError) and error.category in _FAULTS
+
+
+def is_busy(status: int) -> bool:
+    """Whether an answer says that it is too much at the moment, through no fault of the call or of the server."""
+    return category_of_status(status) is Category.BUSY
+
+
+def is_repeatable(status: int) -> bool:
+    """Whether an answer is worth another try there, if nothing says otherwise."""
+    return category_of_status(status).helps is Helps.LATER
+
+
+def is_locked(status: int) -> bool:
+    """Whether the server refuses its node's key."""
+    return status in (401, 403)
+
+
+def may_do_better_elsewhere(status: int) -> bool:
+    """Whether another endpoint is worth a try: this one fails or is busy, or its server refuses its node's key."""
+    return is_repeatable(status) or is_locked(status)
+
+
+def explained(api: str, status: int, headers: Mapping[str, str], body: bytes) -> dict[str, str]:
+    """The headers of a refusal, with what its headers and its body say of a retry in the form above."""
+    told = dict(headers)
+    if not is_repeatable(status) or told.get(SHOULD_RETRY) == "false":
+        return told
+    error = error_of(body)
+    wait_s = wait_of(headers, error)
+    for what, quota in _quotas(error):
+        told.setdefault(f"x-ratelimit-limit-{what}", quota)
+    if _is_final(api, status, error, wait_s):
+        told[SHOULD_RETRY] = "false"
+    elif wait_s is not None:
+        told[RETRY_AFTER_MS] = str(round(min(wait_s, LONGEST_WAIT_S) * 1000))
+    return told
+
+
+def refusal_in(events: bytes) -> tuple[int, bytes] | None:
+    """The status and the body of an error that stands where a stream's first event should."""
+    data = data_of(events.partition(b"\n\n")[0])
+    try:
+        said = msgspec.json.decode(data)
+    except UNDECODABLE:
+        return None
+    if not isinstance(said, dict) or not said.get("error"):
+        return None
+    error = error_of(data)
+    code = error.get("code") or error.get("status_code")
+    if isinstance(code, str) and code.isdecimal():
+        code = int(code)
+    status = code if isinstance(code, int) and 400 <= code < 600 else _STATUS.get(str(error.get("type")), 500)
+    return status, data
+
+
+def wait_of(headers: Mapping[str, str], error: Mapping[str, Any]) -> float | None:
+    """Seconds until another try is worth it; None: not said."""
+    for found in _waits(headers, error):
+        if found is not None and found >= 0:
+            return found
+    return None
+
+
+def _waits(headers: Mapping[str, str], error: Mapping[str, Any]) -> Iterator[float | None]:
+    milliseconds = _number(headers.get(RETRY_AFTER_MS))
+    yield None if milliseconds is None else milliseconds / 1000
+    if after := headers.get("retry-after"):
+        yield _number(after)
+        yield _until(after)
+    for detail in _details(error):
+        if isinstance(delay := detail.get("retryDelay"), str):
+            yield seconds(delay)
+    for what in ("requests", "tokens"):
+        if headers.get(f"x-ratelimit-remaining-{what}") == "0":
+            yield seconds(headers.get(f"x-ratelimit-reset-{what}", ""))
+    if found := _IN_WORDS.search(str(error.get("message", ""))):
+        yield seconds(found[1])
+
+
+def seconds(duration: str) -> float | None:
+    """What "6m0s", "20ms", "34.07s" or a bare number says; None for anything else."""
+    found = _DURATION.fullmatch(duration.strip())
+    if not duration.strip() or found is None:
+        return _number(duration)
+    days, hours, minutes, whole, thousandths = (float(part or 0) for part in found.groups())
+    return ((days * 24 + hours) * 60 + minutes) * 60 + whole + thousandths / 1000
+
+
+def _is_final(api: str, status: int, error: Mapping[str, Any], wait_s: float | None) -> bool:
+    if {error.get("code"), error.get("type")} & _FINAL_CODES:
+        return True
+    if api == "anthropic":
+        return status == 429 and wait_s is None
+    return any("PerDay" in str(one) or one.get("quotaValue") == "0" for one in _violations(error))
+
+
+def _quotas(error: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    """What Gemini allows in a minute: of requests, of tokens."""
+    for one in _violations(error):
+        name, quota = str(one.get("quotaId")), str(one.get("quotaValue"))
+        if "PerMinute" in name and quota.isdecimal() and quota != "0":
+            yield "tokens" if "Tokens" in name else "requests", quota
+
+
+def _violations(error: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
+    for detail in _details(error):
+        found = detail.get("violations")
+        yield from (one for one in (found if isinstance(found, list) else ()) if isinstance(one, dict))
+
+
+def _details(error: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
+    details = error.get("details")
+    return (one for one in (details if isinstance(details, list) else ()) if isinstance(one, dict))
+
+
+def error_of(body: bytes) -> dict[str, Any]:
+    """The error in a body, wherever the vendor puts it; empty if there is none."""
+    try:
+        said = msgspec.json.decode(body)
+    except UNDECODABLE:
+        return {}
+    if isinstance(said, list) and said:
+        said = said[0]  # Gemini's streams
+    error = said.get("error", said) if isinstance(said, dict) else said
+    if isinstance(error, dict):
+        return {name: value if _is_plain(value) else str(value) for name, value in error.items()}
+    return {"message": str(error)}
+
+
+def said_in(status: int, body: bytes) -> str:
+    """A refusal in short: "429: Rate limit reached"."""
+    said = " ".join(str(error_of(body).get("message") or "").split())
+    return f"{status}: {said[:200]}" if said else str(status)
+
+
+def _is_plain(value: Any) -> bool:
+    return isinstance(value, str | int | float | list | None)
+
+
+def _number(text: str | None) -> float | None:
+    try:
+        return float(text or "")
+    except ValueError:
+        return None
+
+
+def _until(date: str) -> float | None:
+    from email.utils import parsedate_to_datetime
+
+    try:
+        return max(0.0, parsedate_to_datetime(date).timestamp() - time())
+    except (TypeError, ValueError):
+        return None

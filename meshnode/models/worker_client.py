@@ -1,0 +1,177 @@
+"""The mesh's models in a worker process, as a program has them: `session.models`.
+
+All calls of the process share one connection to its node, on the loop of a thread of its own.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import threading
+from collections.abc import AsyncIterator, Callable, Coroutine
+from concurrent.futures import Future
+from functools import cache, partial
+from itertools import count
+from typing import Any, TypeVar
+
+import msgspec
+
+from meshnode import usage
+from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.core.host.unix_socket import framed, read_frame
+from meshnode.errors import Closed, MeshError, Unreachable, error_of
+from meshnode.models.blocking_api import BlockingModels
+from meshnode.models.request_types import Answer, Call, Origin, Usage
+from meshnode.models.worker_socket import DOOR_VARIABLE, FRAME_BYTES, Answered, Asked, encode
+
+T = TypeVar("T")
+_making = threading.Lock()
+_decode = msgspec.msgpack.Decoder(Answered).decode
+
+
+class Line:
+    """The connection to the node, from the first call on. All of it runs on one loop."""
+
+    def __init__(self, path: str) -> None:
+        self._path = path
+        self._numbers = count(1)
+        self._waiting: dict[int, asyncio.Queue[Answered]] = {}
+        self._writer: asyncio.StreamWriter | None = None
+        self._connecting = asyncio.Lock()
+        self._reading: asyncio.Task[None] | None = None
+
+    async def ask(self, call: Call) -> Answer:
+        """Answer a call as the node does; raises what it raises."""
+        writer = await self._connected()
+        number = next(self._numbers)
+        answered = self._waiting[number] = asyncio.Queue()
+        writer.write(framed(encode(Asked(number, call))))
+        chunks = _Chunks(answered, lambda: self._give_up(number))
+        try:
+            first = await chunks.next()
+        except BaseException:
+            await chunks.aclose()
+            raise
+        if first is None or first.part is None:
+            raise Unreachable("the node answered with nothing")
+        part = first.part
+        if part.whole:
+            await chunks.aclose()
+            return Answer(part.status, part.body, headers=part.headers, usage=part.usage, endpoint=first.endpoint)
+        chunks.first, chunks.usage = part.body, part.usage
+        return Answer(part.status, chunks=chunks, headers=part.headers, endpoint=first.endpoint)
+
+    def _give_up(self, number: int) -> None:
+        if self._waiting.pop(number, None) is not None and self._writer is not None:
+            self._writer.write(framed(encode(Asked(number))))
+
+    async def _connected(self) -> asyncio.StreamWriter:
+        async with self._connecting:
+            if self._writer is None:
+                try:
+                    reader, self._writer = await asyncio.open_unix_connection(self._path)
+                except OSError as error:
+                    raise Unreachable(f"this worker's node can't be reached: {error.strerror}") from None
+                self._reading = asyncio.get_running_loop().create_task(self._read(reader))
+            return self._writer
+
+    async def _read(self, reader: asyncio.StreamReader) -> None:
+        try:
+            while True:
+                answered = _decode(await read_frame(reader, FRAME_BYTES))
+                if (queue := self._waiting.get(answered.id)) is not None:
+                    queue.put_nowait(answered)
+        except (asyncio.IncompleteReadError, ConnectionError, *UNDECODABLE):
+            self._writer = None
+            for number, queue in self._waiting.items():
+                queue.put_nowait(Answered(number, None, "", Closed.code, "this worker's node has gone"))
+
+
+class _Chunks:
+    """The parts of one answer that are still to come."""
+
+    def __init__(self, answered: asyncio.Queue[Answered], give_up: Callable[[], None]) -> None:
+        self._answered = answered
+        self._give_up = give_up
+        self.first = b""
+        self.usage: Usage | None = None
+
+    async def next(self) -> Answered | None:
+        """The next part; None: that was all. Raises what the node says."""
+        answered = await self._answered.get()
+        if answered.part is not None:
+            return answered
+        await self.aclose()
+        if answered.code:
+            raise error_of(answered.code, answered.message, answered.retry_after_s)
+        return None
+
+    def __aiter__(self) -> AsyncIterator[bytes]:
+        return self
+
+    async def __anext__(self) -> bytes:
+        if self.first:
+            first, self.first = self.first, b""
+            return first
+        while (answered := await self.next()) is not None and answered.part is not None:
+            self.usage = answered.part.usage or self.usage
+            if answered.part.body:
+                return answered.part.body
+        raise StopAsyncIteration
+
+    async def aclose(self) -> None:
+        """Tell the node that nobody waits any more."""
+        self._give_up()
+
+
+class _Process:
+    """The one connection of a worker process, and the thread whose loop it lives on."""
+
+    def __init__(self, path: str) -> None:
+        self._loop = asyncio.new_event_loop()
+        threading.Thread(target=self._loop.run_forever, name="meshnode models", daemon=True).start()
+        self._line = Line(path)
+
+    def submit(self, work: Coroutine[Any, Any, T]) -> Future[T]:
+        """Run it there."""
+        return asyncio.run_coroutine_threadsafe(work, self._loop)
+
+    async def ask(self, origin: Origin, call: Call) -> Answer:
+        """Ask the node, and count it for `meshnode.usage`."""
+        try:
+            answer = await self._line.ask(msgspec.structs.replace(call, origin=origin))
+        except MeshError as error:
+            usage.count(call.model, error=str(error))
+            raise
+        if answer.status >= 400:
+            usage.count(call.model, error=f"status {answer.status}")
+        else:
+            answer.when_read(partial(_count, call.model))
+        return answer
+
+
+def _count(model: str, error: BaseException | None, told: Usage | None) -> None:
+    tokens = told or Usage()
+    failure = None if error is None else str(error)
+    usage.count(
+        model,
+        prompt_tokens=tokens.prompt,
+        completion_tokens=tokens.completion,
+        error=failure,
+        money=tokens.money,
+    )
+
+
+@cache
+def _process_of(path: str) -> _Process:
+    return _Process(path)
+
+
+def models_of(origin: Origin) -> BlockingModels:
+    """The mesh's models as this process reaches them. Raises Unreachable outside of a node's worker."""
+    path = os.environ.get(DOOR_VARIABLE)
+    if path is None:
+        raise Unreachable("this process is no worker of a node; use node.models or mesh.models")
+    with _making:
+        process = _process_of(path)
+    return BlockingModels(partial(process.ask, origin), process.submit)

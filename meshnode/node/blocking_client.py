@@ -1,0 +1,451 @@
+"""A mesh for blocking code: notebooks, scripts, DSPy. `connect` runs a client node on a thread of its own."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+import threading
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
+from concurrent.futures import Future, InvalidStateError
+from contextlib import suppress
+from importlib import import_module
+from pathlib import Path
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
+
+import structlog
+
+from meshnode.core.config.node import Config
+from meshnode.errors import AppError, Closed
+from meshnode.integrations.dspy_provider import offer, own_place
+from meshnode.mesh import Member
+from meshnode.models.blocking_api import BlockingModels
+from meshnode.models.gateway_address import Reach
+from meshnode.programs.import_guard import refuse_while_loading
+from meshnode.state.blocking_api import BlockingSession, BlockingVariables
+from meshnode.workers.ecosystems.blocking_api import BlockingEcosystems
+
+if TYPE_CHECKING:
+    from meshnode.evaluation.results import EvaluationResult, Progress
+    from meshnode.integrations.dspy.cache_setup import SharedCache
+    from meshnode.integrations.dspy.consensus import DemoConsensus
+    from meshnode.integrations.dspy.link import Link
+    from meshnode.integrations.dspy.optimizers import MeshBootstrapFewShot, MeshEvaluate, MeshRandomSearch
+    from meshnode.integrations.dspy.session import DspySession
+    from meshnode.node import Node
+    from meshnode.optimisation.results import OptimisationResult
+    from meshnode.pipelines import Pipeline, PipelineResult
+    from meshnode.programs.app import App
+    from meshnode.server.http_server import HttpServer
+
+log = structlog.get_logger("meshnode")
+
+T = TypeVar("T")
+LATE_S = 5.0  # for what still runs when the mesh is closed
+_TOO_LATE = "this mesh was closed before it answered; connect again"
+
+
+class BlockingMesh:
+    """A node that blocking code can use, from any thread: `with meshnode.connect(…) as mesh`.
+
+    The node runs on a thread of its own. Each method waits for it and raises what the node raises. Ctrl-C cancels the
+    work.
+    """
+
+    def __init__(self, config: Config, app: App | None = None) -> None:
+        self._closed = False
+        self._waiting: dict[Future[Any], tuple[Coroutine[Any, Any, Any], ...]] = {}  # for what runs on the loop
+        self._answering: set[asyncio.Task[Any]] = set()
+        self._ending = False
+        self._told_of_model = False
+        self._told_of_version: set[str] = set()
+        self._pid = os.getpid()
+        self._link: Link | None = None
+        self._shared_cache: SharedCache | None = None
+        self._door: HttpServer | None = None
+        self._loop = _new_loop()
+        self._thread = threading.Thread(target=self._loop.run_forever, name="meshnode", daemon=True)
+        self._thread.start()
+        try:
+            self._node = self._run(_start(config, app))
+        except BaseException:
+            self._stop_loop()
+            raise
+        self._stop_offering = offer(self._reach_models)
+
+    @property
+    def me(self) -> Member:
+        """This client as others see it."""
+        return self._node.mesh.me
+
+    def members(self) -> list[Member]:
+        """All known members, sorted by name."""
+        return self._run(self._now(self._node.members))
+
+    @property
+    def variables(self) -> BlockingVariables:
+        """The mesh's shared variables; see `Node.variables`."""
+        return BlockingVariables(self._run, self._node.variables)
+
+    @property
+    def models(self) -> BlockingModels:
+        """The models of the whole mesh: `mesh.models.chat("small", "Why is the sky blue?").text`."""
+        return BlockingModels(self._node.models.ask, self._submit)
+
+    @property
+    def ecosystems(self) -> BlockingEcosystems:
+        """Roles that work together: `mesh.ecosystems.call("inference", {"question": "Why?"})`."""
+        return BlockingEcosystems(self._run, self._node.ecosystems)
+
+    @overload
+    def session(self, *, run: str, runs: str | None = None) -> DspySession: ...
+
+    @overload
+    def session(self, *, ttl_s: float = 30.0, metadata: Mapping[str, str] | None = None) -> BlockingSession: ...
+
+    def session(
+        self,
+        *,
+        run: str | None = None,
+        runs: str | None = None,
+        ttl_s: float = 30.0,
+        metadata: Mapping[str, str] | None = None,
+    ) -> DspySession | BlockingSession:
+        """A session for `with`.
+
+        With `run` it keeps every forward of remote DSPy programs, so that the same code, run again, asks for none
+        twice. `runs` says where, as `storage.open_runs` takes it; by default in the user's own store.
+
+        Without `run` it is what `Node.session` gives: variables that are removed when the session ends.
+        """
+        if run is not None:
+            kept: DspySession = self._dspy("session").DspySession(self._linked(), run, runs)
+            return kept
+        return BlockingSession(self._run, self._node.session(ttl_s=ttl_s, metadata=metadata))
+
+    def slots(self) -> int:
+        """How many programs the mesh can run at once: a good number of threads for `dspy.Evaluate`.
+
+        Without any node it is `worker_threads`, for all runs here.
+        """
+        slots = sum(member.slots for member in self.members() if member.state == "alive")
+        return slots or (self._node.config.worker_threads if self._is_alone() else 1)
+
+    def _threads(self) -> int | None:
+        """How many threads an evaluation of DSPy's is to have; None leaves it to DSPy."""
+        config = self._node.config
+        if self._is_alone():
+            return config.worker_threads if "worker_threads" in config.model_fields_set else None
+        slots = self.slots()
+        return slots + max(1, slots // 4)  # as evaluation does: a few more hide the way to a node and back
+
+    def _is_alone(self) -> bool:
+        return not any(member.programs and member.state == "alive" for member in self.members())
+
+    def call(self, peer: str, method: str, args: Any = None, *, timeout_s: float | None = None) -> Any:
+        """Ask a user's handler on a peer, by id or name; see `Node.call`."""
+        return self._run(self._node.call(peer, method, args, timeout_s=timeout_s))
+
+    def call_tool(self, peer: str, name: str, args: Mapping[str, Any], *, timeout_s: float = 30.0) -> Any:
+        """Call a peer's tool; see `Node.call_tool`."""
+        return self._run(self._node.call_tool(peer, name, args, timeout_s=timeout_s))
+
+    def evaluate(
+        self,
+        program: str,
+        examples: Iterable[Any] | AsyncIterator[Any] | str | Path,
+        *,
+        metric: str | Callable[..., Any] = "exact",
+        distributed: bool | Literal["auto"] = "auto",
+        on_progress: Callable[[Progress], None] | None = None,
+        **options: Any,
+    ) -> EvaluationResult:
+        """Evaluate a program over the mesh and wait for the result; see `Node.evaluate`.
+
+        `on_progress` is called on the node's thread. If every example failed, the log has the first one's error.
+        """
+        self._tell_of_version(program)
+        self._tell_of_model(program, f"mesh.Evaluate(devset=…, metric=…)(mesh.remote({program!r}))")
+        result = self._run(
+            self._node.evaluate(
+                program, examples, metric=metric, distributed=distributed, on_progress=on_progress, **options
+            )
+        )
+        if result.failed == result.examples and result.results and (error := result.results[0].error) is not None:
+            # A script that prints the score would show 0.0, and nothing of why.
+            log.warning(f"every example of {program!r} failed", first=f"{error.type}: {error.message}")
+        return result
+
+    # DSPy; needs `pip install meshnode[dspy]`, and raises AppError, saying so, without.
+
+    def lm(self, name: str, **options: Any) -> Any:
+        """A `dspy.LM` that asks the mesh's model of that name; options are those of `dspy.LM`.
+
+        `dspy.LM("mesh/NAME")` is the same but for its retries: the mesh has its own, so this one tries once.
+        """
+        self._dspy("lm_serialization")
+        return import_module("dspy").LM(f"mesh/{name}", **{"num_retries": 0, **options})
+
+    def remote(self, name: str, program: Any = None) -> Any:
+        """The app's program `name`, a `dspy.Module`, with its forward run by the mesh; here while there are no peers.
+
+        program: one of the same shape to begin with, compiled before, say; or a state, such as `mesh.optimize` finds: a
+            dict, JSON as bytes, or the path of a JSON file. Raises AppError (no such program).
+        """
+        made = self._dspy("proxy").remote(self._linked(), name, program)
+        self._tell_of_version(name)
+        return made
+
+    def local(self, program: Any) -> Any:
+        """A copy of a remote program that runs in this process, to be saved or used without a mesh."""
+        return self._dspy("proxy").local(program)
+
+    def Evaluate(self, **options: Any) -> MeshEvaluate:  # noqa: N802 - it stands for DSPy's class of that name
+        """A `dspy.Evaluate` with as many threads as the mesh has slots, that keeps what is done on Ctrl-C.
+
+        Without any node it has `worker_threads`, or else DSPy's own number of threads.
+        """
+        made: MeshEvaluate = self._dspy("optimizers").MeshEvaluate(mesh_threads=self._threads, **options)
+        return made
+
+    def BootstrapFewShot(self, **options: Any) -> MeshBootstrapFewShot:  # noqa: N802 - as above
+        """A `dspy.BootstrapFewShot` that tries many examples at once and compiles the same program."""
+        made: MeshBootstrapFewShot = self._dspy("optimizers").MeshBootstrapFewShot(mesh_slots=self.slots, **options)
+        return made
+
+    def RandomSearch(self, **options: Any) -> MeshRandomSearch:  # noqa: N802 - as above
+        """A `dspy.BootstrapFewShotWithRandomSearch` that tries all seeds at once and finds the same program."""
+        made: MeshRandomSearch = self._dspy("optimizers").MeshRandomSearch(mesh_slots=self.slots, **options)
+        return made
+
+    def DemoConsensus(self, **options: Any) -> DemoConsensus:  # noqa: N802 - an optimizer as those above
+        """An optimizer whose demos the whole mesh agreed on: `mesh.DemoConsensus(metric="exact").compile(…)`."""
+        node = self._node
+        make = self._dspy("consensus").DemoConsensus
+        made: DemoConsensus = make(node.mesh, node.demos, node.app, self._run, **options)
+        return made
+
+    def share_cache(self) -> SharedCache:
+        """Let DSPy in this process use the mesh's shared cache: an answer that any node has paid for is found, and so
+        are ours.
+
+        Nodes take part that were started with `--lm-cache SIZE`. It lasts until this mesh is closed, or for a `with`.
+        """
+        if self._shared_cache is not None:
+            self._shared_cache.close()
+        config = self._node.config
+        cache: SharedCache = self._dspy("cache_setup").SharedCache(
+            self._node.mesh, self._submit, loop_thread=self._thread, timeout_s=config.lm_cache_timeout_s
+        )
+        self._shared_cache = cache
+        return cache
+
+    def dspy_statistics(self) -> dict[str, int]:
+        """Forwards of remote programs by where they ran ("mesh", "here"), sends, retries and hedges.
+
+        With a shared cache also what it found for this process: "cache_hits_local", "cache_hits_mesh", and so on.
+        """
+        shared = {} if self._shared_cache is None else self._shared_cache.statistics()
+        return {**self._linked().statistics(), **{f"cache_{name}": number for name, number in shared.items()}}
+
+    def _linked(self) -> Link:
+        if self._link is None:
+            self._link = self._dspy("link").Link(
+                self._node.mesh, self._node.app, self._submit, timeout_s=self._node.config.task_timeout_s
+            )
+        return self._link
+
+    @staticmethod
+    def _dspy(part: str) -> Any:
+        try:
+            return import_module(f"meshnode.integrations.dspy.{part}")
+        except ModuleNotFoundError as error:
+            if error.name != "dspy":
+                raise
+            raise AppError("DSPy is not installed here; pip install 'meshnode[dspy]'") from None
+
+    def optimize(
+        self, program: str, examples: Iterable[Any] | AsyncIterator[Any] | str | Path, **options: Any
+    ) -> OptimisationResult:
+        """Look for the best state of a program and wait for the result; see `Node.optimize`."""
+        self._tell_of_version(program)
+        self._tell_of_model(program, f"mesh.RandomSearch(metric=…).compile(mesh.remote({program!r}), trainset=…)")
+        return self._run(self._node.optimize(program, examples, **options))
+
+    def _tell_of_version(self, program: str) -> None:
+        """Once for each program: nodes have it from other code than this process."""
+        app = self._node.app
+        if app is None or program in self._told_of_version:
+            return
+        from meshnode.evaluation.scheduler.eligible_nodes import versions_of
+
+        if theirs := versions_of(self.members(), program):
+            from meshnode.workers.deploy.version_check import warn_of_others
+
+            self._told_of_version.add(program)
+            warn_of_others(app, program, theirs)
+
+    def _tell_of_model(self, program: str, instead: str) -> None:
+        """Once: the caller has set a model in DSPy, and another one will answer."""
+        app = self._node.app
+        if app is not None and "dspy" in sys.modules and not self._told_of_model:
+            self._told_of_model = self._dspy("default_lm").warn_of_another(app, program, instead)
+
+    def run_pipeline(self, pipeline: Pipeline, inputs: Mapping[str, Any], **options: Any) -> PipelineResult:
+        """Run a graph of steps over the mesh and wait for the result; see `meshnode.pipelines`."""
+        return self._run(self._node.run_pipeline(pipeline, inputs, **options))
+
+    def close(self) -> None:
+        """Leave the mesh and stop the thread; safe to call twice."""
+        if self._closed or os.getpid() != self._pid:  # a forked child that ends must not end its parent's
+            return
+        self._stop_offering()
+        if self._shared_cache is not None:
+            self._shared_cache.close()
+        try:
+            self._run(self._leave())
+        finally:
+            self._closed = True
+            self._stop_loop(self._leave())  # interrupted, it still runs to its end
+
+    async def _leave(self) -> None:
+        if self._door is not None:
+            await self._door.close()
+        await self._node.stop()
+
+    def __enter__(self) -> BlockingMesh:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        self.close()
+
+    def _reach_models(self) -> Reach:
+        """How clients in this process reach the mesh's models. Never waits: it may be called on the node's loop.
+
+        By a door of its own also if the node serves HTTP: its place stays the same in the next mesh.
+        """
+        from meshnode.server.gateway.loopback_server import private_door
+
+        self._door, reach = private_door(self._node.models, own_place())
+        self._submit(self._door.start())
+        return reach
+
+    def _submit(self, work: Coroutine[Any, Any, T]) -> Future[T]:
+        if self._closed:
+            work.close()
+            raise Closed("this mesh is closed; connect again")
+        if os.getpid() != self._pid:
+            work.close()
+            raise Closed("this mesh is the parent process's, and a forked child can't use it; connect in the child")
+        answering = self._answer(work)
+        try:
+            future = asyncio.run_coroutine_threadsafe(answering, self._loop)
+        except RuntimeError:  # it was closed since we looked
+            answering.close()
+            work.close()
+            raise Closed("this mesh is closed; connect again") from None
+        self._waiting[future] = answering, work
+        future.add_done_callback(lambda _: self._waiting.pop(future, None))
+        if self._loop.is_closed():
+            self._give_up()
+        return future
+
+    async def _answer(self, work: Coroutine[Any, Any, T]) -> T:
+        task = asyncio.current_task()
+        assert task is not None, "a coroutine that was submitted runs as one"
+        self._answering.add(task)
+        try:
+            return await work
+        except asyncio.CancelledError:
+            if self._ending:
+                raise Closed(_TOO_LATE) from None
+            raise
+        finally:
+            self._answering.discard(task)
+
+    def _give_up(self) -> None:
+        """Tell those whose questions came when the loop had ended."""
+        for future, begun in list(self._waiting.items()):
+            with suppress(InvalidStateError):
+                future.set_exception(Closed(_TOO_LATE))
+            for coroutine in begun:
+                with suppress(RuntimeError):  # it will not end
+                    coroutine.close()
+
+    def _run(self, work: Coroutine[Any, Any, T]) -> T:
+        future = self._submit(work)
+        try:
+            return future.result()
+        except BaseException:
+            future.cancel()
+            raise
+
+    @staticmethod
+    async def _now(read: Callable[[], T]) -> T:
+        return read()
+
+    def _stop_loop(self, *last: Awaitable[None]) -> None:
+        asyncio.run_coroutine_threadsafe(self._end(*last), self._loop)
+        self._thread.join()
+        self._loop.close()
+        self._give_up()
+
+    async def _end(self, *last: Awaitable[None]) -> None:
+        """Stop the loop after `last`, and once what Ctrl-C cancelled has closed all it opened.
+
+        A loop that is closed under a node half-way in or out may wait for ever, where no second Ctrl-C reaches it.
+        Threads that still wait for an answer are told that there will be none.
+        """
+        cancelled = [task for task in asyncio.all_tasks() if task.cancelling()]
+        await asyncio.gather(*cancelled, *last, return_exceptions=True)
+        self._ending = True
+        late = list(self._answering)
+        for task in late:
+            task.cancel()
+        if late:
+            await asyncio.wait(late, timeout=LATE_S)
+        asyncio.get_running_loop().stop()
+
+
+def connect(*seeds: str, app: App | str | None = None, **settings: Any) -> BlockingMesh:
+    """Join a mesh as a client, for blocking code: notebooks, scripts, DSPy.
+
+    seeds: the gossip address HOST:PORT of any nodes. app: its programs run here if no node has them; also where it is,
+    as `--app` takes it: "app:app". settings: those of `Config`.
+
+    Raises JoinError if no seed answers within `join_timeout_s`.
+    """
+    refuse_while_loading("connect to a mesh")
+    if app is not None:
+        from meshnode.programs.app import check_app, load_app  # a client without an app does without
+
+        check_app(app)
+        app = load_app(app) if isinstance(app, str) else app
+    return BlockingMesh(Config(**{"port": 0, "role": "client", "http": False, **settings, "seeds": seeds}), app)
+
+
+async def _start(config: Config, app: App | None) -> Node:
+    from meshnode.node import Node
+    from meshnode.node.join_progress import tell_while_joining
+
+    node = Node(config, app=app)
+    telling = asyncio.create_task(tell_while_joining(config))
+    try:
+        await node.start()
+    finally:
+        telling.cancel()
+    return node
+
+
+def _new_loop() -> asyncio.AbstractEventLoop:
+    try:
+        import uvloop
+    except ImportError:  # not on Windows
+        return asyncio.new_event_loop()
+    return uvloop.new_event_loop()
+
+
+__all__: Sequence[str] = ["BlockingMesh", "connect"]

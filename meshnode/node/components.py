@@ -1,0 +1,150 @@
+"""What a running node consists of: how its parts get into the mesh together, how they are, and how they leave it."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+import structlog
+
+from channels.transport import Channels
+from meshnode.cluster.membership.service import Membership
+from meshnode.cluster.security.factory import warn_if_open
+from meshnode.core.addresses import split_address
+from meshnode.core.node_identity import begin_founding, end_founding, is_founding, keep_mesh_id
+from meshnode.core.runtime.task_supervisor import Supervisor
+from meshnode.errors import ConfigError
+from meshnode.models.service import Models
+from meshnode.node.addresses import may_move, new_host_of
+from meshnode.node.controllers.service import Controllers
+from meshnode.node.events import NodeEvents
+from meshnode.node.state_backend import Home
+from meshnode.node.task_service import Work
+from meshnode.optimisation.demos import Demos
+from meshnode.server.health import model_health
+from meshnode.state.replication.service import Replication
+from meshnode.state.sessions import Sessions
+from meshnode.state.variables import Variables
+from meshnode.usage import Tally, use_of
+from meshnode.workers.ecosystems.service import Ecosystems
+
+if TYPE_CHECKING:
+    from meshnode.cluster.security.keyed_mesh import Secured
+    from meshnode.core.config.node import Config
+    from meshnode.models.cache.service import LmCache
+
+log = structlog.get_logger("meshnode.parts")
+
+_ADDRESS_S = 2.0  # between looks whether this machine still has the address it advertises
+_REGISTERED_S = 2.0  # how long a start waits for the variables that the app declares
+
+
+class Parts(msgspec.Struct, frozen=True, kw_only=True):
+    """Made by `meshnode.node.assembly`, in this order."""
+
+    config: Config
+    channels: Channels
+    http_listener: socket.socket | None  # None: this node serves no HTTP
+    http: str | None  # "host:port" of that, for this machine
+    secured: Secured | None  # None: this mesh has no key
+    work: Work
+    membership: Membership
+    events: NodeEvents
+    replication: Replication
+    home: Home
+    variables: Variables
+    sessions: Sessions
+    demos: Demos
+    lm_cache: LmCache | None  # None: this node holds no part of one
+    models: Models
+    ecosystems: Ecosystems
+    controllers: Controllers | None  # None: a client turns nothing
+    supervisor: Supervisor
+
+    async def join(self) -> None:
+        """Get into the mesh, or found one, and remember which; then take part in its state."""
+        config = self.config
+        expect = config.bootstrap_expect
+        if self.membership.mesh_id is None and (expect or 1) > 1 and not config.seeds:
+            raise ConfigError(f"bootstrap_expect {expect}, but no seeds; name the other nodes as seeds")
+        self.work.tell_version(self._follow_version)
+        founded = await self.membership.join(config.seeds, config.join_timeout_s, expect=expect)
+        mesh_id = self.membership.mesh_id
+        assert mesh_id is not None
+        if founded:
+            begin_founding(config.data_dir)
+        keep_mesh_id(config.data_dir, mesh_id)
+        warn_if_open(self.config, self.secured)
+        if self.secured is not None:
+            self.supervisor.start("certificates", self.secured.watch_certificates)
+        if may_move(self.config):
+            self.supervisor.start("own address", self._follow_address)
+        await self.replication.start(mesh_id, founder=founded or is_founding(config.data_dir), alone=not config.seeds)
+        end_founding(config.data_dir)
+        await self.home.open()
+        self.supervisor.start("variables of others", lambda: self.home.watch(self.membership.set_home))
+        self.work.follow(self.home.state, self.variables.all)
+        await self.ecosystems.start(self.home.state, self.variables.all)
+        self.supervisor.start("models of others", self.models.keep_heard)
+        self.supervisor.start("own models", self.models.keep_told)
+        if config.discover_models:
+            self.supervisor.start("models found here", self.models.keep_found)
+        if self.controllers is not None:
+            self.supervisor.start("controllers", self.controllers.run)
+
+    async def register_variables(self) -> None:
+        """Wait for the first sync, register the variables that the app declares, and wait briefly for the commit."""
+        if self.variables.declared or self.config.http:
+            await self.replication.freshness.wait()  # so that a node of a healthy mesh is ready once it has started
+        if self.variables.declared:
+            registered = self.supervisor.start("declared variables", self.variables.register_declared)
+            # Who writes one as soon as this node serves shall find it. Without a leader it comes later.
+            await asyncio.wait([registered], timeout=_REGISTERED_S if self.home.state.freshness.is_synced else 0)
+
+    def _follow_version(self, version: str) -> None:
+        """The workers have loaded another version of the app."""
+        self.membership.set_app(version)
+        self.ecosystems.follow_version(version)
+
+    async def _follow_address(self) -> None:
+        while True:
+            await asyncio.sleep(_ADDRESS_S)
+            me = self.membership.me
+            peers = [member.address for member in self.membership.members() if member.node_id != me.node_id]
+            host = new_host_of(self.config, split_address(me.address)[0], peers)
+            if host is not None:
+                log.warning("this machine has another address now", was=me.address, host=host)
+                self.membership.move(host)
+
+    async def leave(self) -> None:
+        """After the drain: hand over votes and leases, say goodbye, and let the workers become idle."""
+        limit_s = self.config.leave_timeout_s
+        await asyncio.gather(self._hand_over(), self.models.drain(limit_s))
+        await asyncio.gather(self.membership.leave(limit_s), self.work.drain(limit_s), self.ecosystems.drain(limit_s))
+
+    async def _hand_over(self) -> None:
+        await self.sessions.close()
+        await self.replication.retire()
+
+    def _asked(self) -> list[dict[str, Any]]:
+        """What programs and roles here asked of models."""
+        asked = Tally()
+        asked.add(map(use_of, (*self.work.models(), *self.ecosystems.models.describe())))
+        return asked.describe()
+
+    def health(self) -> dict[str, Any]:
+        """Each component, and how it is."""
+        living = sum(member.state == "alive" for member in self.membership.members())
+        workers = self.work.statistics()
+        return {
+            "membership": {"status": "ok", "alive": living, "refuted": self.membership.statistics()["refuted"]},
+            "channels": {"status": "ok"},
+            **self.home.health(),
+            "workers": {"status": "degraded" if workers.get("given_up") else "ok", **workers},
+            "model": model_health(self._asked()),
+            "ecosystems": self.ecosystems.health(),
+            **({"controllers": self.controllers.health()} if self.controllers is not None else {}),
+            **({"lm_cache": {"status": "ok", **self.lm_cache.statistics()}} if self.lm_cache is not None else {}),
+        }

@@ -1,0 +1,149 @@
+"""The decisions of one node, the newest `KEPT`, each with its reason and what became of it.
+
+In its data directory they are lines of JSON in `decisions.jsonl`, one for each time that a decision changed: the last
+line of a number counts. So a decision is on disk before its knob turns, and a kill in the middle of a line costs that
+line only. Without a data directory they are in memory.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Literal, TypeAlias
+
+import msgspec
+import structlog
+
+from meshnode.core.config.controllers import Kind
+from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.core.host import failed_writes
+from meshnode.core.host.atomic_files import write_atomic
+from meshnode.core.host.private_files import private_opener
+from meshnode.node.controllers.proposals import Value
+
+FILE = "decisions.jsonl"
+KEPT = 500
+LINES = 4 * KEPT  # then the file is written anew
+
+#: advised: nobody has done it. measured: done, its effect is being measured. kept: done, and it stays.
+#: undone: taken back. past: it was advised, and is so no more.
+State: TypeAlias = Literal["advised", "measured", "kept", "undone", "past"]
+
+log = structlog.get_logger("meshnode.controllers")
+
+
+class Decision(msgspec.Struct, kw_only=True):
+    """A change that was made or advised. at, until: seconds since 1970.
+
+    number: unique on its node, and growing. measured: what the promised figure was afterwards; None: not known.
+    outcome: in words, why it is in its state. until: so long an undone change is not made again.
+    """
+
+    number: int
+    at: float
+    kind: Kind
+    knob: str
+    before: Value
+    after: Value
+    reason: str
+    figure: str
+    was: float
+    expected: float
+    state: State
+    measured: float | None = None
+    outcome: str = ""
+    until: float = 0.0
+
+    def is_repeated_by(self, value: Value) -> bool:
+        """Whether to set the knob so would be this change again."""
+        if isinstance(self.before, str) or isinstance(self.after, str) or isinstance(value, str):
+            return value == self.after
+        return value > self.before if self.after > self.before else value < self.before
+
+
+_encode = msgspec.json.Encoder().encode
+_decode = msgspec.json.Decoder(Decision).decode
+
+
+class Book:
+    """folder: where it is kept; None: in memory. What can't be written is in memory, too.
+
+    tell: called with each decision that is new or has changed.
+    """
+
+    def __init__(self, folder: Path | None, tell: Callable[[Decision], None] | None = None) -> None:
+        self._tell = tell
+        self._path = None if folder is None else folder / FILE
+        self._decisions: dict[int, Decision] = {}
+        self._failed_writes = failed_writes.current()
+        self._lines = 0
+        self._unwritten = False
+        self.counts: Counter[tuple[Kind, State]] = Counter()  # since this process began
+        if self._path is not None:
+            self._read(self._path)
+        self._next = max(self._decisions, default=0) + 1
+
+    def __iter__(self) -> Iterator[Decision]:
+        """The newest first."""
+        return reversed(list(self._decisions.values()))
+
+    def get(self, number: int) -> Decision | None:
+        """One of them; None: there is none, or no more."""
+        return self._decisions.get(number)
+
+    def new_number(self) -> int:
+        """For the next one."""
+        self._next += 1
+        return self._next - 1
+
+    def write(self, decision: Decision) -> None:
+        """Keep a decision as it is now."""
+        if self._tell is not None:
+            self._tell(decision)
+        self.counts[decision.kind, decision.state] += 1
+        self._decisions[decision.number] = decision
+        while len(self._decisions) > KEPT:
+            del self._decisions[next(iter(self._decisions))]
+        self._save(decision)
+
+    def _save(self, decision: Decision | None = None) -> None:
+        """Append a decision to the file; without one, rewrite the file."""
+        if self._path is None:
+            return
+        try:
+            if decision is None or self._lines >= LINES or self._unwritten:
+                self._write_anew(self._path)
+            else:
+                with open(self._path, "ab", opener=private_opener) as file:
+                    file.write(_encode(decision) + b"\n")
+                self._lines += 1
+            self._unwritten = False
+            self._failed_writes.clear(self)
+        except OSError as error:
+            self._failed_writes.report(self, "controller decisions", error, self._save)
+            self._unwritten = True
+
+    def _read(self, path: Path) -> None:
+        try:
+            lines = path.read_bytes().splitlines()
+        except FileNotFoundError:
+            return
+        except OSError as error:
+            log.warning("earlier decisions can't be read", file=str(path), error=error.strerror)
+            return
+        for line in lines:
+            try:
+                decision = _decode(line)
+            except UNDECODABLE:
+                self._unwritten = True  # cut off, or of another release: the next line must not be glued to it
+                continue
+            self._decisions[decision.number] = decision
+        self._lines = len(lines)
+        for number in sorted(self._decisions)[:-KEPT]:
+            del self._decisions[number]
+        self._decisions = dict(sorted(self._decisions.items()))
+
+    def _write_anew(self, path: Path) -> None:
+        write_atomic(path, b"".join(_encode(one) + b"\n" for one in self._decisions.values()), durable=False)
+        self._lines = len(self._decisions)

@@ -1,0 +1,136 @@
+"""What of a node its controllers can turn: each knob with the part behind it, and the figures it is turned by."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING
+
+from meshnode.core.runtime.task_supervisor import Supervisor
+from meshnode.node.controllers.cache_size import HELD, LOST, MISSED, SAVED, Cache
+from meshnode.node.controllers.parameters import Knob
+from meshnode.node.controllers.proposals import Value
+from meshnode.node.controllers.service import Controllers
+from meshnode.node.controllers.worker_count import BUSY, PACE, THREADS, WAITING, Workers
+from meshnode.node.task_service import Work
+
+if TYPE_CHECKING:
+    from meshnode.evaluation.metrics import Metric
+    from meshnode.models.cache.service import LmCache
+    from meshnode.models.cache.store import Store
+    from meshnode.models.service import Models
+
+
+def turn_workers(controllers: Controllers, work: Work, threads: int) -> None:
+    """The number of worker processes, up to one a core. threads: tasks that each runs at once."""
+    controllers.gather(_Worked(controllers, work, threads))
+
+
+def turn_cache(controllers: Controllers, cache: LmCache | None) -> None:
+    """How much this node holds of the mesh's cache of answers, from a quarter of what is configured to four times."""
+    store = None if cache is None else cache.store
+    if store is None:
+        return
+
+    def write(value: Value) -> None:
+        assert isinstance(value, int)
+        store.resize(value)
+
+    fixed = store.max_bytes
+    knob = Knob(
+        name="cache",
+        kind="cache",
+        fixed=fixed,
+        read=lambda: store.max_bytes,
+        write=write,
+        least=max(1, fixed // 4),
+        most=4 * fixed,
+    )
+    controllers.gather(_Cached(store))
+    controllers.engine.attach(knob, Cache())
+
+
+def turn_models(
+    controllers: Controllers, models: Models, metrics: Mapping[str, Metric], supervisor: Supervisor
+) -> None:
+    """How many calls at once each of this node's model servers gets, and which model answers for any of several.
+
+    metrics: the app's own, by which models are judged; supervisor: keeps asking them examples.
+    """
+    offered: Callable[[], Mapping[str, float]] | None = None
+
+    def look() -> Mapping[str, float]:
+        nonlocal offered
+        if offered is None:
+            if not models.own:
+                return {}  # most nodes offer none, now and later
+            from meshnode.node.controllers.model_bindings import Offered
+
+            offered = Offered(controllers, models, metrics, supervisor)
+        return offered()
+
+    look()
+    controllers.gather(look)
+
+
+class _Cached:
+    """What the cache has saved, and the share that it has lost of late of what was asked for again."""
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._before: tuple[float, float] | None = None
+
+    def __call__(self) -> Mapping[str, float]:
+        saved, missed = self._store.saved_s, self._store.missed_s
+        before, self._before = self._before or (0.0, 0.0), (saved, missed)
+        facts = {SAVED: saved, MISSED: missed, HELD: float(self._store.bytes)}
+        again = saved - before[0] + missed - before[1]
+        return {**facts, LOST: (missed - before[1]) / again} if again > 0 else facts
+
+
+class _Worked:
+    """The pool's figures, and its pace between two looks at which all slots were taken.
+
+    A node may get its workers late: one that waits for an app has none until it is sent.
+    """
+
+    def __init__(self, controllers: Controllers, work: Work, threads: int) -> None:
+        self._controllers = controllers
+        self._work = work
+        self._threads = threads
+        self._full: tuple[float, int] | None = None  # when they were taken, and how many tasks were done by then
+        self._attached = False
+        self._attach()
+
+    def _attach(self) -> None:
+        """Let the number of workers be turned, once there are any."""
+        work = self._work
+        if self._attached or not work.may_resize:
+            return
+
+        def write(value: Value) -> None:
+            assert isinstance(value, int)
+            work.resize(value)
+
+        knob = Knob(
+            name="workers",
+            kind="workers",
+            fixed=work.workers,
+            read=lambda: work.workers,
+            write=write,
+            most=max(work.workers, os.cpu_count() or 1),
+        )
+        self._controllers.engine.attach(knob, Workers(self._controllers.demand))
+        self._attached = True
+
+    def __call__(self) -> Mapping[str, float]:
+        self._attach()
+        pool, now = self._work.statistics(), time.monotonic()
+        if "busy" not in pool:
+            return {}  # there are no workers yet
+        facts = {THREADS: float(self._threads), BUSY: float(pool["busy"]), WAITING: float(pool["waiting"])}
+        before, self._full = self._full, (now, pool["done"]) if pool["busy"] >= pool["slots"] else None
+        if before is not None and self._full is not None:
+            facts[PACE] = (pool["done"] - before[1]) / (now - before[0])
+        return facts

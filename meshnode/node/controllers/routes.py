@@ -1,0 +1,128 @@
+"""What the mesh's controllers advise and have done, over HTTP.
+
+GET /advice    each node that has controllers: its knobs, and its newest decisions
+POST /advice   {"undo": "NODE:NUMBER"} takes a decision back, {"take": …} does what was advised; a number alone will do
+               where one node has it. {"allow": "workers", "mode": "act", "min": 1, "max": 8} says how far a kind may
+               go on all nodes, or on {"node": NAME}, until they end
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any, TypeVar
+
+import msgspec
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.errors import InvalidInput, MeshError
+from meshnode.mesh import Member
+from meshnode.mesh import Request as Question
+from meshnode.node.controllers.engine import plain
+from meshnode.node.controllers.service import Advice, Advised, Allow, Turn
+from meshnode.server.node_protocol import Served
+from meshnode.server.request_body import read_body
+from meshnode.server.responses import answer
+
+MAX_BODY_BYTES = 4096
+ASK_S = 5.0
+
+R = TypeVar("R")
+
+
+class Wanted(msgspec.Struct, forbid_unknown_fields=True):
+    """What POST /advice takes: one of undo, take and allow."""
+
+    undo: str | None = None
+    take: str | None = None
+    allow: str | None = None
+    node: str | None = None
+    mode: Any = msgspec.UNSET
+    min: Any = msgspec.UNSET
+    max: Any = msgspec.UNSET
+
+
+class AdviceRoutes:
+    """The endpoints of one node."""
+
+    def __init__(self, node: Served) -> None:
+        self._node = node
+
+    def routes(self) -> list[Route]:
+        """Where they hang."""
+        return [Route("/advice", self.listed), Route("/advice", self.change, methods=["POST"])]
+
+    async def listed(self, _: Request) -> Response:
+        """All nodes that live and have controllers."""
+        return answer([_described(member, advice) for member, advice in await self._advised()])
+
+    async def change(self, request: Request) -> Response:
+        """Answers with the decision as it is now, or with the names of the nodes that were set."""
+        try:
+            wanted = msgspec.json.decode(await read_body(request, MAX_BODY_BYTES), type=Wanted)
+        except UNDECODABLE as error:
+            raise InvalidInput(f"body: {error}") from None
+        if wanted.allow is not None:
+            return answer({"nodes": await self._allow(wanted.allow, wanted)})
+        if (decision := wanted.undo or wanted.take) is None:
+            raise InvalidInput("say what to do: undo, take or allow")
+        member, number = await self._found(decision)
+        turn = Turn("undo" if wanted.undo is not None else "take", number)
+        done = await self._node.mesh.request(member.node_id, turn, timeout_s=ASK_S)
+        return answer({"node": member.name, **plain([done])[0]})
+
+    async def _allow(self, kind: str, wanted: Wanted) -> list[str]:
+        given = {name: getattr(wanted, name) for name in ("mode", "min", "max")}
+        values = {name: value for name, value in given.items() if value is not msgspec.UNSET}
+        members = [member for member in self._living() if wanted.node in (None, member.name, member.node_id)]
+        if not members:
+            raise InvalidInput(f"no living node is called {wanted.node!r}")
+        done = await self._asked(members, Allow(kind, values))
+        if not done:
+            raise InvalidInput("none of these nodes has controllers: they are clients, or of an older release")
+        return [member.name for member, _ in done]
+
+    async def _found(self, decision: str) -> tuple[Member, int]:
+        """Whose decision "NODE:NUMBER" or "NUMBER" is, and its number there."""
+        name, _, digits = decision.rpartition(":")
+        if not digits.isascii() or not digits.isdecimal() or len(digits) > 15:
+            raise InvalidInput(f"{decision!r} is no decision; write its number, or NODE:NUMBER")
+        number, advised = int(digits), await self._advised()
+        if name:
+            found = [member for member, _ in advised if name in (member.name, member.node_id)]
+        else:
+            found = [member for member, advice in advised if any(one.number == number for one in advice.decisions)]
+        if not found:
+            raise InvalidInput(f"there is no decision {decision}; see `meshnode advice`")
+        if len(found) > 1:
+            told = ", ".join(f"{member.name if not name else member.node_id}:{number}" for member in found)
+            raise InvalidInput(f"{len(found)} nodes have a decision {decision}; write which: {told}")
+        return found[0], number
+
+    async def _advised(self) -> list[tuple[Member, Advice]]:
+        return await self._asked(self._living(), Advised())
+
+    def _living(self) -> list[Member]:
+        return [member for member in self._node.members() if member.state == "alive" and member.role == "node"]
+
+    async def _asked(self, members: list[Member], question: Question[R]) -> list[tuple[Member, R]]:
+        """The answers of those who know the question; raises what was wrong with it."""
+        asked = (self._node.mesh.request(member.node_id, question, timeout_s=ASK_S) for member in members)
+        answers = await asyncio.gather(*asked, return_exceptions=True)
+        for one in answers:
+            if isinstance(one, InvalidInput) or (isinstance(one, BaseException) and not isinstance(one, MeshError)):
+                raise one
+        return [
+            (member, one) for member, one in zip(members, answers, strict=True) if not isinstance(one, BaseException)
+        ]
+
+
+def _described(member: Member, advice: Advice) -> dict[str, Any]:
+    return {
+        "node": member.name,
+        "node_id": member.node_id,
+        "knobs": advice.knobs,
+        "decisions": plain(advice.decisions),
+    }

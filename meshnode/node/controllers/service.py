@@ -1,0 +1,161 @@
+"""The controllers of a running node: figures are gathered, the engine looks, and the mesh is told and heard.
+
+Each node looks after itself; people ask one node, and it asks all (`Advised`, `Turn`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any, ClassVar, Literal
+
+import msgspec
+import structlog
+
+from channels.transport import ChannelName
+from meshnode.core.config.controllers import checked, kind_of, read
+from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.core.host import failed_writes
+from meshnode.core.host.atomic_files import write_atomic
+from meshnode.errors import ConfigError, InvalidInput
+from meshnode.mesh import Caller, Mesh, Request
+from meshnode.node.controllers.decision_log import Book, Decision
+from meshnode.node.controllers.demand_forecast import Demand, Learned
+from meshnode.node.controllers.engine import Engine
+
+LOOK_S = 5.0
+KEEP_S = 900.0
+TOLD = 50  # decisions that a node tells of
+DEMAND_FILE = "demand.json"
+
+log = structlog.get_logger("meshnode.controllers")
+
+
+class Advice(msgspec.Struct, frozen=True):
+    """What one node turns by itself, as it is, and its newest decisions, the newest first."""
+
+    knobs: list[dict[str, Any]]
+    decisions: list[Decision]
+
+
+class Advised(Request[Advice], array_like=True, frozen=True):
+    """What do your controllers advise, and what have they done?"""
+
+    command: ClassVar[str] = "mesh.controllers.advised"
+    channel: ClassVar[ChannelName] = "coordination"
+    reply: ClassVar[Any] = Advice
+
+
+class Turn(Request[Decision], array_like=True, frozen=True):
+    """Take a decision back, or do what was advised. Refused with InvalidInput."""
+
+    command: ClassVar[str] = "mesh.controllers.turn"
+    channel: ClassVar[ChannelName] = "coordination"
+    reply: ClassVar[Any] = Decision
+
+    what: Literal["undo", "take"]
+    number: int
+
+
+class Allow(Request[bool], array_like=True, frozen=True):
+    """Let a kind of controller go so far from now on, until the node ends. Refused with InvalidInput.
+
+    values: as `[controllers.KIND]` has them; what is not given stays as it is.
+    """
+
+    command: ClassVar[str] = "mesh.controllers.allow"
+    channel: ClassVar[ChannelName] = "coordination"
+    reply: ClassVar[Any] = bool
+
+    kind: str
+    values: dict[str, Any]
+
+
+class Controllers:
+    """Of one node. settings: as configured. folder: where decisions and what was learned are kept; None: in memory."""
+
+    def __init__(self, mesh: Mesh, settings: Mapping[str, Any], folder: Path | None) -> None:
+        self._folder = folder
+        self._failed_writes = failed_writes.current()
+        self._sources: list[Callable[[], Mapping[str, float]]] = []
+        self._kept_at = time.monotonic()
+        self.book = Book(folder, _log)
+        self.engine = Engine(self.book, read(settings))
+        self.demand = Demand(self._learned())
+        mesh.serve(Advised, lambda _, __: self.advice())
+        mesh.serve(Turn, self._turn)
+        mesh.serve(Allow, self._allow)
+
+    def gather(self, source: Callable[[], Mapping[str, float]]) -> None:
+        """Have figures from there at each look."""
+        self._sources.append(source)
+
+    def facts(self) -> dict[str, float]:
+        """All figures of this moment."""
+        return {name: value for source in self._sources for name, value in source().items()}
+
+    async def run(self) -> None:
+        """Look at all every few seconds, until cancelled."""
+        while True:
+            await asyncio.sleep(LOOK_S)
+            self.engine.step(self.facts(), time.time())
+            if time.monotonic() - self._kept_at > KEEP_S:
+                self.keep()
+
+    def advice(self) -> Advice:
+        """What it says of itself."""
+        return Advice(self.engine.describe(), list(self.book)[:TOLD])
+
+    def health(self) -> dict[str, Any]:
+        """How many decisions came to which state since the start, by kind."""
+        decisions: dict[str, dict[str, int]] = {}
+        for (kind, state), count in self.book.counts.items():
+            decisions.setdefault(kind, {})[state] = count
+        return {"status": "ok", "decisions": decisions}
+
+    def keep(self) -> None:
+        """Write down what was learned."""
+        self._kept_at = time.monotonic()
+        if self._folder is None or not self.demand.learned.at:
+            return
+        try:
+            write_atomic(self._folder / DEMAND_FILE, msgspec.json.encode(self.demand.learned), durable=False)
+        except OSError as error:
+            self._failed_writes.report(self, "the demand pattern", error, self.keep)
+        else:
+            self._failed_writes.clear(self)
+
+    def _learned(self) -> Learned | None:
+        if self._folder is None:
+            return None
+        try:
+            return msgspec.json.decode((self._folder / DEMAND_FILE).read_bytes(), type=Learned)
+        except FileNotFoundError:
+            return None
+        except (OSError, *UNDECODABLE) as error:
+            log.warning("the pattern of demand is learned anew", file=DEMAND_FILE, error=str(error))
+            return None
+
+    def _turn(self, asked: Turn, _: Caller) -> Decision:
+        now_s = time.time()
+        if asked.what == "undo":
+            return self.engine.undo(asked.number, now_s)
+        return self.engine.take(asked.number, now_s)
+
+    def _allow(self, asked: Allow, _: Caller) -> bool:
+        try:
+            kind = kind_of(asked.kind)
+            before = msgspec.structs.asdict(self.engine.mode_of(kind))
+            self.engine.set(kind, checked(kind, {**before, **asked.values}), time.time())
+        except ConfigError as error:
+            raise InvalidInput(str(error)) from None
+        return True
+
+
+def _log(decision: Decision) -> None:
+    if decision.state in ("advised", "measured", "undone"):
+        done = {"advised": "would be better", "measured": "from now on", "undone": "is taken back"}[decision.state]
+        change = f"{decision.knob}: {decision.after} instead of {decision.before} {done}"
+        log.info(change, decision=decision.number, why=decision.outcome or decision.reason)

@@ -1,0 +1,109 @@
+"""How many worker processes: as many as there is work for, and those of the usual peak before it comes.
+
+It looks `LEAD_S` ahead by the pattern of earlier days (`demand`), as long as that foretells better than the last value
+does. Growing is quick and shrinking slow: a worker too few makes tasks wait, one too many costs memory.
+"""
+
+from __future__ import annotations
+
+import math
+
+from meshnode.node.controllers.demand_forecast import BIN_S, Demand
+from meshnode.node.controllers.proposals import Facts, Hold, Proposal, Value
+
+LEAD_S = BIN_S
+QUIET_S = 600.0  # so long fewer workers must have been enough
+FULL = 0.9  # of the slots; what comes at once is never just the mean
+ROOMY = 0.7  # of those that stay when one ends, or it would soon be missed
+USEFUL = 0.2  # of the gain that a further worker promises, else it only takes memory
+
+THREADS, BUSY, WAITING, PACE = "workers.threads", "workers.busy", "workers.waiting", "workers.pace"
+
+
+class Workers:
+    """Of one node. Facts: tasks that one worker runs at once (`THREADS`), that run or wait (`BUSY`), that wait.
+
+    PACE: tasks done in a second, told only while all slots are taken all the time.
+    """
+
+    def __init__(self, demand: Demand | None = None) -> None:
+        self.demand = demand or Demand()
+        self._most_needed: list[tuple[float, int]] = []  # of the last QUIET_S: (when, workers), falling
+        self._since = 0.0
+        self._full_since: float | None = None
+
+    def observe(self, facts: Facts, value: Value, now_s: float) -> Proposal | Hold | None:
+        """See `Controller`."""
+        if BUSY not in facts or THREADS not in facts:
+            return Hold("nothing tells how busy the workers are")
+        assert isinstance(value, int)
+        threads, busy, waiting = facts[THREADS], facts[BUSY], facts.get(WAITING, 0.0)
+        self.demand.observe(busy, now_s)
+        needed = math.ceil(busy / threads / FULL)
+        if busy < value * threads:
+            self._full_since = None
+        elif self._full_since is None:
+            self._full_since, needed = now_s, min(needed, value)  # a moment ago there was room
+        usual = self._usual(now_s)
+        expected = math.ceil(usual / threads / FULL)
+        wanted = max(needed, expected, 1)
+        self._note(now_s, max(1, math.ceil(max(busy, usual) / threads / ROOMY)))
+        if wanted > value:
+            return self._more(facts, value, min(wanted, 2 * value) if needed > value else wanted, needed, usual, now_s)
+        enough = self._most_needed[0][1]
+        if enough < value and now_s - self._since >= QUIET_S:
+            return Proposal(
+                after=enough,
+                reason=f"for {QUIET_S / 60:.0f} min {enough} of {value} workers would have been enough, "
+                f"and {usual:.0f} tasks at once are usual at {_clock(now_s + LEAD_S)}",
+                figure=WAITING,
+                was=waiting,
+                expected=0.0,
+                worst=1.0,
+            )
+        return None
+
+    def _usual(self, now_s: float) -> float:
+        """Of the busiest quarter of an hour until `LEAD_S` from now; 0 while the pattern isn't known."""
+        if not self.demand.is_trusted:
+            return 0.0
+        return max(self.demand.peak(now_s), self.demand.peak(now_s + LEAD_S))
+
+    def _note(self, now_s: float, wanted: int) -> None:
+        if not self._most_needed or now_s < self._most_needed[-1][0]:
+            self._most_needed, self._since = [], now_s
+        while self._most_needed and self._most_needed[-1][1] <= wanted:
+            self._most_needed.pop()
+        self._most_needed.append((now_s, wanted))
+        while self._most_needed[0][0] < now_s - QUIET_S:
+            self._most_needed.pop(0)
+
+    def _more(self, facts: Facts, value: int, after: int, needed: int, usual: float, now_s: float) -> Proposal:
+        waiting, pace = facts.get(WAITING, 0.0), facts.get(PACE)
+        slots = int(value * facts[THREADS])
+        if needed <= value:
+            clock = _clock(now_s + LEAD_S)
+            return Proposal(
+                after=after,
+                reason=f"{usual:.0f} tasks at once are usual at {clock}, and there is room for {slots}",
+                figure=WAITING,
+                was=waiting,
+                expected=0.0,
+            )
+        reason = f"{facts[BUSY]:.0f} tasks are here, and there is room for {slots}"
+        if pace is None:
+            return Proposal(after=after, reason=reason, figure=WAITING, was=waiting, expected=0.0, measure_s=30.0)
+        gain = pace * (after / value - 1)
+        return Proposal(
+            after=after,
+            reason=reason,
+            figure=PACE,
+            was=pace,
+            expected=pace + gain,
+            worst=pace + USEFUL * gain,
+            measure_s=30.0,
+        )
+
+
+def _clock(at_s: float) -> str:
+    return f"{int(at_s // 3600) % 24:02}:{int(at_s // 60) % 60:02} UTC"

@@ -1,0 +1,23 @@
+"""A node's HTTP server: its pages and routes, and the door to the mesh's models. Imported when somebody first asks."""
+
+from __future__ import annotations
+
+import socket
+
+from meshnode.node.addresses import host_of
+from meshnode.server.app import build
+from meshnode.server.gateway.app import Door
+from meshnode.server.http_server import HttpServer
+from meshnode.server.node_protocol import Served
+
+
+def server_of(node: Served, listener: socket.socket, *, token: str, model_key: str) -> HttpServer:
+    """A server of all that, to be started."""
+    door = Door(
+        node.models,
+        model_key,
+        is_open=lambda: node.standing != "joining",
+        admits=lambda origin: node.models.admits(origin),
+    )
+    hosts, origins = [host_of(node.config)], node.config.model_origins
+    return HttpServer(build(node, token=token, hosts=hosts, door=door, origins=origins), listener)

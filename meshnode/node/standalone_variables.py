@@ -1,0 +1,176 @@
+"""Shared variables without a node: for scripts, and for tests of programs.
+
+    with meshnode.variables_at("redis://localhost/0") as variables:          # those of a mesh that keeps them there
+        variables.set("temperature", 0.3)
+
+    with meshnode.variables_at("memory:", app=app) as variables:             # a test: nothing is started, nothing stays
+        variables.set("strategy", "thorough")
+        assert build_qa()({"question": "Why?"})["steps"] == 3
+
+    async with meshnode.variables_at("memory:") as variables:                # the same for asyncio
+
+Within the block a declared variable's `get()` gives the shared value, as it does in a worker.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import threading
+from collections.abc import Coroutine, Iterator, Mapping
+from contextvars import Token
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from meshnode.core.config.state_url import HomeUrl, read_url
+from meshnode.core.logs import log_as_a_library
+from meshnode.errors import Closed, ConfigError, NoLeader
+from meshnode.state.backends.log_backed_state import LogState
+from meshnode.state.backends.log_protocol import Log
+from meshnode.state.backends.memory import memory_log
+from meshnode.state.blocking_api import BlockingVariables
+from meshnode.state.variable_declarations import variables_here
+from meshnode.state.variables import Variables
+
+if TYPE_CHECKING:
+    from meshnode.programs.app import App
+
+T = TypeVar("T")
+
+
+def open_home(url: str) -> LogState:
+    """The shared state at a URL (`meshnode.core.config.state_url`), reached when it is first asked. Raises
+    ConfigError.
+    """
+    return LogState(_log_at(read_url(url)))
+
+
+def _log_at(home: HomeUrl) -> Log:
+    if not home.is_redis:
+        return memory_log(home.prefix)
+    try:
+        from meshnode.integrations.redis_log import open_redis
+    except ModuleNotFoundError as error:
+        if error.name is None or error.name.partition(".")[0] != "redis":
+            raise
+        raise ConfigError("variables in Redis need its client; pip install 'meshnode[redis]'") from None
+    return open_redis(home)
+
+
+class VariablesAt:
+    """What `variables_at` gives: to be entered once, by `with` or by `async with`."""
+
+    def __init__(self, url: str, app: App | None, writer: str, timeout_s: float) -> None:
+        # Left to itself, structlog prints tracebacks with all local variables: the URL's password would be among them.
+        log_as_a_library()
+        self._state = open_home(url)
+        self._variables = Variables(self._state, app.variables if app is not None else {}, writer)
+        self._timeout_s = timeout_s
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._thread: threading.Thread | None = None
+        self._seen: Token[Mapping[str, Any]] | None = None
+
+    async def __aenter__(self) -> Variables:
+        await self._open()
+        self._seen = variables_here.set(_Shared(self._variables))
+        return self._variables
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        self._forget()
+        await self._state.close()
+
+    def __enter__(self) -> BlockingVariables:
+        self._loop = asyncio.new_event_loop()
+        self._thread = threading.Thread(target=self._loop.run_forever, name="meshnode variables", daemon=True)
+        self._thread.start()
+        try:
+            self._run(self._open())
+        except BaseException:
+            self._end()
+            raise
+        self._seen = variables_here.set(_Shared(self._variables))
+        return BlockingVariables(self._run, self._variables)
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        self._forget()
+        try:
+            self._run(self._state.close())
+        finally:
+            self._end()
+
+    async def _open(self) -> None:
+        try:
+            try:
+                await self._state.synced(self._timeout_s)
+            except NoLeader:
+                raise self._state.reason("nothing was read yet, retry") from None
+            async with asyncio.timeout(self._timeout_s):
+                await self._variables.register_declared()
+        except TimeoutError:
+            await self._state.close()
+            raise self._state.reason("the app's variables are not registered") from None
+        except BaseException:
+            await self._state.close()
+            raise
+
+    def _forget(self) -> None:
+        if self._seen is not None:
+            with contextlib.suppress(ValueError):  # an asynchronous fixture ends in another context, which never saw it
+                variables_here.reset(self._seen)
+
+    def _run(self, work: Coroutine[Any, Any, T]) -> T:
+        if self._loop is None or self._loop.is_closed():
+            work.close()
+            raise Closed("these variables are closed; open them again with meshnode.variables_at")
+        future = asyncio.run_coroutine_threadsafe(work, self._loop)
+        try:
+            return future.result()
+        except BaseException:
+            future.cancel()
+            raise
+
+    def _end(self) -> None:
+        assert self._loop is not None
+        assert self._thread is not None
+        self._loop.call_soon_threadsafe(self._loop.stop)
+        self._thread.join()
+        self._loop.close()
+
+
+class _Shared(Mapping[str, Any]):
+    """The values as they are at the moment that somebody reads them."""
+
+    def __init__(self, variables: Variables) -> None:
+        self._variables = variables
+
+    def __getitem__(self, name: str) -> Any:
+        found = self._variables.peek(name, _MISSING)
+        if found is _MISSING:
+            raise KeyError(name)
+        return found
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._variables.all())
+
+    def __len__(self) -> int:
+        return len(self._variables.all())
+
+
+_MISSING = object()
+
+
+def variables_at(
+    url: str = "memory:", *, app: App | None = None, writer: str | None = None, timeout_s: float = 10.0
+) -> VariablesAt:
+    """Shared variables at a URL, for a `with` (blocking code) or an `async with`; no node is needed.
+
+    url: "memory:", for this process alone, or "redis://HOST:6379/0"; see docs/variables-homes.md. app: its declared
+    variables are registered. writer: what changes are signed with; None: the host's name and the process's number.
+    Entering raises ConfigError, or NoLeader if the home can't be reached within `timeout_s`.
+    """
+    return VariablesAt(url, app, writer or f"{os.uname().nodename.split('.')[0]}:{os.getpid()}", timeout_s)

@@ -1,0 +1,387 @@
+"""This node's own workers: answers `RunTask`, `CallTool` and `Reload`, and tells the mesh what they can do."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+from weakref import WeakSet
+
+import structlog
+from msgspec.structs import replace
+
+from meshnode.core.text.redaction import hide_in_text
+from meshnode.core.tracing import Spans, await_within, within
+from meshnode.errors import Closed, InvalidInput, MeshError, UnknownMethod, Unreachable
+from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
+from meshnode.mesh import Caller, Mesh, State
+from meshnode.programs.roles import Group
+from meshnode.programs.tasks.tool_calls import ToolRouter
+from meshnode.state.notify_workers import Pushing
+from meshnode.usage import Use
+from meshnode.workers.deploy.receiver import Hosting, open_kept
+from meshnode.workers.deploy.reload import Reload, Reloaded
+from meshnode.workers.jobs import NoWorker
+from meshnode.workers.protocol import Task
+
+if TYPE_CHECKING:
+    from meshnode.core.config.node import Config
+    from meshnode.programs.app import App
+    from meshnode.workers.pool import WorkerPool
+    from meshnode.workers.process_host import ProcessHost
+
+log = structlog.get_logger("meshnode.work")
+
+
+class Work:
+    """The pool of one node. A client has none until it runs a task itself: then one is started.
+
+    Tools that programs call are answered over `mesh` by whoever asked for the run.
+    """
+
+    def __init__(self, app: App | None, config: Config, mesh: Mesh, spans: Spans | None) -> None:
+        self._app = app
+        self._config = config
+        self._spans = spans
+        self._load: Callable[[int, int], None] | None = None
+        self._offer: Callable[[Iterable[str]], None] | None = None
+        self._price: Callable[[Iterable[Use]], None] = lambda _: None
+        self._tell_version: Callable[[str], None] | None = None
+        self._withdrawn = False
+        self._version = ""  # of the app, as the mesh was told
+        # Workers that are threads of this process run what it declares at any time; others what they have loaded.
+        self._runs_own = app is not None and (config.workers == 0 or app.location is None)
+        self._offered: frozenset[str] = frozenset(app.offered) if app is not None else frozenset()
+        self._environment: Mapping[str, str] = {}
+        self._tools = ToolRouter(mesh, self.call_tool)
+        self._kept = open_kept(config)
+        self._folder = self._kept.folder if self._kept is not None else None
+        self._hosts: WeakSet[ProcessHost] = WeakSet()  # where the app may be replaced by one that is sent
+        self._hosting = Hosting(mesh, self._kept, self._load_from, self._folders)
+        self._hosting.serve()
+        self._mesh = mesh
+        self._variables: State | None = None
+        self._read_variables: Callable[[], Mapping[str, Any]] = dict
+        self._pushing: Pushing | None = None  # the variables to the workers
+        self._pool: WorkerPool | None = None
+        self._starting: asyncio.Task[WorkerPool] | None = None
+        self._resizing: asyncio.Task[None] | None = None
+        self._own: asyncio.Task[WorkerPool] | None = None  # of threads here, beside worker processes
+        self._pushing_beside: Pushing | None = None
+        mesh.serve(Reload, self.reload)
+        self._offers = config.role == "node" and app is not None and config.workers > 0
+        self.workers = config.workers  # as many as there are to be
+
+    @property
+    def programs(self) -> tuple[str, ...]:
+        """What this node offers to the mesh, sorted."""
+        return tuple(sorted(self._offered)) if self._offers else ()
+
+    async def start(
+        self,
+        load: Callable[[int, int], None],
+        environment: Mapping[str, str],
+        *,
+        offer: Callable[[Iterable[str]], None] | None = None,
+    ) -> None:
+        """Start the workers, if this node offers any. Raises AppError if they can't load the app.
+
+        load: told (slots, busy) whenever they change; clients offer nothing. environment: for worker processes, beside
+        this one's. offer: told the programs when a reload has changed them.
+        """
+        self._load, self._environment, self._offer = load, environment, offer
+        if self._offers and not self._is_awaited():
+            await self._started()
+
+    def _is_awaited(self) -> bool:
+        if self._app is None:
+            return False
+        from meshnode.workers.deploy.initial_app import (
+            Awaited,  # with all that loads apps, which a node without one never does
+        )
+
+        return isinstance(self._app, Awaited)
+
+    def tell_version(self, tell: Callable[[str], None]) -> None:
+        """Call `tell` with the version of the app that the workers have, now and whenever it is another one."""
+        self._tell_version = tell
+        self.tell()
+
+    def tell(self) -> None:
+        """Tell the mesh the load as it is, and the programs and the app's version if they have changed."""
+        if self._load is None or not self._offers or self._pool is None:
+            return
+        self._load(0 if self._withdrawn else self._pool.slots, self._pool.taken)
+        if self._pool.programs() != self._offered:
+            self._offered = self._pool.programs()
+            if self._offer is not None:
+                try:
+                    self._offer(self._offered)
+                except MeshError as error:
+                    log.error("the mesh can't be told of this node's programs", error=str(error))
+        versions = self._pool.versions  # several only while new workers take over, none while there is no worker
+        if self._tell_version is not None and len(versions) == 1 and versions[0] != self._version:
+            self._version = versions[0]
+            self._tell_version(self._version)
+
+    async def reload(self, _: Reload, __: Caller) -> Reloaded:
+        """Load the app anew in all workers; raises what `Reload` says."""
+        if not self._offers or self._app is None:
+            raise InvalidInput("this node runs no programs; start one with --app and workers")
+        if self._app.location is None:
+            raise InvalidInput("this node's app was made in its own process, not in a file; change it there")
+        pool = self._pool or await self._started()
+        await pool.reload()
+        return Reloaded(pool.version, sorted(pool.programs()))
+
+    async def _load_from(self, folder: Path | None) -> Reloaded:
+        """Load the app from this folder from now on; if it does not load there, all stays as it was."""
+        before = self._folder
+        self._look_in(folder)
+        try:
+            if self._pool is None:
+                await self._started()
+            else:
+                await self._pool.reload()
+        except BaseException:
+            self._look_in(before)
+            raise
+        self.tell()
+        assert self._pool is not None, "it was started"
+        return Reloaded(self._pool.version, sorted(self._pool.programs()))
+
+    def _look_in(self, folder: Path | None) -> None:
+        self._folder = folder
+        for host in self._hosts:
+            host.folder = folder
+
+    def _folders(self) -> set[Path]:
+        return {folder for host in self._hosts for folder in host.folders()}
+
+    def new_host(self) -> ProcessHost | None:
+        """Where workers live that follow the app when another is sent; None where none can be."""
+        if self._kept is None or self._app is None or self._app.location is None:
+            return None
+        from meshnode.workers.process_host import ProcessHost
+
+        host = ProcessHost(self._app.location, self._environment, folder=self._folder)
+        self._hosts.add(host)
+        return host
+
+    @property
+    def ecosystems(self) -> Mapping[str, Group]:
+        """What the app declares, by name, as the workers have loaded it."""
+        if self._pool is not None and not self._runs_own:
+            return self._pool.ecosystems
+        return self._app.ecosystems if self._app is not None else {}
+
+    @property
+    def needs_variables(self) -> bool:
+        """Whether the app declares variables, or may have been replaced by a pushed one that does."""
+        return self._app is not None and (bool(self._app.variables) or self._kept is not None)
+
+    @property
+    def may_resize(self) -> bool:
+        """Whether its workers are processes, of which there can be more or fewer."""
+        return self._offers and not self._runs_own and self._pool is not None
+
+    def resize(self, workers: int) -> None:
+        """Have so many worker processes soon."""
+        self.workers = workers
+        if self._resizing is None or self._resizing.done():
+            self._resizing = asyncio.get_running_loop().create_task(self._resize())
+
+    async def _resize(self) -> None:
+        assert self._pool is not None, "asked only where `may_resize`"
+        had = 0
+        while had != self.workers:  # it may have changed while a reload was waited for
+            had = self.workers
+            try:
+                await self._pool.resize(had)
+            except Closed:
+                return  # this node leaves
+
+    async def run(self, message: RunTask, caller: Caller) -> TaskReply:
+        """Answer one task; raises what `RunTask` says."""
+        # A client runs what its app declares now; a node what it has told the mesh.
+        is_live = self._app is not None and (self._runs_own or not self._offers)
+        programs = self._app.offered if self._app is not None and is_live else self._offered
+        if self._app is None or message.program not in programs:
+            raise self._unknown(message.program, programs)
+        pool = self._pool or await self._started()
+        if not self._runs_own and is_live and self._is_declared_beside(message, pool):
+            pool = await self._beside()
+        for pushing in (self._pushing, self._pushing_beside):
+            if pushing is not None:
+                await pushing.prepare(message.after, is_required=self.needs_variables)
+        span = None if self._spans is None else self._spans.begin(f"task {message.program}")
+        task = Task(
+            program=message.program,
+            inputs=message.example,
+            id=message.run_id,
+            state=message.state,
+            metric=message.metric,
+            timeout_s=message.timeout_s,
+            attempt=message.attempt,
+            caller=caller.peer,
+            session=message.session,
+            variables=message.variables,
+            depth=message.depth,
+            accounted=message.accounted,
+            trace=None if span is None else {"trace": span.trace, "span": span.id},
+        )
+        running = asyncio.ensure_future(pool.run(task))
+        asyncio.get_running_loop().call_soon(self.tell)  # once it has taken its slot, as have all of one moment
+        try:
+            result = await (running if span is None else await_within(span, running))
+        except NoWorker as error:
+            raise Unreachable(str(error)) from None  # the task is not to blame: let another node have it
+        finally:
+            self.tell()
+        if span is not None:
+            span.tell_work(f"run {message.program}", result.seconds, worker=str(result.worker))
+        if result.account is not None:
+            self._price(result.account.uses)
+        return replace(result, version=pool.version_of(result.worker))
+
+    def _unknown(self, program: str, programs: frozenset[str]) -> UnknownMethod:
+        if self._app is None and self._config.role == "client":
+            return UnknownMethod("this client has no app to run it; connect(…, app=app), or start a node with --app")
+        from difflib import get_close_matches  # rarely needed
+
+        known = ", ".join(sorted(programs)) if self._app else "none, it was started without --app"
+        near = get_close_matches(program, programs, n=1)
+        hint = f"did you mean {near[0]!r}? " if near else ""
+        whose = "this app" if self._config.role == "client" else "this node"
+        return UnknownMethod(f"{whose} has no program {program!r}; {hint}its programs: {known}")
+
+    def _is_declared_beside(self, message: RunTask, pool: WorkerPool) -> bool:
+        """Whether the program, or the metric, was declared outside of the modules that worker processes load."""
+        assert self._app is not None, "it has the program"
+        metric = self._app.metrics.get(message.metric or "")
+        is_script = (self._app.location or "").rpartition(":")[0].endswith(".py")
+        return message.program not in pool.programs() or (
+            getattr(metric, "__module__", None) == "__main__" and not is_script
+        )
+
+    async def _beside(self) -> WorkerPool:
+        """Threads of this process, which run whatever the app declares."""
+        if self._own is None:
+            self._own = asyncio.get_running_loop().create_task(self._open_beside())
+        return await asyncio.shield(self._own)
+
+    async def _open_beside(self) -> WorkerPool:
+        assert self._app is not None, "it has the program"
+        from meshnode.workers.pool import ThreadPool
+
+        pool = ThreadPool(self._app, threads=self._config.worker_threads, on_tool_call=self._tools.route)
+        await pool.start()
+        if self._variables is not None:
+            self._pushing_beside = Pushing(self._variables, self._read_variables, pool.set_variables)
+        return pool
+
+    async def call_tool(self, name: str, args: Mapping[str, Any], *, timeout_s: float = 30.0) -> Any:
+        """Call one of this node's own tools in a worker; raises what `WorkerPool.call_tool` says."""
+        live = self._app.tools if self._app is not None else {}
+        tools = self._pool.tools() if self._pool is not None and not self._runs_own else frozenset(live)
+        if self._app is None or name not in tools:
+            known = ", ".join(sorted(tools)) if self._app else "none, it was started without --app"
+            raise UnknownMethod(f"this node has no tool {name!r}; its tools: {known or 'none'}")
+        if self._runs_own:
+            live[name].check(args)  # here already: what is refused costs no worker
+        pool = self._pool or await self._started()
+        with within(self._spans, f"tool {name}"):
+            return await pool.call_tool(name, args, timeout_s=timeout_s)
+
+    def price_by(self, price: Callable[[Iterable[Use]], None]) -> None:
+        """Have this note what programs asked of the mesh's models has cost."""
+        self._price = price
+
+    def follow(self, state: State, read: Callable[[], Mapping[str, Any]]) -> None:
+        """Push the variables that `read` gives to the workers, now and after each change; later runs see them."""
+        self._variables, self._read_variables = state, read
+        if self._pool is not None:
+            self._pushing = Pushing(state, read, self._pool.set_variables)
+
+    def statistics(self) -> dict[str, Any]:
+        """The pool's figures, and how it is; empty while there is none.
+
+        `trouble`: why it takes no work at present; `problem`: what it can't run though it takes work.
+        """
+        if self._pool is None:
+            waits = "no app runs here yet; `meshnode app push` brings one"
+            return {"status": "degraded", "problem": waits} if self._is_awaited() else {}
+        figures, trouble = self._pool.statistics(), self._pool.trouble
+        figures["unbuilt"] = {name: hide_in_text(why) for name, why in figures["unbuilt"].items()}
+        problem = "; ".join(figures["unbuilt"].values())
+        status = "degraded" if trouble or problem or figures["given_up"] else "ok"
+        return {"status": status, "trouble": trouble or None, "problem": problem or None, **figures}
+
+    def models(self) -> list[dict[str, Any]]:
+        """What this node's programs asked of models so far."""
+        return self._pool.models.describe() if self._pool is not None else []
+
+    def withdraw(self) -> None:
+        """Advertise no slots: peers send no more tasks, but keep waiting for those that run here."""
+        self._withdrawn = True
+        self.tell()
+
+    async def drain(self, timeout_s: float) -> None:
+        """Take no more tasks and wait for those that run."""
+        if self._pool is not None:
+            await self._pool.drain(timeout_s)
+
+    async def close(self) -> None:
+        """End the workers."""
+        await self._hosting.close()
+        for pushing in (self._pushing, self._pushing_beside):
+            if pushing is not None:
+                pushing.stop()
+        if self._own is not None:
+            with suppress(MeshError):  # it could not be opened, as was said
+                await (await self._own).close()
+        for task in (self._starting, self._resizing):
+            if task is not None:
+                task.cancel()
+                await asyncio.wait([task])
+        if self._pool is not None:
+            await self._pool.close()
+
+    async def _started(self) -> WorkerPool:
+        # Several first tasks may come at once; all wait for one start.
+        if self._starting is None or (self._starting.done() and self._pool is None):
+            self._starting = asyncio.get_running_loop().create_task(self._open())
+        return await asyncio.shield(self._starting)
+
+    async def _open(self) -> WorkerPool:
+        assert self._app is not None
+        from meshnode.workers.pool import Limits, WorkerPool  # a client that only calls never needs it
+
+        memory_mb = self._config.worker_memory_mb
+        pool = WorkerPool(
+            self._app,
+            workers=self._config.workers,
+            threads=self._config.worker_threads,
+            limits=Limits(memory_limit_bytes=memory_mb * 2**20 if memory_mb else None),
+            on_tool_call=self._tools.route,
+            on_change=self.tell,
+            host=self.new_host(),
+            environment=self._environment,
+        )
+        pool.unbuilt.is_logged = not _works_for_itself(self._config)
+        try:
+            await pool.start()
+        except BaseException:
+            await pool.close()
+            raise
+        self._pool = pool
+        if self._variables is not None:
+            self._pushing = Pushing(self._variables, self._read_variables, pool.set_variables)
+        return pool
+
+
+def _works_for_itself(config: Config) -> bool:
+    """Whether no other node will ask this one: it is a client, or alone and not to be found."""
+    return config.role == "client" or not (config.seeds or config.port or config.http)

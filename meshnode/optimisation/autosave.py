@@ -1,0 +1,78 @@
+"""Where an optimisation is kept: in the store that was asked for, else by itself in the user's own.
+
+What is kept by itself never fails the optimisation, nor outlives its bounds: see `meshnode.evaluation.autosave`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
+from functools import partial
+from typing import Any
+
+from meshnode.evaluation.autosave import EVERY_S, UnaskedJournal, autosaving, notes
+from meshnode.evaluation.journal import REFUSED, SPAN, Journal, RunJournal, forget_if_empty
+from meshnode.evaluation.store import default_url, open_runs
+from meshnode.evaluation.store.buffered_writer import Autosave
+from meshnode.evaluation.store.runs import Run, Runs
+from meshnode.optimisation.history import KIND, History, begin, go_on, resume
+
+
+class UnaskedHistory(History):
+    """An autosaved history: a store that fails is retried, and never fails the optimisation."""
+
+    def __init__(self, store: Autosave, run: Run, every: int) -> None:
+        super().__init__(store, run, {}, {}, every)
+        self._store = store
+
+    @property
+    def save_error(self) -> str | None:
+        """A message for the caller if the store lacks any part of the run."""
+        return self._store.problem
+
+    def journal(self, number: int) -> Journal | None:
+        """The journal for a trial's rows."""
+        journal = RunJournal(self._runs, self._run, first=number * SPAN, end=go_on, every_s=EVERY_S)
+        return UnaskedJournal(journal, self._store)
+
+
+@asynccontextmanager
+async def open_history(
+    run: str | None, runs: Runs | str | None, program: str, told: Mapping[str, Any], *, every: int, keep: bool
+) -> AsyncIterator[History | None]:
+    """The history that was asked for by `run` and `runs`; else, with `keep`, one in the user's own store.
+
+    A store opened here is closed here. A run that was refused before its first row leaves nothing behind.
+    """
+    if run is None and runs is None:
+        async with _unasked(program, told, every=every) if keep else _none() as unasked:
+            yield unasked
+        return
+    store = await asyncio.to_thread(open_runs, runs or default_url()) if isinstance(runs, str | None) else runs
+    begun: History | None = None
+    try:
+        if run is not None:
+            yield await asyncio.to_thread(partial(resume, store, run, program, told, every=every))
+        else:
+            begun = await asyncio.to_thread(partial(begin, store, program, told, every=every))
+            yield begun
+    except REFUSED:
+        if begun is not None:
+            await asyncio.to_thread(forget_if_empty, store, begun.run_id)
+        raise
+    finally:
+        if store is not runs:
+            await asyncio.to_thread(store.close)
+
+
+@asynccontextmanager
+async def _none() -> AsyncIterator[None]:
+    yield None
+
+
+@asynccontextmanager
+async def _unasked(program: str, told: Mapping[str, Any], *, every: int) -> AsyncIterator[History | None]:
+    async with autosaving() as store:
+        run = await asyncio.to_thread(partial(store.create_run, program, kind=KIND, settings={**told, **notes()}))
+        yield UnaskedHistory(store, run, every)

@@ -1,0 +1,73 @@
+"""How much each setting of an optimisation had to do with the scores.
+
+For each setting that varied: the part of the scores' variance that lies between its values and not within them
+(eta squared; Cohen, 1973), numbers of many values taken in five parts. It tells what went together in these trials,
+not why, and of a few trials little: a setting that had another value in every trial is left out.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Hashable, Iterable, Mapping, Sequence
+from statistics import fmean, quantiles
+from typing import Any
+
+from meshnode.core.text.json_text import to_json
+from meshnode.optimisation.search_space import Trial
+
+PARTS = 5
+LEAST_TRIALS = 4
+
+
+def importance_of(trials: Iterable[Trial]) -> list[dict[str, Any]]:
+    """[{setting, share, best, mean}], the most important first; `best` is the value that scored most on average."""
+    scored = [trial for trial in trials if trial.is_scored and not trial.error]
+    if len(scored) < LEAST_TRIALS:
+        return []
+    columns: defaultdict[str, dict[int, Any]] = defaultdict(dict)
+    for place, trial in enumerate(scored):
+        for name, value in _settings(trial.candidate.state).items():
+            columns[name][place] = value
+    found = []
+    for name, values in columns.items():
+        groups: defaultdict[Hashable, list[float]] = defaultdict(list)
+        for place, value in zip(values, _grouped(list(values.values())), strict=True):
+            groups[value].append(scored[place].score)
+        share = _between(list(groups.values()))
+        if share is not None:
+            best = max(groups, key=lambda value: fmean(groups[value]))
+            found.append(
+                {"setting": name, "share": round(share, 3), "best": best, "mean": round(fmean(groups[best]), 2)}
+            )
+    return sorted(found, key=lambda one: (-one["share"], one["setting"]))
+
+
+def _settings(state: Mapping[str, Any]) -> dict[str, Any]:
+    told = dict(state.get("variables") or {})
+    if "instructions" in state:
+        told["instructions"] = state["instructions"]
+    told["number of demos"] = len(state.get("demos", ()))
+    return told
+
+
+def _grouped(values: Sequence[Any]) -> list[Hashable]:
+    numbers = all(isinstance(value, int | float) and not isinstance(value, bool) for value in values)
+    if numbers and len(set(values)) > PARTS:
+        cuts = quantiles(values, n=PARTS)
+        edges = [min(values), *cuts, max(values)]
+        places = [sum(value > cut for cut in cuts) for value in values]
+        return [f"{edges[place]:.3g} to {edges[place + 1]:.3g}" for place in places]
+    return [value if isinstance(value, str) else to_json(value).decode() for value in values]
+
+
+def _between(groups: list[list[float]]) -> float | None:
+    """Eta squared; None where it would say nothing."""
+    count = sum(map(len, groups))
+    if len(groups) < 2 or count <= len(groups):
+        return None
+    everything = [score for group in groups for score in group]
+    mean = fmean(everything)
+    total = sum((score - mean) ** 2 for score in everything)
+    if not total:
+        return 0.0
+    return sum(len(group) * (fmean(group) - mean) ** 2 for group in groups) / total

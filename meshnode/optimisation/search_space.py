@@ -1,0 +1,182 @@
+"""What an optimiser may vary of a program's state, and what came of a candidate."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from difflib import get_close_matches
+from typing import Any, TypeAlias
+
+import msgspec
+
+from meshnode.core.text.parse_values import json_or_text, typed_list
+from meshnode.errors import InvalidInput
+from meshnode.state.variable_declarations import declared_as
+
+#: A program's state in JSON's own types; see `meshnode.programs.app`. Never changed in place.
+State: TypeAlias = Mapping[str, Any]
+
+
+class OneOf(msgspec.Struct, frozen=True):
+    """A variable that takes one of these values."""
+
+    values: tuple[Any, ...]
+
+
+class Range(msgspec.Struct, frozen=True):
+    """A variable that takes any number from `low` to `high`, both included; whole ones only, if both are ints."""
+
+    low: float
+    high: float
+
+
+Domain: TypeAlias = OneOf | Range
+
+
+@dataclass(frozen=True, kw_only=True)
+class Space:
+    """All states that may be tried.
+
+    base: what every state starts from, and the first candidate. demos: solved examples that may be shown, at most
+    `max_demos` at once. instructions: texts to choose among. variables: name to domain.
+    """
+
+    base: State = field(default_factory=dict)
+    demos: Sequence[Mapping[str, Any]] = ()
+    max_demos: int = 0
+    instructions: Sequence[str] = ()
+    variables: Mapping[str, Domain] = field(default_factory=dict)
+
+    @property
+    def shown(self) -> int:
+        """The most demos a state can hold."""
+        return min(self.max_demos, len(self.demos))
+
+    @property
+    def axes(self) -> tuple[str, ...]:
+        """Which parts of a state can vary at all."""
+        some = {"demos": self.shown > 0, "instructions": len(self.instructions) > 0, "variables": bool(self.variables)}
+        return tuple(name for name, varies in some.items() if varies)
+
+
+class Candidate(msgspec.Struct, frozen=True):
+    """A state to try. `parents` are the numbers of the trials it comes from, `note` says how.
+
+    collect: places in the space's demos to run it over, to see which it solves, instead of scoring it.
+    """
+
+    state: dict[str, Any]
+    parents: tuple[int, ...] = ()
+    note: str = ""
+    collect: tuple[int, ...] = ()
+
+
+class Trial(msgspec.Struct, frozen=True, kw_only=True):
+    """What came of a candidate. Numbers count from 0, the base.
+
+    score: 100 * mean over `examples` of them, rounded to 2 places. demos: of a collecting one, the examples it solved,
+    each with the fields it predicted. error: why it could not be run at all, with a score of 0, or why the first of the
+    examples that failed did.
+    """
+
+    number: int
+    candidate: Candidate
+    score: float
+    examples: int
+    failed: int = 0
+    demos: list[dict[str, Any]] = []
+    error: str = ""
+
+    @property
+    def is_scored(self) -> bool:
+        """Whether it stands for comparison; what was run to collect demos does not."""
+        return not self.candidate.collect
+
+
+def digest(state: State) -> str:
+    """The same for equal states."""
+    return hashlib.sha256(msgspec.json.encode(state, order="deterministic")).hexdigest()[:16]
+
+
+def best_of(trials: Sequence[Trial]) -> Trial:
+    """The highest score; of equals the one with fewest demos, then the earliest."""
+    return min(
+        (trial for trial in trials if trial.is_scored),
+        key=lambda trial: (-trial.score, len(trial.candidate.state.get("demos", ())), trial.number),
+    )
+
+
+def by_name(variables: Mapping[str, Any] | Iterable[str] | None) -> Mapping[str, Any]:
+    """What is wanted of each variable; None for those of which only the name was given, be it a single one.
+
+    Raises InvalidInput for what names none, and for values that are none.
+    """
+    if isinstance(variables, Mapping):
+        pairs = list(variables.items())
+    elif isinstance(variables, Iterable) and not isinstance(variables, str):
+        pairs = [(name, None) for name in variables]
+    else:
+        pairs = [(variables, None)] if variables is not None else []
+    for name, domain in pairs:
+        if not isinstance(name, str):
+            raise InvalidInput(f"variables: {name!r} is no name; give names, or a dict of each name's values")
+        if not isinstance(domain, OneOf | Range | Iterable | None):
+            raise InvalidInput(f"variable {name!r}: {domain!r} is no list; give the values to try: [{domain!r}, …]")
+    return dict(pairs)
+
+
+def domains(
+    variables: Mapping[str, Domain | Sequence[Any] | str | None] | Iterable[str] | None,
+    described: Iterable[Mapping[str, Any]],
+) -> dict[str, Domain]:
+    """Domains by name: from domains, lists of values, a text as people type it ("plain, rich"), or, for names alone (or
+    None), what `described` tells.
+
+    described: as `Variables.describe` does. Raises InvalidInput for a name that is not described, and for a value that
+    the variable can't have: it would only make trials fail.
+    """
+    given = by_name(variables)
+    known = {one["name"]: one for one in described}
+    found: dict[str, Domain] = {}
+    for name, domain in given.items():
+        if name in known:
+            found[name] = _checked(name, domain, known[name])
+            continue
+        near = get_close_matches(name, known, n=1, cutoff=0.7)
+        if domain is None or near:
+            hint = f"did you mean {near[0]!r}?" if near else f"there is: {', '.join(sorted(known)) or 'none'}"
+            raise InvalidInput(f"there is no variable {name!r}; {hint}")
+        if isinstance(domain, str):  # read by the program from its session only: nobody says of what kind it is
+            domain = [json_or_text(part.strip()) for part in domain.split(",")]
+        found[name] = domain if isinstance(domain, OneOf | Range) else OneOf(tuple(domain))
+    return found
+
+
+def _checked(name: str, domain: Domain | Sequence[Any] | str | None, described: Mapping[str, Any]) -> Domain:
+    """The domain of a variable that is declared, each of its values one that it can have."""
+    if domain is None:
+        return domain_of(name, described)
+    variable = declared_as(described)
+    try:
+        if isinstance(domain, str):
+            domain = typed_list(domain, variable.kind, variable.choices or ())
+    except InvalidInput as error:
+        raise InvalidInput(f"variable {name!r}: {error}") from None
+    if isinstance(domain, Range):
+        variable.check(domain.low)
+        variable.check(domain.high)
+        return domain
+    return OneOf(tuple(variable.check(value) for value in (domain.values if isinstance(domain, OneOf) else domain)))
+
+
+def domain_of(name: str, described: Mapping[str, Any]) -> Domain:
+    """The domain of a mesh's variable as `Variables.describe` tells it; raises InvalidInput if it has no bounds."""
+    kind, low, high = described["type"], described.get("ge"), described.get("le")
+    if described.get("choices"):
+        return OneOf(tuple(described["choices"]))
+    if kind == "bool":
+        return OneOf((False, True))
+    if kind in ("int", "float") and low is not None and high is not None:
+        return Range(int(low), int(high)) if kind == "int" else Range(float(low), float(high))
+    raise InvalidInput(f"variable {name!r} has no choices and no bounds; say which values to try: {name}=A,B,C")

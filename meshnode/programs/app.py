@@ -1,0 +1,496 @@
+"""What a user declares: programs, handlers, tools, metrics, the LM, variables. Loaded by name on every node.
+
+    app = App()
+
+    @app.program("reverse")              # a builder: called once per worker, returns the program
+    def reverse():
+        return lambda inputs, session=None: {"answer": inputs["text"][::-1]}
+
+    temperature = app.variable("temperature", float, 0.7, ge=0.0, le=2.0)
+
+A program may have a state, a JSON object, by which an optimiser improves it without touching its code:
+
+    {"instructions": "Name the module.", "demos": [{"docstring": "…", "answer": "json"}], "variables": {"warmth": 0.3}}
+
+It takes one by a method `load_state(state: dict)`, called once after it is built (as `dspy.Module` has it), or by an
+argument `state` of its call, with a default for when there is none. What stands under "variables" is also set in its
+session, over the mesh's own values, so a program that only reads variables needs neither. Other keys mean what the
+program says.
+
+A program may be an object with `init(session)` and `forward(inputs, session=None)`: `init` prepares what is slow to
+build, once for the values of the variables that it reads; see `meshnode.workers.program_lifecycle`.
+
+An `App` holds declarations and nothing that runs. Worker processes load it again by its `location`; what crosses the
+network is a name, never code.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+import importlib.util
+import inspect
+import os
+import re
+import signal
+import sys
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import Future
+from pathlib import Path
+from types import MappingProxyType, ModuleType
+from typing import Any, Literal, TypeAlias, TypeVar, get_args
+
+from meshnode.core.tracebacks import one_line, where
+from meshnode.errors import AppError
+from meshnode.programs.import_guard import loading_files
+from meshnode.programs.import_guard import refuse_while_loading as refuse_while_loading  # released under this module
+from meshnode.programs.roles import Ecosystem, Group, builders_of, group_of, leaves
+from meshnode.programs.tasks.timeouts import Declared
+from meshnode.programs.tools import Tool
+from meshnode.state.variable_declarations import Variable, declare
+
+F = TypeVar("F", bound=Callable[..., Any])
+T = TypeVar("T")
+
+Keeps: TypeAlias = Literal["nothing", "caller", "worker"]
+KEEPS: tuple[Keeps, ...] = get_args(Keeps)
+
+_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_.-]{0,127}")
+#: What `__main__` is called when a worker loads its file again: as with multiprocessing, the part below
+#: `if __name__ == "__main__":` does not run a second time.
+MAIN_AGAIN = "__meshnode_main__"
+_SHAPES = {
+    "program": "no arguments: it is a builder, called once in each worker, that returns the program",
+    "lm": "no arguments: it is a builder, called once in each worker, that returns the model",
+    "handler": "two arguments: (args, context)",
+    "metric": "two arguments: (example, prediction, trace=None)",
+    "on_event": "two arguments: (payload, context)",
+    "on_query": "two arguments: (payload, context)",
+}
+
+
+class App:
+    """A set of declarations, each kind under names of its own.
+
+    Each declaring method raises AppError for a bad name, a name declared twice, or a function of the wrong shape.
+    """
+
+    def __init__(self) -> None:
+        self._programs: dict[str, Callable[[], Any]] = {}
+        self._time_limits: dict[str, Declared] = {}
+        self._keeps: dict[str, Keeps] = {}
+        self._handlers: dict[str, Callable[[Any, Any], Any]] = {}
+        self._event_listeners: dict[str, Callable[[Any, Any], Any]] = {}
+        self._query_listeners: dict[str, Callable[[Any, Any], Any]] = {}
+        self._tools: dict[str, Tool] = {}
+        self._metrics: dict[str, Callable[..., float | bool]] = {}
+        self._variables: dict[str, Variable[Any]] = {}
+        self._ecosystems: dict[str, Group] = {}
+        self._lm: Callable[[], Any] | None = None
+        self._module: str = sys._getframe(1).f_globals.get("__name__", "__main__")
+        self._loaded_from: str | None = None
+        self._name: str | None = None  # of the variable that holds it in a notebook
+
+    def program(
+        self,
+        name: str,
+        *,
+        timeout_s: float | None = None,
+        build_timeout_s: float | None = None,
+        keeps: Keeps = "nothing",
+    ) -> Callable[[F], F]:
+        """Declare a program by its builder: a function without arguments that each worker calls once.
+
+        The builder returns a callable `(inputs: dict, session=None) -> dict`, plain or async, an object with
+        `init(session)` and `forward`, or a `dspy.Module`.
+
+        timeout_s: how long one run may take. None: as long as the caller allows.
+        build_timeout_s: how long the builder may take. None: 120.
+        keeps: who finds again what a run changes in the program. "nothing": nobody, each call has the program as it was
+            built. "caller": the caller, with its next calls; for a `dspy.Module`. "worker": all calls of the same
+            worker, whoever makes them; for counters, caches, and what is too large to copy.
+        """
+        if keeps not in KEEPS:
+            raise AppError(f"program {name!r}: keeps={keeps!r}; it is one of {', '.join(map(repr, KEEPS))}")
+        declared = Declared(timeout_s, build_timeout_s)
+        declared.check(name)
+        declare = self._declare("program", name, self._programs, arguments=0)
+        self._time_limits[name] = declared
+        self._keeps[name] = keeps
+        return declare
+
+    def handler(self, name: str) -> Callable[[F], F]:
+        """Declare what `node.call(peer, name, args)` reaches: `async (args, context)`. It runs on the node's loop and
+        never blocks.
+        """
+        if isinstance(name, str) and name.startswith("mesh."):
+            raise AppError(f"handler {name!r}: names that begin with 'mesh.' are the mesh's own; choose another")
+        return self._declare("handler", name, self._handlers, arguments=2)
+
+    def on_event(self, name: str) -> Callable[[F], F]:
+        """Declare a listener for `node.events.send(name, payload)` of any node: `(payload, context)`, plain or async.
+
+        It runs on the node's loop and never blocks.
+        """
+        return self._declare("on_event", name, self._event_listeners, arguments=2)
+
+    def on_query(self, name: str) -> Callable[[F], F]:
+        """Declare who answers `node.events.query(name, payload)`. It is called as a listener is; None: no answer."""
+        return self._declare("on_query", name, self._query_listeners, arguments=2)
+
+    def metric(self, name: str) -> Callable[[F], F]:
+        """Declare a metric as DSPy's: `(example, prediction, trace=None) -> float | bool`."""
+        return self._declare("metric", name, self._metrics, arguments=2)
+
+    def tool(self, function: F) -> F:
+        """Declare a tool under the function's own name; its schema comes from its signature and docstring."""
+        if not callable(function):
+            raise AppError("@app.tool stands above a function; write it without parentheses")
+        declared = Tool(function)
+        self._add("tool", declared.name, self._tools, declared)
+        return function
+
+    def lm(self, builder: F) -> F:
+        """Declare the app's language model by its builder: a function without arguments that each worker calls once."""
+        if self._lm is not None and not self.is_interactive:
+            raise AppError(f"@app.lm is declared twice ({_place(self._lm)} and {_place(builder)}); keep one")
+        _check_shape("lm", "lm", builder, 0)
+        self._lm = builder
+        return builder
+
+    def variable(
+        self,
+        name: str,
+        type: type[T] | str,  # noqa: A002 - the public surface names it so
+        initial: T,
+        *,
+        ge: float | None = None,
+        le: float | None = None,
+        choices: Any = None,
+        description: str = "",
+    ) -> Variable[T]:
+        """Declare a shared variable and return its declaration, by which programs read it.
+
+        type: float, int, bool, str, "choice" or "module".
+        ge, le: the smallest and the largest number that is allowed.
+        choices: a list of what a str or a choice may be; for a module a dict from each choice to the function that
+            builds it.
+        """
+        variable: Variable[T] = declare(name, type, initial, ge=ge, le=le, choices=choices, description=description)
+        self._add("variable", name, self._variables, variable)
+        return variable
+
+    def add(self, ecosystem: Ecosystem) -> None:
+        """Declare an ecosystem, as `meshnode.ecosystem` makes it: it can be called and evaluated as a program.
+
+        Programs that its roles name are declared before.
+        """
+        if not isinstance(ecosystem, Ecosystem):
+            raise AppError(f"app.add takes what meshnode.ecosystem(...) makes, not a {type(ecosystem).__name__}")
+        name, group = ecosystem.name, group_of(ecosystem)
+        builders = dict(builders_of(ecosystem))
+        for path, role in leaves(group):
+            if role.program not in self._programs and role.program not in builders:
+                known = ", ".join(sorted(self._programs)) or "none"
+                raise AppError(f"{path}: no program {role.program!r} is declared above; there is: {known}")
+        if name in self._programs and name not in self._ecosystems:
+            raise AppError(f"ecosystem {name!r}: there is a program of that name; rename one")
+        self._add("ecosystem", name, self._ecosystems, group)
+        for path, builder in builders.items():
+            self._add("role", path, self._programs, builder)
+
+    @property
+    def ecosystems(self) -> Mapping[str, Group]:
+        """Ecosystems by name."""
+        return self._newest(self._ecosystems, lambda app: app._ecosystems)
+
+    @property
+    def offered(self) -> frozenset[str]:
+        """What a node offers to run: programs and ecosystems, but no role by itself."""
+        groups = self.ecosystems
+        roles = {path for group in groups.values() for path, _ in leaves(group)}
+        return frozenset({*self.programs, *groups} - roles)
+
+    @property
+    def programs(self) -> Mapping[str, Callable[[], Any]]:
+        """Builders by name; those of roles by the role's path, "inference.cache"."""
+        return self._newest(self._programs, lambda app: app._programs)
+
+    @property
+    def time_limits(self) -> Mapping[str, Declared]:
+        """How long programs may be built and run, by name."""
+        return self._newest(self._time_limits, lambda app: app._time_limits)
+
+    @property
+    def keeps(self) -> Mapping[str, Keeps]:
+        """By a program's name: whose is what a run changes in it."""
+        return MappingProxyType(self._keeps)
+
+    @property
+    def handlers(self) -> Mapping[str, Callable[[Any, Any], Any]]:
+        """Handlers by name."""
+        return self._newest_called(self._handlers, lambda app: app._handlers)
+
+    @property
+    def event_listeners(self) -> Mapping[str, Callable[[Any, Any], Any]]:
+        """What hears events, by the event's name."""
+        return self._newest_called(self._event_listeners, lambda app: app._event_listeners)
+
+    @property
+    def query_listeners(self) -> Mapping[str, Callable[[Any, Any], Any]]:
+        """What answers queries, by the query's name."""
+        return self._newest_called(self._query_listeners, lambda app: app._query_listeners)
+
+    @property
+    def tools(self) -> Mapping[str, Tool]:
+        """Tools by name."""
+        return self._newest(self._tools, lambda app: app._tools)
+
+    @property
+    def metrics(self) -> Mapping[str, Callable[..., float | bool]]:
+        """Metrics by name."""
+        return self._newest(self._metrics, lambda app: app._metrics)
+
+    @property
+    def variables(self) -> Mapping[str, Variable[Any]]:
+        """Declared variables by name."""
+        return MappingProxyType(self._variables)
+
+    @property
+    def lm_builder(self) -> Callable[[], Any] | None:
+        """What makes the language model, if one is declared."""
+        return self._successor()._lm or self._lm
+
+    @property
+    def location(self) -> str | None:
+        """What `load_app` finds this app by in another process of this machine: "module:attr" or "/path/file.py:attr".
+
+        None if it can't be loaded again: made in a notebook, a shell or a function.
+        """
+        if self._loaded_from is not None:
+            return self._loaded_from
+        module = sys.modules.get(self._module)
+        attribute = next((name for name, value in vars(module).items() if value is self), None) if module else None
+        if module is None or attribute is None:
+            return None
+        spec = module.__spec__
+        if spec is not None:
+            return f"{spec.name}:{attribute}"
+        file = getattr(module, "__file__", None)
+        return f"{Path(file).resolve()}:{attribute}" if file and Path(file).is_file() else None
+
+    def _declare(self, kind: str, name: str, known: dict[str, Any], *, arguments: int) -> Callable[[F], F]:
+        if not isinstance(name, str):
+            raise AppError(f'@app.{kind} needs a name; write @app.{kind}("{getattr(name, "__name__", "name")}")')
+
+        def take(function: F) -> F:
+            _check_shape(kind, name, function, arguments)
+            self._add(kind, name, known, function)
+            return function
+
+        return take
+
+    def _add(self, kind: str, name: str, known: dict[str, Any], value: Any) -> None:
+        if not _NAME.fullmatch(name):
+            raise AppError(f"{kind} {name!r}: a name is a letter, then at most 127 letters, digits, '_', '.' or '-'")
+        if name in known and not self.is_interactive:
+            places = " and ".join(filter(None, (_place(known[name]), _place(value))))
+            raise AppError(f"{kind} {name!r} is declared twice{f' ({places})' if places else ''}; rename one")
+        known[name] = value
+
+    # In a notebook a cell is run again and again: there the newest declaration counts, also in a mesh that was given
+    # this app before, and also where the cell makes the app itself anew, under the same name.
+
+    @property
+    def is_interactive(self) -> bool:
+        """Whether it was made in a notebook or a shell, where what it declares may be declared anew."""
+        main = sys.modules.get("__main__")
+        return self._module == "__main__" and not hasattr(main, "__file__")
+
+    def _successor(self) -> App:
+        if not self.is_interactive:
+            return self
+        names = vars(sys.modules["__main__"])
+        if self._name is None:
+            self._name = next((name for name, value in list(names.items()) if value is self), None)
+        found = names.get(self._name or "")
+        return found if isinstance(found, App) else self
+
+    def _newest(self, own: dict[str, T], of: Callable[[App], dict[str, T]]) -> Mapping[str, T]:
+        successor = self._successor()
+        return MappingProxyType(own if successor is self else {**own, **of(successor)})
+
+    def _newest_called(self, own: dict[str, F], of: Callable[[App], dict[str, F]]) -> Mapping[str, F]:
+        """What a node takes once, at its start: each finds the newest of its name when it is called."""
+        if not self.is_interactive:
+            return MappingProxyType(own)
+
+        def find(name: str) -> Any:
+            return lambda *args: self._newest(own, of)[name](*args)
+
+        return MappingProxyType({name: find(name) for name in self._newest(own, of)})
+
+
+def load_app(location: str, folder: Path | None = None) -> App:
+    """The app at "module:attr", looked for in the folder, too; or at "path/to/file.py:attr", as seen from there.
+
+    folder: None: the current directory.
+
+    Raises AppError, on one line: no such module or attribute, not an App, or the module raised (its file and line).
+    Blocks for as long as the import takes; on a running event loop `load_app_aside` is the better choice.
+    """
+    if _runs_a_loop():
+        return _begin_to_load(location, folder).result()
+    module_name, colon, attribute = location.rpartition(":")
+    if not colon or not module_name or not attribute:
+        raise AppError(f"app {location!r}: write MODULE:ATTR, for example {_likely_meant(location)}")
+    directory = str(folder or os.getcwd())
+    if directory not in sys.path:
+        sys.path.insert(0, directory)
+    module = _load_module(location, module_name, folder)
+    found: Any = module
+    for part in attribute.split("."):
+        if not hasattr(found, part):
+            apps = [f"{module_name}:{name}" for name, value in vars(module).items() if isinstance(value, App)]
+            hint = f"did you mean {' or '.join(apps)}?" if apps else "it holds no App; write `app = meshnode.App()`"
+            raise AppError(f"app {location!r}: {module_name} has no attribute {attribute!r}; {hint}")
+        found = getattr(found, part)
+    if not isinstance(found, App):
+        what = f"it is no meshnode.App but of type {type(found).__name__}"
+        raise AppError(f"app {location!r}: {what}; `meshnode init DIR` writes an app, in which a program is declared")
+    found._loaded_from = location
+    return found
+
+
+def check_app(given: Any) -> None:
+    """Raise AppError, with what to pass, unless this is an app, none, or where one is."""
+    if given is None or isinstance(given, App | str):
+        return
+    apps = [name for name, value in vars(given).items() if isinstance(value, App)] if inspect.ismodule(given) else []
+    what = f"{given.__name__}.{apps[0]}" if apps else "a meshnode.App, or where it is: 'app:app'"
+    raise AppError(f"app is a {type(given).__name__}; pass {what}")
+
+
+def _likely_meant(location: str) -> str:
+    if ":" in location or not location:
+        return "app:app"
+    if location.endswith(".py") or "." not in location:
+        return f"{location}:app"
+    return ":".join(location.rsplit(".", 1))
+
+
+async def load_app_aside(location: str, folder: Path | None = None) -> App:
+    """The same on a thread of its own, while the running loop goes on."""
+    import asyncio
+
+    return await asyncio.wrap_future(_begin_to_load(location, folder))
+
+
+def _runs_a_loop() -> bool:
+    asyncio = sys.modules.get("asyncio")
+    return asyncio is not None and asyncio._get_running_loop() is not None
+
+
+def _begin_to_load(location: str, folder: Path | None) -> Future[App]:
+    """Load an app on a thread without a running loop, for it may run one while it is imported."""
+    import asyncio
+
+    loaded: Future[App] = Future()
+
+    def load() -> None:
+        own = asyncio.new_event_loop()
+        asyncio.set_event_loop(own)  # as the main thread has one, for `get_event_loop()` and `nest_asyncio.apply()`
+        try:
+            with _signals_left_alone():
+                app = load_app(location, folder)
+        except BaseException as error:
+            loaded.set_exception(error)
+        else:
+            loaded.set_result(app)
+        finally:
+            own.close()
+
+    loaded.set_running_or_notify_cancel()  # an import can't be taken back
+    threading.Thread(target=load, name="load-app", daemon=False).start()  # the app's threads inherit that
+    return loaded
+
+
+@contextlib.contextmanager
+def _signals_left_alone() -> Iterator[None]:
+    """Let this thread set signal handlers without effect: Python refuses them here, and the node has its own."""
+    thread, real = threading.get_ident(), signal.signal
+
+    def set_handler(number: Any, handler: Any) -> Any:
+        return signal.getsignal(number) if threading.get_ident() == thread else real(number, handler)
+
+    module: Any = signal
+    module.signal = set_handler
+    try:
+        yield
+    finally:
+        module.signal = real
+
+
+def _load_module(location: str, name: str, folder: Path | None) -> ModuleType:
+    # Python knows old bytecode by its source's size and second: an app that is edited and loaded again within that
+    # second would be the one it was. So none is kept of apps.
+    kept, sys.dont_write_bytecode = sys.dont_write_bytecode, True
+    try:
+        if name.endswith(".py"):
+            return _load_file(location, Path(folder or "", name))
+        return importlib.import_module(name)
+    except AppError as error:
+        # Raised by a declaration in the user's own module.
+        raise AppError(f"app {location!r}: {error}{_at(error)}") from None
+    except BaseException as error:  # exit() as well, and whatever else a module may raise
+        if isinstance(error, ModuleNotFoundError) and error.name and f"{name}.".startswith(f"{error.name}."):
+            where = folder or os.getcwd()
+            raise AppError(f"app {location!r}: there is no module {name!r} here ({where}) or installed") from None
+        raise AppError(f"app {location!r}: importing it raised {one_line(error)}{_at(error)}") from error
+    finally:
+        sys.dont_write_bytecode = kept
+
+
+def _load_file(location: str, path: Path) -> ModuleType:
+    if not path.is_file():
+        raise AppError(f"app {location!r}: there is no file {path}")
+    directory = str(path.resolve().parent)
+    if directory not in sys.path:
+        sys.path.insert(0, directory)
+    spec = importlib.util.spec_from_file_location(MAIN_AGAIN, path)
+    assert spec is not None and spec.loader is not None, "a .py file has a loader"  # noqa: PT018 - for mypy
+    module = importlib.util.module_from_spec(spec)
+    sys.modules[MAIN_AGAIN] = module
+    loading_files.append(str(path))
+    try:
+        spec.loader.exec_module(module)
+    finally:
+        loading_files.pop()
+    return module
+
+
+def _at(error: BaseException) -> str:
+    place = where(error)
+    return f" ({place})" if place else ""
+
+
+def _place(value: Any) -> str:
+    function = getattr(value, "function", value)  # a tool's own
+    code = getattr(inspect.unwrap(function) if callable(function) else function, "__code__", None)
+    return f"{Path(code.co_filename).name}:{code.co_firstlineno}" if code is not None else ""
+
+
+def _check_shape(kind: str, name: str, function: Callable[..., Any], arguments: int) -> None:
+    if not callable(function):
+        raise AppError(f"{kind} {name!r}: declare a function, not a {type(function).__name__}")
+    try:
+        signature = inspect.signature(function)
+    except (TypeError, ValueError):
+        return  # a builtin that doesn't tell
+    try:
+        signature.bind(*[None] * arguments)
+    except TypeError:
+        place = _place(function)
+        at = f" ({place})" if place else ""
+        raise AppError(f"{kind} {name!r}{at}: the function must take {_SHAPES[kind]}") from None

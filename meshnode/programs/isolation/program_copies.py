@@ -1,0 +1,304 @@
+"""Programs as they were built: each call gets a copy of its own, so that nothing one caller leaves reaches the next.
+
+What a call may change is copied: lists, dicts and other containers, the program's own objects, functions with what they
+enclose, numpy arrays. What can't be changed is shared, and so is what can't be copied or belongs to a library: a
+connection, a lock, a language model, an index of FAISS. An array of `LARGE` bytes or more lies in a file without a name
+and each copy maps it copy-on-write, so that a hundred copies of an index take the memory of one.
+
+    built = Built(program, home="app")
+    built.fresh()              a copy for one call
+    built.variant(change)      the program with other demos, say: it shares all that `change` leaves alone
+
+A class is the program's own if it was defined outside of Python's library and of installed packages, or in `home`, the
+package that builds the program; `copied_also` adds others, as DSPy's modules. One with a `__del__` is shared, for it
+holds something that must be closed once.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import enum
+import functools
+import io
+import itertools
+import random
+import sys
+import types
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Callable
+from operator import is_
+from typing import Any
+
+from meshnode.core import user_types
+from meshnode.programs.isolation.bulk_data import ATOMIC, Records, Shape, copied
+from meshnode.programs.isolation.copy_on_write_arrays import SharedArray, share
+
+LARGE = 1024 * 1024  # bytes of an array from which on it is mapped
+
+_INSTALLED = ("/site-packages", "/dist-packages", "\\site-packages")
+_HEAP_TYPE = 1 << 9  # Py_TPFLAGS_HEAPTYPE: a class that a class statement made
+
+_copied_also: set[type] = {types.SimpleNamespace}
+
+
+def copied_also(*kinds: type) -> None:
+    """Objects of these classes and their subclasses are copied though a library defines them."""
+    _copied_also.update(kinds)
+    _way.cache_clear()
+
+
+class Built:
+    """A program as it was built; nobody may change it. `home`: the package that builds it.
+
+    is_changeless: nothing in it can be changed, so `fresh` is the program itself.
+    """
+
+    _origin: Built
+
+    def __init__(self, made: Any, *, home: str = "") -> None:
+        self.home = home.partition(".")[0]
+        self.arrays: dict[int, tuple[Any, SharedArray]] = {}  # by its id, the array that stands for it in the program
+        self.records: Records | None = None  # none yet: what is known of `made` is of no use once it is gone
+        self.program = _Copying(self, maps=True).copy(made)
+        self._look_for_records(None)
+        self.is_changeless = _Copying(self).copy(self.program) is self.program
+
+    def fresh(self) -> Any:
+        """A copy for one call."""
+        return self.program if self.is_changeless else _Copying(self).copy(self.program)
+
+    def variant(self, change: Callable[[Any], None], *parts: type) -> Built:
+        """The program after `change`, which sets attributes of objects of the classes `parts` and changes nothing else.
+
+        It shares with this one what refers to no such object.
+        """
+        program = _Copying(self, only=parts).copy(self.program)
+        change(program)
+        return self.around(program)
+
+    def around(self, program: Any) -> Built:
+        """Another program that holds this one, or parts of it; large arrays stay shared."""
+        made = object.__new__(Built)
+        made.home, made.arrays, made.is_changeless = self.home, self.arrays, False
+        made.program = program
+        made._origin = self  # what is shared must live as long
+        made._look_for_records(self.records)
+        return made
+
+    def _look_for_records(self, shared: Records | None) -> None:
+        def is_record(kind: Any) -> bool:
+            return _way(kind, self.home) is _Copying.copy_object and not slots_of(kind)
+
+        self.records = Records(is_record, shared)
+
+
+class _Copying:
+    """One copy, in which what was one object is one object again.
+
+    maps: large arrays are moved into files first; only: nothing is copied but objects of these classes, and what
+    refers to one.
+    """
+
+    def __init__(self, built: Built, *, maps: bool = False, only: tuple[type, ...] = ()) -> None:
+        self._built = built
+        self._maps = maps
+        self._only = only
+        self._memo: dict[int, Any] = {}
+        self._alive: list[Any] = []  # made on the way: while it lives, nothing else has its id
+        self._records = built.records
+
+    def copy(self, value: Any) -> Any:
+        kind: Any = type(value)
+        if kind in ATOMIC:
+            return value
+        if id(value) in self._memo:
+            return self._memo[id(value)]
+        how = _way(kind, self._built.home)
+        if how is None:
+            return value
+        if self._records is not None and how in _OF_RECORDS:
+            shape = self._records.shape(value)
+            if shape in (Shape.FLAT, Shape.PLAIN) and self._only:
+                return value
+            if shape is not Shape.OTHER and not self._only:
+                made = self._memo[id(value)] = value.copy() if shape is Shape.FLAT else copied(value)
+                return made
+        made = self._memo[id(value)] = how(self, value)
+        return made
+
+    def copy_list(self, value: list[Any]) -> Any:
+        made: list[Any] = []
+        self._memo[id(value)] = made
+        made.extend(map(self.copy, value))
+        return value if self._only and all(map(is_, made, value)) else made
+
+    def copy_dict(self, value: dict[Any, Any]) -> Any:
+        made: dict[Any, Any] = {}
+        self._memo[id(value)] = made
+        made.update((self.copy(key), self.copy(item)) for key, item in value.items())
+        is_same = self._only and all(map(is_, made, value)) and all(map(is_, made.values(), value.values()))
+        return value if is_same else made
+
+    def copy_set(self, value: Any) -> Any:
+        if ATOMIC.issuperset(map(type, value)):
+            return value if self._only or type(value) is frozenset else value.copy()
+        return type(value)(map(self.copy, value))
+
+    def copy_tuple(self, value: tuple[Any, ...]) -> Any:
+        items = [self.copy(item) for item in value]
+        if id(value) in self._memo:  # it holds itself, by way of a list
+            return self._memo[id(value)]
+        return value if all(map(is_, items, value)) else tuple(items)
+
+    def copy_function(self, value: types.FunctionType) -> Any:
+        """A function with variables of its own in what it encloses, and with defaults of its own."""
+        if value.__closure__ is None:
+            held = [*(value.__defaults__ or ()), *(value.__kwdefaults__ or {}).values(), *value.__dict__.values()]
+            if all(self.copy(item) is item for item in held):
+                return value
+        cells = tuple(self._memo.setdefault(id(cell), types.CellType()) for cell in value.__closure__ or ())
+        made = types.FunctionType(value.__code__, value.__globals__, value.__name__, None, cells)
+        self._memo[id(value)] = made
+        functools.update_wrapper(made, value, updated=())
+        if "__wrapped__" not in value.__dict__:
+            del made.__wrapped__  # type: ignore[attr-defined]  # update_wrapper has set it
+        made.__defaults__ = self.copy(value.__defaults__)
+        made.__kwdefaults__ = self.copy(value.__kwdefaults__)
+        made.__dict__.update((name, self.copy(item)) for name, item in value.__dict__.items())
+        for new, cell in zip(cells, value.__closure__ or (), strict=True):
+            with contextlib.suppress(ValueError):  # a variable without a value yet
+                new.cell_contents = self.copy(cell.cell_contents)
+        return made
+
+    def copy_method(self, value: types.MethodType) -> Any:
+        owner, function = self.copy(value.__self__), self.copy(value.__func__)
+        return value if owner is value.__self__ and function is value.__func__ else types.MethodType(function, owner)
+
+    def copy_partial(self, value: functools.partial[Any]) -> Any:
+        function, args, kwargs = self.copy(value.func), self.copy(value.args), self.copy(value.keywords)
+        return functools.partial(function, *args, **kwargs)
+
+    def copy_array(self, value: Any) -> Any:
+        if self._only or not value.flags.writeable:
+            return value
+        known = self._built.arrays.get(id(value))
+        if known is not None:
+            return known[1].map()
+        if self._maps and value.nbytes >= LARGE and not value.dtype.hasobject:
+            shared = share(value)
+            made = shared.map()
+            self._built.arrays[id(made)] = made, shared
+            return made
+        return value.copy(order="K")
+
+    def copy_object(self, value: Any) -> Any:
+        """An object that a class statement's class made: its attributes, by `__dict__` or by slots."""
+        kind: Any = type(value)
+        made = object.__new__(kind)
+        self._memo[id(value)] = made
+        attributes = getattr(value, "__dict__", None)
+        is_same = True
+        if attributes:
+            copied = {name: self.copy(item) for name, item in attributes.items()}
+            is_same = all(map(is_, copied.values(), attributes.values()))
+            made.__dict__.update(copied)
+        for slot in slots_of(kind):
+            with contextlib.suppress(AttributeError):  # one that was never set
+                held = slot.__get__(value)
+                copied_held = self.copy(held)
+                is_same &= copied_held is held
+                slot.__set__(made, copied_held)
+        return value if self._only and is_same and not isinstance(value, self._only) else made
+
+    def copy_by_its_own_way(self, value: Any) -> Any:
+        return value if self._only else copy.deepcopy(value, self._memo)
+
+    def copy_count(self, value: Any) -> Any:
+        return value if self._only else user_types.make(*user_types.take(value) or ("", None))
+
+    def copy_by_reduction(self, value: Any) -> Any:
+        """As `copy.deepcopy`, for what is built on a type of Python's own."""
+        if self._only:
+            return value
+        reduced = value.__reduce_ex__(4)
+        self._alive.append(reduced)
+        records, self._records = self._records, None  # what is made for the moment is none of the program's
+        parts: tuple[Any, ...] = (*reduced, None, None, None)
+        make, args, state, items, pairs = parts[:5]
+        made = make(*map(self.copy, args))
+        self._memo[id(value)] = made
+        if state is not None:
+            state = self.copy(state)
+            self._alive.append(state)
+            if hasattr(made, "__setstate__"):
+                made.__setstate__(state)
+            else:
+                of_dict, of_slots = state if isinstance(state, tuple) and len(state) == 2 else (state, None)
+                made.__dict__.update(of_dict or {})
+                for name, item in (of_slots or {}).items():
+                    setattr(made, name, item)
+        for item in items or ():
+            made.append(self.copy(item))
+        for key, item in pairs or ():
+            made[self.copy(key)] = self.copy(item)
+        self._records = records
+        return made
+
+
+_OF_RECORDS = (_Copying.copy_list, _Copying.copy_dict, _Copying.copy_object)
+_BY_TYPE: dict[type, Callable[[_Copying, Any], Any]] = {
+    list: _Copying.copy_list,
+    dict: _Copying.copy_dict,
+    set: _Copying.copy_set,
+    frozenset: _Copying.copy_set,
+    tuple: _Copying.copy_tuple,
+    types.FunctionType: _Copying.copy_function,
+    types.MethodType: _Copying.copy_method,
+    functools.partial: _Copying.copy_partial,
+    itertools.count: _Copying.copy_count,
+    **dict.fromkeys(
+        (OrderedDict, defaultdict, Counter, deque, random.Random, bytearray, io.StringIO, io.BytesIO),
+        _Copying.copy_by_reduction,
+    ),
+}
+
+
+@functools.lru_cache(maxsize=10_000)
+def _way(kind: Any, home: str) -> Callable[[_Copying, Any], Any] | None:
+    """How objects of a class are copied; None if they are shared."""
+    if kind in _BY_TYPE:
+        return _BY_TYPE[kind]
+    if kind.__module__ == "numpy" and kind.__name__ == "ndarray":
+        return _Copying.copy_array
+    if kind.__module__.startswith("numpy.random") and kind.__name__ == "Generator":
+        return _Copying.copy_by_its_own_way
+    if issubclass(kind, type | BaseException) or hasattr(kind, "__del__"):
+        return None
+    is_data = issubclass(kind, tuple(_copied_also)) or user_types.is_data(kind)
+    if issubclass(kind, enum.Enum) or not (is_data or _is_own(kind.__module__, home)):
+        return None
+    if not all(base.__flags__ & _HEAP_TYPE for base in kind.__mro__[:-1]):
+        return _Copying.copy_by_reduction
+    if hasattr(kind, "__deepcopy__") and not is_data:
+        return _Copying.copy_by_its_own_way
+    return _Copying.copy_object
+
+
+@functools.cache
+def slots_of(kind: Any) -> list[Any]:
+    """The descriptors of a class' slots, its bases' as well."""
+    slots = (slot for base in kind.__mro__ for slot in vars(base).values())
+    return [slot for slot in slots if isinstance(slot, types.MemberDescriptorType)]
+
+
+def _is_own(module: str, home: str) -> bool:
+    """Whether a module is the program's: neither Python's nor installed, unless it is of the package at home."""
+    root = module.partition(".")[0]
+    if root in sys.stdlib_module_names or root in ("meshnode", "channels", "consensus"):
+        return False
+    if root == home or root == "__main__":
+        return True
+    found = sys.modules.get(root)
+    places = [getattr(found, "__file__", None) or "", *map(str, getattr(found, "__path__", ()))]
+    return not any(part in place for place in places for part in _INSTALLED)

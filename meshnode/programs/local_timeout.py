@@ -1,0 +1,60 @@
+"""Holds a program that runs in this process to the time that its app declares for it, as a node does."""
+
+from __future__ import annotations
+
+import asyncio
+import ctypes
+import threading
+from collections.abc import Awaitable, Callable
+from concurrent.futures import Future
+from contextvars import copy_context
+from typing import TypeVar
+
+from meshnode.programs.app import App
+from meshnode.programs.tasks.timeouts import UNDECLARED, ran_late
+
+T = TypeVar("T")
+
+
+class _Late(SystemExit):
+    """Raised in a program that nobody waits for any more; of all exceptions a thread ends with this one silently."""
+
+
+def run_in_time(app: App | None, program: str, run: Callable[[], T]) -> T:
+    """What `run()` returns or raises; in a thread of its own if its time is limited. Raises MeshTimeout."""
+    declared = UNDECLARED if app is None else app.time_limits.get(program, UNDECLARED)
+    if declared.timeout_s is None:
+        return run()
+    outcome: Future[T] = Future()
+    context = copy_context()
+
+    def work() -> None:
+        try:
+            outcome.set_result(context.run(run))
+        except BaseException as error:  # exit() and an interrupt, too: the caller's thread raises it
+            outcome.set_exception(error)
+
+    thread = threading.Thread(target=work, name=f"program {program}", daemon=True)
+    thread.start()
+    try:
+        return outcome.result(declared.timeout_s)
+    except BaseException as error:
+        if not outcome.done():  # late, or Ctrl-C
+            # It sees this at its next byte code; one that waits inside of C code only when that returns.
+            ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread.ident or 0), ctypes.py_object(_Late))
+            if isinstance(error, TimeoutError):
+                raise ran_late(program, declared.timeout_s, declared) from None
+        raise
+
+
+async def await_in_time(app: App | None, program: str, run: Awaitable[T]) -> T:
+    """The same for one that is awaited."""
+    declared = UNDECLARED if app is None else app.time_limits.get(program, UNDECLARED)
+    limit = asyncio.timeout(declared.timeout_s)
+    try:
+        async with limit:
+            return await run
+    except TimeoutError:
+        if not limit.expired() or declared.timeout_s is None:
+            raise
+        raise ran_late(program, declared.timeout_s, declared) from None

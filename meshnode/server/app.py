@@ -1,0 +1,277 @@
+"""The node's HTTP side: health, metrics, members and status to read; call, evaluate and leave with a token.
+
+`build(node, token=…)` is an ASGI app; `observe.server` serves it on the node's loop. Handlers only read the node or
+await it, so none can hold the loop up. Who may ask is decided once, in `observe.guard`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Any
+
+import msgspec
+import structlog
+from starlette.applications import Starlette
+from starlette.exceptions import HTTPException
+from starlette.middleware import Middleware
+from starlette.requests import Request
+from starlette.responses import PlainTextResponse, Response
+from starlette.routing import Route
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.core.text.json_text import from_json
+from meshnode.core.text.redaction import hide_secrets
+from meshnode.errors import InvalidInput, MeshError, OutcomeUnknown
+from meshnode.node.controllers.routes import AdviceRoutes
+from meshnode.server.access_control import Door, Guard
+from meshnode.server.health import why_not_ready
+from meshnode.server.node_protocol import Served
+from meshnode.server.request_body import read_body
+from meshnode.server.responses import answer, error_answer, mesh_error_answer
+from meshnode.server.routes import dashboard
+from meshnode.server.routes.demos import DemoRoutes
+from meshnode.server.routes.deploy import AppRoutes
+from meshnode.server.routes.ecosystems import EcosystemRoutes
+from meshnode.server.routes.evaluate import EvaluateEndpoint
+from meshnode.server.routes.gossip import GossipRoutes
+from meshnode.server.routes.models import ModelRoutes
+from meshnode.server.routes.programs import ProgramRoutes
+from meshnode.server.routes.raft import RaftRoutes
+from meshnode.server.routes.reload import ReloadEndpoint
+from meshnode.server.routes.security import SecurityRoutes
+from meshnode.server.routes.status_stream import EventsEndpoint
+from meshnode.server.routes.tap import TapRoutes
+from meshnode.server.routes.variables import VariableRoutes
+from meshnode.server.staleness import StaleHeader
+from meshnode.server.status.mesh_status import Picture
+
+MAX_CALL_BYTES = 16 * 1024 * 1024
+_WHILE_JOINING = ("/healthz", "/readyz")
+
+log = structlog.get_logger("meshnode.http")
+
+
+class CallBody(msgspec.Struct, forbid_unknown_fields=True):
+    """What POST /call takes. `to` is a node's name or id; None asks this node. `timeout_s` None: the node's default."""
+
+    method: str
+    args: Any = None
+    to: str | None = None
+    timeout_s: float | None = None
+
+
+def build(
+    node: Served, *, token: str, hosts: Iterable[str] = (), door: Door | None = None, origins: Iterable[str] = ()
+) -> ASGIApp:
+    """The ASGI app of a node. `token` is what state-changing requests must bear; `hosts` further names of this host.
+
+    door: the mesh's models below /v1; origins: whose pages may ask there.
+    """
+    routes = _Routes(node)
+    picture = Picture(node)
+    app = Starlette(
+        routes=[
+            Route("/healthz", routes.live),
+            Route("/readyz", routes.ready),
+            Route("/health", routes.health),
+            *GossipRoutes(node).routes(),
+            Route("/status", routes.status),
+            *ProgramRoutes(node).routes(),
+            Route("/tools", routes.tools),
+            Route("/config", routes.config),
+            Route("/metrics", routes.metrics),
+            Route("/call", _Cancellable(routes.call), methods=["POST"]),
+            Route("/evaluate", EvaluateEndpoint(node), methods=["POST"]),
+            Route("/leave", routes.leave, methods=["POST"]),
+            *ReloadEndpoint(node).routes(),
+            *AppRoutes(node).routes(),
+            *VariableRoutes(node).routes(),
+            *RaftRoutes(node).routes(),
+            *DemoRoutes(node).routes(),
+            *SecurityRoutes(node).routes(),
+            *ModelRoutes(node).routes(),
+            *EcosystemRoutes(node).routes(),
+            *AdviceRoutes(node).routes(),
+            Route("/events", EventsEndpoint(picture)),
+            *TapRoutes(node).routes(),
+            *dashboard.routes(node),
+        ],
+        middleware=[Middleware(_Answered, node=node), Middleware(StaleHeader, node=node)],
+        exception_handlers={MeshError: _on_mesh_error, HTTPException: _on_http_error, Exception: _on_crash},
+    )
+    return Guard(
+        _Joined(node, app),
+        token=token,
+        hosts=[socket.gethostname(), str(node.ready.get("name") or ""), *hosts],
+        door=door,
+        origins=origins,
+    )
+
+
+class _Routes:
+    def __init__(self, node: Served) -> None:
+        self._node = node
+        self._metrics: Callable[[], bytes] | None = None
+        self._leaving: asyncio.Task[None] | None = None
+
+    async def live(self, _: Request) -> Response:
+        """The loop answers: that is all that `live` says."""
+        return PlainTextResponse("ok\n")
+
+    async def ready(self, _: Request) -> Response:
+        """Whether to send work here, and why not."""
+        why_not = why_not_ready(self._node)
+        if why_not is not None:
+            return PlainTextResponse(f"not ready: {why_not}\n", 503)
+        freshness = self._node.mesh.state.freshness
+        return PlainTextResponse("ready\n" if freshness.is_synced else f"ready, but {freshness.problem}\n")
+
+    async def health(self, _: Request) -> Response:
+        """Each component, and the worst of them as the whole. 200 either way: `/readyz` is what steers traffic."""
+        components = hide_secrets(self._node.health())  # what failed may quote what it was given
+        degraded = any(part.get("status") not in ("ok", "off") for part in components.values())
+        return answer({"status": "degraded" if degraded else "ok", "components": components})
+
+    async def status(self, _: Request) -> Response:
+        """As `meshnode status --json` prints it."""
+        return answer(self._node.status())
+
+    async def tools(self, _: Request) -> Response:
+        """This node's tools with their schemas, as `meshnode tools --json` prints them."""
+        return answer(self._node.tools())
+
+    async def config(self, _: Request) -> Response:
+        """What the node runs with, secrets hidden, and where each value came from."""
+        config = self._node.config
+        values = hide_secrets(config.model_dump(mode="json"))
+        return answer({"values": values, "set": sorted(config.model_fields_set), "sources": config.sources})
+
+    async def metrics(self, _: Request) -> Response:
+        """The Prometheus text format."""
+        if self._metrics is None:
+            # Only a node that is scraped pays for the library.
+            from meshnode.server.prometheus import exporter
+
+            self._metrics = exporter(self._node)
+        return Response(self._metrics(), media_type="text/plain; version=0.0.4; charset=utf-8")
+
+    async def call(self, request: Request) -> Response:
+        """Ask a handler, here or at a peer."""
+        try:
+            body: CallBody = from_json(await read_body(request, MAX_CALL_BYTES), CallBody)
+        except UNDECODABLE as error:
+            raise InvalidInput(f"body: {error}; send {{method, args, to, timeout_s}} as JSON") from None
+        if body.timeout_s is not None and not 0 < body.timeout_s <= 86_400:
+            raise InvalidInput(f"timeout_s: must be above 0 and at most 86400, got {body.timeout_s}")
+        peer = body.to if body.to is not None else str(self._node.ready["node_id"])
+        return answer({"result": await self._node.call(peer, body.method, body.args, timeout_s=body.timeout_s)})
+
+    async def leave(self, _: Request) -> Response:
+        """Answer, then leave: the answer must be out before the server goes down with the node."""
+        if self._leaving is None:
+            self._leaving = asyncio.get_running_loop().create_task(self._node.leave(), name="leave")
+            self._leaving.add_done_callback(_log_failed_leave)
+        return answer({"leaving": self._node.ready["name"], "pid": self._node.ready["pid"]}, 202)
+
+
+class _Joined:
+    """While the node joins there is nothing yet to be asked: only whether it lives, and whether it is ready."""
+
+    def __init__(self, node: Served, app: ASGIApp) -> None:
+        self._node = node
+        self.app = app
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Pass on, or answer 503 with the reason."""
+        if scope["type"] == "http" and self._node.standing == "joining" and scope["path"] not in _WHILE_JOINING:
+            refusal = error_answer("starting", str(why_not_ready(self._node)), 503, retry_after_s=1.0)
+            await refusal(scope, receive, send)
+        else:
+            await self.app(scope, receive, send)
+
+
+class _Answered:
+    """A request that is cut off because its node stops is answered all the same: with the error that stopped it."""
+
+    def __init__(self, app: ASGIApp, node: Served) -> None:
+        self._app = app
+        self._node = node
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Pass on; the server cancels what is not done in time."""
+        has_begun = False
+
+        async def send_and_note(message: Message) -> None:
+            nonlocal has_begun
+            has_begun = True
+            await send(message)
+
+        try:
+            await self._app(scope, receive, send_and_note)
+        except asyncio.CancelledError:
+            if has_begun or self._node.standing != "leaving":
+                raise
+            failure = self._node.failure
+            if not isinstance(failure, MeshError):
+                failure = OutcomeUnknown("this node stopped; look whether it was done before you ask again")
+            await mesh_error_answer(failure)(scope, receive, send)
+
+
+class _Cancellable:
+    """An endpoint whose work is cancelled when the client goes away before it is answered."""
+
+    def __init__(self, endpoint: Callable[[Request], Awaitable[Response]]) -> None:
+        self._endpoint = endpoint
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Answer, or stop working when nobody waits any more."""
+        body_read = asyncio.Event()
+
+        async def receive_and_note() -> Any:
+            message = await receive()
+            if message["type"] == "http.request" and not message.get("more_body", False):
+                body_read.set()
+            return message
+
+        async def gone() -> None:
+            await body_read.wait()
+            while (await receive())["type"] != "http.disconnect":
+                pass
+
+        loop = asyncio.get_running_loop()
+        work = loop.create_task(self._work(Request(scope, receive_and_note)))
+        watcher = loop.create_task(gone())
+        try:
+            await asyncio.wait([work, watcher], return_when=asyncio.FIRST_COMPLETED)
+            if work.done():
+                response = await work
+                await response(scope, receive, send)
+        finally:
+            work.cancel()
+            watcher.cancel()
+            await asyncio.wait([work, watcher])
+
+    async def _work(self, request: Request) -> Response:
+        return await self._endpoint(request)
+
+
+async def _on_mesh_error(_: Request, error: Any) -> Response:
+    return mesh_error_answer(error)
+
+
+async def _on_http_error(_: Request, error: Any) -> Response:
+    codes = {404: "not_found", 405: "method_not_allowed"}
+    return error_answer(codes.get(error.status_code, "http_error"), error.detail, error.status_code)
+
+
+async def _on_crash(request: Request, error: Exception) -> Response:
+    log.error("request failed", path=request.url.path, error=repr(error), exc_info=error)
+    return error_answer("internal", f"{type(error).__name__} while answering; see the node's log", 500)
+
+
+def _log_failed_leave(task: asyncio.Task[None]) -> None:
+    if not task.cancelled() and (error := task.exception()) is not None:
+        log.error("leaving failed", error=repr(error), exc_info=error)

@@ -1,0 +1,300 @@
+"""The routes below /v1, as an ASGI app: `models`, and one for each form of call.
+
+It stands in front of the node's other routes, for each call to a model passes here: no routing, no request objects, one
+task a call. A client that hangs up cancels its call, and so does one that reads nothing for a while (`Connection`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+import time
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import Any, Protocol
+from urllib.parse import parse_qsl, quote, unquote
+
+import msgspec
+import structlog
+from starlette.types import Receive, Scope, Send
+
+from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.errors import Closed, InvalidInput, MeshError, RemoteError, TooLarge
+from meshnode.models.advertisements import no_such_model
+from meshnode.models.request_types import PATHS, Answer, Call, Form, Origin
+from meshnode.server.gateway.error_formats import Refused, Vendor, as_events, error_body, error_event, status_of
+from meshnode.server.http_protocol import client_waits
+
+PREFIX = "/v1/"
+MAX_BODY = 32 * 1024 * 1024
+#: A body that is too large is read up to this, and dropped: a client that still sends sees no answer.
+MAX_DROPPED = 8 * MAX_BODY
+BODY_TIMEOUT_S = 120.0
+
+_FORMS: Mapping[str, Form] = {PREFIX + path: form for form, path in PATHS.items()}
+#: A client's headers that mean something to a model server. Never those that say who it is: that is the endpoint's.
+_PASSED_ON = (b"anthropic-version", b"anthropic-beta", b"openai-beta")
+#: A server's headers that mean something to a client, by their beginnings.
+_PASSED_BACK = (
+    "retry-after", "x-ratelimit-", "anthropic-ratelimit-", "request-id", "x-request-id", "x-should-retry", "openai-",
+)  # fmt: skip
+_PLAIN = (b"cache-control", b"no-store"), (b"x-content-type-options", b"nosniff")
+_JSON = (b"content-type", b"application/json")
+#: The mesh has tried again already: once more by the client would multiply it.
+_TRIED = (b"x-should-retry", b"false")
+_EVENTS = (b"content-type", b"text/event-stream; charset=utf-8")
+
+log = structlog.get_logger("meshnode.door")
+
+
+class Offer(Protocol):
+    """A model that some node of the mesh offers."""
+
+    @property
+    def model(self) -> str:
+        """What callers call it."""
+        ...
+
+
+class Models(Protocol):
+    """The mesh's models, as `meshnode.models.service` has them."""
+
+    async def ask(self, call: Call) -> Answer:
+        """Answer, or raise a MeshError."""
+        ...
+
+    def offers(self) -> Iterable[tuple[str, Offer]]:
+        """What there is to be asked, with the id of the node that offers it."""
+        ...
+
+
+class _Asked(msgspec.Struct):
+    """All that the door reads of a call."""
+
+    model: str | None = None
+    stream: bool | None = None
+
+
+_asked = msgspec.json.Decoder(_Asked).decode
+_NOBODY = Origin()
+_WHOSE = frozenset({"user", "program", "run", "mark"})
+
+
+class Door:
+    """`key`: what clients bear, as `Authorization: Bearer` or as `x-api-key`.
+
+    is_open: whether the node has joined its mesh; before, it can't know what there is.
+    admits: whether to accept a request of this origin; a draining node accepts only those of its running tasks.
+    """
+
+    def __init__(
+        self,
+        models: Models,
+        key: str,
+        *,
+        is_open: Callable[[], bool] = lambda: True,
+        admits: Callable[[Origin], bool] = lambda _: True,
+    ) -> None:
+        self._admits = admits
+        self._models = models
+        self._is_open = is_open
+        self._key = key.encode()
+        self._born = int(time.time())
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Answer one request."""
+        headers = dict(scope["headers"])
+        task = asyncio.current_task()
+        assert task is not None
+        waits = client_waits(scope)
+        waits.add(task)
+        talk = _Talk(send, _FORMS.get(scope["path"]), headers)
+        try:
+            await self._answer(scope, headers, receive, talk)
+        except MeshError as error:
+            await talk.fail(error)
+        except asyncio.CancelledError:
+            # The client is gone, and hears nothing of it; or the server is being closed.
+            await talk.fail(Closed("this node is stopping; ask another"))
+        except Exception as error:
+            log.error("a call to a model failed", path=scope["path"], error=repr(error), exc_info=error)
+            await talk.fail(MeshError(f"{type(error).__name__} while answering; see the node's log"))
+        finally:
+            waits.discard(task)
+
+    @staticmethod
+    def lacks_prefix(path: str) -> bool:
+        """Whether a model would be asked here below /v1."""
+        return PREFIX + path.lstrip("/") in _FORMS
+
+    async def refuse(self, scope: Scope, send: Send, code: str, message: str) -> None:
+        """What the gate in front refuses, in the words of the client's vendor."""
+        await _Talk(send, _FORMS.get(scope["path"]), dict(scope["headers"])).fail(Refused(code, message))
+
+    async def _answer(self, scope: Scope, headers: Mapping[bytes, bytes], receive: Receive, talk: _Talk) -> None:
+        origin = self._check_key(headers)
+        if not self._is_open():
+            raise Closed("this node is joining its mesh; ask again", retry_after_s=1.0)
+        if not self._admits(origin):
+            raise Closed("this node is leaving the mesh; retry on another node", retry_after_s=1.0)
+        path, method = scope["path"], scope["method"]
+        form = talk.form
+        if form is not None and method == "POST":
+            call = _call(form, await _read(receive), headers, origin)
+            await talk.pass_on(await self._models.ask(call), call)
+        elif path == "/v1/models" and method in ("GET", "HEAD"):
+            await talk.send_whole(200, msgspec.json.encode(self._list()))
+        elif path.startswith("/v1/models/") and method in ("GET", "HEAD"):
+            await talk.send_whole(200, msgspec.json.encode(self._one(unquote(path.removeprefix("/v1/models/")))))
+        elif form is not None or path == "/v1/models":
+            raise Refused("wrong_method", f"{path} is asked by {'GET' if form is None else 'POST'}, not {method}")
+        else:
+            there = ", ".join([PREFIX + "models", *_FORMS])
+            raise Refused("unknown_command", f"{path} is not offered here; there is: {there}")
+
+    def _check_key(self, headers: Mapping[bytes, bytes]) -> Origin:
+        """On whose behalf the client asks: it may say so behind the key, "KEY/user=alice". Raises Refused."""
+        scheme, _, bearer = headers.get(b"authorization", b"").partition(b" ")
+        told = [headers.get(b"x-api-key", b""), bearer.strip() if scheme.lower() == b"bearer" else b""]
+        given = [key.partition(b"/")[0] for key in told]
+        # Compared in constant time, so that the time taken tells nothing of how much was right.
+        if not (hmac.compare_digest(given[0], self._key) | hmac.compare_digest(given[1], self._key)):
+            why = "this is not the node's model key" if any(given) else "there is no key"
+            raise Refused("unauthorized", f"{why}; `meshnode models env` on the node's machine prints it")
+        return _origin(told[0].partition(b"/")[2] or told[1].partition(b"/")[2])
+
+    def _list(self) -> dict[str, Any]:
+        """As OpenAI and as Anthropic tell of models, at once: neither's clients mind the other's fields."""
+        found = [self._described(name) for name in self._names()]
+        ends = {"first_id": found[0]["id"], "last_id": found[-1]["id"]} if found else {}
+        return {"object": "list", "data": found, "has_more": False, **ends}
+
+    def _one(self, name: str) -> dict[str, Any]:
+        names = self._names()
+        if name not in names:
+            raise no_such_model(name, names)
+        return self._described(name)
+
+    def _names(self) -> list[str]:
+        return sorted({offer.model for _, offer in self._models.offers()})
+
+    def _described(self, name: str) -> dict[str, Any]:
+        born = datetime.fromtimestamp(self._born, UTC).isoformat()
+        told = {"id": name, "object": "model", "created": self._born, "owned_by": "meshnode"}
+        return {**told, "type": "model", "display_name": name, "created_at": born}
+
+
+class _Talk:
+    """What one client is told, in the words of its vendor."""
+
+    def __init__(self, send: Send, form: Form | None, headers: Mapping[bytes, bytes]) -> None:
+        self.form = form
+        self._send = send
+        self._vendor: Vendor = "anthropic" if form == "messages" or b"anthropic-version" in headers else "openai"
+        self._has_begun = False
+
+    async def pass_on(self, answer: Answer, call: Call) -> None:
+        """The server's answer, as it is."""
+        headers = [
+            (name.encode(), value.encode()) for name, value in answer.headers.items() if name.startswith(_PASSED_BACK)
+        ]
+        if answer.endpoint:
+            # A node's name may be any text.
+            headers.append((b"x-meshnode-endpoint", quote(answer.endpoint, safe="/:@ ").encode()))
+        if answer.status in (401, 403):
+            # Not the client's key: that one opened the door. What the server says of its own may quote it.
+            raise RemoteError(
+                f"the model server of {answer.endpoint or 'this model'} refuses the node's key ({answer.status}); "
+                "`meshnode doctor` says what to correct"
+            )
+        if answer.status >= 500 and "x-should-retry" not in answer.headers:
+            headers.append(_TRIED)
+        if answer.body is not None:
+            if call.stream and answer.status == 200:
+                await self._send_body(200, as_events(call.form, answer.body), [_EVENTS, *_PLAIN, *headers])
+            else:
+                await self.send_whole(answer.status, answer.body, headers)
+            return
+        chunks = answer.chunks
+        try:
+            await self._begin(answer.status, [_EVENTS, *_PLAIN, *headers])
+            async for chunk in chunks:
+                await self._send({"type": "http.response.body", "body": chunk, "more_body": True})
+            await self._send({"type": "http.response.body", "body": b""})
+        finally:
+            await chunks.aclose()
+
+    async def send_whole(self, status: int, body: bytes, headers: Iterable[tuple[bytes, bytes]] = ()) -> None:
+        """JSON."""
+        await self._send_body(status, body, [_JSON, *_PLAIN, *headers])
+
+    async def fail(self, error: MeshError) -> None:
+        """An error; within a stream that has begun as its last event."""
+        if self._has_begun:
+            await self._send({"type": "http.response.body", "body": error_event(error, self.form or "chat")})
+            return
+        status = status_of(error)
+        headers = []
+        if error.retry_after_s > 0:
+            headers += [(b"retry-after", b"%d" % max(1, round(error.retry_after_s)))]
+        elif status in (502, 504):
+            headers.append(_TRIED)
+        if status == 401:
+            headers += [(b"www-authenticate", b'Bearer realm="models"')]
+        await self.send_whole(status, error_body(error, self._vendor), headers)
+
+    async def _send_body(self, status: int, body: bytes, headers: list[tuple[bytes, bytes]]) -> None:
+        await self._begin(status, [(b"content-length", b"%d" % len(body)), *headers])
+        await self._send({"type": "http.response.body", "body": body})
+
+    async def _begin(self, status: int, headers: list[tuple[bytes, bytes]]) -> None:
+        self._has_begun = True
+        await self._send({"type": "http.response.start", "status": status, "headers": headers})
+
+
+def _origin(said: bytes) -> Origin:
+    """What stands behind a key. Raises Refused: misspelt, it would pass by the limit of whom it means."""
+    if not said:
+        return _NOBODY
+    with suppress(ValueError):  # too many fields
+        told = dict(parse_qsl(said.decode("latin-1"), keep_blank_values=True, max_num_fields=8))
+        if told.keys() <= _WHOSE:
+            return Origin(**{name: value[:100] for name, value in told.items()})
+    raise Refused(
+        "unauthorized", "behind the key may stand /user=NAME, &program=NAME and &run=NAME; this is none of it"
+    )
+
+
+def _call(form: Form, body: bytes, headers: Mapping[bytes, bytes], origin: Origin) -> Call:
+    if headers.get(b"content-encoding", b"identity").lower() != b"identity":
+        raise InvalidInput("the body is compressed; send it as it is")
+    try:
+        asked = _asked(body)
+    except UNDECODABLE as error:
+        raise InvalidInput(f"the body is not the JSON of a call to a model: {error}") from None
+    if not asked.model:
+        raise InvalidInput("`model` is missing; GET /v1/models lists what there is")
+    passed_on = {name.decode(): headers[name].decode("latin-1") for name in _PASSED_ON if name in headers}
+    return Call(asked.model, form, body, bool(asked.stream), passed_on, origin)
+
+
+async def _read(receive: Receive) -> bytes:
+    """The whole body. Raises TooLarge."""
+    message = await receive()
+    body: bytes = message.get("body", b"")
+    if not message.get("more_body", False) and len(body) <= MAX_BODY:
+        return body
+    parts, size = [body], len(body)
+    try:
+        async with asyncio.timeout(BODY_TIMEOUT_S):
+            while message.get("more_body", False) and size <= MAX_DROPPED:
+                message = await receive()
+                size += len(message.get("body", b""))
+                if size <= MAX_BODY:
+                    parts.append(message.get("body", b""))
+    except TimeoutError:
+        raise Refused("too_slow", f"the body was not here after {BODY_TIMEOUT_S:g} s") from None
+    if size > MAX_BODY:
+        raise TooLarge(f"the body has more than {MAX_BODY // 2**20} MiB; send less at once")
+    return b"".join(parts)

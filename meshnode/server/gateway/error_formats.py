@@ -1,0 +1,105 @@
+"""Errors as the clients of each vendor expect them: as a whole answer, and within a stream that has begun.
+
+OpenAI: platform.openai.com/docs/guides/error-codes. Anthropic: docs.claude.com/en/api/errors. Both vendors' clients try
+again by themselves on 408, 409, 429 and 5xx, unless `x-should-retry` says otherwise.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Literal, TypeAlias
+
+import msgspec
+
+from meshnode import recovery
+from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.errors import MeshError, RemoteError
+from meshnode.models.request_types import Form
+
+Vendor: TypeAlias = Literal["openai", "anthropic"]
+
+#: What only the door refuses, by code: the status.
+_REFUSALS: Mapping[str, int] = {
+    "unauthorized": 401,
+    "cross_origin": 403,
+    "cross_site": 403,
+    "wrong_method": 405,
+    "too_slow": 408,
+    "wrong_host": 421,
+}
+#: What a status is called by OpenAI and by Anthropic; none of these: a server's fault.
+_KINDS: Mapping[int, tuple[str, str]] = {
+    400: ("invalid_request_error", "invalid_request_error"),
+    401: ("invalid_request_error", "authentication_error"),
+    402: ("insufficient_quota", "billing_error"),
+    403: ("invalid_request_error", "permission_error"),
+    404: ("invalid_request_error", "not_found_error"),
+    405: ("invalid_request_error", "invalid_request_error"),
+    408: ("invalid_request_error", "timeout_error"),
+    413: ("invalid_request_error", "request_too_large"),
+    421: ("invalid_request_error", "invalid_request_error"),
+    429: ("rate_limit_error", "rate_limit_error"),
+    503: ("server_error", "overloaded_error"),
+    504: ("server_error", "timeout_error"),
+}
+_A_SERVERS_FAULT = ("server_error", "api_error")
+#: What OpenAI's clients know by a name of its own.
+_OPENAI_CODES = {"unauthorized": "invalid_api_key", "unknown_command": "model_not_found"}
+
+
+class Refused(RemoteError):
+    """What the door itself refuses; `code` is one of those above."""
+
+    def __init__(self, code: str, message: str) -> None:
+        super().__init__(message, code=code)
+
+
+def status_of(error: MeshError) -> int:
+    """The HTTP status that says the same."""
+    return _REFUSALS.get(error.code) or recovery.status_of(error.code)
+
+
+def error_body(error: MeshError, vendor: Vendor) -> bytes:
+    """The answer that tells of an error."""
+    openai, anthropic = _KINDS.get(status_of(error), _A_SERVERS_FAULT)
+    if vendor == "anthropic":
+        return msgspec.json.encode({"type": "error", "error": {"type": anthropic, "message": str(error)}})
+    code = _OPENAI_CODES.get(error.code, error.code)
+    return msgspec.json.encode({"error": {"message": str(error), "type": openai, "param": None, "code": code}})
+
+
+def error_event(error: MeshError, form: Form) -> bytes:
+    """The same as the last event of a stream; it begins anew, for the one before may have been cut off."""
+    if form == "messages":
+        return b"\n\nevent: error\ndata: " + error_body(error, "anthropic") + b"\n\n"
+    if form == "responses":
+        told = {"type": "error", "code": error.code, "message": str(error), "param": None, "sequence_number": 0}
+        return b"\n\nevent: error\ndata: " + msgspec.json.encode(told) + b"\n\n"
+    return b"\n\ndata: " + error_body(error, "openai") + b"\n\n"
+
+
+def as_events(form: Form, body: bytes) -> bytes:
+    """A whole answer as a stream of one piece: some servers take no notice of `stream`, and their clients would see
+    nothing. Raises RemoteError for what is no answer, and for forms whose streams have more to tell.
+    """
+    try:
+        answer = msgspec.json.decode(body, type=dict[str, Any])
+        choices = [
+            {
+                "index": choice.get("index", at),
+                "delta": _delta(choice["message"]),
+                "finish_reason": choice["finish_reason"],
+            }
+            for at, choice in enumerate(answer["choices"] if form == "chat" else ())
+        ]
+    except (*UNDECODABLE, AttributeError, KeyError, TypeError):
+        raise RemoteError("the model server answered, but not as a model does", code="bad_answer") from None
+    if not choices:
+        raise RemoteError("this model server does not stream; ask it without `stream`", code="bad_answer")
+    chunk = {**answer, "object": "chat.completion.chunk", "choices": choices}
+    return b"data: " + msgspec.json.encode(chunk) + b"\n\ndata: [DONE]\n\n"
+
+
+def _delta(message: dict[str, Any]) -> dict[str, Any]:
+    calls = [{"index": at, **call} for at, call in enumerate(message.get("tool_calls") or ())]
+    return {**message, "tool_calls": calls} if calls else message

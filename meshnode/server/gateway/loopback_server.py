@@ -1,0 +1,30 @@
+"""A door of one's own, on a loopback port: for a node that serves no HTTP, as `meshnode.connect` makes it."""
+
+from __future__ import annotations
+
+import secrets
+import socket
+
+from starlette.types import Receive, Scope, Send
+
+from meshnode.models.gateway_address import Reach
+from meshnode.server.access_control import Guard
+from meshnode.server.gateway.app import Door, Models
+from meshnode.server.http_server import HttpServer
+
+
+def private_door(models: Models, listener: socket.socket) -> tuple[HttpServer, Reach]:
+    """The server, to be started on the node's loop, and how to reach it; who connects before waits until then.
+
+    listener: bound to the loopback interface.
+    """
+    key = f"sk-mesh-{secrets.token_urlsafe(32)}"
+    door = Door(models, key)
+
+    async def nothing_else(scope: Scope, receive: Receive, send: Send) -> None:
+        del receive
+        await door.refuse(scope, send, "unknown_command", "here are the mesh's models only, below /v1")
+
+    listener.listen()
+    server = HttpServer(Guard(nothing_else, token=secrets.token_urlsafe(32), door=door), listener)
+    return server, Reach.at(server.address, key)

@@ -1,0 +1,84 @@
+"""Whether a node is ready for work, and how its replicated state and its programs' models are."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from meshnode.core.host import failed_writes
+from meshnode.core.text.redaction import hide_in_text
+from meshnode.server.node_protocol import Served
+from meshnode.usage import FAILING
+
+_NOT_SERVING = {
+    "joining": "this node is joining its mesh; its log says what it waits for",
+    "serving": "this node has stopped serving; its log says why",
+    "leaving": "this node is leaving: it ends what it runs and takes no more",
+}
+SLOW_SYNC_S = 2.0  # a disk that takes longer for one sync holds up every write that it votes on
+
+
+def why_not_ready(node: Served) -> str | None:
+    """Why no work should be sent to this node now; None: it takes work."""
+    if not node.serving:
+        return _NOT_SERVING[node.standing]
+    for state in (node.mesh.state, node.variables.state):
+        if not state.freshness.is_known:
+            return hide_in_text(str(state.freshness.problem))
+    if trouble := (node.health().get("workers") or {}).get("trouble"):
+        return f"no worker runs here; the last one {hide_in_text(trouble)}"
+    return None
+
+
+def state_health(status: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
+    """Consensus and storage, from what `status` tells.
+
+    consensus: degraded while no leader is known, for then nothing can be written, and while this node has lost its log
+    and so has no vote; the leader also names voters that had lost theirs, and when it noticed (Unix time). storage:
+    failed once the log could not be written, degraded while a sync hangs, off where the node keeps nothing on disk;
+    `repaired` says what the log had lost when the node started.
+    """
+    log: Mapping[str, Any] = status.get("log") or {}
+    is_well = status.get("leader") is not None and not log.get("has_forgotten")
+    consensus = {
+        "status": "ok" if is_well else "degraded",
+        "leader": status.get("leader"),
+        "term": status.get("term"),
+    }
+    if log.get("has_forgotten"):
+        consensus["problem"] = "this node has lost its log, and has no vote until a leader gives it a new one"
+    if log.get("lost_logs"):
+        consensus["note"] = f"voters that had lost their logs: {', '.join(sorted(log['lost_logs']))}"
+        consensus["lost_logs"] = log["lost_logs"]
+    if "sync" not in log:
+        return {"consensus": consensus, "storage": {"status": "off"}}
+    age_s = log.get("sync_age_s") or 0.0
+    storage = {
+        "status": "failed" if log.get("failed") else "degraded" if age_s > SLOW_SYNC_S else "ok",
+        "slowest_sync_s": log["sync"]["max_s"],
+        "failed": log.get("failed"),
+        **({"repaired": log["repaired"]} if log.get("repaired") else {}),
+    }
+    return {"consensus": consensus, "storage": storage}
+
+
+def write_health(storage: Mapping[str, Any], unwritten: Mapping[str, str], data_dir: Path | None) -> dict[str, Any]:
+    """The `storage` component, degraded while a write awaits its retry or the data directory's disk is full."""
+    problems = [f"cannot write {subject}: {reason}" for subject, reason in sorted(unwritten.items())]
+    if full := failed_writes.full_disk(data_dir):
+        problems.insert(0, full)
+    if not problems:
+        return dict(storage)
+    status = "failed" if storage["status"] == "failed" else "degraded"
+    return {**storage, "status": status, "problem": hide_in_text("; ".join(problems)), "unwritten": sorted(unwritten)}
+
+
+def model_health(models: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+    """Whether the models answer that this node's programs ask: degraded while one fails time after time, off while
+    none was asked. Told by the requests themselves: none is made to find out."""
+    told = [{**model, "error": hide_in_text(model["error"])} for model in models]
+    failing = [model for model in told if model["failing"] >= FAILING]
+    status = "degraded" if failing else "ok" if told else "off"
+    last = failing[0] if failing else next((model for model in told if model["error"]), None)
+    return {"status": status, "last_error": last and f"{last['model']}: {last['error']}", "models": told}

@@ -1,0 +1,45 @@
+"""JSON answers, and how an error looks from outside: `{"error": {"code", "message"}}` with a matching status."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from starlette.responses import Response
+
+from meshnode import recovery
+from meshnode.core.text import json_text
+from meshnode.core.text.redaction import hide_in_text
+from meshnode.errors import MeshError
+
+
+def to_json(value: Any) -> bytes:
+    """Any value of ours, and what users' handlers answer, as JSON; arrays become lists, the unknown its text."""
+    return json_text.to_json(value, _plain)
+
+
+def answer(value: Any, status: int = 200) -> Response:
+    """One JSON value."""
+    return Response(to_json(value) + b"\n", status, media_type="application/json")
+
+
+def error_answer(code: str, message: str, status: int, *, retry_after_s: float = 0.0) -> Response:
+    """One error."""
+    response = answer({"error": {"code": code, "message": hide_in_text(message)}}, status)
+    if retry_after_s > 0:
+        response.headers["retry-after"] = str(max(1, round(retry_after_s)))
+    return response
+
+
+def mesh_error_answer(error: MeshError) -> Response:
+    """One of our errors, by its code."""
+    return error_answer(error.code, str(error), status_of(error), retry_after_s=error.retry_after_s)
+
+
+def status_of(error: MeshError) -> int:
+    """The HTTP status that says the same."""
+    return recovery.status_of(error.code)
+
+
+def _plain(value: Any) -> Any:
+    to_list = getattr(value, "tolist", None)
+    return to_list() if callable(to_list) else str(value)

@@ -1,0 +1,66 @@
+"""The pages: the live one at `/`, and those of kept runs at `/runs`.
+
+They are files of this package, sent as they are: nothing is built, nothing comes from elsewhere.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from importlib.resources import files
+
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from meshnode.server.node_protocol import Served
+from meshnode.server.routes.runs import KeptRoutes
+
+#: Only what this node serves itself: no inline script or style, no other host, no frame.
+POLICY = (
+    "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "
+    "frame-ancestors 'none'; base-uri 'none'; form-action 'none'"
+)
+_HTML, _CSS, _SCRIPT = "text/html; charset=utf-8", "text/css; charset=utf-8", "text/javascript; charset=utf-8"
+_SCRIPTS = (
+    "page.js",
+    "state.js",
+    "mesh.js",
+    "models.js",
+    "costs.js",
+    "ecosystems.js",
+    "advice.js",
+    "evaluations.js",
+    "editor.js",
+    "dashboard.js",
+    "rows.js",
+    "trials.js",
+    "beside.js",
+    "runs.js",
+)
+_FILES = {
+    "/": ("index.html", _HTML),
+    "/runs": ("runs.html", _HTML),
+    "/runs/{run}": ("runs.html", _HTML),
+    "/runs/{run}/beside/{other}": ("runs.html", _HTML),
+    **{f"/{name}": (name, _CSS) for name in ("dashboard.css", "runs.css")},
+    **{f"/{name}": (name, _SCRIPT) for name in _SCRIPTS},
+    "/icon.svg": ("icon.svg", "image/svg+xml"),
+}
+
+
+def routes(node: Served | None = None) -> list[Route]:
+    """Where the pages' files hang, and what those of runs read."""
+    files = [Route(path, _sender(name, media_type)) for path, (name, media_type) in _FILES.items()]
+    if node is None:
+        return files
+    kept = KeptRoutes(node)
+    kept.serve()
+    return [*kept.routes(), *files]
+
+
+def _sender(name: str, media_type: str) -> Callable[[Request], Awaitable[Response]]:
+    async def send(_: Request) -> Response:
+        content = (files("meshnode.server") / "dashboard" / name).read_bytes()
+        return Response(content, media_type=media_type, headers={"content-security-policy": POLICY})
+
+    return send

@@ -1,0 +1,102 @@
+"""Apps that are sent to hosts, over HTTP.
+
+GET /app             which hosts accept apps, and what each was sent
+POST /app/push       {"files": [{"path", "data" (base64), "executable"}], "to": [names], "tags": {K: V}}
+POST /app/rollback   {"to": [names], "tags": {K: V}}
+
+Both answer {"hosts": [{"host", "version", "programs", "added", "changed", "removed"} or {"host", "error"}],
+"others": {version: [hosts]}}: the last are hosts that offer the same programs from another version.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import msgspec
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.errors import InvalidInput
+from meshnode.mesh import Mesh
+from meshnode.server.node_protocol import Served
+from meshnode.server.request_body import read_body
+from meshnode.server.responses import answer
+from meshnode.workers.deploy.bundle import MAX_BYTES, MAX_FILES, file_of
+from meshnode.workers.deploy.sender import Told, go_back, held_by_all, push
+
+MAX_BODY_BYTES = MAX_BYTES * 4 // 3 + MAX_FILES * 1_200  # as base64, with the paths
+
+
+class SentFile(msgspec.Struct, forbid_unknown_fields=True):
+    """One file of the app."""
+
+    path: str
+    data: bytes
+    executable: bool = False
+
+
+class Chosen(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
+    """Which hosts are meant; nothing: all that accept apps."""
+
+    to: list[str] = []
+    tags: dict[str, str] = {}
+
+
+class Pushed(Chosen, forbid_unknown_fields=True, kw_only=True):
+    """An app and its hosts."""
+
+    files: list[SentFile]
+
+
+class AppRoutes:
+    """The endpoints of one node."""
+
+    def __init__(self, node: Served) -> None:
+        self._node = node
+
+    def routes(self) -> list[Route]:
+        """Where they hang."""
+        return [
+            Route("/app", self.listed),
+            Route("/app/push", self.push, methods=["POST"]),
+            Route("/app/rollback", self.rollback, methods=["POST"]),
+        ]
+
+    async def listed(self, _: Request) -> Response:
+        """Hosts that accept apps."""
+        return answer(await held_by_all(self._node.mesh, self._node.members()))
+
+    async def push(self, request: Request) -> Response:
+        """Send an app."""
+        content = await read_body(request, MAX_BODY_BYTES)
+        body = await asyncio.to_thread(_decoded, content, Pushed)  # many megabytes: not on the loop
+        files = [file_of(one.path, one.data, executable=one.executable) for one in body.files]
+        return answer(_with_others(self._node.mesh, await push(self._node.mesh, files, body.to, body.tags)))
+
+    async def rollback(self, request: Request) -> Response:
+        """Go back to the app before."""
+        body = _decoded(await read_body(request, MAX_BODY_BYTES) or b"{}", Chosen)
+        return answer(_with_others(self._node.mesh, await go_back(self._node.mesh, body.to, body.tags)))
+
+
+def _decoded(content: bytes, kind: Any) -> Any:
+    try:
+        return msgspec.json.decode(content, type=kind)
+    except UNDECODABLE as error:
+        raise InvalidInput(f"body: {error}") from None
+
+
+def _with_others(mesh: Mesh, hosts: list[Told]) -> dict[str, Any]:
+    """Beside them, who offers the same programs from another version of the app."""
+    versions = {one["version"] for one in hosts if "error" not in one}
+    programs = {name for one in hosts for name in one.get("programs", ())}
+    told = {one["host"] for one in hosts}
+    others: dict[str, list[str]] = {}
+    for member in mesh.members():
+        concerned = member.state == "alive" and member.name not in told and programs & member.programs
+        if concerned and member.app not in versions:
+            others.setdefault(member.app, []).append(member.name)
+    return {"hosts": hosts, "others": others}

@@ -1,0 +1,53 @@
+"""Ecosystems over HTTP, for people: how each role does on each node, and a way to start one anew.
+
+GET /ecosystems            every role of the mesh, by node
+POST /ecosystems/restart   {"role": "inference.cache" or "inference", "node": a name or an id; all, if it is left out}
+"""
+
+from __future__ import annotations
+
+import msgspec
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.errors import InvalidInput
+from meshnode.server.node_protocol import Served
+from meshnode.server.request_body import read_body
+from meshnode.server.responses import answer
+
+MAX_BODY_BYTES = 4096
+
+
+class RestartBody(msgspec.Struct, forbid_unknown_fields=True):
+    """What POST /ecosystems/restart takes."""
+
+    role: str
+    node: str | None = None
+
+
+class EcosystemRoutes:
+    """The endpoints of one node."""
+
+    def __init__(self, node: Served) -> None:
+        self._node = node
+
+    def routes(self) -> list[Route]:
+        """Where they hang."""
+        return [
+            Route("/ecosystems", self.listed),
+            Route("/ecosystems/restart", self.restart, methods=["POST"]),
+        ]
+
+    async def listed(self, _: Request) -> Response:
+        """All roles of all living nodes."""
+        return answer(await self._node.ecosystems.look())
+
+    async def restart(self, request: Request) -> Response:
+        """Answers {node: [role, …]}."""
+        try:
+            body = msgspec.json.decode(await read_body(request, MAX_BODY_BYTES), type=RestartBody)
+        except UNDECODABLE as error:
+            raise InvalidInput(f'body: {error}; send {{"role": "NAME.ROLE"}}') from None
+        return answer(await self._node.ecosystems.restart(body.role, node=body.node))

@@ -1,0 +1,271 @@
+"""POST /evaluate: JSON lines in, JSON lines out, both at once.
+
+The body's first line is the options, each further line one example; the answer is `{"progress": …}` lines, at most
+one every `PROGRESS_EVERY_S`, then one `{"result": …}` or `{"error": {"code", "message"}}`. Examples are read only as
+fast as the evaluation takes them, so a file of any size passes through in bounded memory. A client that goes away
+cancels the evaluation. An error before anything was answered has its own status instead.
+
+Who sends `Prefer: rows=streamed` gets each row as a `{"row": …}` line, in the order of the examples and as soon as all
+before it are there, and a result without them: so neither side holds them. `Prefer: keep=no` keeps nothing of it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+from typing import Annotated, Any, Literal
+
+import msgspec
+import structlog
+from starlette.types import Receive, Scope, Send
+
+from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.core.text.json_text import from_json
+from meshnode.core.text.json_text import to_json as to_state
+from meshnode.errors import InvalidInput, MeshError, TooLarge, Unreachable
+from meshnode.evaluation.results import Row, row_with_its_run
+from meshnode.server.node_protocol import Served
+from meshnode.server.responses import status_of, to_json
+
+MAX_LINE_BYTES = 16 * 1024 * 1024
+QUEUED_CHUNKS = 4
+PROGRESS_EVERY_S = 0.1
+HEARTBEAT_S = 2.0
+LAST_WORD_S = 1.0
+BEHIND_BYTES = 1024 * 1024  # of rows that the client has not taken: no more examples are read meanwhile
+
+log = structlog.get_logger("meshnode.http")
+
+
+class Options(msgspec.Struct, forbid_unknown_fields=True):
+    """The first line. `total` is how many examples follow, for the progress.
+
+    `state`: the program's. `keep`: keep this run in the node's store of runs; `run`: the id of one kept there, to go on
+    with. `task_timeout_s`: for one example, else the node's own; `retry_timeouts`: try one that took longer elsewhere.
+    `same_app`: refuse while nodes have the program from different code. `budget`: dollars that models may cost.
+    """
+
+    program: str
+    metric: str
+    distributed: Literal["auto"] | bool = "auto"
+    state: dict[str, Any] | None = None
+    keep: bool = False
+    run: str | None = None
+    total: int | None = None
+    task_timeout_s: Annotated[float, msgspec.Meta(gt=0, le=86_400)] | None = None
+    retry_timeouts: bool = False
+    same_app: bool = False
+    budget: float | None = None
+
+
+class EvaluateEndpoint:
+    """The route's ASGI app."""
+
+    def __init__(self, node: Served) -> None:
+        self._node = node
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Evaluate while the client listens."""
+        preferences = _preferences(scope)
+        body = _Body(receive)
+        reply = _Reply(send)
+        loop = asyncio.get_running_loop()
+        reading = loop.create_task(body.read(), name="evaluate-read")
+        work = loop.create_task(self._evaluate(body, reply, preferences), name="evaluate")
+        progress = loop.create_task(reply.report(), name="evaluate-progress")
+        tasks = [reading, work, progress]
+        is_cut = False
+        try:
+            await asyncio.wait([reading, work], return_when=asyncio.FIRST_COMPLETED)
+            if not work.done():
+                log.info("evaluation cancelled: the client went away")
+        except asyncio.CancelledError:  # by the server, which closes with its node
+            is_cut = True
+        finally:
+            # Always all three, also when this request itself is cancelled: nothing may outlive it.
+            for task in (progress, reading) if work.done() else tasks:
+                task.cancel()
+            await asyncio.wait(tasks)
+        if not work.cancelled():
+            await reply.finish(*await work)
+        elif is_cut:
+            error = Unreachable(f"{self._node.ready['name']} was stopped before the evaluation ended")
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(LAST_WORD_S):  # a client that takes nothing must not hold the node
+                    await reply.finish(status_of(error), {"error": {"code": error.code, "message": str(error)}})
+
+    async def _evaluate(self, body: _Body, reply: _Reply, preferences: frozenset[str]) -> tuple[int, dict[str, Any]]:
+        streamed = "rows=streamed" in preferences
+        try:
+            options = _decode_options(await anext(body.lines(), b""))
+            state = None if options.state is None else to_state(options.state)
+            runs = _store() if options.keep else None
+            given = {
+                "run": options.run,
+                "total": options.total,
+                "runs": runs,
+                "state": state,
+                "task_timeout_s": options.task_timeout_s,
+                "retry_timeouts": options.retry_timeouts,
+                "same_app": options.same_app or None,
+                "budget": options.budget,
+                "keep": False if "keep=no" in preferences else None,
+                **({"keep_results": False, "on_row": reply.row} if streamed else {}),
+            }
+            result = await self._node.evaluate(
+                options.program,
+                _examples(body, reply),
+                metric=options.metric,
+                distributed=options.distributed,
+                on_progress=reply.note,
+                **{name: value for name, value in given.items() if value is not None},
+            )
+        except MeshError as error:
+            return status_of(error), {"error": {"code": error.code, "message": str(error)}}
+        except Exception as error:
+            log.error("evaluation failed", error=repr(error), exc_info=error)
+            message = f"{type(error).__name__} in the evaluation; see the node's log"
+            return 500, {"error": {"code": "internal", "message": message}}
+        told = result.to_json() if hasattr(result, "to_json") else result
+        if streamed:
+            told.pop("results", None)
+        return 200, {"result": told}
+
+
+class _Body:
+    """The request body as lines, with a bounded queue between the socket and whoever takes them."""
+
+    def __init__(self, receive: Receive) -> None:
+        self._receive = receive
+        self._chunks: asyncio.Queue[bytes | None] = asyncio.Queue(QUEUED_CHUNKS)
+        self._rest = bytearray()
+        self._ready: list[bytes] = []
+        self._ended = False
+
+    async def read(self) -> None:
+        """Move the body into the queue; returns when the client has gone."""
+        while True:
+            message = await self._receive()
+            if message["type"] == "http.disconnect":
+                return
+            if message.get("body"):
+                await self._chunks.put(message["body"])
+            if not message.get("more_body", False):
+                await self._chunks.put(None)
+
+    async def lines(self) -> AsyncIterator[bytes]:
+        """The lines not yet taken, without their ends; may be called again to go on."""
+        while True:
+            while self._ready:
+                yield self._ready.pop()
+            if self._ended:
+                return
+            chunk = await self._chunks.get()
+            if chunk is None:
+                self._ended = True
+                self._ready = [bytes(self._rest)] if self._rest else []
+                continue
+            # Only the new part is looked through: a long line comes in hundreds of chunks.
+            first, *others = chunk.split(b"\n")
+            self._rest += first
+            if others:
+                self._ready = [*others[-2::-1], bytes(self._rest)]
+                self._rest = bytearray(others[-1])
+            if len(self._rest) > MAX_LINE_BYTES:
+                raise TooLarge(f"a line exceeds {MAX_LINE_BYTES} bytes")
+
+
+class _Reply:
+    """Answers with JSON lines; the head goes out with the first of them."""
+
+    def __init__(self, send: Send) -> None:
+        self._send = send
+        self._started = False
+        self._one_at_a_time = asyncio.Lock()
+        self._latest: Any = None
+        self._noted = asyncio.Event()
+        self._rows = bytearray()
+        self._caught_up = asyncio.Event()
+        self._caught_up.set()
+
+    def note(self, progress: Any) -> None:
+        """Keep the latest progress; older ones not yet sent are dropped."""
+        self._latest = progress
+        self._noted.set()
+
+    def row(self, row: Row) -> None:
+        """One more row to be sent."""
+        self._rows += to_json({"row": row_with_its_run(row)}) + b"\n"
+        self._noted.set()
+        if len(self._rows) > BEHIND_BYTES:
+            self._caught_up.clear()
+
+    async def caught_up(self) -> None:
+        """Wait until the client has taken most of the rows there are."""
+        await self._caught_up.wait()
+
+    async def report(self) -> None:
+        """Send what was noted, not too often; repeat it (or null) now and then, so that a dead link is noticed."""
+        while True:
+            with contextlib.suppress(TimeoutError):
+                # Not wait_for: before Python 3.12 it can swallow a cancellation.
+                async with asyncio.timeout(HEARTBEAT_S):
+                    await self._noted.wait()
+            self._noted.clear()
+            # Shielded: half a line would break the stream for the lines after it.
+            await asyncio.shield(self._line(200, {"progress": self._latest}))
+            if not self._rows:
+                await asyncio.sleep(PROGRESS_EVERY_S)
+
+    async def finish(self, status: int, last: dict[str, Any]) -> None:
+        """Send the last line and end the answer."""
+        await self._line(status, last, more=False)
+
+    async def _line(self, status: int, value: dict[str, Any], *, more: bool = True) -> None:
+        async with self._one_at_a_time:
+            if not self._started:
+                self._started = True
+                content_type = b"application/x-ndjson" if status == 200 else b"application/json"
+                await self._send(
+                    {"type": "http.response.start", "status": status, "headers": [(b"content-type", content_type)]}
+                )
+            rows, self._rows = bytes(self._rows), bytearray()
+            await self._send({"type": "http.response.body", "body": rows + to_json(value) + b"\n", "more_body": more})
+            if len(self._rows) <= BEHIND_BYTES:
+                self._caught_up.set()
+
+
+def _preferences(scope: Scope) -> frozenset[str]:
+    """What the client would like, if the node knows of it (RFC 7240)."""
+    given = [value.decode("latin-1") for name, value in scope["headers"] if name.lower() == b"prefer"]
+    return frozenset(part.strip().lower() for value in given for part in value.split(","))
+
+
+def _store() -> str:
+    # Imported when first asked for: an idle node should stay small.
+    from meshnode.evaluation.store import default_url
+
+    return default_url()
+
+
+def _decode_options(line: bytes) -> Options:
+    try:
+        return from_json(line, Options)
+    except UNDECODABLE as error:
+        raise InvalidInput(
+            f"line 1, the options: {error}; send {{program, metric}}, if need be {{distributed, total, keep, run}}"
+        ) from None
+
+
+async def _examples(body: _Body, reply: _Reply) -> AsyncIterator[dict[str, Any]]:
+    number = 1
+    async for line in body.lines():
+        number += 1
+        await reply.caught_up()
+        if not line.strip():
+            continue
+        try:
+            yield from_json(line, dict[str, Any])
+        except UNDECODABLE as error:
+            raise InvalidInput(f"line {number}: {error}; each line is one JSON object") from None

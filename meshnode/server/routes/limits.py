@@ -1,0 +1,173 @@
+"""Limits of the mesh's models, and what was spent, over HTTP.
+
+GET /models/limits    every limit: what it is for, its rules, and what is spent of its budget; and what calls wait for.
+                      ?model=NAME: of this one, with the refusals that calls of this node wait out, "refused": {why: for
+                      how many seconds}
+POST /models/limits   {"model" (or user, program, run, node): name, "requests", "tokens", "parallel", "budget"},
+                      or by the names that they have in the configuration;
+                      "end": true ends it, and what the configuration gives holds again
+GET /models/spent     sums of all nodes: ?by=model|program|run|node|user&since=SECONDS (since 1970)&only=NAME
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Iterable
+from typing import Any, TypeVar, get_args
+
+import msgspec
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from consensus.machines.ledger import NANO, NONE, Account, Limit, Rules
+from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.errors import InvalidInput, MeshError, StorageError
+from meshnode.mesh import Request as Question
+from meshnode.models.advertisements import Offer
+from meshnode.models.limits.accounts import fields_of, read_rules
+from meshnode.models.limits.remove_limit import end
+from meshnode.models.limits.service import Waiting
+from meshnode.models.limits.set_limit import agree
+from meshnode.models.limits.spend_database import SCOPES
+from meshnode.models.limits.spend_records import By as SumsBy
+from meshnode.models.limits.spend_records import Spent, Sum
+from meshnode.server.node_protocol import Served
+from meshnode.server.request_body import read_body
+from meshnode.server.responses import answer
+
+MAX_BODY_BYTES = 64 * 1024
+ASK_S = 5.0
+
+R = TypeVar("R")
+
+
+class LimitRoutes:
+    """The endpoints of one node."""
+
+    def __init__(self, node: Served) -> None:
+        self._node = node
+
+    def routes(self) -> list[Route]:
+        """Where they hang."""
+        return [
+            Route("/models/limits", self.listed),
+            Route("/models/limits", self.set, methods=["POST"]),
+            Route("/models/spent", self.spent),
+        ]
+
+    async def listed(self, request: Request) -> Response:
+        """All limits, and what calls wait for, anywhere in the mesh."""
+        model = request.query_params.get("model")
+        state = self._node.mesh.state
+        await state.freshness.require_known()
+        waiting: Counter[str] = Counter()
+        for one in await self._asked_all(Waiting()):
+            waiting.update(one)
+        period = self._node.models.limits.period
+        limits = [
+            _described(account, known, period(account, known.rules.per))
+            for account, known in state.machine.ledger
+            if model is None or account == f"model {model}"
+        ]
+        if model is None:
+            return answer({"limits": limits, "waiting": dict(waiting)})
+        its_own = {why: calls for why, calls in waiting.items() if limits and why.startswith(f"the limit of {model}: ")}
+        return answer({"limits": limits, "waiting": its_own, "refused": self._node.models.waits(model)})
+
+    async def set(self, request: Request) -> Response:
+        """Limit something from now on, or no more."""
+        try:
+            given = msgspec.json.decode(await read_body(request, MAX_BODY_BYTES), type=dict[str, Any])
+        except UNDECODABLE as error:
+            raise InvalidInput(f"body: {error}") from None
+        given = fields_of(given)
+        scopes = [scope for scope in SCOPES if given.get(scope)]
+        if len(scopes) != 1:
+            raise InvalidInput(
+                f"say what the limit is for: {', '.join(SCOPES[:-1])} or {SCOPES[-1]}, and only one of them"
+            )
+        account = f"{scopes[0]} {given[scopes[0]]}"
+        state = self._node.mesh.state
+        if given.get("end"):
+            return answer(_rules(await end(self._node.mesh, account)))
+        rules = read_rules(given)
+        if rules == NONE:
+            raise InvalidInput("say how much: requests or tokens a minute, calls at once, or a budget")
+        if scopes[0] == "model":
+            refuse_choice(given["model"], (offer for _, offer in self._node.models.offers()))
+        await state.synced()
+        known = state.machine.ledger.get(account)
+        limited = await agree(state, Limit(account, rules if known is None else rules.over(known.ordered)))
+        return answer(_rules(limited.rules))
+
+    async def spent(self, request: Request) -> Response:
+        """What all nodes that live have spent; `?by=run&only=RUN`: on that run."""
+        by, only = request.query_params.get("by", "model"), request.query_params.get("only", "")
+        if by not in get_args(SumsBy):
+            raise InvalidInput(f"by: one of {', '.join(get_args(SumsBy))}, not {by[:50]!r}")
+        try:
+            since = float(request.query_params.get("since", "0"))
+        except ValueError:
+            raise InvalidInput("since: seconds since 1970") from None
+        sums: dict[str, Sum] = {}
+        for one in await self._asked_all(Spent(by, since, only)):  # type: ignore[arg-type]  # as just checked
+            for part in one:
+                if only and part.name != only:
+                    continue  # a node of an earlier release tells of all
+                sums[part.name] = sums[part.name].plus(part) if part.name in sums else part
+        names = {member.node_id: member.name for member in self._node.members()} if by == "node" else {}
+        ordered = sorted(sums.values(), key=lambda one: (-one.money, -one.calls, one.name))
+        return answer(
+            [
+                {
+                    by: names.get(one.name, one.name),
+                    "usd": one.money / NANO,
+                    "calls": one.calls,
+                    "prompt_tokens": one.prompt,
+                    "completion_tokens": one.completion,
+                    "unpriced_calls": one.unpriced,
+                    **({"cut_off_usd": one.cut_off / NANO} if one.cut_off else {}),
+                }
+                for one in ordered
+            ]
+        )
+
+    async def _asked_all(self, question: Question[R]) -> list[R]:
+        """The answers of all who live and know the question."""
+        living = [member.node_id for member in self._node.members() if member.state == "alive"]
+        asked = (self._node.mesh.request(node, question, timeout_s=ASK_S) for node in living)
+        answers = await asyncio.gather(*asked, return_exceptions=True)
+        for one in answers:
+            if isinstance(one, BaseException) and not isinstance(one, MeshError):
+                raise one
+            if isinstance(one, MeshError) and one.code == StorageError.code:
+                raise one  # a total without that node would be too low
+        return [one for one in answers if not isinstance(one, BaseException)]
+
+
+def refuse_choice(model: str, offers: Iterable[Offer]) -> None:
+    """Raises InvalidInput for a name that stands for several models: a call counts for the one that answers it."""
+    if any(offer.model == model and offer.chooses for offer in offers):
+        raise InvalidInput(f"{model} stands for several models, and each call counts for one of those: limit them")
+
+
+def _described(account: str, state: Account, number: int) -> dict[str, Any]:
+    scope, _, name = account.partition(" ")
+    rules = state.rules
+    period = state.periods.get(number)
+    spent = {} if period is None or not rules.money else {"spent_usd": period.spent() / NANO}
+    # Where the model's own server allows less than anybody has set.
+    learned = {"learned": True} if rules != state.ordered.over(state.configured) else {}
+    return {"for": scope, "name": name, **_rules(rules), **spent, **learned}
+
+
+def _rules(rules: Rules) -> dict[str, Any]:
+    return {
+        "requests_per_minute": rules.requests or None,
+        "tokens_per_minute": rules.tokens or None,
+        "parallel": rules.parallel or None,
+        "budget_usd": rules.money / NANO if rules.money else None,
+        "budget_per": rules.per if rules.money else None,
+    }

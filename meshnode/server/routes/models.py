@@ -1,0 +1,123 @@
+"""The mesh's models over HTTP, for people: what there is, how it does, and what is wrong with it.
+
+GET /models           each endpoint with its node and figures
+POST /models/reload   this node reads again what it offers
+POST /models/check    asks endpoints one token each: [[node id, model], …]; the answer says which gave none, and why
+
+Programs ask them at the door (`meshnode.server.gateway`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import Any
+
+import msgspec
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.errors import InvalidInput, MeshError
+from meshnode.models.advertisements import Offer
+from meshnode.models.remote_endpoints import AskModel, Part, by_name
+from meshnode.models.request_types import Call
+from meshnode.server.node_protocol import Served
+from meshnode.server.request_body import read_body
+from meshnode.server.responses import answer
+from meshnode.server.routes.limits import LimitRoutes
+
+MAX_BODY_BYTES = 1024 * 1024
+CHECK_TIMEOUT_S = 30.0  # a server may load its model first
+#: One token, by each name that its limit has had; then one vector, for a model that only makes those.
+_PROBES: tuple[tuple[str, dict[str, Any]], ...] = (
+    ("chat", {"messages": [{"role": "user", "content": "Hi"}], "max_tokens": 1}),
+    ("chat", {"messages": [{"role": "user", "content": "Hi"}], "max_completion_tokens": 16}),
+    ("embeddings", {"input": "Hi"}),
+)
+
+
+class ModelRoutes:
+    """The endpoints of one node."""
+
+    def __init__(self, node: Served) -> None:
+        self._node = node
+
+    def routes(self) -> list[Route]:
+        """Where they hang."""
+        return [
+            Route("/models", self.listed),
+            Route("/models/reload", self.reload, methods=["POST"]),
+            Route("/models/check", self.check, methods=["POST"]),
+            *LimitRoutes(self._node).routes(),
+        ]
+
+    async def listed(self, _: Request) -> Response:
+        """Every endpoint of the mesh, as gossip tells of it."""
+        return answer([self._described(node_id, offer) for node_id, offer in self._node.models.offers()])
+
+    async def reload(self, _: Request) -> Response:
+        """Read the configuration's models again; answers {"added", "changed", "removed"}, each a list of names.
+
+        Servers that refused or failed are asked again at once; if there are such, "retried" names them. Calls under way
+        are not touched.
+        """
+        return answer(await self._node.models.reload())
+
+    async def check(self, request: Request) -> Response:
+        """Ask all that are named at once."""
+        try:
+            asked = msgspec.json.decode(await read_body(request, MAX_BODY_BYTES), type=set[tuple[str, str]])
+        except UNDECODABLE as error:
+            raise InvalidInput(f"body: {error}; send [[node id, model], …]") from None
+        offers = [one for one in self._node.models.offers() if (one[0], one[1].model) in asked]
+        return answer(await asyncio.gather(*(self._checked(node_id, offer) for node_id, offer in offers)))
+
+    def _described(self, node_id: str, offer: Offer) -> dict[str, Any]:
+        names = {member.node_id: member.name for member in self._node.members()}
+        told = msgspec.structs.asdict(offer)
+        del told["version"]
+        if offer.state == "ok" and offer.failed and not offer.answered:
+            told["state"] = "failing"  # calls still go there, and find out when it works
+        return {"model": told.pop("model"), "node": names.get(node_id, node_id), "node_id": node_id, **told}
+
+    async def _checked(self, node_id: str, offer: Offer) -> dict[str, Any]:
+        described = self._described(node_id, offer)
+        began = time.monotonic()
+        status, error = 0, ""
+        refusals: list[tuple[int, str]] = []
+        try:
+            for form, body in _PROBES:
+                call = Call(offer.model, form, msgspec.json.encode({"model": offer.model, **body}))  # type: ignore[arg-type]
+                part = await self._node.mesh.request(node_id, AskModel(call), timeout_s=CHECK_TIMEOUT_S)
+                status, error = part.status, "" if part.status < 400 else _said(part)
+                if status not in (400, 404, 422):
+                    break  # else another way of asking may do
+                refusals.append((status, error))
+            else:
+                # Most models chat, and know one name of the limit: what the other forms are refused with is no news.
+                status, error = next((one for one in refusals[:-1] if "max_" not in one[1]), refusals[0])
+        except MeshError as failure:
+            by_name(failure, node_id, described["node"])
+            status, error = 0, str(failure)
+        took_s = round(time.monotonic() - began, 3)
+        return {
+            "model": described["model"],
+            "node": described["node"],
+            "status": status,
+            "error": error,
+            "took_s": took_s,
+        }
+
+
+def _said(part: Part) -> str:
+    """The message of an error that a server answered with, whatever its form."""
+    if part.status in (401, 403):
+        return "the model server refuses the node's key"  # its own words may quote that
+    try:
+        told = msgspec.json.decode(part.body)
+        error = told.get("error", told)
+        return str(error.get("message", error) if isinstance(error, dict) else error)[:300]
+    except (*UNDECODABLE, AttributeError):
+        return part.body[:100].decode(errors="replace")

@@ -1,0 +1,58 @@
+"""GET /programs: which programs run where, from which versions of the app, and where one can't be built."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from meshnode.errors import MeshError
+from meshnode.evaluation.scheduler.eligible_nodes import versions_of
+from meshnode.mesh import Member
+from meshnode.server.node_protocol import Served
+from meshnode.server.responses import answer
+from meshnode.server.status.node_status import Look
+
+LOOK_TIMEOUT_S = 2.0
+
+
+class ProgramRoutes:
+    """The route of one node."""
+
+    def __init__(self, node: Served) -> None:
+        self._node = node
+
+    def routes(self) -> list[Route]:
+        """Where it hangs."""
+        return [Route("/programs", self.programs)]
+
+    async def programs(self, _: Request) -> Response:
+        """[{"name", "nodes": that can run it, "unable": {node: why}, "versions": {version: nodes} if they differ}]"""
+        members = [one for one in self._node.members() if one.state in ("alive", "suspect") and one.programs]
+        unbuilt = dict(zip((one.node_id for one in members), await self._unbuilt(members), strict=True))
+        found: list[dict[str, Any]] = []
+        for name in sorted({program for one in members for program in one.programs}):
+            having = [one for one in members if name in one.programs]
+            unable = {one.name: why for one in having if (why := unbuilt[one.node_id].get(name))}
+            able = sorted(one.name for one in having if name not in unbuilt[one.node_id])
+            told: dict[str, Any] = {"name": name, "nodes": able}
+            if unable:
+                told["unable"] = unable
+            if len(versions := versions_of(members, name)) > 1:
+                told["versions"] = versions
+            found.append(told)
+        return answer(found)
+
+    async def _unbuilt(self, members: list[Member]) -> list[dict[str, str]]:
+        """What each could not build when it was last asked to; one that does not answer tells nothing."""
+
+        async def ask(member: Member) -> dict[str, str]:
+            try:
+                return (await self._node.mesh.request(member.node_id, Look(), timeout_s=LOOK_TIMEOUT_S)).unbuilt
+            except MeshError:
+                return {}
+
+        return await asyncio.gather(*(ask(member) for member in members))

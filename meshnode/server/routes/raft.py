@@ -1,0 +1,78 @@
+"""Operators and Raft over HTTP: `POST /raft` hands leadership over, lets a node learn, or takes one out.
+
+The leader does it; any other node passes the request on.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from typing import Literal
+
+import msgspec
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.errors import InvalidInput, NoLeader
+from meshnode.mesh import Member
+from meshnode.server.node_protocol import Served
+from meshnode.server.request_body import read_body
+from meshnode.server.responses import answer
+from meshnode.state.replication.messages import Steer
+
+MAX_BODY_BYTES = 4096
+
+
+class Change(msgspec.Struct, forbid_unknown_fields=True):
+    """What POST takes: `node` is a name or an id."""
+
+    op: Literal["transfer", "add", "remove"]
+    node: str
+
+
+class RaftRoutes:
+    """The endpoint of one node."""
+
+    def __init__(self, node: Served) -> None:
+        self._node = node
+
+    def routes(self) -> list[Route]:
+        """Where it hangs."""
+        return [Route("/raft", self.change, methods=["POST"])]
+
+    async def change(self, request: Request) -> Response:
+        """Carry it out; the answer is the configuration afterwards."""
+        try:
+            body = msgspec.json.decode(await read_body(request, MAX_BODY_BYTES), type=Change)
+        except UNDECODABLE as error:
+            raise InvalidInput(f"body: {error}") from None
+        status = self._node.status()
+        target = one_meant(body, self._node.members(), (*(status["voters"] or ()), *(status["learners"] or ())))
+        leader = status["leader"]
+        if leader is None:
+            raise NoLeader("no leader is known; retry", retry_after_s=1.0)
+        await self._node.mesh.request(leader, Steer(body.op, target), timeout_s=10.0)
+        status = self._node.status()
+        return answer({key: status[key] for key in ("leader", "term", "voters", "learners")} | {"node": target})
+
+
+def one_meant(change: Change, members: Iterable[Member], deciding: Collection[str]) -> str:
+    """The id of the node that a change is about. deciding: ids of voters and learners, as far as known here.
+
+    Of two with one name the dead one is meant to be removed, and a living one all else. Raises InvalidInput.
+    """
+    known = list(members)
+    fitting = [one for one in known if change.node in (one.name, one.node_id)]
+    if not fitting and change.node not in deciding:
+        names = ", ".join(sorted({one.name for one in known if one.role == "node"}))
+        raise InvalidInput(f"no node is called {change.node!r}, so nothing was changed; there is: {names}")
+    wanted = [one for one in fitting if (one.state == "alive") == (change.op != "remove")]
+    ids = [one.node_id for one in wanted or fitting] or [change.node]
+    if change.op == "remove" and deciding:
+        ids = [one for one in ids if one in deciding]
+        if not ids:
+            raise InvalidInput(f"{change.node} neither votes nor learns, so nothing was changed")
+    if len(ids) > 1:
+        raise InvalidInput(f"{len(ids)} nodes are called {change.node!r}; say which by its id: {', '.join(ids)}")
+    return ids[0]

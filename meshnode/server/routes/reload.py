@@ -1,0 +1,45 @@
+"""POST /reload: the node, or with `{"all": true}` every node of the mesh, loads its app anew."""
+
+from __future__ import annotations
+
+import msgspec
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.errors import InvalidInput
+from meshnode.server.node_protocol import Served
+from meshnode.server.request_body import read_body
+from meshnode.server.responses import answer
+from meshnode.workers.deploy.reload import reload, reload_all
+
+MAX_BODY_BYTES = 4096
+
+
+class ReloadBody(msgspec.Struct, forbid_unknown_fields=True):
+    """What POST /reload takes; no body at all means this node."""
+
+    all: bool = False
+
+
+class ReloadEndpoint:
+    """The route of one node."""
+
+    def __init__(self, node: Served) -> None:
+        self._node = node
+
+    def routes(self) -> list[Route]:
+        """Where it hangs."""
+        return [Route("/reload", self.reload, methods=["POST"])]
+
+    async def reload(self, request: Request) -> Response:
+        """Answers {"reloaded": [{"node", "version", "programs"} or {"node", "error"}, …]}; an error if it is this
+        node's alone."""
+        content = await read_body(request, MAX_BODY_BYTES)
+        try:
+            body = msgspec.json.decode(content.strip() or b"null", type=ReloadBody | None) or ReloadBody()
+        except UNDECODABLE as error:
+            raise InvalidInput(f'body: {error}; send {{"all": true}} or nothing') from None
+        mesh = self._node.mesh
+        return answer({"reloaded": await reload_all(mesh) if body.all else [await reload(mesh)]})

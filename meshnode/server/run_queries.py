@@ -1,0 +1,238 @@
+"""What is told of kept runs, read from the store of this machine. Plain values; all of it blocks.
+
+Whatever users' programs made, an answer stays small: cells of a table are cut, and so is a value of many megabytes.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+
+from msgspec.structs import asdict
+
+from meshnode.account import Account
+from meshnode.core.text.json_text import to_json
+from meshnode.errors import InvalidInput
+from meshnode.evaluation.comparison import Pair
+from meshnode.evaluation.journal import SPAN
+from meshnode.evaluation.store import default_url, open_runs
+from meshnode.evaluation.store.run_liveness import how_to_go_on, standing
+from meshnode.evaluation.store.runs import Finished, Run, Runs
+from meshnode.evaluation.stored_row import KeptRow, split, to_kept
+from meshnode.evaluation.table_export import error_line, line_of, plain
+from meshnode.models.limits.prices import cost_of
+from meshnode.optimisation.parameter_importance import importance_of
+from meshnode.optimisation.results import summary
+from meshnode.runs import KeptRun, find
+from meshnode.usage import Use
+
+CELL = 240  # characters of a value in a table
+WHOLE = 256 * 1024  # of one that is looked at by itself
+HEAVY_BYTES = 1 << 20  # a row that holds more is not unpacked for a table
+MOST_ROWS = 200
+PAGE = 2000
+MOST_PAIRS = 2000
+
+# As page.js has them (Unicode Standard Annex 9).
+_TURNS = re.compile("[\u0590-\u08ff\u200f\u202a-\u202e\u2066-\u2069\ufb1d-\ufdff\ufe70-\ufefc]")
+_ISOLATES = re.compile("[\u2066-\u2069]")
+
+
+def limit_of(given: Mapping[str, str]) -> int:
+    """How many runs to list."""
+    return _number(given, "limit", 100, 1, 1000)
+
+
+def newest(given: Mapping[str, str]) -> list[dict[str, Any]]:
+    """The newest runs; a score where it is known without reading rows."""
+    with _store() as store:
+        return [_told(run) for run in store.list_runs(limit=limit_of(given))]
+
+
+def describe(given: Mapping[str, str]) -> dict[str, Any]:
+    """One run, whole but for its rows."""
+    with _run(given) as run:
+        trials = run.trials()
+        told = run.run.summary or {}
+        if "examples" in told:
+            done, failed = told["examples"], told.get("failed", 0)
+        else:
+            scores = run.scores() if not trials else []
+            done, failed = len(scores), sum(one.failed for one in scores)
+        history = run.history()
+        return {
+            **_told(run.run),
+            "settings": run.settings,
+            "go_on": how_to_go_on(run.run),
+            "summary": {name: value for name, value in told.items() if name != "state"},
+            "score": run.score,
+            "done": done,
+            "failed": failed,
+            "state_of_program": _cut(run.state, WHOLE),
+            "trials": [{**summary(trial), "state": _cut(trial.candidate.state, WHOLE // 8)} for trial in trials],
+            "importance": importance_of(trials),
+            # Each row is read for it, so not again and again while there are more of them.
+            "models": [] if standing(run.run) == "running" else [_asked(use) for use in run.models()],
+            "history": [[round(point.at - run.run.created, 2), point.name, point.value] for point in history],
+        }
+
+
+def scores(given: Mapping[str, str]) -> dict[str, list[Any]]:
+    """Every row in columns; what failed has its score and is named again in `failed`."""
+    with _run(given) as run:
+        found = run.scores(trial=_trial(given))
+    return {
+        "index": [one.index for one in found],
+        "score": [round(one.score, 4) for one in found],
+        "failed": [one.index for one in found if one.failed],
+    }
+
+
+def rows(given: Mapping[str, str]) -> list[dict[str, Any]]:
+    """Rows by their indexes, in the order asked for."""
+    wanted = [int(one) for one in given.get("at", "").split(",") if one.isdecimal()][:MOST_ROWS]
+    first = _trial(given) * SPAN
+    with _run(given) as run:
+        found = {row.index - first: row for row in run.finished([first + index for index in wanted])}
+    tell = _whole if "whole" in given else _brief
+    return [tell(found[index], first) for index in wanted if index in found]
+
+
+def search(given: Mapping[str, str]) -> dict[str, list[int]]:
+    """The indexes of rows that hold a text: in what went in, what came out, or an error. Case does not count."""
+    text = given.get("text", "").lower()
+    if not text:
+        raise InvalidInput("text: say what to look for")
+    needle, is_ascii = text.encode(), text.isascii()
+    first = _trial(given) * SPAN
+    found: list[int] = []
+    with _run(given) as run:
+        for row in run.every(first):
+            # Packed text is UTF-8: to look at its bytes is much quicker than to unpack it.
+            held = row.outcome.lower()
+            if needle in held or (not is_ascii and text in held.decode("utf-8", "ignore").lower()):
+                found.append(row.index - first)
+    return {"index": found}
+
+
+def beside(given: Mapping[str, str]) -> dict[str, Any]:
+    """Two runs compared; the rows that changed most, from both ends."""
+    with _store() as store:
+        before, after = find(store, given["run"]), find(store, given["other"])
+        found = before.compare(after)
+        changed = found.changed
+        shown = changed if len(changed) <= MOST_PAIRS else changed[: MOST_PAIRS // 2] + changed[-MOST_PAIRS // 2 :]
+        return {
+            **{name: getattr(found, name) for name in found.__struct_fields__ if name != "changed"},
+            "runs": [_told(before.run), _told(after.run)],
+            "changed": [_pair(pair) for pair in shown],
+            "diff": before.diff(after),
+        }
+
+
+def _pair(pair: Pair) -> list[Any]:
+    return [pair.first, pair.second, round(pair.before, 4), round(pair.after, 4)]
+
+
+def _told(run: Run) -> dict[str, Any]:
+    return {
+        "run_id": run.run_id,
+        "kind": run.kind,
+        "program": run.program,
+        "state": run.state,
+        "standing": standing(run),
+        "created": run.created,
+        "score": (run.summary or {}).get("score"),
+        "examples": (run.summary or {}).get("examples"),
+        "metric": run.settings.get("metric"),
+        "by": run.settings.get("by"),
+    }
+
+
+def _brief(row: Finished, first: int) -> dict[str, Any]:
+    told: dict[str, Any] = {"index": row.index - first, "score": row.score, "failed": row.failed}
+    if len(row.outcome) > HEAVY_BYTES:
+        return {**told, "output": f"{len(row.outcome) / (1 << 20):.0f} MiB; open the row to see its beginning"}
+    kept = to_kept(row, first)
+    error = error_line(kept)
+    asked, wanted, came = split(kept.example, kept.prediction)
+    return {
+        **told,
+        "input": line_of(_isolated(asked), CELL),
+        "wanted": line_of(_isolated(wanted), CELL),
+        "output": line_of(_isolated(came), CELL),
+        "error": None if error is None else error[:CELL],
+        "node": kept.node,
+        "seconds": round(kept.seconds, 3),
+    }
+
+
+def _isolated(fields: Any) -> Any:
+    """Fields that stand in one line: marks of direction in one must not turn round the next, nor its name."""
+    if not isinstance(fields, Mapping) or len(fields) < 2:
+        return fields
+    return {
+        name: f"\u2068{_ISOLATES.sub('', value)}\u2069" if isinstance(value, str) and _TURNS.search(value) else value
+        for name, value in fields.items()
+    }
+
+
+def _whole(row: Finished, first: int) -> dict[str, Any]:
+    kept: KeptRow = to_kept(row, first)
+    error, account = kept.error, kept.account or Account()
+    return {
+        "index": kept.index,
+        "score": kept.score,
+        "failed": row.failed,
+        "input": _cut(kept.example, WHOLE),
+        "output": _cut(kept.prediction, WHOLE),
+        "error": error and {"said": error_line(kept), "traceback": error.traceback[:WHOLE]},
+        "node": kept.node,
+        "seconds": kept.seconds,
+        "at": kept.at,
+        "models": [_asked(use) for use in account.uses],
+        "steps": [[one.name, one.inputs, one.outputs] for one in account.steps],
+    }
+
+
+def _cut(value: Any, most: int) -> Any:
+    """The value in JSON's types if its text is short enough; else the beginning of that text."""
+    told = plain(value)
+    text = to_json(told)
+    if len(text) <= most:
+        return told
+    return text[:most].decode("utf-8", "ignore") + f"… (the first {most >> 10} KiB of {len(text) >> 10})"
+
+
+def _asked(use: Use) -> dict[str, Any]:
+    told = asdict(use)
+    del told["priced"], told["money"]
+    return {**told, "cost_usd": cost_of(use)}
+
+
+@contextmanager
+def _store() -> Iterator[Runs]:
+    store = open_runs(default_url())
+    try:
+        yield store
+    finally:
+        store.close()
+
+
+@contextmanager
+def _run(given: Mapping[str, str]) -> Iterator[KeptRun]:
+    with _store() as store:
+        yield find(store, given["run"])
+
+
+def _trial(given: Mapping[str, str]) -> int:
+    return _number(given, "trial", 0, 0, 1_000_000)
+
+
+def _number(given: Mapping[str, str], name: str, default: int, least: int, most: int) -> int:
+    text = given.get(name, str(default))
+    if not text.isdecimal() or not least <= int(text) <= most:
+        raise InvalidInput(f"{name}: must be a whole number from {least} to {most}, not {text[:40]!r}")
+    return int(text)

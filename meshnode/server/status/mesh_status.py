@@ -1,0 +1,307 @@
+"""The whole mesh as one node sees it, kept up to date only while somebody looks.
+
+    members, variables   pushed by the facade as they change
+    nodes                each member's Glance, asked for over telemetry, a hundred a second in turn: of a smaller mesh,
+                         each once a second; gone once it is dead, has left, or is silent
+
+The picture is a set of sections, each encoded once when it changed. A viewer holds only the names of the sections it
+has not sent yet: a slow one skips what became old meanwhile, and costs no memory.
+
+    hello           which node this is, and what the page may do
+    members         all members
+    moves           what became of members lately, oldest first
+    variables       the mesh's variables
+    changes         the latest changes of variables, oldest first
+    sessions        those that live, the newest first
+    rounds          the last rounds of demo selection: who has spoken, the votes, the certificate
+    models          each endpoint of a model: who offers it, and how it does there; once there is one
+    node:ID         that member's Glance; null once it is gone
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import deque
+from collections.abc import Callable, Coroutine
+from functools import partial
+from typing import Any
+
+import msgspec
+import structlog
+
+from consensus.machines.rounds import RoundChange
+from consensus.machines.sessions import SessionChange
+from meshnode.errors import MeshError
+from meshnode.mesh import Member
+from meshnode.models.advertisements import Offer
+from meshnode.optimisation.demos import RoundProgress
+from meshnode.optimisation.demos.select import Recent
+from meshnode.server.node_protocol import Served
+from meshnode.server.responses import to_json
+from meshnode.server.status.member_history import Moves
+from meshnode.server.status.node_status import Look, glancer
+from meshnode.server.status.sessions_and_rounds import Rounds, describe_sessions
+from meshnode.state.variables import Watch
+
+LOOK_EVERY_S = 1.0
+LOOK_TIMEOUT_S = 2.0
+SILENT = 2  # looks in a row without an answer: telemetry loses one now and then
+LOOKS_AT_ONCE = 32
+MOST_LOOKS = 100  # begun in each LOOK_EVERY_S
+COALESCE_S = 0.05  # members and variables often change in bursts
+MEMBERS_A_S = 1_000  # described anew: all of them are, whichever changed, and the more, the more often one changes
+KEPT_CHANGES = 50
+MAX_VARIABLES = 500
+MAX_ENDPOINTS = 500
+MAX_VIEWERS = 64
+
+log = structlog.get_logger("meshnode.picture")
+
+
+class Viewer:
+    """Somebody who looks. `take` gives what changed since the last time; the first time everything."""
+
+    def __init__(self, picture: Picture) -> None:
+        self._picture = picture
+        self._stale: dict[str, None] = dict.fromkeys(picture.sections)  # in order
+        self._wake = asyncio.Event()
+        self._wake.set()
+
+    def note(self, section: str) -> None:
+        """A section changed."""
+        self._stale[section] = None
+        self._wake.set()
+
+    async def changed(self, timeout_s: float) -> bool:
+        """Wait until there is something to take; False after `timeout_s`."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await self._wake.wait()
+        return self._wake.is_set()
+
+    def take(self) -> bytes:
+        """The sections that changed, as they are now: one JSON object."""
+        stale, self._stale = self._stale, {}
+        self._wake.clear()
+        sections = self._picture.sections
+        return b"{" + b",".join(to_json(name) + b":" + sections.get(name, b"null") for name in stale) + b"}"
+
+
+class Picture:
+    """Of one node's mesh. `join` and `leave` viewers; with the first it wakes, with the last it sleeps."""
+
+    def __init__(self, node: Served) -> None:
+        self._node = node
+        self._glance = glancer(node)
+        self._viewers: set[Viewer] = set()
+        self._tasks: list[asyncio.Task[None]] = []
+        self._looks: dict[str, asyncio.Task[None]] = {}
+        self._due: deque[str] = deque()  # who is looked at next, in this second
+        self._looked: dict[str, float] = {}  # when each was looked at last, on the loop's clock
+        self._missed: dict[str, int] = {}  # looks without an answer, since the last that had one
+        self._changes: deque[Any] = deque(maxlen=KEPT_CHANGES)
+        self._rounds = Rounds()
+        self._moves = Moves()  # outlives those who look
+        self._stale = asyncio.Event()
+        self._stop_listening: list[Callable[[], None]] = []
+        self.sections: dict[str, bytes] = {}
+
+    def join(self) -> Viewer:
+        """One more viewer. Raises MeshError if there are too many."""
+        if len(self._viewers) >= MAX_VIEWERS:
+            raise MeshError(f"{MAX_VIEWERS} viewers look at this node already; look at another")
+        if not self._viewers:
+            self._open()
+        viewer = Viewer(self)
+        self._viewers.add(viewer)
+        return viewer
+
+    async def leave(self, viewer: Viewer) -> None:
+        """One viewer less."""
+        self._viewers.discard(viewer)
+        if not self._viewers:
+            for stop in self._stop_listening:
+                stop()
+            self._stop_listening.clear()
+            tasks = [*self._tasks, *self._looks.values()]
+            self._tasks.clear()
+            self._looks.clear()
+            self._due.clear()
+            for task in tasks:
+                task.cancel()
+            if tasks:
+                await asyncio.wait(tasks)
+
+    def _open(self) -> None:
+        self.sections.clear()
+        self._changes.clear()
+        self._put("hello", self._hello())
+        self._put_members(late=True)
+        # From version 0: what the histories still hold comes first, so the page begins with the latest changes.
+        watch = self._node.variables.watch(after=0)
+        self._changes.extend(watch.take())
+        self._put_variables()
+        self._put_shared()
+        self._put_models()
+        self._stale.set()
+        self._put(f"node:{self._node.ready['node_id']}", self._glance())
+        mesh = self._node.mesh
+        kept_in = {id(state): state for state in (mesh.state, self._node.variables.state)}
+        listening = [state.listen(self._note) for state in kept_in.values()]
+        self._stop_listening = [*listening, mesh.subscribe(RoundProgress, self._hear)]
+        loop = asyncio.get_running_loop()
+        works: list[Coroutine[Any, Any, None]] = [
+            self._look(),
+            self._follow_members(),
+            self._follow_variables(watch),
+            self._follow_shared(),
+        ]
+        self._tasks = [loop.create_task(work, name="picture") for work in works]
+        for task in self._tasks:
+            task.add_done_callback(_tell_failure)
+
+    def _hello(self) -> dict[str, Any]:
+        ready = self._node.ready
+        edits = bool(getattr(self._node.config, "page_edits", False))
+        return {name: ready[name] for name in ("name", "node_id", "mesh_id")} | {"edits": edits}
+
+    def _put(self, section: str, value: Any) -> None:
+        encoded = to_json(value)
+        if self.sections.get(section) != encoded:
+            self.sections[section] = encoded
+            self._tell(section)
+
+    def _drop(self, section: str) -> None:
+        if self.sections.pop(section, None) is not None:
+            self._tell(section)
+
+    def _tell(self, section: str) -> None:
+        for viewer in self._viewers:
+            viewer.note(section)
+
+    def _put_members(self, *, late: bool = False) -> list[Member]:
+        members = self._node.members()
+        self._moves.see(members, late=late)
+        self._put("members", [_describe(member) for member in members])
+        self._put("moves", self._moves.describe())
+        return members
+
+    def _put_variables(self) -> None:
+        self._put("variables", self._node.variables.describe()[:MAX_VARIABLES])
+        self._put("changes", list(self._changes))
+
+    def _put_shared(self) -> None:
+        self._put("sessions", describe_sessions(self._node.variables.state.machine))
+        self._put("rounds", self._rounds.describe(self._node.mesh.state.machine))
+
+    def _put_models(self) -> None:
+        offers = self._node.models.offers()[:MAX_ENDPOINTS]
+        if offers or "models" in self.sections:
+            self._put("models", [_offered(*one) for one in offers])
+
+    # What it follows.
+
+    def _note(self, changes: list[Any]) -> None:
+        if not changes or any(isinstance(change, SessionChange | RoundChange) for change in changes):
+            self._stale.set()
+
+    def _hear(self, peer: str, told: RoundProgress) -> None:
+        self._rounds.hear(peer, told)
+        self._stale.set()
+
+    async def _follow_shared(self) -> None:
+        while True:
+            await self._stale.wait()
+            await asyncio.sleep(COALESCE_S)
+            self._stale.clear()
+            own = self._node.mesh.me.node_id
+            with contextlib.suppress(MeshError):  # what it tells others of its rounds does not come back to itself
+                for told in await self._node.mesh.request(own, Recent(), timeout_s=LOOK_TIMEOUT_S):
+                    self._rounds.hear(own, told)
+            self._put_shared()
+
+    async def _follow_members(self) -> None:
+        while True:
+            watch = self._node.mesh.watch()  # a new one: what changed before is all in the members
+            members = self._put_members()
+            await anext(watch)
+            await asyncio.sleep(max(COALESCE_S, len(members) / MEMBERS_A_S))
+
+    async def _follow_variables(self, watch: Watch) -> None:
+        try:
+            async for change in watch:
+                self._changes.append(change)
+                await asyncio.sleep(COALESCE_S)
+                self._changes.extend(watch.take())
+                self._put_variables()
+        finally:
+            watch.close()
+
+    async def _look(self) -> None:
+        while True:
+            members = self._put_members()
+            own = self._node.ready["node_id"]
+            there = {one.node_id for one in members if one.state in ("alive", "suspect")} - {own}
+            known = {f"node:{node_id}" for node_id in (own, *there)}
+            for section in [name for name in self.sections if name.startswith("node:") and name not in known]:
+                self._drop(section)
+            self._put(f"node:{own}", self._glance())
+            self._put_shared()
+            self._put_models()
+            self._missed = {node_id: count for node_id, count in self._missed.items() if node_id in there}
+            self._looked = {node_id: self._looked.get(node_id, 0.0) for node_id in there}
+            self._due = deque(sorted(there - self._looks.keys(), key=self._looked.__getitem__)[:MOST_LOOKS])
+            self._start_looks()
+            await asyncio.sleep(LOOK_EVERY_S)
+
+    def _start_looks(self) -> None:
+        while self._due and len(self._looks) < LOOKS_AT_ONCE:
+            node_id = self._due.popleft()
+            loop = asyncio.get_running_loop()
+            self._looked[node_id] = loop.time()
+            task = loop.create_task(self._look_at(node_id), name="look")
+            self._looks[node_id] = task
+            task.add_done_callback(partial(self._looked_at, node_id))
+
+    def _looked_at(self, node_id: str, _: asyncio.Task[None]) -> None:
+        self._looks.pop(node_id, None)
+        self._start_looks()
+
+    async def _look_at(self, node_id: str) -> None:
+        try:
+            glance = await self._node.mesh.request(node_id, Look(), timeout_s=LOOK_TIMEOUT_S)
+        except MeshError:
+            self._missed[node_id] = missed = self._missed.get(node_id, 0) + 1
+            if missed >= SILENT:
+                self._drop(f"node:{node_id}")
+        else:
+            self._missed.pop(node_id, None)
+            self._put(f"node:{node_id}", glance)
+
+
+def _describe(member: Member) -> dict[str, Any]:
+    return {
+        "name": member.name,
+        "node_id": member.node_id,
+        "state": member.state,
+        "address": member.address,
+        "role": member.role,
+        "tags": dict(member.tags),
+        "programs": sorted(member.programs),
+        "slots": member.slots,
+        "busy": member.busy,
+        "release": member.release,
+        "app": member.app,
+    }
+
+
+def _offered(node_id: str, offer: Offer) -> dict[str, Any]:
+    told = msgspec.structs.asdict(offer)
+    del told["version"], told["hedge"]
+    return {"node_id": node_id, **told}
+
+
+def _tell_failure(task: asyncio.Task[None]) -> None:
+    if not task.cancelled() and (error := task.exception()) is not None:
+        log.error("the live picture stands still", error=repr(error), exc_info=error)

@@ -1,0 +1,110 @@
+"""What a node answers other nodes while somebody looks at the mesh there: how it does, and the spans that end here.
+
+It is asked by their pages and `meshnode tap`. An own file, for it is there from a node's start, and its HTTP server is
+not.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import deque
+from collections.abc import AsyncGenerator, Callable
+from typing import Any, ClassVar
+
+import msgspec
+
+from meshnode.core.tracing import Span
+from meshnode.errors import InvalidInput
+from meshnode.mesh import ChannelName, Request
+from meshnode.server.node_protocol import Served
+from meshnode.server.status.node_status import Look, glancer
+
+WAITING = 1000  # spans that may wait for a slow reader
+BATCH_S = 0.1
+BEAT_S = 5.0
+MAX_FILTER = 256
+
+
+class Batch(msgspec.Struct, frozen=True):
+    """Spans that ended lately, and how many there was no room for."""
+
+    spans: list[Span]
+    dropped: int = 0
+
+
+class Tap(Request[Batch], array_like=True, frozen=True):
+    """Stream your spans that fit this filter."""
+
+    command: ClassVar[str] = "mesh.observe.tap"
+    channel: ClassVar[ChannelName] = "telemetry"
+    reply: ClassVar[Any] = Batch
+
+    filter: str = ""
+
+
+def matcher(text: str) -> Callable[[Span], bool]:
+    """A test of spans: each word of `text` must occur in the name, node, trace, error or `key=value`.
+
+    `slow>0.1` keeps spans of more than so many seconds, `error` those that failed. Raises InvalidInput.
+    """
+    if len(text) > MAX_FILTER:
+        raise InvalidInput(f"filter: at most {MAX_FILTER} characters")
+    words, slow, failed = [], 0.0, False
+    for word in text.lower().split():
+        if word == "error":
+            failed = True
+        elif word.startswith("slow>"):
+            try:
+                slow = float(word[5:])
+            except ValueError:
+                raise InvalidInput(f"filter {word!r}: write seconds, as in slow>0.1") from None
+        else:
+            words.append(word)
+
+    def fits(span: Span) -> bool:
+        if span.seconds < slow or (failed and not span.error):
+            return False
+        said = " ".join(
+            (span.name, span.node, span.trace, span.error, *(f"{k}={v}" for k, v in span.attributes.items()))
+        )
+        return all(word in said.lower() for word in words)
+
+    return fits
+
+
+def answer_viewers(node: Served) -> None:
+    """Answer other nodes that look, whether or not somebody looks here."""
+    glance = glancer(node)
+    node.mesh.serve(Look, lambda _message, _caller: glance())
+    node.mesh.serve(Tap, lambda message, _caller: own_spans(node, matcher(message.filter)))
+
+
+async def own_spans(node: Served, fits: Callable[[Span], bool]) -> AsyncGenerator[Batch, None]:
+    """What this node does from now on, as far as it fits, without end."""
+    waiting: deque[Span] = deque()
+    dropped = 0
+    came = asyncio.Event()
+
+    def take(span: Span) -> None:
+        nonlocal dropped
+        if fits(span):
+            if len(waiting) < WAITING:
+                waiting.append(span)
+            else:
+                dropped += 1
+            came.set()
+
+    stop = node.spans.listen(take) if node.spans is not None else lambda: None
+    try:
+        while True:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(BEAT_S):
+                    await came.wait()
+            came.clear()
+            batch, dropped_now, dropped = list(waiting), dropped, 0
+            waiting.clear()
+            yield Batch(batch, dropped_now)  # an empty one now and then notices that the reader is gone
+            await asyncio.sleep(BATCH_S)
+    finally:
+        stop()

@@ -1,0 +1,118 @@
+"""Variables in this process: for tests, and for scripts without a node. Gone with the process."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from bisect import bisect_right
+from collections.abc import Sequence
+
+from meshnode.state.backends.log_protocol import Entry, Page, Parted, Place, Whole, mark_after
+
+WAIT_S = 5.0
+PAGE = 1000
+
+_named: dict[str, MemoryLog] = {}  # those that somebody has open
+_naming = threading.Lock()
+
+
+class MemoryLog:
+    """Implements `meshnode.state.backends.log_protocol.Log`. Safe to use from several threads, each with a loop of its
+    own.
+    """
+
+    name = "this process"
+
+    def __init__(self, key: str = "") -> None:
+        self._key = key  # in `_named`, if it is there
+        self._users = 0
+        self._lock = threading.Lock()
+        self._whole: Whole | None = None
+        self._entries: list[Entry] = []  # since the snapshot
+        self._waiting: list[tuple[asyncio.AbstractEventLoop, asyncio.Event]] = []
+
+    async def exchange(self, at: Place, entries: Sequence[bytes], *, above: int = 0) -> Page:
+        """Append, and tell what follows `at`."""
+        with self._lock:
+            whole = self._whole
+            if whole is None or not self._knows(at):
+                raise Parted
+            first = max(self._newest(whole).index, above) + 1
+            for data in entries:
+                newest = self._newest(whole)
+                place = Place(max(newest.index, above) + 1, mark_after(newest.mark, data))
+                self._entries.append(Entry(place, data))
+            begin = bisect_right(self._entries, at.index, key=_index)
+            page = Page(self._entries[begin : begin + PAGE], self._newest(whole).index, first, whole.at.index)
+            woken, self._waiting = (self._waiting, []) if entries else ([], self._waiting)
+        for loop, event in woken:
+            if not loop.is_closed():
+                loop.call_soon_threadsafe(event.set)
+        return page
+
+    async def load(self) -> Whole | None:
+        """All there is."""
+        with self._lock:
+            return None if self._whole is None else self._whole._replace(newest=self._newest(self._whole))
+
+    async def keep(self, at: Place, snapshot: bytes) -> None:
+        """Let a snapshot stand for what is old."""
+        with self._lock:
+            whole = self._whole
+            if whole is not None and at.index > whole.at.index and self._knows(at):
+                self._whole = whole._replace(at=at, snapshot=snapshot)
+                self._entries = [entry for entry in self._entries if entry.at.index > at.index]
+
+    async def begin(self, instead_of: Place | None, whole: Whole) -> bool:
+        """Begin, or begin anew."""
+        with self._lock:
+            newest = None if self._whole is None else self._newest(self._whole)
+            if newest != instead_of:
+                return False
+            self._whole, self._entries = whole, []
+            return True
+
+    async def wait(self, index: int) -> int:
+        """Until there is more."""
+        event = asyncio.Event()
+        with self._lock:
+            if self._whole is not None and (newest := self._newest(self._whole).index) > index:
+                return newest
+            self._waiting.append((asyncio.get_running_loop(), event))
+        try:
+            async with asyncio.timeout(WAIT_S):
+                await event.wait()
+            return index + 1
+        except TimeoutError:
+            return 0
+        finally:
+            with self._lock:
+                self._waiting = [one for one in self._waiting if one[1] is not event]
+
+    async def close(self) -> None:
+        """The last who closes it takes it away."""
+        with _naming:
+            self._users -= 1
+            if not self._users and self._key:
+                del _named[self._key]
+
+    def _newest(self, whole: Whole) -> Place:
+        return self._entries[-1].at if self._entries else whole.at
+
+    def _knows(self, at: Place) -> bool:
+        if self._whole is not None and at == self._whole.at:
+            return True
+        found = bisect_right(self._entries, at.index, key=_index) - 1
+        return found >= 0 and self._entries[found].at == at
+
+
+def _index(entry: Entry) -> int:
+    return entry.at.index
+
+
+def memory_log(name: str) -> MemoryLog:
+    """The log of that name, shared by all who have it open; without a name, one of its own."""
+    with _naming:
+        log = _named.setdefault(name, MemoryLog(name)) if name else MemoryLog()
+        log._users += 1
+        return log

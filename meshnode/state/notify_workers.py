@@ -1,0 +1,85 @@
+"""Tells those who run programs what the mesh's variables are, whenever one was changed."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from consensus.machines.variables import Change
+from meshnode.errors import NoLeader, Unreachable
+from meshnode.mesh import State
+
+PUSH_AFTER_S = 0.01
+#: How long a run waits for what its caller has written; where the mesh is in two, that may not come.
+REACH_S = 2.0
+
+
+class Pushing:
+    """Calls `push` with what `read` gives, now and soon after each change, until `stop`.
+
+    Many writes in a row are one push: programs need the newest values, not each.
+    """
+
+    def __init__(
+        self, state: State, read: Callable[[], Mapping[str, Any]], push: Callable[[Mapping[str, Any]], None]
+    ) -> None:
+        self._state = state
+        self._read = read
+        self._push = push
+        self._loop = asyncio.get_running_loop()
+        self._due: asyncio.TimerHandle | None = None
+        self._given_up = 0  # what stands up to here in the log was waited for in vain
+        self._has_values = False
+        self._is_catching_up = not state.freshness.is_synced
+        self._stop_listening = state.listen(self._note)
+        self._push_now()
+
+    async def prepare(self, after: int = 0, *, is_required: bool) -> None:
+        """Push the values that a run must see, including the caller's writes up to log index `after`.
+
+        is_required: raise Unreachable if the values are unknown, so that another node gets the run. Otherwise the run
+        starts, and fails only if it reads a variable.
+        """
+        freshness = self._state.freshness
+        if not (freshness.is_synced and self._has_values):
+            await freshness.wait()
+            if freshness.is_known:
+                if not self._has_values:
+                    self._has_values = True
+                    self._push_now()
+            elif is_required:
+                raise Unreachable(str(freshness.error()))
+        if after or self._is_catching_up:
+            await self.reach(after)
+            self._is_catching_up = not freshness.is_synced
+
+    async def reach(self, index: int) -> None:
+        """Return once what stands at `index` is pushed, or won't come soon."""
+        if self._given_up < index > self._state.machine.index:
+            try:
+                await self._state.reach(index, REACH_S)
+            except NoLeader:
+                self._given_up = index
+        if self._due is not None:
+            self._push_now()
+
+    def _push_now(self) -> None:
+        from meshnode.state.variable_declarations import UNKNOWN_STATE  # an idle node without an app does not load it
+
+        if self._due is not None:
+            self._due.cancel()
+        self._due = None
+        # Stale values are pushed only once a run has waited for current ones.
+        self._has_values = self._has_values or self._state.freshness.is_synced
+        self._push(self._read() if self._has_values else {UNKNOWN_STATE: str(self._state.freshness.error())})
+
+    def _note(self, changes: list[Any]) -> None:
+        if self._due is None and (not changes or any(isinstance(change, Change) for change in changes)):
+            self._due = self._loop.call_later(PUSH_AFTER_S, self._push_now)
+
+    def stop(self) -> None:
+        """Push no more."""
+        self._stop_listening()
+        if self._due is not None:
+            self._due.cancel()

@@ -1,0 +1,216 @@
+"""What a node has applied lately, for those without a log of their own: so leaders serve voters, and replicas the rest.
+
+A feed keeps the newest commands in memory. Who follows from further back first gets a snapshot of the machine.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from itertools import islice
+
+import msgspec
+
+from consensus.machines.composite import Machine
+from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.state.replication.messages import Part, Reached, Stretch
+
+KEPT = 20_000  # entries
+KEPT_BYTES = 8 << 20
+#: Commands that come one by one are kept in groups of so many: what holds a small one alone takes more than itself.
+GROUPED = 64
+GROUPED_BYTES = 16 << 10
+COMMANDS_A_PART = 1024
+PART_BYTES = 256 << 10
+SNAPSHOT_PART_BYTES = 64 << 10
+BEAT_S = 1.0
+PAUSE_S = 0.003  # between two parts with commands: while much is written, one carries what several writes brought
+OWN_PAUSE_S = 0.025  # the same for who writes itself, and so has most of it before
+
+_decode_reached = msgspec.msgpack.Decoder(Reached).decode
+
+
+class _Follower:
+    """How far who follows has come by itself, and when it last said so."""
+
+    __slots__ = ("index", "told_at")
+
+    def __init__(self) -> None:
+        self.index = 0
+        self.told_at = -math.inf
+
+
+class Feed:
+    """What a node has applied lately, for those who follow it. `leader()` says whom it follows itself."""
+
+    def __init__(
+        self, machine: Machine, leader: Callable[[], str | None], is_known: Callable[[], bool] = lambda: False
+    ) -> None:
+        self._is_known = is_known
+        self._machine = machine
+        self._leader = leader
+        #: Nobody follows a client: it keeps no commands, of which others keep up to KEPT_BYTES.
+        self.is_followed = True
+        self._recent: deque[Stretch] = deque()
+        self._kept = self._kept_bytes = self._newest_bytes = 0  # the last: of the newest in `_recent`
+        # Commands after this index are all in `_recent`.
+        self._complete_after = machine.index
+        self.applied_index = machine.index
+        self._news: set[asyncio.Event] = set()
+        self._pausing: set[asyncio.Event] = set()
+        self._followers: dict[tuple[str, int], _Follower] = {}
+
+    def add(self, applied_index: int, stretches: list[Stretch]) -> None:
+        """More was applied."""
+        self.applied_index = max(self.applied_index, applied_index)
+        if not self.is_followed:
+            self._complete_after = self.applied_index
+            return
+        for first_index, commands in stretches:
+            size = sum(map(len, commands))
+            self._kept += len(commands)
+            self._kept_bytes += size
+            if self._goes_on(first_index, len(commands), size):
+                self._recent[-1][1].extend(commands)
+                self._newest_bytes += size
+            else:
+                self._recent.append((first_index, list(commands)))  # a list of its own, to be extended
+                self._newest_bytes = size
+            while self._kept - len(self._recent[0][1]) >= KEPT or (
+                self._kept_bytes > KEPT_BYTES and len(self._recent) > 1
+            ):
+                first, oldest = self._recent.popleft()
+                self._kept -= len(oldest)
+                self._kept_bytes -= sum(map(len, oldest))
+                self._complete_after = first + len(oldest) - 1
+        if self._news:
+            self.wake()
+
+    def _goes_on(self, first_index: int, count: int, size: int) -> bool:
+        """Whether these commands follow on the newest group, and it has room for them."""
+        if not self._recent or self._newest_bytes + size > GROUPED_BYTES:
+            return False
+        first, commands = self._recent[-1]
+        return first + len(commands) == first_index and len(commands) + count <= GROUPED
+
+    def jumped(self) -> None:
+        """The machine was restored from a snapshot: the commands before are not known."""
+        self._recent.clear()
+        self._kept = self._kept_bytes = 0
+        self._complete_after = self._machine.index
+        self.applied_index = max(self.applied_index, self._machine.index)
+        self.wake()
+
+    def wake(self) -> None:
+        """Let the streams look again."""
+        for event in self._news:
+            event.set()
+
+    def hurry(self) -> None:
+        """Let the streams bring what there is without a pause: somebody waits for it."""
+        for event in self._pausing:
+            event.set()
+
+    async def _pause(self, seconds: float) -> None:
+        event = asyncio.Event()
+        self._pausing.add(event)
+        timer = asyncio.get_running_loop().call_later(seconds, event.set)
+        try:
+            await event.wait()
+        finally:
+            timer.cancel()
+            self._pausing.discard(event)
+
+    def reached(self, peer: str, raw: bytes) -> None:
+        """Who follows says how far it has come by itself."""
+        with contextlib.suppress(*UNDECODABLE):
+            message = _decode_reached(raw)
+            follower = self._followers.get((peer, message.number))
+            if follower is not None:
+                follower.index = max(follower.index, message.index)
+                follower.told_at = asyncio.get_running_loop().time()
+
+    async def stream(
+        self, index: int, follower: tuple[str, int] = ("", 0), reads: int | None = None
+    ) -> AsyncIterator[Part]:
+        """Everything after `index`, as it comes, without end, for (node, the number it gave this stream).
+
+        What that one says it has by itself is left out, and as long as it says so, the rest has time. reads: the newest
+        format of the machine that it understands.
+        """
+        news = asyncio.Event()
+        self._news.add(news)
+        itself = self._followers[follower] = _Follower()
+        told_leader: str | None = None
+        clock, told_at = asyncio.get_running_loop().time, -math.inf
+        try:
+            while True:
+                news.clear()
+                leader = self._leader()
+                index = max(index, min(itself.index, self.applied_index))
+                if index < self._complete_after:
+                    index, told_leader = self.applied_index, leader
+                    for part in _parts(self._machine.snapshot(reads=reads), index, leader):
+                        yield part
+                elif self.applied_index > index or leader != told_leader:
+                    is_ahead = clock() - itself.told_at < 2 * OWN_PAUSE_S
+                    pause = told_at + (OWN_PAUSE_S if is_ahead else PAUSE_S) - clock()
+                    if pause > 0 and self.applied_index - index < COMMANDS_A_PART:
+                        await self._pause(pause)
+                        index = max(index, min(itself.index, self.applied_index))
+                        if index < self._complete_after:
+                            continue
+                    told_at = clock()
+                    stretches, end = self._after(index)
+                    index, told_leader = end, leader
+                    yield Part(index, leader, stretches=stretches, is_complete=self._is_complete(index))
+                else:
+                    try:
+                        async with asyncio.timeout(BEAT_S):
+                            await news.wait()
+                    except TimeoutError:
+                        yield Part(index, leader, is_complete=self._is_complete(index))
+        finally:
+            self._news.discard(news)
+            if self._followers.get(follower) is itself:
+                del self._followers[follower]
+
+    def _is_complete(self, index: int) -> bool:
+        return index >= self.applied_index and self._is_known()
+
+    def _after(self, index: int) -> tuple[list[Stretch], int]:
+        """The next commands for one part, and up to where it tells all."""
+        groups = []
+        for group in reversed(self._recent):
+            if group[0] + len(group[1]) - 1 <= index:
+                break
+            groups.append(group)
+        found: list[Stretch] = []
+        room, room_bytes = COMMANDS_A_PART, PART_BYTES
+        for first, commands in reversed(groups):
+            begin = max(0, index + 1 - first)
+            end = min(len(commands), begin + room)
+            size = sum(map(len, islice(commands, begin, end)))
+            while size > room_bytes and (end - begin > 1 or (found and end > begin)):
+                end -= 1
+                size -= len(commands[end])
+            if end > begin:
+                found.append((first + begin, commands[begin:end]))
+            if end < len(commands):
+                return found, first + end - 1
+            room -= end - begin
+            room_bytes -= size
+        return found, self.applied_index
+
+
+def _parts(chunks: Iterable[bytes], index: int, leader: str | None) -> Iterator[Part]:
+    waiting = bytearray()
+    for chunk in chunks:
+        waiting += chunk
+        while len(waiting) >= SNAPSHOT_PART_BYTES:
+            yield Part(index, leader, bytes(waiting[:SNAPSHOT_PART_BYTES]))
+            del waiting[:SNAPSHOT_PART_BYTES]
+    yield Part(index, leader, bytes(waiting), done=True)

@@ -1,0 +1,233 @@
+"""Linearizable reads: learn an index that was committed when the read began, then wait until it is applied here.
+
+Reads share rounds. One that begins while a round is under way waits for the next, which begins when that ends. Where
+many read, there are two rounds by turns, so that the reads of one are answered while the question of the other is on
+its way. A question is always younger than the reads it answers.
+
+The question goes to the leader by the way that writes take: that takes a third of the time of a request. Who does not
+know such questions, or can't tell, is asked by a `messages.Barrier`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
+from typing import TypeAlias
+
+import msgspec
+import structlog
+
+from meshnode.errors import Closed, MeshError, NoLeader
+from meshnode.state.replication.messages import SUBMIT, Submit, Submitted
+
+log = structlog.get_logger("meshnode.reading")
+
+PAUSE_S = 0.02
+ROUNDS = 2  # under way at once
+FEW = 16  # reads are not worth a round of their own beside another
+AGAIN_S = 10.0  # who could not tell is asked by requests for so long
+SWEEP_S = 0.025  # a read fails at most so long after its time is up
+
+#: Somebody waits to read until then, on the loop's clock. A tuple, for there are a hundred thousand a second.
+Read: TypeAlias = tuple[float, asyncio.Future[None]]
+
+
+_encode = msgspec.msgpack.Encoder().encode
+
+
+class Questions:
+    """Asks peers from which index on a read is linearizable. tell(peer, command, body): whether it left."""
+
+    def __init__(self, tell: Callable[[str, str, bytes], bool]) -> None:
+        self._tell = tell
+        self._number = 0  # theirs fall, those of writes rise
+        self._waiting: dict[int, tuple[str, asyncio.Future[int]]] = {}
+        self._unable: dict[str, float] = {}  # who could not tell, and until when not to ask
+
+    def ask(self, peer: str) -> asyncio.Future[int] | None:
+        """Ask at once. The index, or 0 if that one can't tell; None: it is of no use to ask. Cancel it when it takes
+        too long."""
+        loop = asyncio.get_running_loop()
+        if self._unable and self._unable.get(peer, 0.0) > loop.time():
+            return None
+        self._number = number = self._number - 1
+        future: asyncio.Future[int] = loop.create_future()
+        future.add_done_callback(partial(self._forget, number))
+        self._waiting[number] = (peer, future)
+        if not self._tell(peer, SUBMIT, _encode(Submit(number, []))):
+            future.set_result(0)
+        return future
+
+    def answered(self, source: str, answer: Submitted) -> None:
+        """An answer came that belongs to no write."""
+        peer, future = self._waiting.get(answer.number, ("", None))
+        if future is not None and peer == source and not future.done():
+            future.set_result(answer.first_index)
+
+    def lost(self, peer: str) -> None:
+        """What was asked of a peer, or its answer, may be lost."""
+        for asked, future in self._waiting.values():
+            if asked == peer and not future.done():
+                future.set_result(0)
+
+    def _forget(self, number: int, future: asyncio.Future[int]) -> None:
+        peer, _ = self._waiting.pop(number)
+        if future.cancelled() or not future.result():
+            now = asyncio.get_running_loop().time()
+            self._unable = {each: end for each, end in self._unable.items() if end > now} | {peer: now + AGAIN_S}
+
+
+class Barriers:
+    """ask(): ask, at once if that can be; the index, None if nobody could tell now. applied(): up to where this node's
+    machine has come."""
+
+    def __init__(self, *, ask: Callable[[], Awaitable[int | None]], applied: Callable[[], int]) -> None:
+        self._ask = ask
+        self._applied = applied
+        self._coming: list[Read] = []
+        self._rounds: dict[asyncio.Task[None], list[Read]] = {}  # under way
+        self._is_due = False  # one begins at the end of this turn of the loop
+        self._part = FEW  # so many reads begin a round beside another: their share of all
+        self._reached: deque[tuple[int, list[Read]]] = deque()  # wait to be applied; indexes never fall
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._sweeping: asyncio.TimerHandle | None = None
+        self._is_closed = False
+
+    def wait(self, timeout_s: float) -> asyncio.Future[None]:
+        """Done once the machine shows all that was acknowledged before this call. Fails with NoLeader, Closed."""
+        loop = self._loop
+        if loop is None:
+            loop = self._loop = asyncio.get_running_loop()
+        future: asyncio.Future[None] = loop.create_future()
+        if self._is_closed:
+            future.set_exception(Closed("the node is stopping"))
+            return future
+        self._coming.append((loop.time() + timeout_s, future))
+        if len(self._coming) >= self._part:
+            if len(self._rounds) < ROUNDS:
+                self._begin()
+        elif not self._rounds and not self._is_due:
+            self._is_due = True
+            loop.call_soon(self._begin_due)
+        if self._sweeping is None:
+            self._sweeping = loop.call_later(SWEEP_S, self._sweep)
+        return future
+
+    def reach(self, index: int, timeout_s: float) -> asyncio.Future[None]:
+        """Done once the machine holds what stands at `index`. Fails with NoLeader, Closed."""
+        loop = asyncio.get_running_loop()
+        future: asyncio.Future[None] = loop.create_future()
+        if self._is_closed:
+            future.set_exception(Closed("the node is stopping"))
+            return future
+        self._learned(index, [(loop.time() + timeout_s, future)])
+        if self._sweeping is None:
+            self._sweeping = loop.call_later(SWEEP_S, self._sweep)
+        return future
+
+    def moved(self) -> None:
+        """More was applied."""
+        if not self._reached:
+            return
+        index = self._applied()
+        while self._reached and self._reached[0][0] <= index:
+            _settle(self._reached.popleft()[1])
+
+    async def close(self) -> None:
+        """Fail what waits."""
+        self._is_closed = True
+        if self._sweeping is not None:
+            self._sweeping.cancel()
+        for _, future in list(self._waiting()):
+            if not future.done():
+                future.set_exception(Closed("the node is stopping"))
+        for task in self._rounds:
+            task.cancel()
+        if self._rounds:
+            await asyncio.wait(list(self._rounds))
+
+    def _waiting(self) -> Iterable[Read]:
+        yield from self._coming
+        for reads in self._rounds.values():
+            yield from reads
+        for _, reads in self._reached:
+            yield from reads
+
+    def _begin_due(self) -> None:
+        self._is_due = False
+        if self._coming and not self._rounds and not self._is_closed:
+            self._begin()
+
+    def _begin(self) -> None:
+        reads, self._coming = self._coming, []
+        request = self._ask()
+        task = asyncio.get_running_loop().create_task(self._run(reads, request))
+        if asyncio.iscoroutine(request):  # a task that is cancelled before its first step never awaits it
+            task.add_done_callback(lambda _: request.close())
+        self._rounds[task] = reads
+        task.add_done_callback(self._ended)
+
+    async def _run(self, reads: list[Read], asked: Awaitable[int | None]) -> None:
+        while (index := await _answer(asked)) is None:
+            reads[:] = [read for read in reads if not read[1].done()]
+            if not reads:
+                return
+            await asyncio.sleep(PAUSE_S)
+            asked = self._ask()
+        self._learned(index, reads)
+
+    def _ended(self, task: asyncio.Task[None]) -> None:
+        crowd = sum(map(len, self._rounds.values())) + len(self._coming)
+        reads = self._rounds.pop(task)
+        self._part = max(FEW, -(-crowd // ROUNDS))
+        if self._is_closed:
+            return
+        if task.cancelled() or task.exception() is not None:
+            why = "cancelled" if task.cancelled() else repr(task.exception())
+            log.error("a round of reads broke off, asking again", error=why)
+            # What is in no list would wait for ever.
+            self._coming = reads + self._coming
+            if not self._is_due:
+                self._is_due = True
+                task.get_loop().call_later(PAUSE_S, self._begin_due)
+            return
+        if self._coming and (not self._rounds or len(self._coming) >= self._part):
+            self._begin()
+
+    def _learned(self, index: int, reads: list[Read]) -> None:
+        if index <= self._applied() and not self._reached:
+            _settle(reads)
+        else:
+            index = max(index, self._reached[-1][0]) if self._reached else index
+            self._reached.append((index, reads))
+            self.moved()
+
+    def _sweep(self) -> None:
+        """One timer for all: fail those whose time is up."""
+        loop = asyncio.get_running_loop()
+        now, is_waiting = loop.time(), False
+        for deadline, future in list(self._waiting()):
+            if future.done():
+                continue
+            if deadline > now:
+                is_waiting = True
+                continue
+            future.set_exception(
+                NoLeader("no leader confirmed the read in time; retry, or read with consistency='stale'")
+            )
+        self._sweeping = loop.call_later(SWEEP_S, self._sweep) if is_waiting else None
+
+
+async def _answer(asked: Awaitable[int | None]) -> int | None:
+    try:
+        return await asked
+    except (MeshError, TimeoutError):
+        return None
+
+
+def _settle(reads: list[Read]) -> None:
+    for _, future in reads:
+        if not future.done():
+            future.set_result(None)

@@ -1,0 +1,518 @@
+"""One door to the mesh's replicated state: propose, read, watch, status. One per node.
+
+A node that works runs a core; the leader decides which of them learn and vote. Every other node, and every client that
+asks for state, follows the committed stream. Both feed the same kind of machine, so reading and watching are the same.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import structlog
+
+from channels.rng import chance
+from consensus.errors import ConsensusError, Refused
+from consensus.machines.composite import Change, Command, Machine, Result
+from consensus.machines.values import RefusedByRule
+from consensus.raft.configuration import Configuration
+from consensus.raft.state import Stored, founding
+from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.core.node_identity import verify
+from meshnode.core.runtime.task_supervisor import Supervisor
+from meshnode.core.state_freshness import Freshness
+from meshnode.core.tracing import Spans, await_within
+from meshnode.errors import InvalidInput, MeshError, NoLeader, Unreachable
+from meshnode.mesh import Caller, Consistency, Mesh
+from meshnode.state.replication.change_feed import Feed
+from meshnode.state.replication.commands import OwnCommands
+from meshnode.state.replication.feed_follower import Following
+from meshnode.state.replication.linearizable_reads import Barriers, Questions
+from meshnode.state.replication.listeners import Listener, Listeners
+from meshnode.state.replication.messages import (
+    REACHED,
+    SUBMITTED,
+    Barrier,
+    Follow,
+    Locate,
+    Located,
+    Part,
+    Propose,
+    Proposed,
+    Retire,
+    Steer,
+    Stretch,
+    Submit,
+    Submitted,
+)
+from meshnode.state.replication.proposal_outcomes import refused_as
+from meshnode.state.replication.replica import Replica
+from meshnode.state.replication.replica_directory import Keepers
+from meshnode.state.replication.replica_status import Standing
+from meshnode.state.replication.responder import SubmitResponder
+from meshnode.state.replication.restart import HintWriter, replay_committed, sync_when_led
+from meshnode.state.replication.store import MemoryStore, Store, open_disk_store
+from meshnode.state.replication.voter_manager import PLACE_EVERY_S, Placing
+from meshnode.state.replication.write_submission import Submission
+
+log = structlog.get_logger("meshnode.replication")
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode_submit = msgspec.msgpack.Decoder(Submit).decode
+
+
+RETIRE_S = 2.0
+READ_TRY_S = 2.0
+
+
+async def _at_once() -> None:
+    """There is nothing to wait for."""
+
+
+class Replication:
+    """The replicated state as this node has it.
+
+    machine: read it at any time; it changes only between two events of the loop. send(to, command, bytes): a message
+    of Raft, or a write or its answer, to the coordination channel; whether it left. is_linked(peer): whether that
+    channel has a link to it. fail(error): the disk or the core can't go on. data_dir: None keeps all in memory.
+    """
+
+    def __init__(
+        self,
+        mesh: Mesh,
+        *,
+        send: Callable[[str, str, bytes], bool],
+        is_linked: Callable[[str], bool],
+        fail: Callable[[Exception], None],
+        data_dir: Path | None,
+        voters: int,
+    ) -> None:
+        self.machine = Machine(verify=verify)
+        self.written_index = self.written_version = 0
+        self._own = OwnCommands(self._on_wrote)
+        self._mesh = mesh
+        self._send = send
+        self._is_linked = is_linked
+        self._fail = fail
+        self._data_dir = data_dir
+        self._target = voters
+        self._replica: Replica | None = None
+        self._placing: Placing | None = None
+        self._standing: Standing | None = None
+        self._leader_hint: str | None = None
+        self._keepers = Keepers(mesh, heard=self._on_heard, is_linked=is_linked)
+        self._following: Following | None = None
+        self._feed = Feed(self.machine, lambda: self.leader, lambda: self.freshness.is_known)
+        self._listeners = Listeners(self.machine)
+        self._supervisor = Supervisor(lambda name, error: fail(RuntimeError(f"{name}: {error!r}")))
+        self._submission: Submission[Command, Result] = Submission(
+            mesh,
+            self._own,
+            leader=self._who_leads,
+            look=self._look,
+            heard=self._on_heard,
+            propose=self._propose_here,
+            tell=send,
+            applied=self._on_own_applied,
+        )
+        self._questions = Questions(send)
+        self._barriers = Barriers(ask=self._read_index, applied=lambda: self._feed.applied_index)
+        self.freshness = Freshness(self.follow, self._outage)
+        self._hints: HintWriter | None = None
+        self._leader_changed = asyncio.Event()
+        self.spans: Spans | None = None
+
+    # Life.
+
+    async def start(self, mesh_id: str, *, founder: bool, alone: bool = False) -> None:
+        """Open what is kept and run the core. The founder begins as a cluster of one.
+
+        Clients run no core, but for one that began a mesh: it keeps the state until there are nodes. alone: it was
+        started to join nobody, and goes on with what it kept.
+        """
+        me = self._mesh.me
+        has_log = self._data_dir is not None and (self._data_dir / "raft").exists()
+        self._feed.is_followed = me.role != "client" or founder or (alone and has_log)
+        if not self._feed.is_followed:
+            return
+        begin = (lambda: founding(Configuration(voters=(me.node_id,)))) if founder else None
+        store: Store
+        if self._data_dir is None:
+            store = MemoryStore(begin() if begin is not None else Stored())
+        else:
+            store = await open_disk_store(
+                self._data_dir / "raft",
+                mesh_id,
+                me.node_id,
+                founding=begin,
+                others=any(member.node_id != me.node_id and member.role == "node" for member in self._mesh.members()),
+            )
+        self._replica = Replica(
+            me.node_id,
+            self.machine,
+            store,
+            random.Random(chance.getrandbits(64)),
+            send=self._send,
+            applied=self._on_applied,
+            restored=self._on_restored,
+            changed=self._on_changed,
+            failed=self._fail,
+        )
+        if replay_committed(self.machine, store):
+            self.freshness.mark_known()
+        if self._data_dir is not None:
+            self._hints = HintWriter(self._replica, store, self.freshness)
+            self._supervisor.start("commit hint", self._hints.run)
+        self._feed.jumped()
+        await self._replica.start()
+        self._placing = Placing(self._mesh, self._replica, self._target)
+        self._supervisor.start("placing", self._placing.run)
+        self._standing = Standing(
+            self._mesh, self._replica, others=self._keepers.others, found=self._on_replaced, back=self._on_changed
+        )
+        self._supervisor.start("standing", self._standing.run)
+        self.follow()
+
+    def follow(self) -> None:
+        """Keep the machine up to date from now on; cheap to repeat."""
+        if self._following is None:
+            self._following = Following(
+                self._mesh,
+                self.machine,
+                sources=self._keepers.find,
+                is_needed=lambda: not self._is_member,
+                applied=self._on_applied,
+                restored=self._on_stream_restored,
+                heard=self._on_heard,
+                lost=self._keepers.avoid,
+                tell=lambda source, raw: self._send(source, REACHED, raw),
+                caught_up=self.freshness.mark_known,
+            )
+            self._supervisor.start("following", self._following.run)
+            self.freshness.start_grace_period()
+            self._supervisor.start("sync", partial(sync_when_led, self.synced, self._who_leads, self._leader_changed))
+
+    async def retire(self) -> None:
+        """Before leaving: hand over what this node holds, as far as the others are there to take it."""
+        replica, placing, me = self._replica, self._placing, self._mesh.me.node_id
+        others = any(m.state == "alive" and m.role == "node" and m.node_id != me for m in self._mesh.members())
+        if replica is None or placing is None or me not in replica.configuration.members or not others:
+            return
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(RETIRE_S):
+                while me in replica.configuration.members:
+                    if replica.leads:
+                        await placing.let_go(me)
+                    elif self.leader is not None:
+                        with contextlib.suppress(MeshError):
+                            if await self._mesh.request(self.leader, Retire(), timeout_s=RETIRE_S):
+                                return
+                    await asyncio.sleep(PLACE_EVERY_S / 5)
+
+    async def close(self) -> None:
+        """Stop everything and close the log."""
+        await self._submission.close()
+        await self._barriers.close()
+        await self._supervisor.close()
+        if self._hints is not None:
+            await self._hints.flush()
+        if self._replica is not None:
+            await self._replica.close()
+
+    # Reading.
+
+    @property
+    def leader(self) -> str | None:
+        """Who leads, as far as this node knows."""
+        return self._who_leads()
+
+    def _who_leads(self) -> str | None:
+        # A member knows best, also that there is none; what it heard from others may be long past.
+        return self._replica.core.leader if self._replica is not None and self._is_member else self._leader_hint
+
+    def status(self) -> Located:
+        """What this node believes of the state's keepers."""
+        replica = self._replica
+        if replica is None:
+            return Located(self.leader, 0, 0, self._feed.applied_index)
+        now, core = replica.configuration, replica.core
+        applied_index = self._feed.applied_index
+        if not self._is_member:
+            # Its own log stands still: the voters are those it heard of.
+            return Located(self.leader, core.term, applied_index, applied_index, tuple(sorted(self._keepers.known)))
+        commit_index = max(core.commit_index, applied_index)  # the core does not know of replayed entries
+        return Located(self.leader, core.term, commit_index, applied_index, now.voters, now.learners)
+
+    def statistics(self) -> dict[str, Any]:
+        """This node's proposals, and the log's counters if it runs a core."""
+        proposals = {"proposals_committed": self._own.committed, "proposals_failed": self._submission.failed}
+        return {**proposals, **(self._replica.statistics() if self._replica is not None else {})}
+
+    async def synced(self, timeout_s: float = 10.0) -> None:
+        """Return once the machine holds what the mesh had when this node began to follow. Raises NoLeader."""
+        self.follow()
+        if not self.freshness.is_synced:
+            await self.barrier("linearizable", timeout_s)
+
+    def barrier(self, consistency: Consistency, timeout_s: float = 10.0) -> Awaitable[None]:
+        """Done once reading the machine gives what `consistency` promises. Fails with NoLeader."""
+        if consistency != "linearizable":
+            replica = self._replica
+            has_lease = consistency == "lease" and replica is not None and replica.leads and replica.holds_lease()
+            if has_lease or consistency in ("cached", "stale"):
+                return _at_once()
+        if self._following is None:
+            self.follow()
+        barrier = self._barriers.wait(timeout_s)
+        if not self.freshness.is_synced:
+            barrier.add_done_callback(self._on_first_barrier)
+        return barrier
+
+    async def reach(self, index: int, timeout_s: float = 10.0) -> None:
+        """Return once what stands at `index` is applied here. Raises NoLeader."""
+        self.follow()
+        if self._replica is not None:
+            self._replica.catch_up()
+        await self._barriers.reach(index, timeout_s)
+
+    def listen(self, listener: Listener) -> Callable[[], None]:
+        """Call `listener(changes)` for all that is applied from now on, in order; returns the way to stop."""
+        self.follow()
+        return self._listeners.add(listener)
+
+    # Writing.
+
+    def propose(self, command: Command, timeout_s: float = 10.0) -> Awaitable[Result]:
+        """Apply a command once, whatever happens on the way; the machine's answer.
+
+        Raises InvalidInput (a rule refused it), NoLeader (not applied), OutcomeUnknown.
+        """
+        spans = self.spans
+        span = None if spans is None or spans.lets_by() else spans.begin("propose")
+        work = self._submission.submit(command, timeout_s)
+        return work if span is None else await_within(span, work)
+
+    def check(self, command: Command) -> None:
+        """Raise InvalidInput if the command would be refused as things stand."""
+        try:
+            self.machine.check(command)
+        except RefusedByRule as error:
+            raise InvalidInput(error.refusal.message) from None
+
+    # What other nodes ask.
+
+    def receive(self, source: str, raw: bytes) -> None:
+        """A message of Raft."""
+        if self._replica is not None:
+            self._replica.receive(source, raw)
+
+    def receive_submit(self, source: str, raw: bytes) -> None:
+        """Somebody's writes, as told by `messages.Submit`."""
+        replica = self._replica
+        try:
+            message = _decode_submit(raw)
+        except UNDECODABLE as error:
+            log.warning("writes refused", source=source, error=str(error))
+            return
+        if replica is not None and not message.entries and self._is_member:
+            replica.read().add_done_callback(partial(self._answer_question, source, message.number))
+            return
+        if replica is None or not replica.leads or not message.entries:
+            self._send(source, SUBMITTED, _encode(Submitted(message.number, [], self.leader)))
+            return
+        asker = SubmitResponder(replica, source, message.number)
+        try:
+            asker.batch = replica.submit(message.entries, asker)
+        except Refused as error:
+            asker.set_exception(error)
+
+    def _answer_question(self, source: str, number: int, found: asyncio.Future[int]) -> None:
+        index = 0 if found.cancelled() or found.exception() is not None else found.result()
+        self._send(source, SUBMITTED, _encode(Submitted(number, [], self.leader, index)))
+        self._feed.hurry()  # it may wait for the stream to bring that
+
+    def receive_answer(self, source: str, raw: bytes) -> None:
+        """What became of writes of this node, or the answer to a question."""
+        answer = self._submission.answered(source, raw)
+        if answer is not None:
+            self._questions.answered(source, answer)
+
+    def receive_reached(self, source: str, raw: bytes) -> None:
+        """How far one has come by itself who follows this node."""
+        self._feed.reached(source, raw)
+
+    def lost(self, peer: str) -> None:
+        """A link to a peer is gone."""
+        self._submission.lost(peer)
+        self._questions.lost(peer)
+        if self._replica is not None and not self._is_linked(peer):  # else it was another channel's, or one of two
+            self._replica.lost(peer)
+
+    def serve(self) -> None:
+        """Answer the others from now on."""
+        self._mesh.serve(Propose, self._answer_propose)
+        self._mesh.serve(Locate, lambda _message, _caller: self.status())
+        self._mesh.serve(Barrier, self._answer_barrier)
+        self._mesh.serve(Follow, self._answer_follow)
+        self._mesh.serve(Retire, self._answer_retire)
+        self._mesh.serve(Steer, self._answer_steer)
+
+    async def _answer_propose(self, message: Propose, caller: Caller) -> Proposed:
+        answer = await self._propose_here(message.entries)
+        if self._replica is not None and self._replica.leads:
+            self._replica.tell_commit(caller.peer)
+        return answer
+
+    async def _answer_barrier(self, _message: Barrier, caller: Caller) -> int:
+        index = await self._own_read_index(caller.deadline - asyncio.get_running_loop().time())
+        if index is None:
+            raise NoLeader("this replica knows no leader; ask another", retry_after_s=0.1)
+        self._feed.hurry()  # the caller waits for the stream to bring it
+        return index
+
+    def _answer_follow(self, message: Follow, caller: Caller) -> AsyncIterator[Part]:
+        if not self._is_member:
+            raise Unreachable("this node follows others itself; ask another")
+        return self._feed.stream(message.index, (caller.peer, message.number), message.reads)
+
+    async def _answer_retire(self, _message: Retire, caller: Caller) -> bool:
+        if self._replica is None or self._placing is None or not self._replica.leads:
+            return False
+        return await self._placing.let_go(caller.peer)
+
+    async def _answer_steer(self, message: Steer, _caller: Caller) -> bool:
+        if self._replica is None or self._placing is None or not self._replica.leads:
+            raise NoLeader("this node leads no more; retry", retry_after_s=0.2)
+        await self._placing.steer(message.op, message.node)
+        return True
+
+    # Inside.
+
+    @property
+    def _is_member(self) -> bool:
+        if self._replica is None or (self._standing is not None and self._standing.is_replaced):
+            return False
+        return self._mesh.me.node_id in self._replica.configuration.members
+
+    def _outage(self) -> str | None:
+        is_cut_off = not self._is_member and self._following is not None and self._following.is_cut_off
+        return "no leader is reachable" if self.leader is None or is_cut_off else None
+
+    async def _propose_here(self, entries: list[bytes]) -> Proposed:
+        if self._replica is None or not self._replica.leads or not entries:
+            return Proposed([], self.leader)
+        try:
+            outcomes, first_index = await self._replica.propose(entries)
+            return Proposed(outcomes, self.leader, first_index)
+        except Refused as error:
+            if (refused := refused_as(error)) is not None:
+                raise refused from None
+            return Proposed([], self.leader)
+
+    def _read_index(self) -> Awaitable[int | None]:
+        if self._is_member:
+            return self._own_read_index(READ_TRY_S)
+        leader = self._leader_hint
+        asked = self._questions.ask(leader) if leader is not None and leader != self._mesh.me.node_id else None
+        return self._others_read_index(leader, asked)
+
+    async def _others_read_index(self, leader: str | None, asked: asyncio.Future[int] | None) -> int | None:
+        source, index = None, 0
+        if self._following is not None:
+            self._following.hurry()
+            source = self._following.source
+        if asked is not None:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(READ_TRY_S):
+                    index = await asked
+        if index:
+            if source in (None, leader) or index <= self._feed.applied_index:
+                return index
+            # else the stream is to bring what the read must see, and its source has to hurry
+        elif not self._keepers.known:
+            await self._keepers.locate()
+        sources = self._keepers.sources()[:3]
+        if source is not None:
+            sources.insert(0, source)
+        for source in sources:
+            try:
+                return await self._mesh.request(source, Barrier(), timeout_s=READ_TRY_S)
+            except MeshError:
+                self._keepers.avoid(source)
+        self._keepers.known = frozenset()  # perhaps others keep the state by now
+        return None
+
+    async def _own_read_index(self, left: float) -> int | None:
+        if self._replica is None:
+            return None
+        with contextlib.suppress(ConsensusError, TimeoutError):
+            async with asyncio.timeout(min(left, READ_TRY_S)):
+                return await self._replica.read()
+        return None
+
+    async def _look(self) -> None:
+        if not self._is_member:  # else its core finds out who leads
+            await self._keepers.locate()
+
+    # News.
+
+    def _on_first_barrier(self, barrier: asyncio.Future[None]) -> None:
+        if not barrier.cancelled() and barrier.exception() is None:
+            self.freshness.mark_synced()
+            self._on_progress()
+
+    def _on_progress(self) -> None:
+        self._barriers.moved()
+        if self._hints is not None:
+            self._hints.changed.set()
+
+    def _on_applied(self, index: int, stretches: list[Stretch], changes: list[Change]) -> None:
+        self._feed.add(index, stretches)
+        self._on_progress()
+        if changes:
+            self._listeners.tell(changes)
+
+    def _on_wrote(self, index: int, version: int) -> None:
+        self.written_index = max(self.written_index, index)
+        self.written_version = max(self.written_version, version)
+
+    def _on_own_applied(self, first_index: int, entries: list[bytes]) -> None:
+        if self._following is not None and not self._is_member:
+            self._following.wrote(first_index, entries)
+
+    def _on_restored(self) -> None:
+        self._on_stream_restored(self.machine.index)
+
+    def _on_stream_restored(self, index: int) -> None:
+        self._feed.jumped()
+        self._feed.applied_index = max(self._feed.applied_index, index)
+        self._on_progress()
+        self._listeners.tell([])
+
+    def _on_replaced(self, located: Located) -> None:
+        self._keepers.learn(located)
+        self._on_heard(located.leader)
+
+    def _on_changed(self) -> None:
+        replica = self._replica
+        if self._standing is not None:
+            self._standing.changed()
+        if self._placing is not None:
+            self._placing.changed()
+        if replica is not None and replica.core.leader is not None:
+            self._leader_hint = replica.core.leader
+        self._submission.leader_changed()
+        self._leader_changed.set()
+        self._feed.wake()
+
+    def _on_heard(self, leader: str | None) -> None:
+        if leader != self._leader_hint:
+            self._leader_hint = leader
+            self._leader_changed.set()
+            self._submission.leader_changed()

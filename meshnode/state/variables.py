@@ -1,0 +1,280 @@
+"""Shared variables: the same typed values on every node, agreed through Raft, watched by whoever cares.
+
+    await node.variables.set("temperature", 0.3)
+    await node.variables.get("temperature")                               # this node's copy, no network
+    await node.variables.get("temperature", consistency="linearizable")   # as new as any write that was acknowledged
+    async for change in node.variables.watch("temperature"): ...
+
+What each consistency promises
+    cached           this node's copy: a moment old, longer in a partition; never goes back, and shows own writes
+    stale            the same, without waiting for own writes to come back
+    lease            the leader's copy, on the strength of clocks; elsewhere the same as linearizable
+    linearizable     every write acknowledged before the call is seen; a cached read after it sees it, too
+
+A node that has not synced since it started reads the state it recovered, and logs that this is stale. If it recovered
+nothing, reads raise NoLeader instead of returning defaults (see `meshnode.core.state_freshness`).
+
+Writes are applied exactly once, however often they had to be sent again. What can't be known is said: OutcomeUnknown.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Any, TypeVar
+from weakref import ref
+
+import structlog
+
+from consensus.machines.values import Declaration
+from consensus.machines.variables import Compare, Compared, Register, Set, Unregister, Written
+from meshnode.errors import AppError, InvalidInput, MeshError, NoLeader
+from meshnode.mesh import Consistency, State
+from meshnode.state.watch import VariableChange as VariableChange  # where they have always been found, too
+from meshnode.state.watch import Watch as Watch
+from meshnode.state.watch import public
+
+if TYPE_CHECKING:
+    from meshnode.core.state_freshness import Level
+    from meshnode.state.variable_declarations import Variable
+
+log = structlog.get_logger("meshnode.variables")
+
+T = TypeVar("T")
+_MISSING: Any = object()
+WRITE_TIMEOUT_S = 10.0
+OWN_WRITES_S = 2.0  # how long a cached read waits for an own write to come back; in a partition it may not
+
+
+class Variables:
+    """The mesh's variables as one node sees them. `declared` are those of its app; `writer` is the node's name.
+
+    `session()`: the id of the session that owns what is registered; None: nobody does.
+    """
+
+    def __init__(
+        self,
+        state: State,
+        declared: Mapping[str, Variable[Any]],
+        writer: str,
+        *,
+        session: Callable[[], str | None] = lambda: None,
+    ) -> None:
+        self._state = state
+        self.declared = declared
+        self._writer = writer
+        self._session = session
+
+    @property
+    def state(self) -> State:
+        """What they are kept in, with the sessions that own some of them."""
+        return self._state
+
+    @property
+    def freshness(self) -> Level:
+        """Whether this node's copy is "current", "stale" or "unknown"."""
+        return self._state.freshness.level
+
+    async def get(self, name: str, default: Any = _MISSING, *, consistency: Consistency = "cached") -> Any:
+        """The value. An unknown variable gives `default`, or raises InvalidInput without one. Raises NoLeader."""
+        state = self._state
+        if consistency not in ("cached", "stale"):
+            await state.barrier(consistency)
+        elif not state.freshness.is_synced:
+            await state.freshness.require_known()
+        if state.machine.index < state.written_index and consistency == "cached":
+            with contextlib.suppress(NoLeader):
+                await state.reach(state.written_index, OWN_WRITES_S)
+        known = state.machine.variables.get(name)
+        return self.peek(name, default) if known is None else known.value
+
+    def peek(self, name: str, default: Any = _MISSING) -> Any:
+        """This node's copy of the value, at once, for code that can't await. Raises NoLeader if it is unknown."""
+        self._state.freshness.check()
+        known = self._state.machine.variables.get(name)
+        if known is not None:
+            return known.value
+        declared = self.declared.get(name)
+        if declared is not None:
+            return declared.initial
+        if default is not _MISSING:
+            return default
+        if self._state.freshness.is_known and not self._state.freshness.is_synced:
+            raise self._state.freshness.error()  # it may have been registered since
+        raise InvalidInput(f"there is no variable {name!r}; register it, or list them: meshnode vars list")
+
+    def all(self) -> dict[str, Any]:
+        """Every value as this node has it, by name. Raises NoLeader if they are unknown."""
+        self._state.freshness.check()
+        values = {name: variable.initial for name, variable in self.declared.items()}
+        values.update((variable.declaration.name, variable.value) for variable in self._state.machine.variables)
+        return values
+
+    def describe(self) -> list[dict[str, Any]]:
+        """Each variable's declaration, value and version, sorted by name. session: whether it ends with a session."""
+        known = sorted(self._state.machine.variables, key=lambda variable: variable.declaration.name)
+        return [
+            {
+                "name": variable.declaration.name,
+                "type": variable.declaration.kind,
+                "value": variable.value,
+                "version": variable.version,
+                "initial": variable.declaration.initial,
+                "ge": variable.declaration.ge,
+                "le": variable.declaration.le,
+                "choices": list(variable.declaration.choices),
+                "description": variable.declaration.description,
+                "session": variable.declaration.session is not None,
+            }
+            for variable in known
+        ]
+
+    async def set(
+        self, name: str, value: Any, *, metadata: Mapping[str, str] | None = None, timeout_s: float = WRITE_TIMEOUT_S
+    ) -> int:
+        """Change a value and return its version. Raises InvalidInput (nothing was sent), NoLeader, OutcomeUnknown."""
+        wall_ms = time.time_ns() // 1_000_000
+        state, command = self._state, Set(name, value, dict(metadata) if metadata else {}, self._writer, wall_ms)
+        refusal = state.machine.variables.check(command)
+        if refusal is not None and state.machine.variables.get(name) is None:
+            await self._catch_up(name, timeout_s)
+            refusal = state.machine.variables.check(command)
+        if refusal is not None:
+            raise InvalidInput(refusal.message)
+        result = await state.propose(command, timeout_s)
+        assert isinstance(result, Written)
+        return result.version
+
+    async def cas(
+        self,
+        name: str,
+        expected: Any,
+        value: Any,
+        *,
+        metadata: Mapping[str, str] | None = None,
+        timeout_s: float = WRITE_TIMEOUT_S,
+    ) -> bool:
+        """Compare and set: change the value only if it is `expected`. Returns whether it was changed."""
+        command = Compare(name, expected, value, dict(metadata or {}), self._writer, _wall_ms())
+        await self._catch_up(name, timeout_s)
+        self._state.check(command)
+        result = await self._state.propose(command, timeout_s)
+        assert isinstance(result, Compared)
+        return result.swapped
+
+    async def register(
+        self,
+        name: str,
+        type: type[T] | str,  # noqa: A002 - the public surface names it so
+        initial: T,
+        *,
+        ge: float | None = None,
+        le: float | None = None,
+        choices: Any = None,
+        description: str = "",
+        timeout_s: float = WRITE_TIMEOUT_S,
+    ) -> None:
+        """Declare a variable for the whole mesh. The same declaration again is no error.
+
+        Through a session, the variable is removed when the session ends. Raises InvalidInput if the declaration
+        contradicts itself, or another one of that name.
+        """
+        from meshnode.state.variable_declarations import declare
+
+        try:
+            declared = declare(name, type, initial, ge=ge, le=le, choices=choices, description=description)
+        except AppError as error:
+            raise InvalidInput(str(error)) from None
+        await self._register(declared, self._session(), timeout_s)
+
+    async def unregister(self, name: str, *, timeout_s: float = WRITE_TIMEOUT_S) -> None:
+        """Remove a variable and its history. It is no error if there is none."""
+        await self._state.propose(Unregister(name, self._writer), timeout_s)
+
+    def watch(self, name: str | None = None, *, after: int | None = None) -> Watch:
+        """Every change from this call on, each once, in order. Without a name: of all variables.
+
+        after: begin with the changes after this version.
+
+        Only changes that a variable's history still holds can be given from before the call, or after this node has
+        fallen far behind. If some are missing, the next change says which: `change.missed`. A write of this node that
+        was acknowledged before the call is not repeated.
+        """
+        self._state.follow()
+        now = max(self._state.machine.version, self._state.written_version)
+        watch = Watch(self._state, name, now if after is None else after)
+        weak = ref(watch, lambda _: stop())
+
+        def listen(changes: list[Any]) -> None:
+            living = weak()
+            if living is not None:
+                living.listen(changes)
+
+        stop = self._state.listen(listen)
+        watch._stop = stop
+        if after is not None:
+            watch.catch_up()
+        return watch
+
+    async def history(self, name: str) -> list[VariableChange]:
+        """The last changes of a variable, the oldest first, as this node has them."""
+        await self._state.freshness.require_known()
+        known = self._state.machine.variables.get(name)
+        if known is None:
+            self.peek(name)  # raises, unless it is declared and only not registered yet
+            return []
+        return [public(change) for change in known.history]
+
+    async def register_declared(self) -> None:
+        """Register what this node's app declares, as soon as there is a leader to do it through; retried until then.
+
+        Where the mesh has one declared otherwise, it keeps its own: nodes get a changed app one after the other.
+        """
+        for variable in self.declared.values():
+            while True:
+                try:
+                    await self._register(variable, None, WRITE_TIMEOUT_S)
+                    break
+                except InvalidInput as refused:
+                    log.warning(
+                        "the mesh goes on with its own declaration of a variable; to have the app's, end that one by "
+                        "`meshnode vars unregister` and restart the nodes",
+                        variable=variable.name,
+                        why=str(refused),
+                    )
+                    break
+                except MeshError:
+                    await asyncio.sleep(0.5)
+
+    async def _register(self, variable: Variable[Any], session: str | None, timeout_s: float) -> None:
+        declaration = Declaration(
+            variable.name,
+            variable.kind,
+            variable.initial,
+            variable.ge,
+            variable.le,
+            tuple(str(choice) for choice in variable.choices or ()),
+            description=variable.description,
+            session=session,
+        )
+        command = Register(declaration, self._writer)
+        await self._state.synced(timeout_s)
+        self._state.check(command)
+        known = self._state.machine.variables.get(variable.name)
+        if known is None or known.declaration != declaration:
+            await self._state.propose(command, timeout_s)
+
+    async def _catch_up(self, name: str, timeout_s: float) -> None:
+        """Before a write: a copy that lags may not know the variable yet, and a node that has just started may not have
+        registered what its app declares."""
+        known = self._state.machine.variables
+        if known.get(name) is None:
+            await self._state.barrier("linearizable", timeout_s)
+            if known.get(name) is None and name in self.declared:
+                await self._register(self.declared[name], None, timeout_s)
+
+
+def _wall_ms() -> int:
+    return time.time_ns() // 1_000_000

@@ -1,0 +1,205 @@
+"""What Raft's core asks of the disk, carried out: log and snapshots of one node, opened together, kept in order.
+
+    store = open_raft_store(directory, mesh_id, node_id)
+    core = Raft(node_id, settings, rng, store.stored)
+    Persist     store.persist(effect)      -> a future: done when durable; then core.persisted(effect.number)
+    StoreChunk  store.store_chunk(effect)
+    LoadChunk   await store.load_chunk(effect)   -> (data, done) for core.chunk_loaded
+    Restore     store.restore(effect)      -> chunks for the machine
+    and now and then: await store.save(core.snapshot(), machine.snapshot()); then core.compacted(snapshot)
+
+Persists become durable in the order they were given (see `order`). A future that fails (StorageError) ends the matter:
+stop the node.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from consensus.raft.configuration import Configuration
+from consensus.raft.effects import LoadChunk, Persist, Restore, StoreChunk
+from consensus.raft.messages import Entry, HardState, Snapshot
+from consensus.raft.state import Stored
+from meshnode.state.wal.directory_lock import DirectoryLock
+from meshnode.state.wal.disk import Disk
+from meshnode.state.wal.errors import SnapshotDamaged
+from meshnode.state.wal.log import Log, open_log
+from meshnode.state.wal.recovery import Recovered, TornTail
+from meshnode.state.wal.snapshots import Description, Snapshots
+from meshnode.state.wal.snapshots import Snapshot as Held
+from meshnode.state.wal.write_ordering import Order, Told
+
+_encoder = msgspec.msgpack.Encoder()
+_configuration_decoder = msgspec.msgpack.Decoder(Configuration)
+
+
+#: What lies in a node's directory; REPAIRED takes the place of LOG when that was moved away (see `repair`).
+LOG, SNAPSHOTS, REPAIRED = "log", "snapshots", "log.repaired"
+
+
+def open_raft_store(
+    directory: Path, mesh_id: str, node_id: str, *, disk: Disk | None = None, is_first: bool = True
+) -> RaftStore:
+    """Lock and read `directory`; what it held is in `stored`. Blocks. Raises what open_log and Snapshots.load do.
+
+    is_first: whether this may be its first start, which a crash may have ended before the log was begun; if not, a log
+    without a beginning is damaged.
+    """
+    lock = DirectoryLock(directory)  # before anything is read, for loading removes what another left half written
+    try:
+        finish_repair(directory)
+        snapshots = Snapshots(directory / SNAPSHOTS, mesh_id, node_id, disk=disk)
+        newest = snapshots.load()
+        snapshot = snapshot_of(newest)
+        log, recovered = open_log(
+            directory / LOG,
+            mesh_id,
+            node_id,
+            snapshot_index=snapshot.index,
+            snapshot_term=snapshot.term,
+            disk=disk,
+            is_first=is_first and newest is None,
+        )
+    except BaseException:
+        lock.release()
+        raise
+    return RaftStore(log, snapshots, lock, stored_of(recovered, snapshot), recovered.torn)
+
+
+def finish_repair(directory: Path) -> None:
+    """Take the last step of a repair that a crash has interrupted."""
+    if (directory / REPAIRED).exists() and not (directory / LOG).exists():
+        (directory / REPAIRED).rename(directory / LOG)
+
+
+def stored_of(recovered: Recovered, snapshot: Snapshot) -> Stored:
+    """What a log that begins behind a snapshot is to the core."""
+    now = recovered.hard_state
+    entries = [Entry(term, data, kind) for _, term, kind, data in recovered.entries]
+    return Stored(HardState(now.term, now.voted_for, now.life), snapshot, entries)
+
+
+class RaftStore:
+    """The disk of one node as its core sees it; made by `open_raft_store`.
+
+    torn: what was cut off, or None. repaired: what had been lost, if it was repaired when it was opened.
+    """
+
+    repaired: str | None = None
+
+    def __init__(
+        self, log: Log, snapshots: Snapshots, lock: DirectoryLock, stored: Stored, torn: TornTail | None
+    ) -> None:
+        self.stored = stored
+        self.torn = torn
+        self.log = log
+        self._snapshots = snapshots
+        self._lock = lock
+        # Snapshots belong to one thread at a time, and pieces are adopted after they were received.
+        self._thread = ThreadPoolExecutor(1, "meshnode-snapshots")
+        self._lost_chunk: Exception | None = None
+        self._adopting: asyncio.Task[None] | None = None
+        self._order = Order(log, self._receive_in_turn, self._adopt)
+        #: (effect, told): make durable what the effect says, then call `told`; with an error if that can't be.
+        self.persist_and_tell: Callable[[Persist, Told], None] = self._order.persist
+
+    def persist(self, effect: Persist) -> asyncio.Future[None]:
+        """Make durable what the effect says; the future is done when it is."""
+        done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+
+        def told(error: Exception | None) -> None:
+            if not done.done():
+                done.set_result(None) if error is None else done.set_exception(error)
+
+        self.persist_and_tell(effect, told)
+        return done
+
+    def store_chunk(self, effect: StoreChunk) -> None:
+        """Keep a piece of a coming snapshot; a failure shows when it is adopted."""
+        self._order.store_chunk(effect)
+
+    async def load_chunk(self, effect: LoadChunk) -> tuple[bytes | None, bool]:
+        """A piece of a snapshot and whether it is the last; (None, False) if that snapshot is gone."""
+        found = self._snapshots.find(_description(effect.snapshot))
+        if found is None:
+            return None, False
+        try:
+            data = await asyncio.to_thread(found.read, effect.offset, effect.length)
+        except SnapshotDamaged:  # or removed, for a newer one came meanwhile: then that one is streamed
+            return None, False
+        return data, effect.offset + len(data) >= found.size
+
+    def restore(self, effect: Restore) -> Iterator[bytes]:
+        """The content of the snapshot that was just adopted, or loaded at the start."""
+        found = self._snapshots.find(_description(effect.snapshot))
+        if found is None:
+            raise AssertionError(f"snapshot {effect.snapshot.index} is durable, but not here")
+        return found.chunks()
+
+    async def save(self, snapshot: Snapshot, chunks: Iterable[bytes]) -> None:
+        """Write a snapshot of this node's own, then drop what of the log is not needed any more.
+
+        Raises WriteFailed or StorageFull: then nothing has changed.
+        """
+        await self._in_thread(self._snapshots.save, _description(snapshot), chunks)
+        await self.log.compact(await self._in_thread(self._snapshots.oldest_index))
+
+    async def close(self) -> None:
+        """Finish what is under way, sync, and let the directory go. Safe to call twice."""
+        if self._adopting is not None:
+            await asyncio.wait([self._adopting])
+        await asyncio.to_thread(self._thread.shutdown)
+        try:
+            await self.log.close()
+        finally:
+            self._lock.release()
+
+    def _receive_in_turn(self, effect: StoreChunk) -> None:
+        self._thread.submit(self._receive, effect)
+
+    def _receive(self, effect: StoreChunk) -> None:
+        if effect.offset == 0:
+            self._lost_chunk = None
+        if self._lost_chunk is None:
+            try:
+                self._snapshots.receive(_description(effect.snapshot), effect.offset, effect.data)
+            except Exception as error:
+                self._lost_chunk = error
+
+    def _adopt_received(self, snapshot: Snapshot) -> None:
+        if self._lost_chunk is not None:
+            raise self._lost_chunk
+        self._snapshots.adopt(_description(snapshot))
+
+    def _adopt(self, snapshot: Snapshot, told: Told) -> None:
+        async def adopt() -> None:
+            error: Exception | None = None
+            try:
+                await self._in_thread(self._adopt_received, snapshot)
+            except Exception as caught:
+                error = caught
+            self._adopting = None
+            told(error)
+
+        self._adopting = asyncio.get_running_loop().create_task(adopt())
+
+    async def _in_thread(self, work: Any, *arguments: Any) -> Any:
+        return await asyncio.get_running_loop().run_in_executor(self._thread, work, *arguments)
+
+
+def _description(snapshot: Snapshot) -> Description:
+    return Description(snapshot.index, snapshot.term, _encoder.encode(snapshot.configuration))
+
+
+def snapshot_of(held: Held | None) -> Snapshot:
+    """What a snapshot on disk, if there is one, is to the core."""
+    if held is None:
+        return Snapshot()
+    about = held.description
+    return Snapshot(about.index, about.term, _configuration_decoder.decode(about.about))

@@ -1,0 +1,246 @@
+"""The apps that a host was sent, on its disk. What a method has returned from survives a crash.
+
+    DIR/lock                  held by the node that uses it
+    DIR/state.json            which one runs, and the one before: replaced whole, by rename
+    DIR/000007-9f2c31d0a4be/  an app's folder, its files as they came
+    DIR/000007-9f2c31d0a4be.json    what came, to tell later what a host has already
+
+A folder is written and checked before `state.json` names it, and never changed by us afterwards. Programs may write
+there: what they add stays with that folder.
+
+DIR may also hold files of the user. A folder is deleted only if its manifest hashes to the digest in its name, so the
+manifest is written first and deleted last.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import hashlib
+import os
+import re
+import stat
+import time
+from collections.abc import Collection, Sequence
+from pathlib import Path
+from typing import IO
+
+import msgspec
+
+from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.core.host.atomic_files import sync_folder, write_atomic
+from meshnode.core.host.private_files import private_opener
+from meshnode.errors import ConfigError, InvalidInput, MeshError
+from meshnode.workers.deploy.bundle import File, check, digest_of
+
+STATE = "state.json"
+LOCK = "lock"
+_ENTRY = re.compile(r"([0-9]{6,})-([0-9a-f]{12})(\.json)?")
+
+
+class Changes(msgspec.Struct, array_like=True, frozen=True):
+    """What is different in a new folder, each a list of paths."""
+
+    added: list[str] = []
+    changed: list[str] = []
+    removed: list[str] = []
+
+
+class Arrived(msgspec.Struct, frozen=True):
+    """One app that was sent: the folder's name, who sent it (a node's name), and when, in seconds since 1970."""
+
+    folder: str
+    digest: str
+    sender: str
+    at: float
+
+
+class State(msgspec.Struct, frozen=True):
+    """Which app runs, and which did before it: other files, or None."""
+
+    current: Arrived | None = None
+    previous: Arrived | None = None
+
+
+class KeptApps:
+    """The apps below one directory, which is made if it is not there. All of it blocks. Raises ConfigError."""
+
+    def __init__(self, root: Path) -> None:
+        self.root = root.absolute()
+        self._held: IO[bytes] | None = None
+        try:
+            self.root.mkdir(mode=0o700, parents=True, exist_ok=True)
+            if self.root.stat().st_mode & (stat.S_IWGRP | stat.S_IWOTH):
+                raise ConfigError(f"{root}: others may write there, and so run code as you; chmod go-w {root}")
+            self.state = self._read_state()
+        except OSError as error:
+            raise ConfigError(f"{root}: apps can't be kept there: {error.strerror}") from None
+
+    def hold(self) -> None:
+        """Keep other nodes out, and remove what a node left that died half-way. Raises ConfigError."""
+        held = open(self.root / LOCK, "ab", opener=private_opener)  # noqa: SIM115 - held until `release`
+        try:
+            fcntl.flock(held, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError:
+            held.close()
+            raise ConfigError(f"{self.root}: another node keeps its apps there; name another directory") from None
+        self._held = held
+        self.tidy()
+
+    def release(self) -> None:
+        """Let another node have it."""
+        if self._held is not None:
+            self._held.close()
+
+    @property
+    def folder(self) -> Path | None:
+        """Where the app lies that runs; None: none was sent yet."""
+        return self.root / self.state.current.folder if self.state.current is not None else None
+
+    def files(self) -> list[File]:
+        """What the current folder has of the files that came, as they are now."""
+        current = self.state.current
+        if current is None:
+            return []
+        found = []
+        for one in self._manifest(current.folder):
+            data = self._bytes_of(current.folder, one)
+            if data is not None:
+                found.append(one)
+        return found
+
+    def write(self, files: Sequence[File], sender: str) -> tuple[Arrived, Changes]:
+        """Write a new folder beside the others; nothing uses it yet.
+
+        Raises InvalidInput or TooLarge for what must not come, and MeshError if the disk does not take it; nothing is
+        left then.
+        """
+        check(files)
+        before = self._came(self.state.current)
+        arrived = Arrived(f"{self._next_number():06d}-{digest_of(files)}", digest_of(files), sender, time.time())
+        folder = self.root / arrived.folder
+        try:
+            listing = msgspec.json.encode([msgspec.structs.replace(one, data=None) for one in files])
+            write_atomic(self._listing_of(arrived.folder), listing)
+            folder.mkdir(mode=0o700)
+            for one in files:
+                self._write_file(folder, one, before.get(one.path))
+            sync_folder(self.root)
+            for place, _, _ in os.walk(folder):
+                sync_folder(Path(place))
+        except BaseException as error:
+            self._remove(arrived.folder)
+            if isinstance(error, OSError):
+                raise MeshError(f"the app can't be written to {self.root}: {error.strerror}") from None
+            raise
+        return arrived, _changes(before, {one.path: one for one in files})
+
+    def changes_to(self, other: Arrived) -> Changes:
+        """What is different in another folder that is kept."""
+        return _changes(self._came(self.state.current), self._came(other))
+
+    def switch(self, arrived: Arrived) -> None:
+        """It is the one that runs, from now on and after a restart. Raises MeshError if the disk does not take that.
+
+        Where the same files came again, the one before stays the one to go back to.
+        """
+        is_same = self.state.current is not None and self.state.current.digest == arrived.digest
+        state = State(arrived, self.state.previous if is_same else self.state.current)
+        try:
+            write_atomic(self.root / STATE, msgspec.json.encode(state))
+        except OSError as error:
+            raise MeshError(f"{self.root}: {error.strerror}") from None
+        self.state = state
+
+    def tidy(self, in_use: Collection[Path] = ()) -> None:
+        """Remove all pushed apps but the current one, the one before, and those in use."""
+        known = {one.folder for one in (self.state.current, self.state.previous) if one is not None}
+        known |= {path.name for path in in_use}
+        with contextlib.suppress(OSError):
+            for entry in list(self.root.iterdir()):
+                name = entry.name.removesuffix(".json")
+                if name not in known and self._was_pushed(name):
+                    self._remove(name)
+
+    def _was_pushed(self, folder: str) -> bool:
+        match = _ENTRY.fullmatch(folder)
+        return (
+            match is not None and self._listing_of(folder).is_file() and digest_of(self._manifest(folder)) == match[2]
+        )
+
+    def _next_number(self) -> int:
+        numbers = [int(match[1]) for entry in self.root.iterdir() if (match := _ENTRY.fullmatch(entry.name))]
+        return max(numbers, default=0) + 1
+
+    def _write_file(self, folder: Path, one: File, before: File | None) -> None:
+        data = one.data
+        if data is None and before is not None and before.digest == one.digest and self.state.current is not None:
+            data = self._bytes_of(self.state.current.folder, before)
+        if data is None:
+            raise InvalidInput(f"{one.path!r} did not come, and this host has it no more; push again")
+        if len(data) != one.size or hashlib.sha256(data).digest() != one.digest:
+            raise InvalidInput(f"{one.path!r} is not what its digest says; push again")
+        path = folder / one.path
+        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        # All in this folder was made by us just now, so no link leads out of it; and none is followed.
+        flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW
+        with open(os.open(path, flags, 0o700 if one.executable else 0o600), "wb") as file:
+            file.write(data)
+            file.flush()
+            os.fsync(file.fileno())
+
+    def _bytes_of(self, folder: str, one: File) -> bytes | None:
+        """A file's contents, if they are what came: a program may have changed it."""
+        with contextlib.suppress(OSError):
+            path = self.root / folder / one.path
+            if path.stat().st_size == one.size:
+                data = path.read_bytes()
+                return data if hashlib.sha256(data).digest() == one.digest else None
+        return None
+
+    def _came(self, arrived: Arrived | None) -> dict[str, File]:
+        """The files that came with it, by path."""
+        return {one.path: one for one in self._manifest(arrived.folder)} if arrived is not None else {}
+
+    def _manifest(self, folder: str) -> list[File]:
+        try:
+            return msgspec.json.decode(self._listing_of(folder).read_bytes(), type=list[File])
+        except (OSError, *UNDECODABLE):
+            return []
+
+    def _listing_of(self, folder: str) -> Path:
+        return self.root / f"{folder}.json"
+
+    def _read_state(self) -> State:
+        path = self.root / STATE
+        if not path.exists():
+            return State()
+        try:
+            state = msgspec.json.decode(path.read_bytes(), type=State)
+        except UNDECODABLE:
+            raise ConfigError(f"{path} can't be read; remove it, and push the app again") from None
+        if state.current is None:
+            raise ConfigError(f"{path} was not written by a node; move it, or name another directory in --accept-apps")
+        if not (self.root / state.current.folder).is_dir():
+            raise ConfigError(f"{self.root / state.current.folder} is gone; remove {path}, and push the app again")
+        if state.previous is not None and state.current.digest == state.previous.digest:
+            return State(state.current)  # equal files are no way back, though older nodes stored them as one
+        return state
+
+    def _remove(self, folder: str) -> None:
+        import shutil
+
+        shutil.rmtree(self.root / folder, ignore_errors=True)
+        self._listing_of(folder).unlink(missing_ok=True)
+
+
+def _changes(before: dict[str, File], after: dict[str, File]) -> Changes:
+    return Changes(
+        sorted(after.keys() - before.keys()),
+        sorted(
+            path
+            for path in after.keys() & before.keys()
+            if (after[path].digest, after[path].executable) != (before[path].digest, before[path].executable)
+        ),
+        sorted(before.keys() - after.keys()),
+    )

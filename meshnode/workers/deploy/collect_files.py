@@ -1,0 +1,201 @@
+"""Reads an app's folder for `meshnode app push`, and leaves at home what nobody wants sent.
+
+What counts, the first that says anything: `.meshnodeignore` in the folder (as .gitignore, "!name" sends it all the
+same), our own list below, and `.gitignore` as git reads it, also those further up in the repository.
+A link to an excluded file is excluded, too. A file that holds a secret is sent only if `.meshnodeignore` has "!"
+followed by its exact path.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Iterator
+from pathlib import Path
+
+from pathspec import GitIgnoreSpec
+
+from meshnode.core.config.secrets import ConfiguredSecrets
+from meshnode.core.text.redaction import secret_files_of, secrets_of
+from meshnode.errors import InvalidInput, TooLarge
+from meshnode.workers.deploy.bundle import MAX_BYTES, MAX_FILES, File, check, file_of
+from meshnode.workers.deploy.secret_files import SecretDetector
+
+OWN_FILE = ".meshnodeignore"
+#: Conventional names of files with secrets.
+SENSITIVE_NAMES = """
+*.env
+.env.*
+.envrc
+*.key
+*.pem
+*.p12
+*.pfx
+id_rsa*
+id_ed25519*
+id_ecdsa*
+.netrc
+.npmrc
+.pgpass
+.git-credentials
+.pypirc
+.ssh
+.aws
+"""
+#: Those, the state of tools, and files that each host generates.
+AT_HOME = f"""{SENSITIVE_NAMES}
+.git
+.hg/
+.svn/
+.venv
+venv
+node_modules
+__pycache__/
+*.py[cod]
+*.egg-info/
+.*_cache/
+.hypothesis/
+.tox/
+.nox/
+.ipynb_checkpoints/
+.idea/
+.vscode/
+.DS_Store
+.gitignore
+.meshnodeignore
+"""
+#: A folder that holds one of these is a virtual environment, or a node's data.
+_MARKS = ("pyvenv.cfg", "identity.key")
+
+
+def gather(folder: Path, secrets: ConfiguredSecrets | None = None) -> tuple[list[File], list[str]]:
+    """The folder's files, sorted, and what stays at home (folders end with "/").
+
+    secrets: those of the nodes on this host; the ones in the environment and the folder's TOML files are added to it.
+    Raises InvalidInput, and TooLarge as soon as there is too much, before any of it is read.
+    """
+    if not folder.is_dir():
+        raise InvalidInput(f"{folder}: there is no such folder")
+    root = folder.resolve()
+    rules = _Rules(root)
+    found: list[tuple[str, Path, os.stat_result]] = []
+    size = 0
+    for path, real, about in _walk(root, "", rules):
+        found.append((path, real, about))
+        size += about.st_size
+        if len(found) > MAX_FILES or size > MAX_BYTES:
+            largest = max(found, key=lambda one: one[2].st_size)
+            more = f"{MAX_FILES:,} files" if len(found) > MAX_FILES else f"{MAX_BYTES >> 20} MiB"
+            raise TooLarge(
+                f"{folder} has more than {more}, the largest is {largest[0]!r}; "
+                f"name what hosts do without in {OWN_FILE}"
+            )
+    detector = _detector(root, [path for path, _, _ in found], rules.left_out, secrets or ConfiguredSecrets())
+    files, withheld = [], []
+    for path, real, about in found:
+        file = _read(path, real, about)
+        if not rules.is_forced(path) and detector.is_secret(about, file.data or b""):
+            withheld.append(path)
+        else:
+            files.append(file)
+    check(files)
+    return files, withheld + rules.left_out  # the unexpected ones first: the command abbreviates this list
+
+
+def _detector(root: Path, included: list[str], excluded: list[str], secrets: ConfiguredSecrets) -> SecretDetector:
+    secrets.values.update(secrets_of(os.environ))
+    secrets.files.update(map(Path, secret_files_of(os.environ)))
+    secrets.files.update(
+        root / path for path in GitIgnoreSpec.from_lines(SENSITIVE_NAMES.split()).match_files(excluded)
+    )
+    for path in (*included, *excluded):
+        if path.endswith(".toml"):
+            secrets.add_toml(root / path)
+    return SecretDetector(secrets)
+
+
+class _Rules:
+    """What stays at home, by the files that say so."""
+
+    def __init__(self, root: Path) -> None:
+        self.left_out: list[str] = []
+        self._root = root
+        self._own = _spec_of(root / OWN_FILE)
+        self._ours = GitIgnoreSpec.from_lines(AT_HOME.splitlines())
+        self._gits: dict[Path, GitIgnoreSpec | None] = {}
+        self._top = next((above for above in (root, *root.parents) if (above / ".git").exists()), root)
+
+    def stays(self, path: str) -> bool:
+        """Whether this one does; folders end with "/"."""
+        if excluded := self._excludes(path):
+            self.left_out.append(path)
+        return excluded
+
+    def is_forced(self, path: str) -> bool:
+        """Whether `.meshnodeignore` includes this file by its exact path."""
+        lines = (str(getattr(pattern, "pattern", "")).strip() for pattern in (self._own.patterns if self._own else ()))
+        return any(line in (f"!{path}", f"!/{path}") for line in lines)
+
+    def excludes_target(self, target: Path) -> bool:
+        """Whether a link's target, or a folder above it, is excluded."""
+        path = target.relative_to(self._root)
+        return self._excludes(str(path)) or any(self._excludes(f"{folder}/") for folder in path.parents[:-1])
+
+    def _excludes(self, path: str) -> bool:
+        if path.endswith("/") and any(os.path.exists(self._root / path / mark) for mark in _MARKS):
+            return True
+        for spec, told in ((self._own, path), (self._ours, path), *self._git(path)):
+            if spec is not None and (ignored := spec.check_file(told).include) is not None:
+                return ignored
+        return False
+
+    def _git(self, path: str) -> Iterator[tuple[GitIgnoreSpec | None, str]]:
+        """Each .gitignore above the path, the nearest first, with the path as seen from there."""
+        whole = self._root / path
+        for above in whole.parents:
+            if above not in self._gits:
+                self._gits[above] = _spec_of(above / ".gitignore")
+            yield self._gits[above], str(whole.relative_to(above)) + ("/" if path.endswith("/") else "")
+            if above == self._top:
+                return
+
+
+def _spec_of(file: Path) -> GitIgnoreSpec | None:
+    try:
+        return GitIgnoreSpec.from_lines(file.read_text(errors="replace").splitlines())
+    except OSError:
+        return None
+
+
+def _walk(root: Path, below: str, rules: _Rules) -> Iterator[tuple[str, Path, os.stat_result]]:
+    """Every file that goes, in order: its path within the root, where it is, and what it is."""
+    with os.scandir(root / below) as entries:
+        for entry in sorted(entries, key=lambda one: one.name):
+            path = below + entry.name
+            if entry.is_dir(follow_symlinks=False):
+                path += "/"
+                if not rules.stays(path):
+                    yield from _walk(root, path, rules)
+            elif not rules.stays(path):
+                real = Path(entry.path)
+                if entry.is_symlink():
+                    real = real.resolve()
+                    if not real.is_relative_to(root) or not real.is_file():
+                        raise InvalidInput(
+                            f"{path!r} is a link to {str(real)!r}, which is no file of this folder; "
+                            f"name it in {OWN_FILE}, or copy what it leads to"
+                        )
+                    if rules.excludes_target(real) and not rules.is_forced(path):
+                        rules.left_out.append(path)
+                        continue
+                about = real.stat()
+                if stat.S_ISREG(about.st_mode):  # a socket or a pipe has nothing to send
+                    yield path, real, about
+
+
+def _read(path: str, real: Path, about: os.stat_result) -> File:
+    with real.open("rb") as file:
+        data = file.read(about.st_size + 1)
+    if len(data) > about.st_size:
+        raise InvalidInput(f"{path!r} grows while it is read; name it in {OWN_FILE}, or stop what writes it")
+    return file_of(path, data, executable=bool(about.st_mode & stat.S_IXUSR))

@@ -1,0 +1,115 @@
+"""Whether the nodes run the same version of an app as this process has loaded; who changed only the own is told.
+
+A node's version (`workers.version`) is of all that its workers have imported. This process has imported more, so here
+the imports are followed from the app's module on. Where that comes to another version, a process that only loads the
+app has the last word: an import may be hidden, or made later.
+"""
+
+from __future__ import annotations
+
+import ast
+import importlib.util
+import math
+import os
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator, Mapping, Sequence
+from types import ModuleType
+
+import structlog
+
+from meshnode.programs.app import MAIN_AGAIN, App, load_app
+from meshnode.workers.code_version import is_theirs, loaded_version, source_of
+
+log = structlog.get_logger("meshnode")
+
+LOADS_WITHIN_S = 120.0
+_TELL = "import sys; from meshnode.workers.deploy.version_check import tell; tell(sys.argv[1])"
+
+
+def warn_of_others(app: App, program: str, theirs: Mapping[str, Sequence[str]]) -> None:
+    """Log which nodes have this program from another version. theirs: the nodes' names by version.
+
+    It is said soon, and before this process ends; nobody waits for it.
+    """
+    location = app.location
+    if not theirs or location is None or not theirs.keys() - _versions(_imported_from(location), location):
+        return
+
+    def ask() -> None:
+        path = os.pathsep.join(filter(None, sys.path))
+        command = [sys.executable, "-c", _TELL, location]
+        try:
+            done = subprocess.run(
+                command, capture_output=True, text=True, timeout=LOADS_WITHIN_S, env={**os.environ, "PYTHONPATH": path}
+            )
+        except (OSError, subprocess.TimeoutExpired):
+            return
+        own = set(done.stdout.rpartition("versions ")[2].split())
+        others = sorted(name for version in theirs.keys() - own for name in theirs[version])
+        if done.returncode == 0 and own and others:
+            log.warning(
+                f"{program!r} runs from another version of {location}, or of what it imports, than you have here, on "
+                f"{', '.join(others)}; `meshnode app push` sends yours, `meshnode reload --all` reads their files again"
+            )
+
+    threading.Thread(target=ask, name="meshnode version", daemon=False).start()
+
+
+def tell(location: str) -> None:
+    """In a process of its own: print the versions that a node could have loaded there."""
+    load_app(location)
+    sys.stdout.write(f"\nversions {' '.join(_versions(dict(sys.modules), location))}\n")
+
+
+def _versions(modules: dict[str, ModuleType], location: str) -> set[str]:
+    """Of the same files, as they are now, whether the app is told by its module or by its file."""
+    root = _root_of(location)
+    if root not in modules:
+        return set()
+    others = {name: module for name, module in modules.items() if name != root}
+    path = source_of(modules[root])
+    names = {root, MAIN_AGAIN, *([path.stem] if path is not None and root == MAIN_AGAIN else [])}
+    return {loaded_version(math.inf, {**others, name: modules[root]}) for name in names}
+
+
+def _root_of(location: str) -> str:
+    name = location.rpartition(":")[0]
+    return MAIN_AGAIN if name.endswith(".py") else name
+
+
+def _imported_from(location: str) -> dict[str, ModuleType]:
+    """The user's modules that the app's imports, and those that these do."""
+    root = _root_of(location)
+    waiting = {root}
+    found: dict[str, ModuleType] = {}
+    while waiting:
+        name = waiting.pop()
+        module = sys.modules.get(name) or (sys.modules["__main__"] if name == MAIN_AGAIN else None)
+        if module is None or name in found or not is_theirs(name, module):
+            continue
+        found[name] = module
+        waiting |= {name.rpartition(".")[0], *_imports(module)}
+    return found
+
+
+def _imports(module: ModuleType) -> Iterator[str]:
+    path = source_of(module)
+    if path is None:
+        return
+    try:
+        tree = ast.parse(path.read_bytes())
+    except (OSError, SyntaxError, ValueError):  # it was changed since it was loaded
+        return
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Import):
+            for alias in node.names:
+                yield alias.name
+        elif isinstance(node, ast.ImportFrom):
+            origin = node.module or ""
+            if node.level:
+                origin = importlib.util.resolve_name("." * node.level + origin, module.__package__ or "")
+            yield origin
+            for alias in node.names:
+                yield f"{origin}.{alias.name}"

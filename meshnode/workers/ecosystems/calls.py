@@ -1,0 +1,357 @@
+"""What becomes of a call to an ecosystem. The node that was asked keeps it until it is answered.
+
+    RunTask -> Calls.answer -> the coordinator, on a node that has room ---- asks for a role ---+
+                    ^                                                                           |
+                    +--- Calls.ask: the role, on a node that has room; its answer is kept <-----+
+
+Nothing of a call is anywhere else, so whatever ends meanwhile, it goes on:
+
+    a role's process ends       what it had runs again in the next one; that is the pool's care
+    its node ends               another node is given the same
+    the coordinator is among    it begins anew, and finds the answers that its first life was given: no role is asked
+    them                        twice for them
+    the node that keeps it      whoever asked this node asks another, as an evaluation does with its examples
+
+A role that is needed and down everywhere is waited for, as long as the call has time. One that is not needed is passed
+over at once, whatever is wrong with it, and the coordinator and the log are told why.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import random
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from typing import Any
+from uuid import uuid4
+
+import structlog
+from msgspec.structs import replace
+
+from meshnode.account import MAX_STEPS, Account, Step, step_of
+from meshnode.core.serialization import pack, unpack
+from meshnode.core.text.json_text import to_json
+from meshnode.core.tracing import Spans, within
+from meshnode.errors import (
+    Closed,
+    InvalidInput,
+    MeshError,
+    MeshTimeout,
+    Overloaded,
+    RemoteError,
+    UnknownMethod,
+    Unreachable,
+)
+from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
+from meshnode.mesh import Caller, Member, Mesh
+from meshnode.programs.roles import COORDINATOR, MONITOR, Group, Role
+from meshnode.recovery import Category, Helps
+from meshnode.usage import Tally
+from meshnode.workers.ecosystems.messages import AskRole, RoleReply, RunRole
+from meshnode.workers.ecosystems.placement import Places
+from meshnode.workers.ecosystems.role_states import State, read_state, state_of
+from meshnode.workers.ecosystems.statistics import cost_of
+
+MAX_PARTS = 1000  # of one call: roles that ask each other without end
+MAX_WATCHED = 64  # calls that monitors are told of at once; more are left out
+FIRST_PAUSE_S = 0.05
+LONGEST_PAUSE_S = 1.0
+SAY_AGAIN_S = 10.0
+WAY_S = 5.0  # to a node and back, beside the run itself
+
+log = structlog.get_logger("meshnode.ecosystems")
+
+
+@dataclass(slots=True)
+class Told:
+    """One run of a role within a call, for who looks at it later. seconds: None while it runs."""
+
+    role: str
+    inputs: bytes
+    began: float
+    node: str = ""
+    seconds: float | None = None
+    usd: float = 0.0
+    outputs: bytes = b""
+    error: str = ""
+    account: Account | None = None
+
+
+@dataclass(slots=True, eq=False)
+class _Call:
+    """parts: by number, the ecosystem whose roles it may ask, and their states. begun: what was asked, by whom, and how
+    often before."""
+
+    task: RunTask
+    caller: str
+    ends: float
+    id: str = field(default_factory=lambda: uuid4().hex)
+    parts: list[tuple[Group, State]] = field(default_factory=list)
+    begun: dict[tuple[str, str, bytes, int], asyncio.Task[RoleReply]] = field(default_factory=dict)
+    told: list[Told] = field(default_factory=list)
+
+
+class Calls:
+    """The calls that this node keeps. runners: the living members that run an ecosystem, by its name."""
+
+    def __init__(self, mesh: Mesh, runners: Callable[[str], Iterable[Member]], spans: Spans | None) -> None:
+        self._mesh = mesh
+        self._runners = runners
+        self._spans = spans
+        self._rng = random.Random()
+        self._calls: dict[str, _Call] = {}
+        self._leaving = False
+        self._none_left = asyncio.Event()
+        self._places: dict[str, tuple[Role, Places]] = {}
+        self._watched: set[asyncio.Task[None]] = set()
+        self._said: dict[str, float] = {}  # when it was, that the log was told of calls without a role
+        self.skipped: dict[str, int] = {}  # by a role's path: calls that went on without it
+
+    async def answer(self, group: Group, task: RunTask, caller: str) -> TaskReply:
+        """Run a whole call; raises what `RunTask` says."""
+        if self._leaving:
+            raise Closed("this node is leaving; ask another")
+        loop = asyncio.get_running_loop()
+        began = loop.time()
+        call = _Call(task, caller, began + task.timeout_s)
+        self._calls[call.id] = call
+        reply: TaskReply | None = None
+        failure: MeshError | None = None
+        try:
+            state = read_state(task.state, group)
+            reply, _ = await self._run(call, group, state, COORDINATOR, task.example, outermost=True)
+        except MeshError as error:
+            failure = error
+            raise
+        finally:
+            del self._calls[call.id]
+            if not self._calls:
+                self._none_left.set()
+            for asked in call.begun.values():
+                asked.cancel()
+            self._tell_monitor(group, call, reply, failure, loop.time() - began)
+        account = _account_of(call.told) if task.accounted else None
+        seconds = loop.time() - began
+        return TaskReply(reply.prediction, reply.score, reply.error, seconds, reply.worker, reply.version, account)
+
+    async def ask(self, message: AskRole, __: Caller) -> RoleReply:
+        """A part of a call asks another role; what was asked before is not asked again."""
+        call_id, _, number = message.part.rpartition(".")
+        call = self._calls.get(call_id)
+        if call is None:
+            raise Closed("the call that this was a part of is over")
+        group, state = call.parts[int(number)]
+        role = group.role(message.role)
+        if role is None:
+            known = ", ".join(one.name for one in group.roles)
+            raise UnknownMethod(f"ecosystem {group.name!r} has no role {message.role!r}; its roles: {known}")
+        key = (number, message.role, message.inputs, message.nth)
+        asked = call.begun.get(key)
+        if asked is None:
+            asked = asyncio.get_running_loop().create_task(self._ask(call, group, state, role, message.inputs))
+            asked.add_done_callback(_look_at)  # nobody may wait any more
+            call.begun[key] = asked
+        return await asyncio.shield(asked)
+
+    async def drain(self, timeout_s: float) -> None:
+        """Keep no new calls, and wait for those that are kept."""
+        self._leaving = True
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                while self._calls:
+                    self._none_left.clear()
+                    await self._none_left.wait()
+
+    async def close(self) -> None:
+        """Tell monitors no more."""
+        for watched in self._watched:
+            watched.cancel()
+        await asyncio.gather(*self._watched, return_exceptions=True)
+
+    # -- one role ---------------------------------------------------------------------------------------------------
+
+    async def _ask(self, call: _Call, group: Group, state: State, role: Role, inputs: bytes) -> RoleReply:
+        try:
+            reply, _ = await self._run(call, group, state, role.name, inputs)
+            if reply.error is None:
+                return RoleReply(reply.prediction)
+            raise RemoteError(reply.error.message, code=reply.error.type)
+        except MeshError as error:
+            if role.needed:
+                raise
+            self._skip(f"{group.name}.{role.name}", error)
+            return RoleReply(b"", f"{type(error).__name__}: {error}")
+
+    def _skip(self, path: str, error: MeshError) -> None:
+        """Count it, and say so now and then."""
+        skipped = self.skipped[path] = self.skipped.get(path, 0) + 1
+        now = asyncio.get_running_loop().time()
+        if now - self._said.get(path, -math.inf) > SAY_AGAIN_S:
+            self._said[path] = now
+            log.warning("calls go on without a role", role=path, so_far=skipped, error=str(error))
+
+    async def _run(
+        self, call: _Call, group: Group, state: State, name: str, inputs: bytes, *, outermost: bool = False
+    ) -> tuple[TaskReply, Told]:
+        """Run a role, or the coordinator of the ecosystem that it is."""
+        role = group.role(name)
+        assert role is not None, "asked for by name, or a coordinator, which every ecosystem has"
+        if role.group is not None:
+            return await self._run(call, role.group, state_of(state, role), COORDINATOR, inputs, outermost=outermost)
+        if len(call.parts) >= MAX_PARTS:
+            raise InvalidInput(f"ecosystem {group.name!r}: one call asked {MAX_PARTS} times for roles, and was ended")
+        loop = asyncio.get_running_loop()
+        told = Told(f"{group.name}.{name}", inputs, loop.time())
+        call.parts.append((group, state))
+        call.told.append(told)
+        task = call.task
+        message = RunRole(
+            role=told.role,
+            part=f"{call.id}.{len(call.parts) - 1}",
+            inputs=inputs,
+            caller=call.caller,
+            timeout_s=role.timeout_s or math.inf,
+            run_id=task.run_id,
+            state=to_json(own) if (own := state_of(state, role)) else None,
+            metric=task.metric if outermost else None,
+            depth=task.depth,
+        )
+        try:
+            with within(self._spans, f"role {told.role}"):
+                reply, told.node = await self._placed(group, role, message, call.ends)
+        except MeshError as error:
+            told.error = str(error)
+            raise
+        finally:
+            told.seconds = loop.time() - told.began
+        told.outputs, told.account = reply.prediction, reply.account
+        told.usd = cost_of(reply.account)
+        told.error = f"{reply.error.type}: {reply.error.message}" if reply.error is not None else ""
+        return reply, told
+
+    async def _placed(self, group: Group, role: Role, message: RunRole, ends: float) -> tuple[TaskReply, str]:
+        """What came of it, and at which node; tries all that have the role, and waits for one if it is needed."""
+        loop = asyncio.get_running_loop()
+        places = self._places_of(message.role, role)
+        key = _key_of(role, message.inputs)
+        ends = min(ends, loop.time() + message.timeout_s)
+        tried: set[str] = set()
+        lacking = True  # all that were tried lack what it needs
+        pause_s, said_s = FIRST_PAUSE_S, math.inf
+        while True:
+            places.see(self._runners(group.name))
+            now = loop.time()
+            node = places.choose(now, tried, key)
+            if node is None:
+                reason = places.reason or Unreachable(f"no node runs {message.role} at present{_wanted(role)}")
+                if not role.needed or (lacking and places.all_in(tried)):
+                    raise reason
+                wait_s = min(said_s, pause_s)
+                if now + wait_s >= ends:
+                    raise MeshTimeout(f"{message.role} was not to be had in time; the last reason: {reason}")
+                await asyncio.sleep(wait_s)
+                tried.clear()
+                lacking, pause_s, said_s = True, min(LONGEST_PAUSE_S, 2 * pause_s), math.inf
+                continue
+            tried.add(node)
+            places.began(node)
+            limit_s = max(0.001, ends - now)
+            try:
+                run = replace(message, timeout_s=limit_s)
+                reply = await self._mesh.request(node, run, timeout_s=limit_s + WAY_S)
+            except MeshError as error:
+                if isinstance(error, MeshTimeout) or error.helps not in (Helps.ELSEWHERE, Helps.LATER):
+                    places.ended(node, loop.time() - now)
+                    raise
+                places.refused(node, loop.time(), error)
+                lacking = lacking and error.category is Category.ABSENT
+                said_s = min(said_s, error.retry_after_s or math.inf)
+            except BaseException:
+                places.ended(node, loop.time() - now)
+                raise
+            else:
+                places.ended(node, loop.time() - now)
+                return reply, node
+
+    def _places_of(self, path: str, role: Role) -> Places:
+        known = self._places.get(path)
+        if known is None or known[0] != role:  # the app was changed
+            known = self._places[path] = role, Places(role, self._rng)
+        return known[1]
+
+    # -- afterwards ---------------------------------------------------------------------------------------------------
+
+    def _tell_monitor(
+        self, group: Group, call: _Call, reply: TaskReply | None, failure: MeshError | None, seconds: float
+    ) -> None:
+        monitor = group.role(MONITOR)
+        if monitor is None or (reply is None and failure is None):  # cancelled: nobody waits
+            return
+        if len(self._watched) >= MAX_WATCHED:
+            self._skip(f"{group.name}.{MONITOR}", Overloaded("it does not keep up"))
+            return
+        error = str(failure) if failure is not None else ""
+        if reply is not None and reply.error is not None:
+            error = f"{reply.error.type}: {reply.error.message}"
+        now = asyncio.get_running_loop().time()
+        names = {member.node_id: member.name for member in self._runners(group.name)}
+        seen = {
+            "ecosystem": group.name,
+            "inputs": unpack(call.task.example),
+            "outputs": unpack(reply.prediction) if reply is not None and reply.prediction else None,
+            "error": error,
+            "seconds": seconds,
+            "usd": sum(told.usd for told in call.told),
+            "roles": [_described(told, names.get(told.node, ""), now) for told in call.told],
+        }
+        watched = asyncio.get_running_loop().create_task(self._watch(call, group, monitor, pack(seen)))
+        self._watched.add(watched)
+        watched.add_done_callback(self._watched.discard)
+
+    async def _watch(self, call: _Call, group: Group, monitor: Role, seen: bytes) -> None:
+        call.ends = asyncio.get_running_loop().time() + (monitor.timeout_s or math.inf)
+        await self._ask(call, group, {}, monitor, seen)
+
+
+def _described(told: Told, node: str, now: float) -> dict[str, Any]:
+    is_over = told.seconds is not None
+    return {
+        "role": told.role,
+        "node": node,
+        "seconds": told.seconds if is_over else now - told.began,
+        "usd": told.usd,
+        "error": told.error if is_over else "the call was over before it was done",
+    }
+
+
+def _key_of(role: Role, inputs: bytes) -> bytes:
+    """What decides which node is asked; empty: nothing."""
+    if not role.by:
+        return b""
+    values = unpack(inputs)
+    return pack(values.get(role.by)) if isinstance(values, dict) else b""
+
+
+def _wanted(role: Role) -> str:
+    return f" (tagged {', '.join(f'{key}={value}' for key, value in role.tags.items())})" if role.tags else ""
+
+
+def _account_of(told: Iterable[Told]) -> Account:
+    """Of a whole call: the models that its roles asked, and each role as a step, followed by its own steps."""
+    models, steps = Tally(), []
+    left_out = 0
+    for one in told:
+        outputs = unpack(one.outputs) if one.outputs else {"error": one.error}
+        steps.append(step_of(one.role, unpack(one.inputs), outputs))
+        if one.account is not None:
+            models.add(one.account.uses)
+            steps += (Step(f"{one.role}: {step.name}", step.inputs, step.outputs) for step in one.account.steps)
+            left_out += one.account.left_out
+    return Account(models.take(), steps[:MAX_STEPS], left_out + max(0, len(steps) - MAX_STEPS))
+
+
+def _look_at(asked: asyncio.Task[RoleReply]) -> None:
+    if not asked.cancelled():
+        asked.exception()

@@ -1,0 +1,338 @@
+"""Decides which roles run, pure: what happened and when goes in, what is to be done comes out.
+
+An ecosystem is a tree: its roles are leaves, and an ecosystem that is a role is a branch. Each branch supervises what
+stands directly below it, as a supervisor of Erlang/OTP does (`supervisor`, Reference Manual, "Supervision Principles"):
+
+    one_for_one    a role that ends is started again; no other is touched
+    rest_for_one   so are those declared after it: they are ended first, the last one first, then started in order
+    one_for_all    so are all
+
+If more than `restarts` are needed within `within_s` seconds, starting again does not help: the branch ends all of its
+roles, the last one first, and has ended itself; then its own parent decides by the parent's rules. The topmost has no
+parent: it rests, for a time that doubles, and begins anew.
+
+    sample, one_for_one, restarts=2:
+    0.0  Ended(cache)   -> Start(cache)              the first time at once
+    1.0  Ended(cache)   -> nothing, due at 1.1       then after a pause that doubles
+    1.1  None           -> Start(cache)
+    2.0  Ended(cache)   -> Stop(monitor), ...        three within the time: all end, in reverse order
+
+Where this is not Erlang's: it pauses before it starts a role again; with one_for_one, where no role depends on another,
+all start at the same time; and a role that is not needed never takes others down: it rests alone when it has ended too
+often, and those behind it do not wait for it.
+
+    loop = Supervisor(tree); perform(loop.step(now, None))
+    on any event: perform(loop.step(now, event)); call again with None at loop.due
+
+Invariants: a role has at most one process, so Start comes only after Ended, and never twice without it; nothing starts
+in a branch while something in it is to be stopped; every role that is not at rest is started at last.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import Literal, TypeAlias
+
+from meshnode.programs.roles import Group, Role
+
+FIRST_PAUSE_S = 0.1
+LONGEST_PAUSE_S = 5.0
+FIRST_REST_S = 5.0
+LONGEST_REST_S = 300.0
+
+State: TypeAlias = Literal["down", "starting", "up", "stopping"]
+
+
+@dataclass(frozen=True, slots=True)
+class Started:
+    """A role takes work."""
+
+    role: str
+
+
+@dataclass(frozen=True, slots=True)
+class Ended:
+    """A role's process is gone, or did not come up; whoever wanted it."""
+
+    role: str
+    why: str
+
+
+@dataclass(frozen=True, slots=True)
+class Again:
+    """A person wants a role, or an ecosystem, to be tried again now, whatever was before."""
+
+    role: str
+
+
+@dataclass(frozen=True, slots=True)
+class Start:
+    """Start a role; `Started` or `Ended` follows."""
+
+    role: str
+
+
+@dataclass(frozen=True, slots=True)
+class Stop:
+    """End a role that runs or starts; `Ended` follows."""
+
+    role: str
+
+
+Event: TypeAlias = Started | Ended | Again
+Effect: TypeAlias = Start | Stop
+
+
+@dataclass(slots=True, eq=False, kw_only=True)
+class _Child:
+    """What roles and branches have in common. `due`: not started before; on the clock of `step`.
+
+    ends: when it ended though it is not needed, within the time that counts. rests: how often in a row it had to rest.
+    trouble: why it ended last; empty once it is up.
+    """
+
+    path: str
+    needed: bool
+    parent: _Branch | None
+    due: float = -math.inf
+    doomed: bool = False  # it is to be ended, and started again afterwards
+    resting: bool = False
+    rests: int = 0
+    restarts: int = 0
+    trouble: str = ""
+    ends: deque[float] = field(default_factory=deque)
+
+
+@dataclass(slots=True, eq=False, kw_only=True)
+class _Leaf(_Child):
+    state: State = "down"
+
+    @property
+    def is_down(self) -> bool:
+        return self.state == "down"
+
+    @property
+    def is_up(self) -> bool:
+        return self.state == "up"
+
+
+@dataclass(slots=True, eq=False, kw_only=True)
+class _Branch(_Child):
+    group: Group
+    children: list[_Leaf | _Branch] = field(default_factory=list)
+    losses: deque[float] = field(default_factory=deque)  # when needed ones below it ended, within the same time
+    begun: bool = False
+    failed: str = ""  # why it ends all of its roles
+
+    @property
+    def is_down(self) -> bool:
+        return all(child.is_down for child in self.children)
+
+    @property
+    def is_up(self) -> bool:
+        return self.begun and all(child.is_up or child.resting for child in self.children)
+
+
+@dataclass(frozen=True, slots=True)
+class Standing:
+    """How a role does. `due_s`: so long until it is started again; 0 if it is up, or on its way."""
+
+    state: Literal["up", "starting", "stopping", "waiting", "resting"]
+    restarts: int
+    trouble: str
+    due_s: float
+
+
+class Supervisor:
+    """Of one ecosystem on one node. Roles are named by their paths: "inference.cache"."""
+
+    def __init__(self, group: Group) -> None:
+        self._leaves: dict[str, _Leaf] = {}
+        self._root = self._grow(group, group.name, None, needed=True)
+        self._now = -math.inf
+
+    @property
+    def due(self) -> float:
+        """When to call `step` though nothing has happened; infinite: never."""
+        waiting = [child.due for child in self._all() if child.due > self._now]
+        return min(waiting, default=math.inf)
+
+    def step(self, now: float, event: Event | None) -> list[Effect]:
+        """Take in what happened, and return what is to be done, in this order."""
+        self._now = now
+        match event:
+            case Started(role):
+                leaf = self._leaves[role]
+                if leaf.state == "starting":
+                    leaf.state, leaf.trouble = "up", ""
+            case Ended(role, why):
+                self._ended(self._leaves[role], why)
+            case Again(role):
+                self._again(role)
+            case None:
+                pass
+        self._settle()
+        return list(self._bring(self._root))
+
+    def standing(self, role: str) -> Standing:
+        """How one role does, by its path."""
+        leaf = self._leaves[role]
+        held = [one for one in (leaf, *_above(leaf)) if one.due > self._now]
+        due_s = max((one.due - self._now for one in held), default=0.0)
+        if leaf.state != "down":
+            return Standing(leaf.state, leaf.restarts, leaf.trouble, 0.0)
+        state: Literal["resting", "waiting"] = "resting" if any(one.resting for one in held) else "waiting"
+        trouble = leaf.trouble or next((one.trouble for one in held if one.trouble), "")
+        return Standing(state, leaf.restarts, trouble, max(0.0, due_s))
+
+    # -- what happened ------------------------------------------------------------------------------------------------
+
+    def _ended(self, leaf: _Leaf, why: str) -> None:
+        was_wanted = leaf.state in ("starting", "up") and not self._is_ending(leaf)
+        leaf.state, leaf.doomed = "down", False
+        if was_wanted:
+            leaf.trouble = why
+            self._count(leaf, why)
+
+    def _is_ending(self, child: _Leaf | _Branch) -> bool:
+        """Whether it is to be ended, by itself or with what it belongs to."""
+        return child.doomed or any(branch.doomed or branch.failed for branch in _above(child))
+
+    def _count(self, child: _Leaf | _Branch, why: str) -> None:
+        """A child ended by itself: its branch starts it again, or gives up."""
+        branch = child.parent
+        if branch is None:
+            self._rest(child)
+            return
+        ends = branch.losses if child.needed else child.ends
+        ends.append(self._now)
+        while ends[0] <= self._now - branch.group.within_s:
+            ends.popleft()
+        if len(ends) > branch.group.restarts:
+            ends.clear()
+            if child.needed:
+                often = f"{branch.group.restarts + 1} times within {branch.group.within_s:g} s"
+                branch.failed = branch.trouble = f"its roles ended {often}, the last one {child.path}: {why}"
+            else:
+                self._rest(child)
+            return
+        child.restarts += 1
+        child.due = self._now + _doubled(FIRST_PAUSE_S, len(ends) - 2, LONGEST_PAUSE_S)
+        if not child.needed:
+            return
+        for other in self._bound_to(child, branch):
+            other.doomed = not other.is_down
+
+    @staticmethod
+    def _bound_to(child: _Leaf | _Branch, branch: _Branch) -> list[_Leaf | _Branch]:
+        """Those that are started again with it."""
+        match branch.group.strategy:
+            case "one_for_one":
+                return []
+            case "rest_for_one":
+                return branch.children[branch.children.index(child) + 1 :]
+            case "one_for_all":
+                return [other for other in branch.children if other is not child]
+
+    def _rest(self, child: _Leaf | _Branch) -> None:
+        # It has run well for long since its last rest: that one is forgiven.
+        child.rests = 0 if self._now - child.due > LONGEST_REST_S else child.rests
+        child.due = self._now + _doubled(FIRST_REST_S, child.rests, LONGEST_REST_S)
+        child.rests += 1
+        child.resting = True
+
+    def _again(self, path: str) -> None:
+        for child in self._all():
+            is_below = f"{child.path}.".startswith(f"{path}.")
+            is_above = f"{path}.".startswith(f"{child.path}.")
+            if is_below or is_above:
+                child.due, child.resting, child.rests = -math.inf, False, 0
+                child.ends.clear()
+                if isinstance(child, _Branch):
+                    child.losses.clear()
+            if is_below and isinstance(child, _Leaf):
+                child.doomed = not child.is_down
+                child.restarts += 1
+
+    # -- what is to be done -------------------------------------------------------------------------------------------
+
+    def _settle(self) -> None:
+        """Branches that have given up, and ended all of their roles, have ended themselves."""
+        while ended := next((one for one in self._branches() if one.failed and one.is_down), None):
+            why, ended.failed, ended.begun = ended.failed, "", False
+            if not self._is_ending(ended):
+                self._count(ended, why)
+
+    def _bring(self, branch: _Branch) -> Iterator[Effect]:
+        """Bring a branch nearer to how it should be: first end what is to end, then start what is due."""
+        for child in reversed(branch.children):
+            if child.doomed or branch.failed:
+                if not child.is_down:
+                    yield from self._end(child)
+                    return  # one at a time
+                child.doomed = False
+        if self._now < branch.due:
+            return
+        branch.resting, branch.begun = False, True
+        for child in branch.children:
+            if isinstance(child, _Branch):
+                yield from self._bring(child)
+            elif child.is_down and self._now >= child.due:
+                child.state, child.resting = "starting", False
+                yield Start(child.path)
+            if branch.group.strategy != "one_for_one" and not child.is_up and not child.resting:
+                return  # those behind it count on it
+
+    def _end(self, child: _Leaf | _Branch) -> Iterator[Effect]:
+        if isinstance(child, _Leaf):
+            if child.state != "stopping":
+                child.state = "stopping"
+                yield Stop(child.path)
+            return
+        for below in reversed(child.children):
+            if not below.is_down:
+                yield from self._end(below)
+                return
+
+    # -- the tree -----------------------------------------------------------------------------------------------------
+
+    def _grow(self, group: Group, path: str, parent: _Branch | None, *, needed: bool) -> _Branch:
+        branch = _Branch(path=path, needed=needed, parent=parent, group=group)
+        for role in group.roles:
+            branch.children.append(self._child(role, branch))
+        return branch
+
+    def _child(self, role: Role, parent: _Branch) -> _Leaf | _Branch:
+        path = f"{parent.path}.{role.name}"
+        if role.group is not None:
+            return self._grow(role.group, path, parent, needed=role.needed)
+        leaf = self._leaves[path] = _Leaf(path=path, needed=role.needed, parent=parent)
+        return leaf
+
+    def _all(self) -> Iterator[_Leaf | _Branch]:
+        yield from self._leaves.values()
+        yield from self._branches()
+
+    def _branches(self) -> Iterator[_Branch]:
+        """The root first."""
+        waiting = deque([self._root])
+        while waiting:
+            branch = waiting.popleft()
+            yield branch
+            waiting += (child for child in branch.children if isinstance(child, _Branch))
+
+
+def _above(child: _Leaf | _Branch) -> Iterator[_Branch]:
+    """Its parent, the parent's parent, and so on."""
+    branch = child.parent
+    while branch is not None:
+        yield branch
+        branch = branch.parent
+
+
+def _doubled(first_s: float, times: int, longest_s: float) -> float:
+    """Nothing below no doubling at all."""
+    return 0.0 if times < 0 else min(longest_s, first_s * 2.0 ** min(times, 30))

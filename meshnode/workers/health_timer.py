@@ -1,0 +1,57 @@
+"""When a pool looks after its workers: often while they have work or load the app, else once a second."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Protocol
+
+from channels.timer_alignment import next_beat
+
+LOOK_S = 0.2
+CALM_S = 1.0
+
+
+class Look(Protocol):
+    """What is done at each look."""
+
+    def __call__(self, now: float, paused_s: float, *, calm: bool) -> None:
+        """paused_s: how long this process itself was held up since the last look; that is nobody's silence."""
+        ...
+
+
+class Watch:
+    """Looks again and again until it is closed. `is_calm()`: nothing is under way."""
+
+    def __init__(self, look: Look, is_calm: Callable[[], bool]) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._look = look
+        self._is_calm = is_calm
+        self._calm = False
+        self._due = 0.0
+        self._timer = self._soon()
+
+    def hurry(self) -> None:
+        """Something is under way again."""
+        if self._calm:
+            self._timer.cancel()
+            self._timer = self._soon()
+
+    def close(self) -> None:
+        """Look no more."""
+        self._timer.cancel()
+
+    def _soon(self) -> asyncio.TimerHandle:
+        self._calm = False
+        return self._at(self._loop.time() + LOOK_S)
+
+    def _at(self, due: float) -> asyncio.TimerHandle:
+        self._due = due
+        return self._loop.call_at(due, self._ring)
+
+    def _ring(self) -> None:
+        now = self._loop.time()
+        paused_s = max(0.0, now - self._due - LOOK_S)
+        calm, self._calm = self._calm, self._is_calm()
+        self._timer = self._at(next_beat(self._loop, CALM_S)) if self._calm else self._soon()
+        self._look(now, paused_s, calm=calm)

@@ -1,0 +1,259 @@
+"""Builds an app's programs, each once per state, and calls them as they want to be called.
+
+Each call has a copy of the program as it was built: what one caller's call leaves in it never reaches the next's.
+
+A state is a JSON object; what a program must offer to take one stands in `meshnode.programs.app`.
+"""
+
+from __future__ import annotations
+
+import inspect
+import json
+import threading
+from collections import OrderedDict
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeAlias
+
+from meshnode.core.text.redaction import redacted_message
+from meshnode.core.tracebacks import one_line, where
+from meshnode.errors import AppError, InvalidInput, UnknownMethod
+from meshnode.programs.app import App, Keeps
+from meshnode.programs.isolation.program_copies import Built
+from meshnode.programs.state_validation import TAKES_NONE, check_keys, variables_of
+from meshnode.workers.program_lifecycle import LifeCycle, has_life_cycle
+from meshnode.workers.threads import Interrupted
+
+if TYPE_CHECKING:
+    from meshnode.programs.referenced_globals import Reached
+
+#: A program's builder, and its app's language model's.
+_Declared: TypeAlias = tuple[Callable[[], Any] | None, Callable[[], Any] | None]
+
+MAX_STATES = 64  # built programs kept; one with a state not seen for longest goes first
+
+
+class Program:
+    """A built program. `call(inputs, session)` returns the prediction, or an awaitable of it if `is_async`.
+
+    Several threads may call it at once. variables: those its state sets, over the session's; own_call: how its function
+    is made one that takes a session, and is given to each call.
+    """
+
+    __slots__ = ("call", "is_async", "name", "variables")
+
+    def __init__(
+        self,
+        name: str,
+        function: Callable[..., Any],
+        *,
+        variables: Mapping[str, Any] | None = None,
+        own_call: Callable[[Callable[..., Any]], Callable[[Any, Any], Any]] | None = None,
+    ) -> None:
+        self.name = name
+        self.variables = variables or {}
+        self.is_async = inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(
+            getattr(function, "__call__", None)  # noqa: B004 - an object with an async __call__
+        )
+        self.call = (own_call or _adapt_call)(function)
+
+
+class Programs:
+    """The programs of one worker, made when first asked for, and made anew once they are declared anew."""
+
+    def __init__(self, app: App) -> None:
+        self._app = app
+        self._built: OrderedDict[tuple[str, bytes | None], Program] = OrderedDict()
+        self._declared: dict[str, _Declared] = {}  # as it was when what is kept of that name was built
+        self._reached: dict[str, Reached] = {}  # in a notebook: what the builders meant then
+        self._building: dict[tuple[str, bytes | None], threading.Lock] = {}
+        self._modules: dict[str, Any] = {}  # as built, for programs that give copies of themselves their states
+        self._lock = threading.Lock()
+
+    def built(self, name: str, state: bytes | None) -> Program | None:
+        """The program, if it is there already; never blocks for long."""
+        with self._lock:
+            if name in self._declared and not self._is_as_declared(name):
+                self._forget(name)
+            program = self._built.get((name, state))
+            if program is not None:
+                self._built.move_to_end((name, state))
+            return program
+
+    def build(self, name: str, state: bytes | None) -> Program:
+        """The program, built now if it is not there; others that want the same one wait.
+
+        Raises UnknownMethod, AppError if the builder raises or returns no program, InvalidInput for a bad state.
+        """
+        key = name, state
+        with self._lock:
+            turn = self._building.setdefault(key, threading.Lock())
+        with turn:
+            program = self.built(name, state)
+            if program is not None:
+                return program
+            try:
+                declared = self._now(name)
+                reached = _reached_by(declared) if self._app.is_interactive else None
+                program = build(self._app, name, state, self._modules)
+                with self._lock:
+                    self._built[key] = program
+                    self._declared[name] = declared
+                    if reached is not None:
+                        self._reached[name] = reached
+                    while len(self._built) > MAX_STATES:
+                        self._built.popitem(last=False)
+            finally:
+                with self._lock:
+                    self._building.pop(key, None)
+            return program
+
+    def _now(self, name: str) -> _Declared:
+        return self._app.programs.get(name), self._app.lm_builder
+
+    def _is_as_declared(self, name: str) -> bool:
+        reached = self._reached.get(name)
+        return self._declared[name] == self._now(name) and (reached is None or reached.is_current())
+
+    def _forget(self, name: str) -> None:
+        del self._declared[name]
+        self._modules.pop(name, None)
+        for key in [key for key in self._built if key[0] == name]:
+            del self._built[key]
+
+
+def _reached_by(declared: _Declared) -> Reached:
+    from meshnode.programs.referenced_globals import Reached  # no worker process needs it
+
+    return Reached(*filter(None, declared))
+
+
+def build(app: App, name: str, state: bytes | None, modules: dict[str, Any] | None = None) -> Program:
+    """Call a program's builder and give the program its state.
+
+    `modules` keeps what has a `with_state`, by name: another state of it needs no other build.
+    """
+    builder = app.programs.get(name)
+    if builder is None:
+        known = ", ".join(sorted(app.programs)) or "none"
+        raise UnknownMethod(f"no program {name!r}; there is: {known}")
+    try:
+        made = modules.get(name) if modules is not None and state is not None else None
+        if made is None:
+            made = builder()
+            if inspect.isawaitable(made):
+                if inspect.iscoroutine(made):
+                    made.close()
+                raise AppError("its builder is async; make it plain, the program it returns may be async")
+            made = _adapt_module(made, app, name)
+            if modules is not None and hasattr(made, "with_state"):
+                modules[name] = made
+        copies = hasattr(made, "with_state")
+        if copies and state is not None:
+            made = made.with_state(state)  # it reads the bytes itself, and refuses what it doesn't expect
+        values = None if state is None else _read_state(state)
+        if values is not None and not copies:
+            check_keys(values, app.variables)
+        variables = {} if values is None else variables_of(values, app.variables)
+        given = None if values is None or copies else _give_state(made, values)
+    except (AppError, InvalidInput) as error:
+        raise type(error)(f"program {name!r}: {redacted_message(error)}") from None
+    except Interrupted:
+        raise
+    except BaseException as error:
+        place = where(error)
+        at = f" ({place})" if place else ""
+        raise AppError(f"program {name!r}: its builder raised {one_line(error)}{at}") from error
+    own_call = partial(_each_as_built, state=given, home=builder.__module__, keeps=app.keeps.get(name, "nothing"))
+    if has_life_cycle(made):
+        try:
+            life = LifeCycle(made, own_call, home=builder.__module__)
+        except AppError as error:
+            raise AppError(f"program {name!r}: {redacted_message(error)}") from None
+        return Program(
+            name, life.acall if inspect.iscoroutinefunction(made.forward) else life.call, variables=variables
+        )
+    function = made if callable(made) else getattr(made, "forward", None)
+    if not callable(function):
+        raise AppError(f"program {name!r}: its builder returned a {type(made).__name__}; return a callable")
+    return Program(name, function, variables=variables, own_call=own_call)
+
+
+def _adapt_module(made: Any, app: App, name: str) -> Any:
+    # By name, for DSPy is an extra that the core never imports; who declares a dspy.Module has it.
+    if any(base.__name__ == "Module" and base.__module__.startswith("dspy.") for base in type(made).__mro__):
+        from importlib import import_module
+
+        return import_module("meshnode.integrations.dspy").adapt(made, app, name)
+    if app.keeps.get(name) == "caller":
+        raise AppError('keeps="caller" is for a dspy.Module, whose caller has one, too; take "nothing" or "worker"')
+    return made
+
+
+def _read_state(state: bytes) -> Mapping[str, Any]:
+    try:
+        values = json.loads(state)
+    except ValueError as error:
+        raise InvalidInput(f"its state is not JSON ({error})") from None
+    if not isinstance(values, Mapping):
+        raise InvalidInput(f"its state is a {type(values).__name__}, not an object")
+    return values
+
+
+def _give_state(made: Any, values: Mapping[str, Any]) -> Mapping[str, Any] | None:
+    """Load the state into the program, or return what each of its calls is to be given."""
+    load = getattr(made, "load_state", None)
+    if callable(load):
+        load(values)
+        return None
+    if _takes_state(made):
+        return values
+    if set(values) <= {"variables"}:
+        return None  # the session has them
+    raise AppError(f"{TAKES_NONE}: give it load_state(state: dict), or an argument `state`")
+
+
+def _takes_state(made: Any) -> bool:
+    try:
+        parameters = inspect.signature(made.forward if has_life_cycle(made) or not callable(made) else made).parameters
+    except (TypeError, ValueError, AttributeError):  # a builtin that doesn't tell, or no program at all
+        return False
+    state = parameters.get("state")
+    return state is not None and state.kind is not inspect.Parameter.POSITIONAL_ONLY
+
+
+def _each_as_built(
+    function: Callable[..., Any], *, state: Mapping[str, Any] | None, home: str, keeps: Keeps
+) -> Callable[[Any, Any], Any]:
+    """Calls that each have the function, and what it holds, to themselves, unless it is to keep that."""
+    function = function if state is None else partial(function, state=state)
+    if keeps == "worker":
+        return _adapt_call(function)
+    built = Built(function, home=home)
+    if built.is_changeless:
+        return _adapt_call(function)
+    call = _way_to_call(function)
+    return lambda inputs, session: call(built.fresh(), inputs, session)
+
+
+def _adapt_call(function: Callable[..., Any]) -> Callable[[Any, Any], Any]:
+    return partial(_way_to_call(function), function)
+
+
+def _way_to_call(function: Callable[..., Any]) -> Callable[[Callable[..., Any], Any, Any], Any]:
+    """With or without the session, as the signature, looked at once, allows."""
+    try:
+        parameters = inspect.signature(function).parameters
+    except (TypeError, ValueError):  # a builtin that doesn't tell
+        return lambda function, inputs, _session: function(inputs)
+    kinds = [parameter.kind for parameter in parameters.values()]
+    by_place = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
+    session = parameters.get("session")
+    if session is not None and session.kind is not inspect.Parameter.POSITIONAL_ONLY:
+        return lambda function, inputs, session: function(inputs, session=session)
+    if inspect.Parameter.VAR_KEYWORD in kinds:
+        return lambda function, inputs, session: function(inputs, session=session)
+    required = [p for p in parameters.values() if p.kind in by_place and p.default is inspect.Parameter.empty]
+    if len(required) >= 2:
+        return lambda function, inputs, session: function(inputs, session)
+    return lambda function, inputs, _session: function(inputs)

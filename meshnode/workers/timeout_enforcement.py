@@ -1,0 +1,97 @@
+"""Frees workers that something in them blocks beyond its time.
+
+A worker says itself when a job's time is over. One that does not is too busy to notice: a coroutine blocks its loop, or
+C code keeps the interpreter (a regular expression that backtracks without end), and all that runs there has to wait.
+First it is disturbed, which ends that coroutine alone. If that changes nothing the worker is ended, and the others
+begin anew as if nothing had been. Who blocked it is the job whose thread computes, as the kernel tells. If none does,
+those that are late run alone next, where it is found out.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from meshnode.errors import MeshError, MeshTimeout
+from meshnode.programs.tasks.timeouts import UNDECLARED, Declared, build_s, ran_late
+from meshnode.workers.assignment import Assignment
+from meshnode.workers.jobs import Job
+from meshnode.workers.process_stats import read_jobs
+from meshnode.workers.protocol import RunTool
+from meshnode.workers.supervisor import Member, Staff
+
+LEAST_TICKS = 3
+
+
+class Overdue:
+    """Looks after the jobs of one pool."""
+
+    def __init__(
+        self, jobs: Mapping[int, Job], assignment: Assignment, staff: Staff, time_limits: Mapping[str, Declared]
+    ) -> None:
+        self._jobs = jobs
+        self._assignment = assignment
+        self._staff = staff
+        self._time_limits = time_limits
+        self._ticks: dict[Member, dict[int, int]] = {}  # of silent workers' threads, at the last look
+
+    def look(self, now: float, *, patience_s: float) -> int:
+        """Call it often; returns how many jobs were ended as late. patience_s: for each of the two steps."""
+        late: dict[Member, set[int]] = {}
+        for job in self._jobs.values():
+            # Also those that nobody waits for any more: they block their worker all the same.
+            if not job.sent_at or now < job.sent_at + job.timeout_s + patience_s:
+                continue
+            member = self._staff.members.get(job.worker or self._assignment.holder(job.number) or "")
+            if member is None or member.doom:
+                continue
+            due = job.sent_at + self._time_of(job, member)
+            if now >= due + patience_s and member.heard_at <= due:
+                late.setdefault(member, set()).add(job.number)
+        self._ticks = {member: ticks for member, ticks in self._ticks.items() if member in late}
+        ended = 0
+        for member, jobs in late.items():
+            if member.disturbed_at is None:
+                member.disturbed_at = now
+            culprit = self._computing(member)
+            if culprit in jobs or now >= member.disturbed_at + patience_s:
+                ended += self._end(member, jobs, culprit)
+            else:
+                member.worker.disturb()
+        return ended
+
+    def _computing(self, member: Member) -> int | None:
+        """The job that nearly alone has computed since the last look, if there is such a one."""
+        pid = member.worker.pid
+        ticks = read_jobs(pid) if pid is not None else {}
+        before, self._ticks[member] = self._ticks.get(member), ticks
+        if before is None:
+            return None
+        grown = sorted((count - before.get(job, count), job) for job, count in ticks.items())
+        most, job = grown[-1] if grown else (0, 0)
+        return job if most >= LEAST_TICKS and most >= 3 * (grown[-2][0] if len(grown) > 1 else 0) else None
+
+    def _end(self, member: Member, late: set[int], culprit: int | None) -> int:
+        seat = self._assignment.seats.get(member.name)
+        held = {job.number for job in self._jobs.values() if job.worker == member.name}
+        held |= seat.held if seat is not None else set()
+        ended = 0
+        if len(held) == 1 or culprit in late:
+            late = {culprit} if culprit in late else held
+            ended = sum(job.end(self._error(job)) for job in map(self._jobs.__getitem__, late))
+        self._staff.kill(member, "was blocked past its task's time", frozenset(held - late))
+        return ended
+
+    def _time_of(self, job: Job, member: Member) -> float:
+        """How long a job may take in this worker, which may have to build the program first."""
+        if isinstance(job.message, RunTool):
+            return job.timeout_s
+        task = job.message.task
+        if (task.program, task.state) in member.built:
+            return job.timeout_s
+        return build_s(task.timeout_s, self._time_limits.get(task.program, UNDECLARED))
+
+    def _error(self, job: Job) -> MeshError:
+        if isinstance(job.message, RunTool):
+            return MeshTimeout(f"{job.name} ran longer than {job.timeout_s:g} s, the time it was given")
+        task = job.message.task
+        return ran_late(task.program, task.timeout_s, self._time_limits.get(task.program, UNDECLARED))

@@ -1,0 +1,45 @@
+"""A task that takes its first step at once, and what else comes in the moment in which it is made."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from channels.eager_tasks import start
+
+
+class Interrupted(asyncio.SelectorEventLoop):
+    """Calls `interrupt` once while a task or future is made, where a signal's handler may run, too."""
+
+    interrupt: Callable[[], object] | None = None
+
+    def get_debug(self) -> bool:
+        interrupt, self.interrupt = self.interrupt, None
+        if interrupt is not None:
+            interrupt()
+        return False
+
+
+def test_ctrl_c_while_a_task_is_made_ends_the_main_task_and_begins_the_new_one() -> None:
+    loop = Interrupted()
+
+    async def main() -> None:
+        begun = asyncio.Event()
+
+        async def serve() -> None:
+            begun.set()
+
+        def make() -> None:
+            loop.interrupt = waits_for_work.cancel  # as asyncio's own handler does at Ctrl-C
+            start(serve(), loop)
+
+        waits_for_work = loop.create_task(asyncio.Event().wait())
+        loop.call_soon(make)
+        await asyncio.wait([waits_for_work], timeout=10)
+        assert waits_for_work.cancelled()
+        assert begun.is_set()
+
+    try:
+        loop.run_until_complete(main())
+    finally:
+        loop.close()  # not asyncio.run: it would wait for a task that was lost

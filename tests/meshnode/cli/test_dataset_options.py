@@ -1,0 +1,127 @@
+"""The data files of a command: looked at before anything runs, under the names that the program knows."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from meshnode.cli.dataset_options import look_at
+from meshnode.cli.file_options import FILE, read_object
+from meshnode.cli.output_files import check_outputs, write_result
+from meshnode.cli.temporary_node import own_config
+from meshnode.errors import ConfigError, InvalidInput, MeshError
+from tests.meshnode.cli.command import CommandLine
+from tests.meshnode.server.standin import StandIn
+
+APP = """
+import meshnode
+app = meshnode.App()
+style = app.variable("style", "choice", "plain", choices=["plain", "rich"])
+
+@app.program("qa")
+def qa():
+    def run(inputs, session=None):
+        if inputs["question"] == "broken":
+            raise ValueError("no\\x1b[8m way")
+        return {"answer": inputs["question"].upper() if style.get() == "rich" else ""}
+    return run
+"""
+
+
+def test_files_are_counted_and_a_misfit_is_told(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (tmp_path / "a.csv").write_text("prompt;gold\na;A\nb;B\n")
+    (tmp_path / "b.jsonl").write_text('{"prompt": "c", "gold": "C"}\n')
+    found = look_at([str(tmp_path / "*.*")], ["question=prompt", "answer=gold"], "exact")
+    assert (found.total, found.misfit) == (3, None)
+    assert [example["answer"] for example in found.examples] == ["A", "B", "C"]
+    unfit = look_at([str(tmp_path / "a.csv")], [], "exact")
+    with unfit.in_use():
+        assert capsys.readouterr().err == "", "a script is told with the result"
+    assert "is it 'gold'? --map answer=gold (unless the app has a metric 'exact' of its own)" in capsys.readouterr().err
+    assert look_at([str(tmp_path / "a.csv")], [], "the app's own").misfit is None
+
+
+@pytest.mark.filterwarnings("default::meshnode.evaluation.datasets.DataWarning")
+def test_a_guessed_code_page_is_told_once(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (tmp_path / "excel.csv").write_bytes("question;answer\nGrößte Stadt?;Köln\n".encode("cp1252"))
+    found = look_at([str(tmp_path / "excel.csv")], [], "exact")
+    assert list(found.examples) == [{"question": "Größte Stadt?", "answer": "Köln"}]
+    assert capsys.readouterr().err.count("is not UTF-8; it was read as Windows-1252") == 1
+
+
+def test_a_result_is_never_lost_to_its_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    out = tmp_path / "models" / "new" / "best.json"
+    check_outputs({"--out": out})
+    write_result(out, "{}\n")
+    assert read_object(out, "--state", InvalidInput) == {}
+    for taken in (out / "below.json", tmp_path):
+        with pytest.raises(ConfigError, match="--out"):
+            check_outputs({"--out": taken})
+    with pytest.raises(MeshError, match="the result was printed"):
+        write_result(tmp_path, '{"best": 1}\n')
+    assert capsys.readouterr().out == '{"best": 1}\n'
+
+
+def test_a_state_is_read_as_notepad_saves_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    for encoding in ("utf-8-sig", "utf-16"):
+        (tmp_path / "state.json").write_text('{"instructions": "kürzer"}\r\n', encoding=encoding)
+        assert read_object(FILE.convert("~/state.json", None, None), "", ConfigError) == {"instructions": "kürzer"}
+    for wrong, told in (
+        ('{"a": NaN}', "NaN is no JSON"),
+        ('{"a": 1, "a": 2}', "'a' stands twice"),
+        ("{", "must hold one"),
+    ):
+        (tmp_path / "state.json").write_text(wrong)
+        with pytest.raises(InvalidInput, match=told):
+            read_object(tmp_path / "state.json", "--state", InvalidInput)
+    (tmp_path / "state.json").write_text("[1]")
+    with pytest.raises(InvalidInput, match=r"--state .* does not hold a JSON object"):
+        read_object(tmp_path / "state.json", "--state", InvalidInput)
+
+
+async def test_a_client_takes_the_key_of_the_mesh_that_a_node_here_is_in(
+    meshnode: CommandLine, node: StandIn, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    import asyncio
+
+    seed = str(node.ready["gossip"])
+    values = {"key_file": str(tmp_path / "mesh.key"), "bind": "0.0.0.0", "gossip_transport": "udp", "insecure": 0}
+    monkeypatch.setattr(
+        "meshnode.cli.http_client.get", lambda node, path: {"values": values} if path == "/config" else []
+    )
+    joined = await asyncio.to_thread(own_config, None, (seed,), None)
+    assert (joined.key_file, joined.bind, joined.role) == (tmp_path / "mesh.key", "0.0.0.0", "client")
+    own = await asyncio.to_thread(own_config, None, (seed,), tmp_path / "own.key")
+    assert own.key_file == tmp_path / "own.key"
+    alone = await asyncio.to_thread(own_config, None, (), None)
+    assert (alone.key_file, alone.role) == (None, "node")
+
+
+async def test_a_spreadsheet_is_evaluated_and_improved(meshnode: CommandLine, tmp_path: Path) -> None:
+    (tmp_path / "own.py").write_text(APP)
+    (tmp_path / "data.csv").write_text("Fragen\r\n\r\nprompt;gold\r\na;A\r\nb;B\r\nbroken;C\r\n", encoding="utf-16")
+    common = ("data.csv", "--metric", "exact", "--app", "own:app", "--map", "question=prompt,answer=gold")
+    runs = ("--runs", f"file://{tmp_path}/runs", "--demos", "0", "--budget", "4", "--out", "models/best.json")
+    outcome = await meshnode.run("optimize", "qa", *common, "--vary", "style=plain, rich", *runs)
+    assert outcome.code == 0, outcome.err
+    assert json.loads((tmp_path / "models" / "best.json").read_text()) == {"variables": {"style": "rich"}}
+    assert "ValueError: no\\x1b[8m way" in outcome.out, "a trial says why examples failed"
+    result: Any = (await meshnode.run("eval", "qa", *common, "--state", "models/best.json", "--json")).json
+    assert (result["score"], result["failed"]) == (66.67, 1)
+
+
+async def test_text_that_looks_like_the_prediction_is_told_apart(meshnode: CommandLine, tmp_path: Path) -> None:
+    (tmp_path / "own.py").write_text(
+        "import meshnode\napp = meshnode.App()\n\n@app.program('spam')\ndef spam():\n"
+        "    return lambda inputs: {'spam': True}\n\n@app.metric('same')\ndef same(example, prediction, trace=None):\n"
+        "    return example['spam'] == prediction['spam']\n"
+    )
+    (tmp_path / "data.csv").write_text("text,spam\na,True\n")
+    asked = ("eval", "spam", "data.csv", "--metric", "same", "--app", "own:app")
+    assert "make them alike: --map spam:bool=spam" in (await meshnode.run(*asked)).err
+    mended = await meshnode.run(*asked, "--map", "spam:bool=spam")
+    assert "score     100.00" in mended.out

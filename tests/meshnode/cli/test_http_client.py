@@ -1,0 +1,42 @@
+"""What is said to who asks a node at a port where it speaks no HTTP."""
+
+from __future__ import annotations
+
+import socket
+import threading
+from collections.abc import Iterator
+
+import pytest
+
+from meshnode.cli import http_client
+from meshnode.core.host.node_registry import LocalNode
+from meshnode.errors import Unreachable
+
+
+@pytest.fixture
+def gossip() -> Iterator[int]:
+    """A port that hangs up on who speaks HTTP."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+
+        def hang_up() -> None:
+            connection, _ = listener.accept()
+            connection.recv(1)
+            connection.close()  # with the rest unread: a reset
+
+        thread = threading.Thread(target=hang_up)
+        thread.start()
+        yield listener.getsockname()[1]
+        thread.join()
+
+
+def test_the_gossip_address_of_a_node_here_leads_to_its_http_port(gossip: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    address = f"127.0.0.1:{gossip}"
+    monkeypatch.setattr(http_client, "running", lambda: [LocalNode("127.0.0.1:7705", name="beta", gossip=address)])
+    with pytest.raises(Unreachable, match=f"^{address} is beta's gossip address.*--node 127.0.0.1:7705$"):
+        http_client.get(LocalNode(address), "/status")
+
+
+def test_of_a_node_elsewhere_the_usual_port_is_named(gossip: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(http_client, "running", list)
+    with pytest.raises(Unreachable, match=f"speaks no HTTP; .* mostly at 127.0.0.1:{gossip + 5}$"):
+        http_client.get(LocalNode(f"127.0.0.1:{gossip}"), "/status")

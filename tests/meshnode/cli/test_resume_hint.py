@@ -1,0 +1,47 @@
+"""What the command line says to who stopped a run that is kept."""
+
+from __future__ import annotations
+
+import sys
+
+import pytest
+
+from meshnode.cli.resume_hint import resuming, telling_how_to_resume
+from meshnode.errors import BudgetUsedUp, Unreachable
+
+
+def test_the_line_that_resumes_is_the_command_as_it_was_typed() -> None:
+    assert resuming(["eval", "qa", "my data.jsonl", "--keep"], "r2") == (
+        "meshnode eval qa 'my data.jsonl' --keep --resume r2"
+    )
+    assert resuming(["eval", "qa", "--resume", "r1", "d"], "r1") == "meshnode eval qa d --resume r1"
+    assert resuming(["eval", "qa", "--resume=r1", "d"], "r1") == "meshnode eval qa d --resume r1"
+
+
+def test_it_is_told_after_ctrl_c_and_when_the_node_is_gone(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(sys, "argv", ["meshnode", "eval", "qa", "d"])
+    with pytest.raises(KeyboardInterrupt), telling_how_to_resume(lambda: "r7"):
+        raise KeyboardInterrupt
+    assert "go on with: meshnode eval qa d --resume r7" in capsys.readouterr().err
+    with (
+        pytest.raises(Unreachable, match=r"it hung up; go on with: .* --resume r7"),
+        telling_how_to_resume(lambda: "r7"),
+    ):
+        raise Unreachable("it hung up")
+    with pytest.raises(KeyboardInterrupt), telling_how_to_resume(lambda: None):
+        raise KeyboardInterrupt
+    assert capsys.readouterr().err == ""
+
+
+@pytest.mark.parametrize("given", [["--budget", "0.10"], ["--budget=0.10"]])
+def test_a_run_whose_own_budget_is_used_up_goes_on_with_more(monkeypatch: pytest.MonkeyPatch, given: list[str]) -> None:
+    monkeypatch.setattr(sys, "argv", ["meshnode", "eval", "qa", "d", *given, "--keep"])
+    for account, line in (
+        ("run r7", "meshnode eval qa d --keep --resume r7 --budget MORE"),
+        ("gpt", f"meshnode eval qa d {' '.join(given)} --keep --resume r7"),
+    ):
+        with pytest.raises(BudgetUsedUp) as raised, telling_how_to_resume(lambda: "r7"):
+            raise BudgetUsedUp(f"the budget of {account} is used up (0.10 USD)")
+        assert str(raised.value).endswith(f"go on with: {line}")

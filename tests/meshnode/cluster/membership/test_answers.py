@@ -1,0 +1,49 @@
+"""Who asks the mesh is answered, also before all know who it is."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+
+from meshnode.cluster.membership.effects import Send
+from meshnode.cluster.membership.messages import Alive, Answer, Claim, Gossip, Left, Shout, decode_update, encode
+from meshnode.cluster.membership.settings import LAN
+from meshnode.cluster.membership.swim import UNSENT_MAX
+from tests.meshnode.cluster.membership.steps import ME, A, B, hear, knowing, run, sent
+
+
+@pytest.mark.parametrize("before", [[], [Alive(A), Left(A.node_id, A.incarnation)]])
+def test_who_asks_before_it_is_known_is_answered_as_soon_as_it_is(before: list[Claim]) -> None:
+    swim = knowing(B)
+    hear(swim, *before)
+    query = Shout(A.node_id, 1, "where", b"", asks=True)
+    assert not sent(swim.answer(query, b"here"), Answer)
+    here = msgspec.structs.replace(A, address="elsewhere:7700", incarnation=A.incarnation + 1)
+    answers = sent([*hear(swim, Alive(here)), *run(swim, 10)], Answer)
+    assert answers == 2 * [Send(here.address, Answer(1, ME.node_id, b"here"), A.node_id)]
+
+
+def test_answers_to_who_stays_unknown_are_kept_for_a_while_and_only_so_many() -> None:
+    swim = knowing(B)
+    for number in range(2 * UNSENT_MAX):
+        swim.answer(Shout(A.node_id, number, "where", b"", asks=True), b"here")
+    assert len(swim._unsent) == UNSENT_MAX
+    assert sent(swim.answer(Shout(B.node_id, 1, "where", b"", asks=True), b"here"), Answer)
+    run(swim, LAN.push_pull_interval_ticks)
+    assert not sent(hear(swim, Alive(A)), Answer)
+
+
+def test_who_asks_says_first_who_it_is() -> None:
+    swim = knowing(A)
+    swim.shout("where", b"", asks=True)
+    (send,) = sent(run(swim, 2), Gossip)
+    said = [decode_update(update) for update in send.message.updates]  # type: ignore[union-attr]  # all are Gossip
+    assert said.index(Alive(swim.me)) < next(at for at, one in enumerate(said) if isinstance(one, Shout))
+
+
+def test_who_asks_while_it_leaves_is_still_said_to_have_left() -> None:
+    swim = knowing(A)
+    swim.leave()
+    swim.shout("where", b"", asks=True)
+    updates = [update for send in sent(run(swim, 10), Gossip) for update in send.message.updates]  # type: ignore[union-attr]
+    assert encode(Left(ME.node_id, ME.incarnation)) in updates

@@ -1,0 +1,70 @@
+"""Who is probed again, and who is accused before all."""
+
+from __future__ import annotations
+
+import random
+
+from meshnode.cluster.membership.effects import Changed, Effect, Send
+from meshnode.cluster.membership.messages import Ack, Alive, Ping, encode
+from meshnode.cluster.membership.settings import LAN
+from meshnode.cluster.membership.suspicion import doubts_before_all_are_told
+from meshnode.cluster.membership.swim import Swim
+from tests.simulation.membership import make_record
+
+INTERVAL = LAN.probe_interval_ticks
+MANY = [make_record(f"m{number}") for number in range(99)]
+FEW = MANY[:4]
+
+
+def knowing(others: list) -> Swim:
+    swim = Swim(make_record("me"), LAN, random.Random(1))
+    for other in others:
+        swim.hear(encode(Alive(other)))
+    return swim
+
+
+def suspects(effects: list[Effect]) -> set[str]:
+    return {effect.change.member.name for effect in effects if isinstance(effect, Changed) and _is_suspect(effect)}
+
+
+def _is_suspect(effect: Changed) -> bool:
+    return effect.change.member.state == "suspect"
+
+
+def pings(effects: list[Effect]) -> list[Ping]:
+    return [effect.message for effect in effects if isinstance(effect, Send) and isinstance(effect.message, Ping)]
+
+
+def test_in_a_large_mesh_a_silent_member_is_probed_again_before_all_are_told() -> None:
+    doubts = doubts_before_all_are_told(LAN, len(MANY) + 1)
+    assert doubts == 3
+    assert doubts_before_all_are_told(LAN, len(FEW) + 1) == 0
+    for others, rounds in ((MANY, 1 + doubts), (FEW, 1)):
+        swim = knowing(others)
+        silent = others[0]
+        probes = pings(swim.doubt(silent.node_id))
+        while silent.name not in suspects(effects := swim.tick()):
+            probes += [ping for ping in pings(effects) if ping.target == silent.node_id]
+        assert len(probes) == rounds
+
+
+def test_an_answer_that_comes_late_ends_the_doubt() -> None:
+    swim = knowing(MANY)
+    (ping,) = pings(swim.doubt(MANY[0].node_id))
+    swim.tick(2 * INTERVAL)
+    swim.step(Ack(ping.sequence, MANY[0].node_id, MANY[0].started, (0, 0, 0)), MANY[0].address)
+    assert MANY[0].name not in suspects(swim.tick(3 * INTERVAL))
+
+
+def test_where_many_seem_to_be_gone_not_all_are_probed_at_once() -> None:
+    swim = knowing(MANY)
+    assert len([ping for other in MANY for ping in pings(swim.doubt(other.node_id))]) == 8
+
+
+def test_who_joins_probes_nobody_until_it_was_told_who_is_there() -> None:
+    swim, seed = knowing([]), knowing(MANY)
+    swim.meet(seed.alive(seed.me.node_id))
+    assert not pings(swim.tick(5 * INTERVAL))
+    answer, _ = seed.answer_exchange(swim.offer())
+    swim.finish_exchange(seed.me.node_id, answer)
+    assert pings(swim.tick(5 * INTERVAL))

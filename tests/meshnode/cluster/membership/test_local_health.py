@@ -1,0 +1,19 @@
+"""How far a node trusts what it sees of others."""
+
+from __future__ import annotations
+
+from meshnode.cluster.membership.local_health import Health
+
+
+def test_where_several_answer_late_probes_wait_longer_but_not_for_two_slow_members() -> None:
+    health = Health(limit=8, interval=10)
+    for at in range(12):
+        health.took(f"m{at % 4}", 25 if at % 4 < 2 else 0)
+    assert health.multiplier == 1
+    health.took("m2", 12)
+    assert health.multiplier == 5
+    health.took("m2", 100)
+    assert health.multiplier == 8
+    for _ in range(24):
+        health.took("m3", 0)
+    assert health.multiplier == 1

@@ -1,0 +1,57 @@
+"""How far controllers may go, as a configuration says it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from meshnode import Config, ConfigError
+from meshnode.core.config.controllers import Settings, read
+from meshnode.node.controllers.parameters import Knob
+
+
+def test_sections_are_read_from_a_file_and_from_the_environment(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    file = tmp_path / "mesh.toml"
+    file.write_text('[controllers.workers]\nmode = "act"\nmax = 8\n[controllers.cache]\nmax = "64MiB"\n')
+    found = read(Config.load(file).controllers)
+    assert found == {"workers": Settings(mode="act", max=8), "cache": Settings(max=64 * 2**20)}
+    monkeypatch.setenv("MESHNODE_CONTROLLERS", '{"models": {"mode": "off"}}')
+    assert read(Config().controllers) == {"models": Settings(mode="off")}
+
+
+@pytest.mark.parametrize(
+    ("section", "rule"),
+    [
+        ({"worker": {}}, "there is no controller 'worker'; did you mean 'workers'?"),
+        ({"workers": "act"}, "controllers.workers: this is a section"),
+        ({"workers": {"mod": "act"}}, "controllers.workers: there is no setting 'mod'; did you mean 'mode'?"),
+        ({"workers": {"mode": True}}, "controllers.workers.mode: off, advise or act, got True"),
+        ({"workers": {"min": 4, "max": 2}}, "controllers.workers: min 4 is above max 2"),
+        ({"workers": {"max": 2.5}}, "controllers.workers.max: a whole number, at least 1, got 2.5"),
+        ({"workers": {"max": "64MiB"}}, "controllers.workers.max: a whole number, at least 1, got '64MiB'"),
+        ({"cache": {"max": "much"}}, "controllers.cache.max: \"64MiB\", at least 1, got 'much'"),
+    ],
+)
+def test_what_is_wrong_is_named(section: dict[str, Any], rule: str) -> None:
+    with pytest.raises(ConfigError) as caught:
+        Config(controllers=section)
+    assert rule in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("settings", "bounds"),
+    [
+        (Settings(), (1, 4)),
+        (Settings(max=9), (1, 9)),
+        (Settings(min=2), (2, 4)),
+        (Settings(min=6), (6, 6)),  # what a person says counts, not what the knob has by itself
+    ],
+)
+def test_bounds_that_are_not_given_are_the_knobs_own(settings: Settings, bounds: tuple[int, int]) -> None:
+    knob = Knob(name="workers", kind="workers", fixed=1, read=lambda: 1, write=lambda _: None, most=4)
+    assert knob.bounds(settings) == bounds
+    assert [knob.within(value, settings) for value in (0, 100)] == list(bounds)

@@ -1,0 +1,114 @@
+"""What a configuration says of models, where from, and what it may not say."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from consensus.machines.ledger import Rules
+from meshnode.cli.node_options import load
+from meshnode.core.config.models import limits_of, settings_of
+from meshnode.core.config.node import Config
+from meshnode.errors import ConfigError
+
+BASE = "http://127.0.0.1:8000/v1"
+
+
+def test_flags_stand_above_the_file_of_models_and_that_above_the_nodes_own(tmp_path: Path) -> None:
+    own, file = tmp_path / "meshnode.toml", tmp_path / "models.toml"
+    own.write_text(f'[models.a]\nbase = "{BASE}"\nkey_file = "a.key"\n[models.b]\nbase = "{BASE}/b"\n')
+    file.write_text(f'[models.b]\nbase = "{BASE}/file"\n[models.c]\nbase = "{BASE}/c"\n')
+    config = load(own, models_file=file, model_urls=[f"c={BASE}/flag"])
+    found = settings_of(config)
+    assert {name: one.base for name, one in found.items()} == {
+        "a": BASE,
+        "b": f"{BASE}/file",
+        "c": f"{BASE}/flag",
+    }
+    assert found["a"].key_file == str(tmp_path / "a.key")  # beside the file that names it
+    assert config.sources["models"] == f"{own}:1"
+
+
+def test_the_environment_can_name_them(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("MESHNODE_MODEL_URLS", f"a={BASE}")
+    monkeypatch.setenv("MESHNODE_MODELS", f'{{"b": {{"base": "{BASE}", "parallel": 4}}}}')
+    assert {name: one.parallel for name, one in settings_of(Config()).items()} == {"a": 64, "b": 4}
+
+
+@pytest.mark.parametrize(
+    ("section", "match"),
+    [
+        ({"base": BASE, "modle": "x"}, r"models\.a: there is no setting 'modle'; did you mean 'model'"),
+        ({"base": BASE, "api_key": "sk-abcdefghijk"}, r"models\.a\.api_key: keys are not written here"),
+        ({"base": BASE, "parallel": 0}, r"models\.a\.parallel: at least 1, got 0"),
+        ({"base": BASE, "requests_per_minute": 0}, r"models\.a\.requests_per_minute: above 0, got 0; leave it out"),
+        ({"base": BASE, "tokens_per_minute": 49}, r"models\.a\.tokens_per_minute: one call needs 50 or more, got 49"),
+        ({"base": BASE, "budget_usd": -1.5}, r"models\.a\.budget_usd: above 0, got -1\.5"),
+        (
+            {"base": BASE, "budget_usd": 1, "budget_per": "week"},
+            r"models\.a\.budget_per: one of day, month, ever, got 'week'",
+        ),
+        ({"base": BASE, "price_input": -1}, r"models\.a\.price_input: dollars for a million tokens"),
+        ({"base": BASE, "timeout_s": -1}, r"models\.a\.timeout_s: above 0"),
+        ({"base": 7}, r"models\.a\.base: text, got a whole number"),
+        ({}, r"models\.a: say where it is"),
+        (BASE, r"models\.a: this is a section"),
+    ],
+)
+def test_what_is_wrong_is_named_with_its_place_and_without_secrets(section: object, match: str) -> None:
+    with pytest.raises(ConfigError, match=match) as caught:
+        Config(models={"a": section})
+    assert "sk-" not in str(caught.value)
+
+
+def test_a_file_of_models_that_cannot_be_used(tmp_path: Path) -> None:
+    file = tmp_path / "models.toml"
+    for text, match in (("[models.a]\nbase = 7", r"models\.toml: models\.a"), ("port = 1", "port: this file holds")):
+        file.write_text(text)
+        with pytest.raises(ConfigError, match=match):
+            Config(models_file=file)
+    with pytest.raises(ConfigError, match="No such file"):
+        Config(models_file=tmp_path / "none.toml")
+
+
+@pytest.mark.parametrize(
+    ("text", "match"),
+    [
+        ("[limits.user.a]\nrequests_per_minute = 0", r"limits\.user\.a\.requests_per_minute: above 0, got 0"),
+        ("[limits.user.a]\ntokens_per_minute = 49", r"limits\.user\.a\.tokens_per_minute: one call needs 50 or more"),
+        ("[limits.user.a]\nbudget_usd = nan", r"limits\.user\.a\.budget_usd: above 0, got nan"),
+        ("[limits.user.a]\nrequests = 5", r"no setting 'requests'; did you mean 'requests_per_minute'"),
+        ('[limits.user.a]\nbudget_usd = "5 USD"', r"limits\.user\.a\.budget_usd: a number, got text"),
+        ('[limits.user.a]\nbudget_per = "week"', r"limits\.user\.a\.budget_per: one of day, month, ever"),
+        ("[limits.user.a]", r"limits\.user\.a: this is a section"),
+        ("[limits.model.a]\nparallel = 5", r"those of a model stand in its own section"),
+        ("limits = 5", r"limits: these are sections"),
+    ],
+)
+def test_limits_that_cannot_be_used(text: str, match: str, tmp_path: Path) -> None:
+    file = tmp_path / "models.toml"
+    file.write_text(text)
+    with pytest.raises(ConfigError, match=match):
+        Config(models_file=file)
+    with pytest.raises(ConfigError, match="limits"):
+        load(file)
+
+
+def test_limits_of_users_stand_in_the_nodes_own_file_and_in_that_of_models(tmp_path: Path) -> None:
+    own, file = tmp_path / "meshnode.toml", tmp_path / "models.toml"
+    own.write_text("[limits.user.a]\nparallel = 1\n[limits.program.b]\nbudget_usd = 2.5\nbudget_per = 'day'\n")
+    file.write_text("[limits.user.a]\nparallel = 2\n")
+    assert limits_of(load(own, models_file=file)) == {
+        "user a": Rules(parallel=2),
+        "program b": Rules(money=2_500_000_000, per="day"),
+    }
+
+
+def test_a_name_for_several_models_may_stand_in_the_file_of_models(tmp_path: Path) -> None:
+    file = tmp_path / "models.toml"
+    small = f'[models.small]\nbase = "{BASE}"\nparallel = 3\n'
+    file.write_text(small + '[models.best]\nany_of = ["small", "other"]\nsecond_usd = 0.01\n')
+    settings = settings_of(Config(models_file=file))
+    assert settings["best"].any_of == ("small", "other")
+    assert settings["small"].parallel == 3

@@ -1,0 +1,41 @@
+"""The limit of descriptors: raised where that is allowed, told where it is not. Each in a process of its own."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+PROGRAM = """
+import asyncio, os, resource
+from meshnode.core.host import descriptors
+descriptors.LOOK_S = 0.01
+resource.setrlimit(resource.RLIMIT_NOFILE, (64, {hard}))
+kept = [os.dup(1) for _ in range(52)]
+print(descriptors.describe()["status"])
+looks, describe = [], descriptors.describe
+descriptors.describe = lambda: looks.append(1) or describe()
+async def main():
+    descriptors.raise_limit()
+    watching = asyncio.ensure_future(descriptors.watch())
+    while len(looks) < 10: await asyncio.sleep(0.01)
+    print(describe()["status"], resource.getrlimit(resource.RLIMIT_NOFILE))
+    resource.setrlimit(resource.RLIMIT_NOFILE, (64, {hard}))
+    while {hard} > 64 and resource.getrlimit(resource.RLIMIT_NOFILE)[0] == 64: await asyncio.sleep(0.01)
+asyncio.run(main())
+"""
+
+
+def told(hard: int) -> list[str]:
+    done = subprocess.run([sys.executable, "-c", PROGRAM.format(hard=hard)], capture_output=True, text=True, check=True)
+    return done.stdout.splitlines()
+
+
+def test_a_soft_limit_is_raised_at_the_start_and_when_it_was_lowered() -> None:
+    assert told(hard=200) == ["degraded", "ok (200, 200)"]
+
+
+def test_near_a_hard_limit_a_person_is_told_once() -> None:
+    first, *log, last = told(hard=64)
+    assert (first, last) == ("degraded", "degraded (64, 64)")
+    assert len(log) == 1
+    assert "nearly all file descriptors are open" in log[0]

@@ -1,0 +1,36 @@
+"""Output that can't be written costs its line only."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+from meshnode.core.host.safe_stdout import Printed
+
+ROOT = Path(__file__).parents[4]
+
+
+def test_lines_arrive_whole_and_a_reader_that_has_gone_costs_nothing() -> None:
+    reading, writing = os.pipe()
+    printed = Printed(writing)
+    print("half an emoji: \ud83d", "and more", file=printed)
+    printed.close()
+    print("still here", file=printed)
+    assert os.read(reading, 1000) == b"half an emoji: \\ud83d and more\nstill here\n"
+    os.close(reading)
+    print("nobody reads this", file=printed, flush=True)
+    os.close(writing)
+    print("nor this", file=printed, flush=True)
+
+
+def test_a_command_without_standard_streams_opens_them_before_anything_takes_their_numbers() -> None:
+    code = (
+        "import os, sys; [os.close(n) for n in (0, 1, 2)]; sys.stdin = sys.stdout = sys.stderr = None\n"
+        "from meshnode.core.host.safe_stdout import open_standard_streams; open_standard_streams(); print('x')\n"
+        "names = [os.readlink(f'/proc/self/fd/{n}') for n in (0, 1, 2)]\n"
+        "os._exit(names != [os.devnull] * 3)"
+    )
+    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
+    assert subprocess.run([sys.executable, "-c", code], env=environment, check=False).returncode == 0

@@ -1,0 +1,37 @@
+"""Folders of sockets go with the process that made them, or when the next one starts."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from meshnode.core.host.socket_directories import socket_directory
+
+MAKE = (
+    "from meshnode.core.host.socket_directories import socket_directory; print(socket_directory(), flush=True); input()"
+)
+
+
+def test_a_start_removes_the_folders_of_killed_nodes_only(monkeypatch: pytest.MonkeyPatch) -> None:
+    with tempfile.TemporaryDirectory(prefix="mn-", dir="/tmp") as place:  # sockets have short names
+        monkeypatch.setenv("TMPDIR", place)
+        monkeypatch.setattr(tempfile, "tempdir", place)
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+        with (
+            subprocess.Popen([sys.executable, "-c", MAKE], **pipes) as killed,  # type: ignore[call-overload]
+            subprocess.Popen([sys.executable, "-c", MAKE], **pipes) as living,  # type: ignore[call-overload]
+        ):
+            left, used = (Path(process.stdout.readline().strip()) for process in (killed, living))
+            killed.kill()
+            killed.wait()
+            of_others = Path(place, "meshnode-notes")
+            of_others.mkdir()
+            (link := Path(place, "meshnode-link")).symlink_to(left)
+            own = Path(socket_directory())
+            assert not left.exists()
+            assert {own, used, of_others, link} == set(Path(place).iterdir())
+            living.communicate("\n")

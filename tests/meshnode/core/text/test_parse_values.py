@@ -1,0 +1,78 @@
+"""What people type becomes a value of the kind it is for, or is refused with what to write."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from meshnode.core.text.parse_values import json_or_text, typed, typed_list
+from meshnode.errors import InvalidInput
+
+
+@pytest.mark.parametrize(
+    ("kind", "text", "value"),
+    [
+        ("bool", "yes", True),
+        ("bool", "TRUE", True),
+        ("bool", " off ", False),
+        ("bool", "0", False),
+        ("int", " 7", 7),
+        ("int", "1e3", 1000),
+        ("int", "5.0", 5),
+        ("float", "7", 7.0),
+        ("float", ".5", 0.5),
+        ("str", " 7 ", " 7 "),
+        ("choice", " rich", "rich"),
+    ],
+)
+def test_text_is_read_by_its_kind(kind: str, text: str, value: Any) -> None:
+    found = typed(text, kind, ["rich"])
+    assert (found, type(found)) == (value, type(value))
+
+
+@pytest.mark.parametrize(
+    ("kind", "text", "told"),
+    [
+        ("float", "0,5", "'0,5' is no number; write 0.5"),
+        ("int", "2.5", "'2.5' is no whole number"),
+        ("int", "many", "'many' is no whole number"),
+        ("bool", "maybe", "'maybe' is neither true nor false"),
+    ],
+)
+def test_what_is_none_of_its_kind_is_refused(kind: str, text: str, told: str) -> None:
+    with pytest.raises(InvalidInput, match=told):
+        typed(text, kind)
+
+
+@pytest.mark.parametrize(
+    ("kind", "text", "values"),
+    [
+        ("choice", "plain, rich", ["plain", "rich"]),
+        ("bool", "True,False", [True, False]),
+        ("float", "0.1, 0.5", [0.1, 0.5]),
+        ("str", "1,2", ["1", "2"]),
+        ("str", '["Be brief, please.", "Think first."]', ["Be brief, please.", "Think first."]),
+        ("int", "[1, 2]", [1, 2]),
+    ],
+)
+def test_lists_are_split_or_read_as_json(kind: str, text: str, values: list[Any]) -> None:
+    assert typed_list(text, kind) == values
+
+
+def test_a_text_with_a_comma_is_not_taken_apart_silently() -> None:
+    with pytest.raises(InvalidInput, match=r'one text or several; write a JSON list: \["Be brief, please."\]'):
+        typed_list("Be brief, please.", "str")
+
+
+def test_an_argument_is_json_or_text() -> None:
+    assert [json_or_text(text) for text in ('{"x": 1}', "7", "True", "None", "v2.1 beta")] == [
+        {"x": 1},
+        7,
+        True,
+        None,
+        "v2.1 beta",
+    ]
+    for broken in ("{x: 1}", "[1,", '"open'):
+        with pytest.raises(InvalidInput, match="is no JSON"):
+            json_or_text(broken)

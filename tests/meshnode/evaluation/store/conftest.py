@@ -1,0 +1,35 @@
+"""Each store of runs that can be reached from here, freshly made."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from meshnode.evaluation.store import Runs, open_runs
+
+Open = Callable[[], Runs]
+
+
+@pytest.fixture(params=["sqlite", "files", "postgres"])
+def reopen(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Open]:
+    """Opens the same store anew, as another process would; all that were opened are closed at the end."""
+    if request.param == "postgres":
+        url = request.getfixturevalue("postgres")
+    else:
+        url = {"sqlite": f"sqlite:///{tmp_path}/runs.db", "files": f"file://{tmp_path}/runs"}[request.param]
+    opened: list[Runs] = []
+
+    def again() -> Runs:
+        opened.append(open_runs(url))
+        return opened[-1]
+
+    yield again
+    for runs in opened:
+        runs.close()
+
+
+@pytest.fixture
+def runs(reopen: Open) -> Runs:
+    return reopen()

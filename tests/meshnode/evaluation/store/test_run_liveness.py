@@ -1,0 +1,88 @@
+"""A run that nobody ended: it still runs, it was interrupted, or nothing was heard of it for a while."""
+
+import subprocess
+import sys
+import time
+
+import msgspec
+import pytest
+
+from meshnode.evaluation.store import run_liveness as module
+from meshnode.evaluation.store.run_liveness import SignsOfLife, how_to_go_on, may_go_on, standing
+from meshnode.evaluation.store.run_owner import WHO, run_by, run_by_us
+from tests.waiting import wait_until
+
+
+def elsewhere(silent_s):
+    """The summary of a run that another machine has under way."""
+    return {WHO: {**run_by_us()[WHO], "place": "another", "at": time.time() - silent_s}}
+
+
+def test_a_killed_process_leaves_an_interrupted_run(tmp_path, runs):
+    begun = runs.create_run("qa")
+    assert standing(runs.load_run(begun.run_id)) == "running"
+    assert how_to_go_on(begun) is None
+    code = "import json, time; from meshnode.evaluation.store.run_owner import run_by_us as us; "
+    code += "print(json.dumps(us()), flush=True)"
+    other = subprocess.Popen([sys.executable, "-c", f"{code}; time.sleep(600)"], stdout=subprocess.PIPE)
+    runs.end_run(begun.run_id, "running", msgspec.json.decode(other.stdout.readline()))
+    assert standing(runs.load_run(begun.run_id)) == "running"
+    other.kill()
+    other.communicate()
+    found = runs.load_run(begun.run_id)
+    assert standing(found) == "interrupted"
+    assert how_to_go_on(found) == f"give the same command again, with --resume {begun.run_id}"
+
+
+@pytest.mark.parametrize(
+    ("silent_s", "told"),
+    [
+        (-7200, "running"),  # its clock is ahead
+        (100, "running"),
+        (301, "silent for 5 minutes"),
+        (3700, "silent for 1 hour"),
+        (200_000, "silent for 2 days"),
+    ],
+)
+def test_of_a_run_on_another_machine_only_its_silence_is_told(runs, silent_s, told):
+    begun = runs.create_run("qa")
+    runs.end_run(begun.run_id, "running", elsewhere(silent_s))
+    assert standing(runs.load_run(begun.run_id)) == told
+
+
+def test_a_run_that_an_earlier_release_began_is_not_said_to_run(runs):
+    begun = runs.create_run("qa")
+    runs.end_run(begun.run_id, "running")
+    assert standing(runs.load_run(begun.run_id)) == "not ended"
+    runs.end_run(begun.run_id, "stopped")
+    assert standing(runs.load_run(begun.run_id)) == "stopped"
+
+
+def test_a_run_gives_signs_of_life_until_it_ends_or_another_goes_on_with_it(runs, monkeypatch):
+    monkeypatch.setattr(module, "EVERY_S", 0.01)
+    begun = runs.create_run("qa")
+
+    def heard():
+        return run_by(runs.load_run(begun.run_id).summary).at
+
+    signs = SignsOfLife(runs, begun.run_id)
+    first = heard()
+    wait_until(lambda: heard() > first, "a sign of life")
+    signs.end()
+    runs.end_run(begun.run_id, "running", taken := elsewhere(0))
+    signs = SignsOfLife(runs, begun.run_id)
+    signs._thread.join()
+    assert runs.load_run(begun.run_id).summary == taken
+    signs.end()
+
+
+def test_a_run_that_goes_on_for_days_is_not_taken_for_dead():
+    begun = msgspec.structs.replace(_run(), created=time.time() - 3 * 86400)
+    assert may_go_on(begun)
+    assert not may_go_on(msgspec.structs.replace(begun, summary=elsewhere(7200)))
+
+
+def _run():
+    from meshnode.evaluation.store.runs import new_run
+
+    return new_run("qa", "evaluation", None, "")

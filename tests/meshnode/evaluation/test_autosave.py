@@ -1,0 +1,60 @@
+"""An evaluation is kept without being asked for, and never fails or waits for that."""
+
+import pytest
+
+import meshnode
+from meshnode.evaluation import autosave
+from meshnode.evaluation.store.pruning import UNASKED
+from meshnode.runs import load, newest
+from tests.e2e.app import app
+
+DATA = [{"text": text, "answer": text[::-1]} for text in ("abc", "de", "f")]
+
+
+async def evaluate(**options):
+    async with meshnode.Node(meshnode.Config(port=0, http=False), app=app) as node:
+        return await node.evaluate("reverse", DATA, **options)
+
+
+async def test_rows_can_be_looked_at_afterwards_unless_told_otherwise(tmp_path, monkeypatch):
+    monkeypatch.setenv("MESHNODE_RUNS", f"sqlite:///{tmp_path}/runs.db")
+    result = await evaluate()
+    with load(result.run) as run:
+        assert run.score == result.score == 100.0
+        assert [row.example for row in run.rows()] == DATA
+        assert run.settings[UNASKED]
+        assert "@" in run.settings["by"]
+    assert (await evaluate(keep=False)).run is None
+    assert len(newest()) == 1
+
+
+@pytest.mark.parametrize("kept", ["by itself", "on purpose"])
+async def test_what_was_mistyped_leaves_no_empty_run_behind(tmp_path, monkeypatch, kept):
+    monkeypatch.setenv("MESHNODE_RUNS", url := f"sqlite:///{tmp_path}/runs.db")
+    options = {"runs": url} if kept == "on purpose" else {}
+    good = await evaluate(**options)
+    async with meshnode.Node(meshnode.Config(port=0, http=False), app=app) as node:
+        with pytest.raises(meshnode.UnknownMethod, match="no program 'revrese'"):
+            await node.evaluate("revrese", DATA, **options)
+        with pytest.raises(meshnode.UnknownMethod, match="no metric 'exatc'"):
+            await node.evaluate("reverse", DATA, metric="exatc", **options)
+        with pytest.raises(meshnode.InvalidInput, match="empty"):
+            await node.evaluate("reverse", [], **options)
+    assert [run.run_id for run in newest()] == [good.run]
+
+
+async def test_a_store_that_can_not_be_opened_or_written_costs_no_row(tmp_path, monkeypatch):
+    (tmp_path / "file").write_text("in the way")
+    monkeypatch.setenv("MESHNODE_RUNS", f"file://{tmp_path}/file/runs")
+    result = await evaluate()
+    assert (result.score, result.run) == (100.0, None)
+    monkeypatch.setenv("MESHNODE_RUNS", f"file://{tmp_path}/runs")
+    add = autosave.UnaskedJournal.add
+
+    def add_to_a_full_disk(self, *row):
+        monkeypatch.setattr(self._journal._runs, "add_finished", lambda *_: (_ for _ in ()).throw(OSError("disk full")))
+        add(self, *row)
+
+    monkeypatch.setattr(autosave.UnaskedJournal, "add", add_to_a_full_disk)
+    result = await evaluate()
+    assert (result.score, result.examples) == (100.0, 3)

@@ -1,0 +1,63 @@
+"""A metric that can't fit the data is told before anything runs."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from meshnode.evaluation.metric_precheck import kind_apart, misfit
+
+
+@pytest.mark.parametrize(
+    ("metric", "example", "told"),
+    [
+        ("exact", {"question": "a", "gold": "b"}, "the examples have no 'answer', .* is it 'gold'? --map answer=gold"),
+        ("exact", {"Question": "a", "Answer": "b"}, "is it 'Answer'? --map answer=Answer"),
+        ("f1", {"question": "a", "answers": {"text": ["b"]}}, "is it 'answers'? --map answer=answers.text"),
+        ("exact", {"Frage": "a", "Antwort": "b"}, "is it 'Antwort'? --map answer=Antwort"),
+        ("exact", {"a": 1, "b": 2}, "there is a, b; name the one: --map answer=COLUMN"),
+        ("exact", {"answer": {"text": "b"}}, "--map answer=answer.text"),
+        ("exact", {"answer": ""}, "all answers are empty"),
+        ("exact", {"answer": "2 + 2 = 4 #### 4"}, "take number"),
+        ("exact", {"answer": "word " * 30}, "answers of 30 words are hardly ever met by exact; take f1"),
+        ("number", {"answer": "Paris"}, "'Paris' holds none; take exact"),
+        ("choice", {"answer": "Paris"}, "'Paris' is none; take exact"),
+    ],
+)
+def test_what_does_not_fit_is_told_with_what_does(metric: str, example: dict[str, Any], told: str) -> None:
+    found = misfit(metric, iter([example]))
+    assert found is not None
+    for part in told.split(".*"):
+        assert part.strip() in found
+
+
+@pytest.mark.parametrize(
+    ("metric", "answer"),
+    [
+        ("exact", "Paris"),
+        ("exact", 7),
+        ("exact", ["4", "four"]),
+        ("number", "7 km"),
+        ("choice", "B"),
+        ("f1", "x " * 30),
+    ],
+)
+def test_nothing_is_said_of_what_fits(metric: str, answer: Any) -> None:
+    assert misfit(metric, [{"answer": answer}]) is None
+    assert misfit(metric, []) is None
+
+
+def test_some_empty_answers_are_told() -> None:
+    found = misfit("exact", [{"answer": "Lima"}, {"answer": ""}, {"answer": "Rome"}])
+    assert found is not None
+    assert "1 of the first 3 answers are empty" in found
+
+
+@pytest.mark.parametrize(
+    ("wanted", "came", "kind"),
+    [("True", True, "bool"), ("7", 7, "number"), ("[1]", [1], "json"), ("True", False, None), ("a", "a", None)],
+)
+def test_a_right_answer_of_another_kind_is_told_with_what_makes_it_alike(wanted, came, kind):
+    told = kind_apart({"spam": wanted}, {"reasoning": "so", "spam": came})
+    assert told is None if kind is None else f"--map spam:{kind}=spam" in told

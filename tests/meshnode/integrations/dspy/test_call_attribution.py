@@ -1,0 +1,80 @@
+"""What asks `mesh/NAME` is known by its program and its run, in whatever thread or task it asks."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable
+from contextvars import Context
+from typing import Any
+from urllib.parse import parse_qsl
+
+import dspy
+import pytest
+
+from meshnode.integrations.dspy_provider import SETTING, _key
+from meshnode.models.gateway_address import Reach, running_here
+
+REACH = Reach("http://127.0.0.1:1/v1", "key")
+
+
+def whose() -> dict[str, str]:
+    """What a call would say that is made here."""
+    return dict(parse_qsl(_key(REACH).partition("/")[2]))
+
+
+class Asks(dspy.Module):
+    """Asks a model in whatever way."""
+
+    def __init__(self, way: Callable[[], Any]) -> None:
+        super().__init__()
+        self.way = way
+
+    def forward(self) -> Any:
+        return self.way()
+
+
+def in_threads_of_dspy() -> Any:
+    found = dspy.Parallel(num_threads=2, disable_progress_bar=True)([(Asks(whose), {}), (Asks(whose), {})])
+    assert found[0] == found[1]
+    return found[0]
+
+
+def in_a_thread() -> Any:
+    found: list[Any] = []
+    thread = threading.Thread(target=lambda: found.append(whose()))
+    thread.start()
+    thread.join()
+    return found[0]
+
+
+def in_a_task() -> Any:
+    return asyncio.run(asyncio.wait_for(asyncio.to_thread(whose), 10))
+
+
+def as_a_worker_does(names: tuple[str, str, str], work: Callable[[], Any]) -> Any:
+    def run() -> Any:
+        running_here.set(names)
+        with dspy.context(**{SETTING: running_here.get()}):
+            return work()
+
+    return Context().run(run)
+
+
+@pytest.mark.parametrize("way", [whose, in_threads_of_dspy, in_a_thread, in_a_task])
+def test_a_program_is_known_wherever_it_asks(way: Callable[[], Any]) -> None:
+    assert as_a_worker_does(("qa", "r1", ""), Asks(way)) == {"program": "qa", "run": "r1"}
+    assert whose() == {}, "it is over"
+
+
+def test_beside_another_program_dspys_threads_are_still_known_and_others_by_what_is_common() -> None:
+    def beside(way: Callable[[], Any]) -> Any:
+        return as_a_worker_does(("other", "r1", ""), lambda: as_a_worker_does(("qa", "r1", ""), way))
+
+    assert beside(in_threads_of_dspy) == {"program": "qa", "run": "r1"}
+    assert beside(in_a_thread) == {"run": "r1"}
+
+
+def test_elsewhere_the_outermost_module_of_ones_own_is_the_program() -> None:
+    assert Asks(whose)() == {"program": "Asks"}
+    assert Asks(in_threads_of_dspy)() == {"program": "Asks"}

@@ -1,0 +1,111 @@
+"""Which node a forward goes to, and what becomes of it when a node's workers are replaced or its time is up."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import Any
+
+import msgspec
+import pytest
+
+from meshnode.errors import MeshTimeout, Unreachable
+from meshnode.evaluation.scheduler import executor
+from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
+from meshnode.integrations.dspy.forward_scheduler import Forwards
+from meshnode.mesh import Member
+
+
+class Nodes:
+    """A mesh whose members are as the test says, and whose replies it gives."""
+
+    def __init__(self, *names: str) -> None:
+        self.me = Member(name="me", node_id="me", state="alive", address="", role="client")
+        self.known = [self._member(name) for name in names]
+        self.asked: list[tuple[str, asyncio.Future[TaskReply]]] = []
+
+    def _member(self, name: str) -> Member:
+        return Member(name=name, node_id=name, state="alive", address="", programs=frozenset({"qa"}), slots=4)
+
+    def members(self) -> list[Member]:
+        return self.known
+
+    def request(self, node: str, task: RunTask, *, timeout_s: float) -> asyncio.Future[TaskReply]:
+        self.asked.append((node, asyncio.get_running_loop().create_future()))
+        return self.asked[-1][1]
+
+    def change(self, **changes: Any) -> None:
+        self.known = [msgspec.structs.replace(member, **changes) for member in self.known]
+
+
+async def begun(nodes: Nodes, forwards: Forwards) -> asyncio.Task[TaskReply]:
+    run = asyncio.create_task(forwards.run(b"", b""))
+    await asyncio.sleep(0)
+    assert nodes.asked
+    return run
+
+
+async def test_a_node_without_slots_for_a_while_still_answers_what_it_has() -> None:
+    nodes = Nodes("a", "b")
+    forwards = Forwards(nodes, "qa", timeout_s=3.0)  # type: ignore[arg-type]  # all of a mesh that it uses
+    run = await begun(nodes, forwards)
+    nodes.change(slots=0)
+    forwards._look(forwards._looked_at + 1)
+    nodes.asked[0][1].set_result(TaskReply(b"done"))
+    assert (await run).prediction == b"done"
+    assert len(nodes.asked) == 1, "it was given up and asked again"
+
+
+async def test_a_dead_nodes_forwards_go_elsewhere() -> None:
+    nodes = Nodes("a", "b")
+    forwards = Forwards(nodes, "qa", timeout_s=3.0)  # type: ignore[arg-type]  # as above
+    run = await begun(nodes, forwards)
+    first = nodes.asked[0][0]
+    nodes.known = [member for member in nodes.known if member.name != first]
+    forwards._look(forwards._looked_at + 1)
+    assert [name for name, _ in nodes.asked] in (["a", "b"], ["b", "a"])
+    run.cancel()
+    with contextlib.suppress(asyncio.CancelledError):
+        await run
+
+
+async def test_a_forward_out_of_time_is_tried_nowhere_else() -> None:
+    nodes = Nodes("a", "b")
+    forwards = Forwards(nodes, "qa", timeout_s=3.0)  # type: ignore[arg-type]  # as above
+    run = await begun(nodes, forwards)
+    nodes.asked[0][1].set_exception(MeshTimeout("qa ran longer than 3 s"))
+    with pytest.raises(MeshTimeout, match="longer"):
+        await run
+    assert len(nodes.asked) == 1
+
+
+async def test_a_forward_that_nobody_waits_for_any_more_is_ended_and_leaves_its_slot() -> None:
+    nodes = Nodes("a")
+    forwards = Forwards(nodes, "qa", timeout_s=3.0)  # type: ignore[arg-type]  # as above
+    runs = [await begun(nodes, forwards) for _ in range(7)]
+    given = len(nodes.asked)
+    assert given < 7, "some wait for a slot"
+    for run in (runs[0], runs[-1]):
+        run.cancel()
+        await asyncio.wait([run])
+    assert nodes.asked[0][1].cancelled()
+    assert len(nodes.asked) == given + 1, "the next one has its slot"
+    while any(not run.done() for run in runs):
+        for _, reply in nodes.asked:
+            if not reply.done():
+                reply.set_result(TaskReply(b"done"))
+        await asyncio.sleep(0)
+    assert len(nodes.asked) == 6, "what was given up while it waited was never sent"
+
+
+async def test_silence_is_no_sign_that_a_forward_ran_so_it_is_given_back(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(executor, "WAY_S", -5.5)  # with 2 * 3 s: whatever takes half a second less is silence
+    nodes = Nodes("a", "b", "c", "d")
+    forwards = Forwards(nodes, "qa", timeout_s=3.0)  # type: ignore[arg-type]  # as above
+    run = await begun(nodes, forwards)
+    for number in range(4):
+        nodes.asked[number][1].set_exception(MeshTimeout("no answer"))
+        for _ in range(3):
+            await asyncio.sleep(0)
+    with pytest.raises(Unreachable, match="no answer"):
+        await run

@@ -1,0 +1,177 @@
+"""Whatever a program does, the mesh does what plain DSPy does: answer, questions to the model, side effects, errors."""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import dspy
+import pytest
+from hypothesis import HealthCheck, Phase, given, settings
+from hypothesis import strategies as st
+
+import meshnode
+from meshnode.errors import MeshTimeout
+from meshnode.integrations.dspy.forward_scheduler import ONCE
+from meshnode.programs.isolation.copy_on_write_arrays import untouched
+from meshnode.programs.isolation.state_diff import differences, name_of
+from tests.meshnode.integrations.dspy.drawn import ODD, STEPS, Drawn, Note, Search
+from tests.meshnode.integrations.dspy.model import Model
+
+pytestmark = [pytest.mark.xdist_group("dspy"), pytest.mark.filterwarnings("ignore::DeprecationWarning")]
+
+TRIED = int(os.environ.get("EXAMPLES", "30"))  # programs
+step = st.sampled_from([(kind, what) for kind, whats in STEPS.items() for what in whats])
+CHANGES: dict[str, Callable[[Any], None]] = {
+    "nothing": lambda program: None,
+    "a demo": lambda program: setattr(program.ask, "demos", [dspy.Example(question="json", answer="mail")]),
+    "a word": lambda program: program.words.append("a"),
+    "a note": lambda program: program.memory.notes.append(Note("mine")),
+    "a retriever": lambda program: setattr(program, "search", Search("my text")),
+    "a number in an array": lambda program: program.index.__setitem__(7, 5.0),
+}
+call = st.tuples(
+    st.sampled_from(sorted(CHANGES)),
+    st.sampled_from([None, "acme"]),
+    st.sampled_from(sorted(ODD)),
+    st.lists(step, max_size=5),
+)
+
+
+def done_by(program: Any, calls: list[Any], log: Path, model: Model) -> Any:
+    """All that can be told of a program's calls from outside."""
+    log.write_text("")
+    before = Counter(model.asked)
+    outcomes = []
+    for change, tenant, odd, steps in calls:
+        CHANGES[change](program)
+        with dspy.context(trace=[], **({} if tenant is None else {"tenant": tenant})):
+            try:
+                outcome: Any = program(steps=steps, log=str(log), given=ODD[odd]())
+            except Exception as error:
+                outcome = type(error), error.args
+            traced = [(inputs, outputs) for _, inputs, outputs in dspy.settings.trace]
+        outcomes.append((outcome, repr(outcome), repr(traced)))
+    return outcomes, Counter(model.asked) - before, log.read_text()
+
+
+@pytest.mark.parametrize("keeps", ["nothing", "caller"])
+def test_any_program_does_on_the_mesh_what_it_does_at_home(
+    mesh: meshnode.BlockingMesh, model: Model, tmp_path: Path, keeps: str
+) -> None:
+    before = mesh.dspy_statistics()
+
+    @settings(
+        max_examples=TRIED,
+        derandomize=True,
+        phases=[Phase.generate],
+        deadline=None,
+        suppress_health_check=[HealthCheck.function_scoped_fixture],
+    )
+    @given(call, st.lists(call, max_size=2))
+    def compare(first: Any, others: list[Any]) -> None:
+        calls = [("nothing", *first[1:]), *others]  # what is changed before the first call may keep all of them here
+        plain, remote = Drawn(), mesh.remote("drawn" if keeps == "nothing" else "drawn_keeping")
+        expected = done_by(plain, calls, tmp_path / "log", model)
+        assert done_by(remote, calls, tmp_path / "log", model) == expected
+        left = differences(plain, remote, lambda *_: frozenset({"history", "stage", "callbacks"}))
+        assert [name_of(way) for way, _, _ in left] == []
+
+    compare()
+    now = mesh.dspy_statistics()
+    assert now["mesh"] - before.get("mesh", 0) >= TRIED, "it was the mesh that was tried"
+
+
+@pytest.mark.parametrize("name", ["drawn", "drawn_keeping"])
+def test_what_calls_at_the_same_time_leave_adds_up(mesh: meshnode.BlockingMesh, name: str) -> None:
+    program = mesh.remote(name)
+    steps = [("remember", what) for what in ("number", "turns", "seen", "memory")]
+    calls = [(program, {"steps": [*steps, ("wait", "0.01")], "log": ""})] * 24
+    dspy.Parallel(num_threads=8, disable_progress_bar=True)(calls)
+    assert (program.calls, len(program.turns), len(program.memory.notes), list(program.seen)) == (24, 24, 24, ["2"])
+
+
+def test_nothing_of_one_caller_reaches_the_next(mesh: meshnode.BlockingMesh, model: Model) -> None:
+    mine, theirs = mesh.remote("drawn"), mesh.remote("drawn")
+    steps = [("remember", "turns"), ("remember", "memory"), ("remember", "closure"), ("ask", "json")]
+    assert mine(steps=steps, log="").found == theirs(steps=steps, log="").found
+    assert len(mine.turns) == len(theirs.turns) == 1
+
+
+def test_an_optimizers_candidates_share_a_large_index(mesh: meshnode.BlockingMesh) -> None:
+    program = mesh.remote("drawn")
+    candidates = [program.deepcopy() for _ in range(3)]
+    assert len({id(untouched(candidate.index)) for candidate in [program, *candidates]}) == 1
+    candidates[0].index[0] = 1.0
+    assert (program.index[0], candidates[1].index[0]) == (0.0, 0.0)
+
+
+def test_what_a_worker_may_keep_is_there_for_all(mesh: meshnode.BlockingMesh) -> None:
+    steps = [("remember", "number")]
+    counts = [mesh.remote("drawn_sharing")(steps=steps, log="").found[2][0] for _ in range(6)]
+    assert max(counts) >= 3, "two workers have counted six calls"
+
+
+def test_what_can_not_travel_back_is_marked_and_named_and_never_a_reason_to_run_again(
+    mesh: meshnode.BlockingMesh, model: Model, ran_on_the_mesh: Callable[[], int]
+) -> None:
+    before = model.total
+    prediction = mesh.remote("lock")(question="x")
+    assert (prediction.answer, type(prediction.lock)) == ("unknown", meshnode.StandIn)
+    with pytest.raises(AttributeError, match=r"prediction\.lock was a lock, which can not travel"):
+        prediction.lock.acquire()
+    assert model.total - before == 1
+    assert ran_on_the_mesh() == 1
+    assert any("lock: a lock (prediction.lock) can't travel" in said for said in mesh._linked()._said)
+
+
+def test_a_program_with_tools_is_never_sent_a_second_time_for_being_late(mesh: meshnode.BlockingMesh) -> None:
+    assert mesh.remote("acting")(question="x").answer == "unknown"
+    assert mesh._linked()._forwards["acting"]._limits is ONCE
+
+
+def test_a_run_that_is_over_is_not_run_again_for_how_it_ended(mesh: meshnode.BlockingMesh, model: Model) -> None:
+    before, here = model.total, mesh.dspy_statistics().get("here", 0)
+    with pytest.raises(meshnode.RemoteError, match="SystemExit: 3"):
+        mesh.remote("raising")(question="exit")
+    assert (model.total - before, mesh.dspy_statistics().get("here", 0)) == (1, here)
+
+
+def test_a_run_that_takes_too_long_is_late_once_and_costs_no_neighbour_its_own(
+    mesh: meshnode.BlockingMesh, model: Model, tmp_path: Path, ran_on_the_mesh: Callable[[], int]
+) -> None:
+    before, program, log = Counter(model.asked), mesh.remote("drawn_in_time"), tmp_path / "log"
+    waits = ["5", *["0.01"] * 11]
+    calls = [(program, {"steps": [("act", n), ("ask", n), ("wait", n)], "log": str(log)}) for n in waits]
+    parallel = dspy.Parallel(num_threads=6, max_errors=9, disable_progress_bar=True, return_failed_examples=True)
+    answers, _, errors = parallel(calls)
+    assert [answer is None for answer in answers] == [wait == "5" for wait in waits]
+    assert [(type(error), "its timeout_s in @app.program" in str(error)) for error in errors] == [(MeshTimeout, True)]
+    assert (Counter(model.asked) - before).total() == len(log.read_text().splitlines()) == ran_on_the_mesh() == 12
+
+
+def test_a_change_that_can_not_travel_is_told_once_and_counted(mesh: meshnode.BlockingMesh) -> None:
+    before = mesh.dspy_statistics().get("changed", 0)
+    mesh._linked()._told.clear()
+    said = len(mesh._linked()._said)
+    program = mesh.remote("drawn")
+    program.search = Search("my own text")
+    for _ in range(2):
+        program(steps=[], log="")
+    assert mesh.dspy_statistics()["changed"] - before == 2
+    assert len(mesh._linked()._said) == said + 1
+
+
+def test_what_a_function_outside_of_the_class_reads_counts_as_changed(mesh: meshnode.BlockingMesh) -> None:
+    program = mesh.remote("read_outside")
+    assert program().mode == "plain"
+    program.mode = "fancy"
+    assert program().mode == "fancy"
+    program.note = "of an optimizer"
+    del program.mode
+    before = mesh.dspy_statistics()["mesh"]
+    assert program().mode == "plain"
+    assert mesh.dspy_statistics()["mesh"] == before + 1, "what no code reads is not in the way"

@@ -1,0 +1,106 @@
+"""A node's part of the shared cache never holds more than it was given room for."""
+
+from __future__ import annotations
+
+import hashlib
+import random
+
+from meshnode.models.cache import ENTRY_BYTES
+from meshnode.models.cache.store import OVERHEAD_BYTES, Store
+
+
+def key(name: object) -> bytes:
+    return hashlib.sha256(str(name).encode()).digest()
+
+
+def test_least_recently_used_goes_first() -> None:
+    store = Store(3 * (OVERHEAD_BYTES + 10))
+    for name in "abc":
+        assert store.put(key(name), b"x" * 10)
+    assert store.get(key("a")) is not None
+    store.put(key("d"), b"x" * 10)
+    assert [store.get(key(name)) is not None for name in "abcd"] == [True, False, True, True]
+    assert store.evicted == 1
+
+
+def test_bytes_and_entries_stay_within_their_bounds_whatever_is_put() -> None:
+    chance = random.Random(1)
+    store = Store(20_000, max_entries=30)
+    held: dict[bytes, bytes] = {}
+    for _ in range(3_000):
+        name, value = key(chance.randrange(100)), bytes(chance.randrange(1, 2_000))
+        assert store.put(name, value)
+        held[name] = value
+        assert store.bytes <= 20_000
+        assert len(store) <= 30
+        assert store.get(name) == value
+    here = {name: value for name, value in held.items() if store.get(name) is not None}
+    assert all(store.get(name) == value for name, value in here.items())
+    assert store.bytes == sum(len(value) + OVERHEAD_BYTES for value in here.values())
+
+
+def test_what_is_too_large_or_no_key_is_not_kept() -> None:
+    store = Store(64 * ENTRY_BYTES)
+    assert not store.put(key("a"), b"x" * (ENTRY_BYTES + 1))
+    assert not store.put(b"short", b"x")
+    assert not store.put(key("a"), b"")
+    assert not Store(100).put(key("a"), b"x")
+    assert (len(store), store.bytes) == (0, 0)
+
+
+def test_what_saves_most_for_its_size_stays() -> None:
+    room = 2 * (OVERHEAD_BYTES + 1000)
+    store = Store(room)
+    store.put(key("slow"), bytes(1000), worth_s=20.0)
+    store.put(key("quick"), bytes(1000), worth_s=0.2)
+    store.put(key("new"), bytes(1000), worth_s=1.0)
+    assert [store.get(key(name)) is not None for name in ("slow", "quick", "new")] == [True, False, True]
+    assert store.saved_s == 21.0
+    for number in range(200):  # nobody asks for the slow one any more
+        store.put(key(number), bytes(1000), worth_s=1.0)
+    assert store.get(key("slow")) is None
+
+
+def test_it_knows_what_more_room_would_have_saved() -> None:
+    store = Store(2 * (OVERHEAD_BYTES + 10))
+    for name in "abcd":
+        store.put(key(name), bytes(10), worth_s=3.0)
+    for name in ("a", "b", "never here"):
+        assert store.get(key(name)) is None
+        store.missed(key(name))
+    assert store.missed_s == 6.0
+    store.resize(OVERHEAD_BYTES + 10)
+    assert (len(store), store.bytes) == (1, OVERHEAD_BYTES + 10)
+    assert store.put(key("e"), bytes(10), worth_s=float("nan")), "a peer may say anything"
+    assert store.worth_s(key("e")) == 1.0
+
+
+def saved_s() -> tuple[float, float]:
+    """What this store and one that keeps what was used last save in the same room.
+
+    Requests are by Zipf's law, a tenth of them for long answers that took long.
+    """
+    chance, room = random.Random(7), 200_000
+    asked = chance.choices(range(3_000), [1 / (1 + name) ** 0.8 for name in range(3_000)], k=20_000)
+    took_s = {name: 30.0 if name % 10 == 0 else 1.0 for name in asked}
+    length = {name: 3_000 if name % 10 == 0 else 600 for name in asked}
+    store, used, held, saved = Store(room), dict[int, None](), 0, 0.0
+    for name in asked:
+        if store.get(key(name)) is None:
+            store.put(key(name), bytes(length[name]), took_s[name])
+        if name in used:
+            saved += took_s[name]
+            del used[name]
+        else:
+            held += length[name] + OVERHEAD_BYTES
+        used[name] = None
+        while held > room:
+            oldest = next(iter(used))
+            del used[oldest]
+            held -= length[oldest] + OVERHEAD_BYTES
+    return store.saved_s, saved
+
+
+def test_it_saves_more_time_than_the_last_used_would() -> None:
+    ours, theirs = saved_s()
+    assert ours > 1.2 * theirs

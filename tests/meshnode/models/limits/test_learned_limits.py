@@ -1,0 +1,68 @@
+"""Limits that nobody has configured: what servers say of them, and what can be learned from those that only refuse."""
+
+from __future__ import annotations
+
+import pytest
+
+from consensus.machines.ledger import NONE, Rules
+from meshnode.models.limits.learned_limits import GUESSED, Lessons, told_limits
+
+
+@pytest.mark.parametrize(
+    ("headers", "told"),
+    [
+        # OpenAI: 60 a minute, as its documentation has it; and a tier that counts by the day.
+        (
+            {"limit-requests": "60", "remaining-requests": "59", "reset-requests": "1s", "limit-tokens": "150000",
+             "remaining-tokens": "149984", "reset-tokens": "6ms"},
+            (Rules(60, 150_000), False),
+        ),
+        ({"limit-requests": "10000", "remaining-requests": "9999", "reset-requests": "8.64s"}, None),
+        ({"limit-requests": "200", "remaining-requests": "0", "reset-requests": "7m12s"}, None),
+        # Groq counts requests by the day and tokens by the minute.
+        (
+            {"limit-requests": "14400", "remaining-requests": "14370", "reset-requests": "2m59.56s",
+             "limit-tokens": "18000", "remaining-tokens": "2000", "reset-tokens": "53.3s"},
+            (Rules(tokens=18_000), True),
+        ),
+        # Azure does not always know.
+        ({"limit-requests": "-1", "remaining-requests": "-1", "limit-tokens": "-1"}, None),
+        ({"limit-requests": "120", "remaining-requests": "40"}, (Rules(120), True)),
+        ({"limit-requests": "9" * 40}, None),
+        ({"limit-requests": "many"}, None),
+        ({}, None),
+    ],
+)  # fmt: skip
+def test_what_headers_tell(headers: dict[str, str], told: tuple[Rules, bool] | None) -> None:
+    assert told_limits({f"x-ratelimit-{name}": value for name, value in headers.items()}) == told
+
+
+def test_what_anthropics_headers_tell() -> None:
+    headers = {
+        "anthropic-ratelimit-requests-limit": "1000",
+        "anthropic-ratelimit-requests-remaining": "999",
+        "anthropic-ratelimit-requests-reset": "2025-08-21T12:40:59Z",
+        "anthropic-ratelimit-tokens-limit": "96000",
+        "anthropic-ratelimit-tokens-remaining": "30000",
+    }
+    assert told_limits(headers) == (Rules(1000, 96_000), True)
+
+
+def test_a_limit_that_is_far_away_is_not_learned_and_one_that_changed_is() -> None:
+    lessons, told = Lessons(), Rules(500)
+    assert lessons.hear(0, NONE, told, is_near=False) is None
+    assert lessons.hear(1, NONE, told, is_near=True) == told
+    assert lessons.hear(2, told, told, is_near=True) is None
+    assert lessons.hear(3, told, Rules(1000), is_near=False) is None  # two servers may say two things
+    assert lessons.hear(100, told, Rules(1000), is_near=False) == Rules(1000)
+
+
+def test_what_was_learned_is_forgotten_when_nothing_speaks_for_it_any_more() -> None:
+    lessons = Lessons()
+    assert lessons.go_on(0, Rules(50)) is None
+    assert lessons.go_on(3599, Rules(50)) is None
+    assert lessons.go_on(3600, Rules(50)) == NONE
+
+
+def test_what_an_earlier_release_guessed_ends_with_the_first_answer() -> None:
+    assert Lessons().go_on(0, Rules(6, per=GUESSED)) == NONE

@@ -1,0 +1,122 @@
+"""What a run asks of models ends with whoever waits for the run: real workers, and programs that won't be told."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import re
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from meshnode.core.config.node import Config
+from meshnode.errors import BudgetUsedUp, MeshTimeout
+from meshnode.node import Node
+from meshnode.programs.app import load_app
+from meshnode.runs import load, newest
+from tests.meshnode.models.stub import Asked, Stub, Way, Write, said, silence, whole
+from tests.waiting import until
+
+ROWS = [{"question": str(number), "answer": "hello"} for number in range(20)]
+
+
+def node(stub: Stub, *, http: bool = False) -> Node:
+    models = {"small": {"base": stub.base, "price_input": 1000, "price_output": 1000}}
+    config = Config(port=0, http=http, models=models, workers=1, worker_threads=4, gossip_profile="local")
+    return Node(config, app=load_app("tests.meshnode.models.programs:app"))
+
+
+@pytest.mark.parametrize("program", ["insists", "insists_by_http"])
+async def test_a_stopped_evaluation_hangs_up_and_asks_no_more(program: str) -> None:
+    async with Stub(silence) as stub, node(stub, http=program != "insists") as one:
+        running = asyncio.ensure_future(one.evaluate(program, ROWS, metric="exact"))
+        await until(lambda: stub.in_flight == 4)
+        running.cancel()
+        await asyncio.wait([running])
+        await until(lambda: stub.in_flight == 0)
+        await until(lambda: one._parts.work.statistics()["busy"] == 0)
+        assert len(stub.asked) == 4
+
+
+async def test_cancelled_tasks_do_not_degrade_model_health() -> None:
+    """An evaluation cancels the slower copies of hedged tasks, which may be the last tasks that a node gets."""
+    async with Stub(silence) as stub, node(stub) as one:
+        running = asyncio.ensure_future(one.evaluate("asks", ROWS[:4], metric="exact"))
+        await until(lambda: stub.in_flight == 4)
+        running.cancel()
+        await asyncio.wait([running])
+        await until(lambda: one._parts.work.statistics()["busy"] == 0)
+        assert one.health()["model"] == {"status": "off", "last_error": None, "models": []}
+
+
+async def test_a_run_out_of_time_frees_its_worker_from_a_silent_server() -> None:
+    async with Stub(silence) as stub, node(stub) as one:
+        with suppress(MeshTimeout):
+            await one.evaluate("waits", ROWS[:1], metric="exact", task_timeout_s=1)
+        await until(lambda: stub.in_flight == 0)
+        figures = one._parts.work.statistics()
+        assert (figures["busy"], figures["restarts"]) == (0, 0), "it had no need to be replaced"
+
+
+async def test_after_its_budget_is_used_up_an_evaluation_pays_for_nothing_more() -> None:
+    async def slowly(asked: Asked, write: Write) -> None:
+        await asyncio.sleep(0.1 * random.random())  # so that some wait for an answer while others are refused
+        await said("hello")(asked, write)
+
+    async with Stub(slowly) as stub, node(stub) as one:
+        with pytest.raises(BudgetUsedUp):
+            await one.evaluate("loops", ROWS, metric="exact", budget=0.5)
+        paid = len(stub.asked)
+        await until(lambda: one._parts.work.statistics()["busy"] == 0)
+        assert len(stub.asked) == paid
+
+
+async def test_rows_whose_answers_were_paid_for_are_kept_when_a_budget_is_used_up(tmp_path: Path) -> None:
+    async def slowly(asked: Asked, write: Write) -> None:
+        await asyncio.sleep(0.1 * random.random())
+        await said("hello")(asked, write)
+
+    runs = f"sqlite:///{tmp_path}/runs.db"
+    async with Stub(slowly) as stub, node(stub) as one:
+        with pytest.raises(BudgetUsedUp):
+            await one.evaluate("asks", 3 * ROWS, metric="exact", budget=0.2, runs=runs)
+        [run] = newest(runs=runs)
+        assert len([*load(run.run_id, runs=runs).rows()]) == len(stub.asked) > 0
+        result = await one.evaluate("asks", 3 * ROWS, metric="exact", run=run.run_id, runs=runs, budget=10.0)
+        assert (result.examples, result.failed, len(stub.asked)) == (60, 0, 60)
+
+
+async def test_the_mesh_is_told_of_tasks_that_came_in_one_moment() -> None:
+    async with Stub(silence) as stub, node(stub) as one:
+        running = asyncio.ensure_future(one.evaluate("asks", ROWS[:4], metric="exact"))
+        await until(lambda: stub.in_flight == 4)
+        [member] = one.members()
+        assert (member.busy, member.slots) == (4, 4)
+        running.cancel()
+        await asyncio.wait([running])
+        await until(lambda: one.members()[0].busy == 0)
+
+
+@pytest.mark.parametrize(
+    ("way", "said"),
+    [
+        (
+            whole(429, {"error": {"message": "Rate limit reached"}}),
+            r"waiting: small on \S+ refuses .*Rate limit",
+        ),
+        (silence, "waiting for other work to end on "),
+    ],
+)
+async def test_an_evaluation_says_what_it_waits_for(way: Way, said: str) -> None:
+    async with Stub(way) as stub, node(stub) as one:
+        first = asyncio.ensure_future(one.evaluate("asks", ROWS[:4], metric="exact"))
+        await until(lambda: stub.asked)
+        told: list[str] = []
+        second = asyncio.ensure_future(
+            one.evaluate("asks", ROWS, metric="exact", on_progress=lambda progress: told.append(progress.waiting or ""))
+        )
+        await until(lambda: any(re.match(said, what) for what in told))
+        for running in (first, second):
+            running.cancel()
+        await asyncio.wait([first, second])

@@ -1,0 +1,26 @@
+"""What gossip tells of models, in payloads as small as its events are."""
+
+from __future__ import annotations
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from meshnode.cluster.membership.user_events import EVENT_BYTES
+from meshnode.models.advertisements import Offer, no_such_model, packed, unpacked
+
+names = st.text("aß語😀-:/", min_size=1, max_size=64)
+
+
+@given(st.lists(st.builds(Offer, names, st.integers(0, 2**60), places=st.integers(1, 10**6)), max_size=60))
+def test_any_offers_fit_into_events_and_come_out_as_they_were(offers: list[Offer]) -> None:
+    payloads = list(packed(offers))
+    assert all(len(payload) <= EVENT_BYTES for payload in payloads)
+    assert [offer for payload in payloads for offer in unpacked(payload)] == offers
+
+
+def test_who_asks_for_a_model_that_there_is_not_is_told_what_there_is() -> None:
+    names = [f"m{number:02}" for number in range(22)]
+    told = str(no_such_model("m0", names))
+    assert "did you mean 'm20'?" in told
+    assert told.endswith("m18, m19, and 2 more: `meshnode models` lists them")
+    assert str(no_such_model("fsat", ["fast"])).endswith("did you mean 'fast'? there is: fast")

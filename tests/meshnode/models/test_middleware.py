@@ -1,0 +1,507 @@
+"""Guards, each around a backend of plain Python; time is virtual."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncIterator, Callable
+from typing import Any
+
+import pytest
+
+from meshnode.core.tracing import Spans
+from meshnode.errors import MeshTimeout, Overloaded, RemoteError, Unreachable
+from meshnode.models.middleware.circuit_breaker import Breaker, with_breaker
+from meshnode.models.middleware.hedging import Hedges, hedged
+from meshnode.models.middleware.retry import Patience, ask_until_answered
+from meshnode.models.middleware.single_flight import with_sharing
+from meshnode.models.middleware.throttle import Throttle, with_throttle
+from meshnode.models.middleware.timeouts import with_time_limits
+from meshnode.models.request_types import Answer, Backend, Call, Usage
+from meshnode.models.tracing import answer_within, begin_span
+from tests.meshnode.models.clock import run
+
+CALL = Call("small", "chat", b'{"messages":[]}')
+STREAMED = Call("small", "chat", b'{"messages":[]}', stream=True)
+
+
+def now() -> float:
+    return asyncio.get_running_loop().time()
+
+
+class Server:
+    """Answers as `outcomes` say, one after the other, the last for ever; each takes `takes_s`."""
+
+    def __init__(self, *outcomes: Any, takes_s: float = 0.0) -> None:
+        self._outcomes = list(outcomes)
+        self._takes_s = takes_s
+        self.asked_at: list[float] = []
+        self.running = self.most_running = 0
+
+    async def __call__(self, _: Call) -> Answer:
+        self.asked_at.append(now())
+        outcome = self._outcomes.pop(0) if len(self._outcomes) > 1 else self._outcomes[0]
+        self.running += 1
+        self.most_running = max(self.most_running, self.running)
+        try:
+            await asyncio.sleep(self._takes_s)
+        finally:
+            self.running -= 1
+        if isinstance(outcome, Exception):
+            raise outcome
+        if isinstance(outcome, int):
+            return Answer(outcome, b"{}")
+        return outcome() if callable(outcome) else outcome
+
+
+class Only:
+    """The only one to ask."""
+
+    def __init__(self, backend: Backend) -> None:
+        self.answer = backend
+
+
+def with_retry(backend: Backend, patience: Patience | None = None) -> Backend:
+    """Asked again, as the mesh asks whoever offers a model."""
+    only = Only(backend)
+
+    async def answer_at_last(call: Call) -> Answer:
+        answer, _ = await ask_until_answered(call, lambda failed: None if failed else only, patience or Patience())
+        return answer
+
+    return answer_at_last
+
+
+def busy(after_s: float) -> Callable[[], Answer]:
+    return lambda: Answer(429, b"{}", headers={"retry-after-ms": str(int(after_s * 1000))})
+
+
+class Words:
+    """Chunks with pauses between them; None waits for ever."""
+
+    usage = Usage(1, 2)
+
+    def __init__(self, *pauses_s: float | None) -> None:
+        self._pauses_s = list(pauses_s)
+        self.closed = False
+
+    def __aiter__(self) -> AsyncIterator[bytes]:
+        return self
+
+    async def __anext__(self) -> bytes:
+        if not self._pauses_s:
+            raise StopAsyncIteration
+        pause_s = self._pauses_s.pop(0)
+        await (asyncio.sleep(pause_s) if pause_s is not None else asyncio.Event().wait())
+        return b"word "
+
+    async def aclose(self) -> None:
+        self.closed = True
+
+
+# Throttle.
+
+
+def test_so_many_calls_run_and_the_others_wait_in_turn() -> None:
+    async def main() -> None:
+        server = Server(200, takes_s=1)
+        guarded = with_throttle(server, 3)
+        await asyncio.gather(*(guarded(CALL) for _ in range(9)))
+        assert (server.most_running, now()) == (3, 3)
+
+    run(main())
+
+
+def test_a_place_is_given_back_whatever_becomes_of_the_answer() -> None:
+    async def main() -> None:
+        throttle = Throttle(1)
+        words = Words(1, None)
+        outcomes = (lambda: Answer(200, chunks=words), RuntimeError("x"), lambda: Answer(200, chunks=Words(1)), 200)
+        guarded = with_throttle(Server(*outcomes), throttle)
+        answer = await guarded(STREAMED)
+        assert throttle.running == 1  # its answer is still being read
+        waiting = asyncio.ensure_future(guarded(CALL))
+        given_up = asyncio.ensure_future(guarded(CALL))
+        await asyncio.sleep(1)
+        given_up.cancel()
+        await answer.aclose()
+        assert words.closed
+        with pytest.raises(RuntimeError):
+            await waiting
+        answer = await guarded(STREAMED)
+        del answer  # neither read nor closed
+        assert throttle.running == 0
+        assert (await guarded(CALL)).status == 200
+
+    run(main())
+
+
+def test_a_busy_server_is_left_alone_for_as_long_as_it_says_and_then_asked_less() -> None:
+    """An evaluation that goes on hammering a rate-limited endpoint ends in rows that failed."""
+
+    async def main() -> None:
+        limit, windows = 10, Counter[int]()
+
+        async def limited(_: Call) -> Answer:
+            window = int(now() // 10)
+            windows[window] += 1
+            await asyncio.sleep(0.1)
+            return Answer(200, b"{}") if windows[window] <= limit else busy(10 - now() % 10)()
+
+        guarded = with_retry(with_throttle(limited, 8))
+        answers = await asyncio.gather(*(guarded(CALL) for _ in range(100)))
+        assert {answer.status for answer in answers} == {200}
+        refused = sum(max(0, asked - limit) for asked in windows.values())
+        assert refused < 40  # 8 at a time without a pause would be refused 8,000 times
+
+    run(main())
+
+
+def test_a_server_that_takes_fewer_than_configured_is_soon_asked_for_no_more() -> None:
+    async def main() -> None:
+        running, refused = 0, 0
+
+        async def small(_: Call) -> Answer:
+            nonlocal running, refused
+            if running >= 4:
+                refused += 1
+                return Answer(503, b"{}")
+            running += 1
+            await asyncio.sleep(1)
+            running -= 1
+            return Answer(200, b"{}")
+
+        guarded = with_retry(with_throttle(small, 64))
+        answers = await asyncio.gather(*(guarded(CALL) for _ in range(400)))
+        assert {answer.status for answer in answers} == {200}
+        assert refused < 200
+
+    run(main())
+
+
+# Breaker.
+
+
+def test_a_server_that_fails_is_asked_rarely_until_it_answers() -> None:
+    async def main() -> None:
+        server = Server(*[Unreachable("no connection")] * 9, 200)
+        guarded = with_breaker(server, Breaker(failures=3, pause_s=1, pause_max_s=8))
+        refused = 0
+        while True:
+            try:
+                await guarded(CALL)
+                break
+            except Unreachable as error:
+                refused += error.retry_after_s > 0
+                await asyncio.sleep(0.1)
+        assert len(server.asked_at) == 10
+        assert refused > 100
+        assert (await guarded(CALL)).status == 200
+
+    run(main())
+
+
+def test_the_last_server_is_never_shut_out_callers_wait_for_its_return() -> None:
+    async def main() -> None:
+        async def down_for_a_while(_: Call) -> Answer:
+            if now() < 10:
+                raise Unreachable("no connection")
+            return Answer(200, b"{}")
+
+        guarded = with_retry(with_breaker(down_for_a_while))
+        answers = await asyncio.gather(*(guarded(CALL) for _ in range(50)))
+        assert {answer.status for answer in answers} == {200}
+        assert now() < 21
+
+    run(main())
+
+
+@pytest.mark.parametrize("status", [400, 404, 429, 503])
+def test_a_wrong_call_or_a_busy_server_is_no_failure(status: int) -> None:
+    async def main() -> None:
+        server = Server(status)
+        guarded = with_breaker(server, Breaker(failures=2))
+        for _ in range(5):
+            assert (await guarded(CALL)).status == status
+
+    run(main())
+
+
+def test_who_has_no_patience_does_not_shut_a_server_out_for_others() -> None:
+    async def main() -> None:
+        server = Server(200, takes_s=5)
+        guarded = with_breaker(limits(server), Breaker(failures=2))
+        hasty = Call("small", "chat", b"{}", timeout_s=1)
+        for _ in range(5):
+            with pytest.raises(MeshTimeout):
+                await guarded(hasty)
+        assert (await guarded(CALL)).status == 200
+
+    run(main())
+
+
+def test_a_server_that_breaks_off_again_and_again_fails() -> None:
+    async def main() -> None:
+        def broken() -> Answer:
+            return Answer(200, chunks=Words(1, None))
+
+        breaker = Breaker(failures=3)
+        guarded = with_breaker(limits(Server(broken)), breaker)
+        for _ in range(3):
+            assert not breaker.is_open
+            with pytest.raises(MeshTimeout):
+                await (await guarded(STREAMED)).read()
+        assert breaker.is_open
+
+    run(main())
+
+
+# Retry.
+
+
+@pytest.mark.parametrize(
+    ("first", "asked"),
+    [(500, 2), (502, 2), (400, 1), (401, 1), (404, 1), (MeshTimeout("slow"), 2), (RemoteError("broke off"), 2)],
+)
+def test_what_may_help_is_tried_again(first: Any, asked: int) -> None:
+    async def main() -> None:
+        server = Server(first, 200)
+        answer = await with_retry(server)(CALL)
+        assert len(server.asked_at) == asked
+        assert answer.status == (200 if asked == 2 else first)
+
+    run(main())
+
+
+def test_a_final_refusal_is_handed_on_at_once() -> None:
+    async def main() -> None:
+        final = Answer(429, b"{}", headers={"x-should-retry": "false"})
+        server = Server(final)
+        assert (await with_retry(server)(CALL)) is final
+        assert server.asked_at == [0]
+
+    run(main())
+
+
+def test_tries_that_may_cost_money_are_few_and_the_clients_own_are_stopped() -> None:
+    async def main() -> None:
+        server = Server(500)
+        answer = await with_retry(server, Patience(attempts=3))(CALL)
+        assert (answer.status, len(server.asked_at)) == (500, 3)
+        assert answer.headers["x-should-retry"] == "false"
+
+    run(main())
+
+
+def test_waiting_for_a_busy_server_uses_up_no_tries() -> None:
+    async def main() -> None:
+        server = Server(*[busy(1)] * 20, 200)
+        assert (await with_retry(server)(CALL)).status == 200
+        assert len(server.asked_at) == 21
+
+    run(main())
+
+
+def test_who_is_told_when_asks_then_and_not_before() -> None:
+    async def main() -> None:
+        server = Server(busy(30), 200)
+        await with_retry(server)(CALL)
+        assert 30 <= server.asked_at[1] < 34
+
+    run(main())
+
+
+def test_a_call_gives_up_when_its_time_would_run_out() -> None:
+    async def main() -> None:
+        server = Server(busy(30))
+        answer = await with_retry(server)(Call("small", "chat", b"{}", timeout_s=20))
+        assert (answer.status, now()) == (429, 0)
+        with pytest.raises(Unreachable):
+            await with_retry(Server(Unreachable("no connection")), Patience(outage_s=5))(CALL)
+        assert now() <= 5
+
+    run(main())
+
+
+# Time limits.
+
+
+def limits(server: Any) -> Any:
+    return with_time_limits(server, first_token_s=5, gap_s=2, total_s=20)
+
+
+def test_each_wait_has_a_limit_of_its_own() -> None:
+    async def main() -> None:
+        with pytest.raises(MeshTimeout, match="began no answer within 5 s"):
+            await limits(Server(200, takes_s=100))(STREAMED)
+        assert now() == 5
+        with pytest.raises(MeshTimeout, match="gave no answer within 20 s"):
+            await limits(Server(200, takes_s=100))(CALL)
+        assert now() == 25
+        for pauses_s, match, lasts_s in (((1, 1, None), "sent nothing for 2 s", 4), ((1.5,) * 99, "not done", 20)):
+            began, words = now(), Words(*pauses_s)
+            answer = await limits(Server(Answer(200, chunks=words)))(STREAMED)
+            with pytest.raises(MeshTimeout, match=match):
+                await answer.read()
+            assert words.closed
+            assert now() - began == pytest.approx(lasts_s)
+
+    run(main())
+
+
+# Equal calls.
+
+
+def test_equal_calls_under_way_are_one_and_the_last_to_go_cancels_it() -> None:
+    async def main() -> None:
+        server = Server(200, takes_s=10)
+        shared = with_sharing(server)
+        same = Call("small", "chat", b'{"temperature": 0, "messages":[]}')
+        tasks = [asyncio.ensure_future(shared(same)) for _ in range(10)]
+        await asyncio.sleep(1)
+        for task in tasks[:9]:
+            task.cancel()
+        assert (await tasks[9]).status == 200
+        assert len(server.asked_at) == 1
+
+        task = asyncio.ensure_future(shared(same))
+        await asyncio.sleep(1)
+        task.cancel()
+        await asyncio.sleep(0.1)
+        assert server.running == 0
+
+    run(main())
+
+
+def test_equal_streamed_calls_read_one_answer_each_from_its_beginning() -> None:
+    async def main() -> None:
+        words = Words(1, 1, 1, 1)
+        server = Server(lambda: Answer(200, chunks=words))
+        shared = with_sharing(server)
+        same = Call("small", "chat", b'{"temperature": 0, "messages":[]}', stream=True)
+        first, second, third = await asyncio.gather(*(shared(same) for _ in range(3)))
+        await first.aclose()
+        reading = asyncio.ensure_future(second.read())
+        await asyncio.sleep(2)
+        late = await shared(same)
+        assert (await reading, await late.read()) == (b"word " * 4,) * 2
+        assert (len(server.asked_at), late.usage) == (1, Usage(1, 2))
+        await third.aclose()
+
+        words = Words(1, None)
+        only = await shared(same)
+        assert len(server.asked_at) == 2
+        del only
+        await asyncio.sleep(1)
+        assert words.closed
+
+    run(main())
+
+
+@pytest.mark.parametrize(
+    "changed",
+    [
+        b'{"temperature": 0, "messages":[], "tools": [1]}',
+        b'{"temperature": 0, "messages":[], "heard_of_by_nobody": 1}',
+        b'{"temperature": 0, "messages":[1]}',
+        b'{"temperature": 0, "messages":{}}',
+    ],
+)
+def test_whatever_may_change_the_answer_makes_another_call(changed: bytes) -> None:
+    async def main() -> None:
+        server = Server(200, takes_s=1)
+        shared = with_sharing(server)
+        same = Call("small", "chat", b'{"temperature": 0, "messages":[]}')
+        await asyncio.gather(shared(same), shared(Call("small", "chat", changed)))
+        assert len(server.asked_at) == 2
+
+    run(main())
+
+
+def test_samples_stay_samples() -> None:
+    async def main() -> None:
+        server = Server(200, takes_s=1)
+        shared = with_sharing(server)
+        drawn = Call("small", "chat", b'{"temperature": 0.7, "messages":[]}')
+        fresh = Call("small", "chat", b'{"temperature": 0, "messages":[]}', reuse=False)
+        await asyncio.gather(*(shared(call) for call in (CALL, CALL, drawn, drawn, fresh, fresh)))
+        assert len(server.asked_at) == 6
+
+    run(main())
+
+
+def test_too_many_that_wait_are_refused_at_once() -> None:
+    async def main() -> None:
+        guarded = with_throttle(Server(200, takes_s=9), Throttle(1, waiting=1))
+        tasks = [asyncio.ensure_future(guarded(CALL)) for _ in range(3)]
+        with pytest.raises(Overloaded, match="1 calls wait"):
+            await tasks[2]
+        await asyncio.gather(*tasks[:2])
+
+    run(main())
+
+
+# Hedging.
+
+
+def test_a_call_that_takes_unusually_long_is_made_again_but_only_a_few() -> None:
+    async def main() -> None:
+        count = 0
+
+        async def now_and_then_slow(_: Call) -> Answer:
+            nonlocal count
+            count += 1
+            await asyncio.sleep(100 if count % 30 == 0 else 1)
+            return Answer(200, b"{}")
+
+        hedges = Hedges()
+        took_s = []
+        for _ in range(300):
+            began = now()
+            await hedged(lambda: now_and_then_slow(CALL), lambda: now_and_then_slow(CALL), hedges)
+            took_s.append(now() - began)
+        assert max(took_s) < 3
+        assert 300 < count <= 300 * 1.05
+
+    run(main())
+
+
+def test_of_a_hedged_call_the_loser_is_hung_up_on() -> None:
+    async def main() -> None:
+        slow = Server(200, takes_s=9)
+        hedges = Hedges()
+        for _ in range(60):
+            hedges.answered(1)
+        answer = await hedged(lambda: slow(CALL), lambda: Server(200, takes_s=1)(CALL), hedges)
+        assert (answer.status, now()) == (200, pytest.approx(2.1))
+        assert (hedges.made, slow.running) == (1, 0)
+
+    run(main())
+
+
+# Spans.
+
+
+def test_a_span_ends_with_the_answer_and_tells_tokens_by_their_usual_names() -> None:
+    async def main() -> None:
+        spans = Spans("node")
+        span = begin_span(spans, STREAMED)
+        assert span is not None
+        answer = await answer_within(span, Server(lambda: Answer(200, chunks=Words(0, 0))), STREAMED)
+        assert not spans.ring
+        await answer.read()
+        (done,) = spans.ring
+        assert (done.name, done.error) == ("chat small", "")
+        told = {name: value for name, value in done.attributes.items() if name.startswith("gen_ai.")}
+        assert float(told.pop("gen_ai.response.time_to_first_chunk")) < 1
+        assert told == {
+            "gen_ai.operation.name": "chat",
+            "gen_ai.provider.name": "openai",
+            "gen_ai.request.model": "small",
+            "gen_ai.request.stream": "true",
+            "gen_ai.usage.input_tokens": "1",
+            "gen_ai.usage.output_tokens": "2",
+        }
+        assert "messages" not in str(done)
+
+    run(main())

@@ -1,0 +1,51 @@
+"""What a caller hears when the node that answers it dies: by its name, for people know no ids."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+
+from meshnode.errors import MeshError, MeshTimeout, Unreachable
+from meshnode.models.advertisements import Offer
+from meshnode.models.remote_endpoints import Part, Peers
+from meshnode.models.request_types import Call
+
+NODE = "fca69f5e8ae8a861d431d673ffe371d1"
+
+
+class Dying:
+    """A mesh whose only other node dies, and is forgotten at once."""
+
+    def __init__(self, names: dict[str, str], *parts: Part) -> None:
+        self._names = names
+        self._parts = parts
+
+    async def request(self, node: str, *_: Any, **__: Any) -> Any:
+        self._names.clear()
+        raise MeshTimeout(f"no reply from {node} on inference in the time given")
+
+    async def stream(self, node: str, *_: Any, **__: Any) -> AsyncIterator[Part]:
+        for part in self._parts:
+            yield part
+        self._names.clear()
+        raise Unreachable(f"{node} is unreachable on inference")
+
+
+@pytest.mark.parametrize(
+    ("stream", "parts", "told"),
+    [
+        (False, (), "no reply from b on inference in the time given"),
+        (True, (), "b is unreachable on inference"),
+        (True, (Part(b"data: {}\n\n", 200),), "the node that answered broke off: b is unreachable on inference"),
+    ],
+)
+async def test_a_node_that_dies_is_called_by_its_name(stream: bool, parts: tuple[Part, ...], told: str) -> None:
+    names = {NODE: "b"}
+    peers = Peers(Dying(names, *parts), lambda: names)  # type: ignore[arg-type]
+    peers.hear(NODE, [Offer("small", 1)])
+    place = peers.of("small")[NODE]
+    with pytest.raises(MeshError) as raised:
+        await (await place.answer(Call("small", "chat", b"{}", stream=stream))).read()
+    assert str(raised.value) == told

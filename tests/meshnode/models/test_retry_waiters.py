@@ -1,0 +1,46 @@
+"""Calls that a model's server refuses for long: what their callers are told, and what ends the wait."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from meshnode.errors import Overloaded
+from meshnode.models.error_messages import lasting
+from tests.meshnode.models.stub import Stub, Way, said, whole
+from tests.meshnode.models.test_mesh import mesh
+from tests.waiting import until
+
+
+def refuses(after_s: int) -> Way:
+    return whole(429, {"error": {"message": "Rate limit reached"}}, {"retry-after": str(after_s)})
+
+
+async def test_a_reload_ends_a_rest_that_a_server_has_asked_for() -> None:
+    async with Stub(refuses(3600)) as stub, mesh({"small": {"base": stub.base}}, {}) as (offering, asking):
+        for node in (offering, asking):
+            for _ in range(2):
+                with pytest.raises(Overloaded, match=r"Rate limit reached.* in (1 h|59 min.*), or after `meshnode mod"):
+                    await node.models.chat("small", "hi")
+        assert len(stub.asked) == 1
+        stub.answer_by(said("hello"))
+        assert (await offering.models.reload())["retried"] == ["small"]
+        assert "retried" not in await offering.models.reload()
+        assert (await asking.models.chat("small", "hi")).text == "hello"
+
+
+async def test_whoever_waits_for_it_asks_then_from_any_node() -> None:
+    async with Stub(refuses(300)) as stub, mesh({"small": {"base": stub.base}}, {}) as nodes:
+        asked = [asyncio.ensure_future(node.models.chat("small", f"hi {node.name}")) for node in nodes]
+        await until(lambda: [offer.state for _, offer in nodes[1].models.offers()] == ["busy"])
+        await until(lambda: all(node.models._ways.waits._waiting for node in nodes))
+        stub.answer_by(said("hello"))
+        await nodes[0].models.reload(try_again=False)
+        assert not any(one.done() for one in asked)
+        await nodes[0].models.reload()
+        assert [one.text for one in await asyncio.wait_for(asyncio.gather(*asked), 20)] == ["hello"] * 2
+
+
+def test_a_time_is_told_as_people_say_it() -> None:
+    assert [lasting(one) for one in (7.44, 59.7, 594, 7500)] == ["7.4 s", "1 min", "9 min 54 s", "2 h 5 min"]

@@ -1,0 +1,49 @@
+"""How many calls at once a model server gets, found out on a real one."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+import pytest
+
+import meshnode
+from meshnode.node.controllers import concurrency_limit
+from meshnode.node.controllers.concurrency_limit import Limits, fact
+from meshnode.node.controllers.proposals import Proposal
+from tests.meshnode.models.stub import Stub
+from tests.meshnode.node.controllers.test_model_choice import slow
+
+
+async def test_a_server_that_takes_more_calls_at_once_gets_more(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(concurrency_limit, "MEASURE_S", 0.05)
+    async with Stub(slow("hello", 0.02)) as stub:
+        small = {"base": stub.base, "parallel": 2}
+        config = meshnode.Config(port=0, http=False, models={"small": small}, controllers={"limits": {"mode": "act"}})
+        async with meshnode.Node(config) as node:
+            controllers = node._parts.controllers
+
+            async def ask() -> None:
+                while True:
+                    await node.models.chat("small", "hi")
+
+            asking = [asyncio.ensure_future(ask()) for _ in range(16)]
+            async with asyncio.timeout(60):
+                while (knob := controllers.engine.describe()[0])["value"] < 6:
+                    await asyncio.sleep(0.05)
+                    controllers.engine.step(controllers.facts(), time.time())
+            assert (knob["knob"], knob["configured"], knob["max"]) == ("limits small", 2, 8)
+            assert stub.most_in_flight > 2
+            for task in asking:
+                task.cancel()
+            await asyncio.wait(asking)
+
+
+def test_a_step_that_nobody_takes_is_proposed_again_and_spoils_no_measurement() -> None:
+    control, facts = Limits("small"), {fact("small", "answers"): 10.0, fact("small", "waiting"): 5.0}
+    for _ in range(20):
+        control.answered(4, 1.0, 10, 100.0)
+    first = control.observe(facts, 4, 100.0)
+    assert isinstance(first, Proposal)
+    assert control.observe(facts, 4, 110.0) == first
+    assert control.observe({}, 4, 120.0) is None, "nobody asks it"

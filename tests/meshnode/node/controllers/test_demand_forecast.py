@@ -1,0 +1,90 @@
+"""The forecast of work, on real traffic of a language model and on patterns of weeks; times are given."""
+
+from __future__ import annotations
+
+import csv
+import math
+import random
+from datetime import UTC, datetime
+from pathlib import Path
+
+import msgspec
+
+from meshnode.node.controllers.demand_forecast import BIN_S, DAY, Demand, Learned
+
+TRACE = Path(__file__).parent / "azure_code_2024.csv"  # whose it is: azure_code_2024.txt
+SAMPLES = 3  # of one quarter of an hour
+
+
+def days() -> list[list[tuple[float, list[int]]]]:
+    """Each day's quarters of an hour: when they began, and the requests in some of their minutes."""
+    times, *columns = zip(*csv.reader(TRACE.read_text().splitlines()), strict=True)
+    found = []
+    for date, *counts in columns:
+        whole = range(0, len(counts) - SAMPLES + 1, SAMPLES)
+        began = [datetime.fromisoformat(f"{date}T{times[1 + at]}").replace(tzinfo=UTC).timestamp() for at in whole]
+        found.append([(at_s, [*map(int, counts[at : at + SAMPLES])]) for at_s, at in zip(began, whole, strict=True)])
+    return found
+
+
+def errors(ahead: int) -> dict[str, float]:
+    """How far off each forecast was on average, in requests a minute, so many quarters of an hour ahead."""
+    demand, yesterday, count = Demand(), None, 0
+    off = {"forecast": 0.0, "last value": 0.0, "yesterday": 0.0}
+    for day in days():
+        means = [sum(counts) / SAMPLES for _, counts in day]
+        for number, (at_s, counts) in enumerate(day):
+            demand.learn(int(at_s // BIN_S), means[number], max(counts))
+            if yesterday is not None and number + ahead < len(day):
+                came = means[number + ahead]
+                off["forecast"] += abs(demand.ahead(day[number + ahead][0]) - came)
+                off["last value"] += abs(means[number] - came)
+                off["yesterday"] += abs(yesterday[number + ahead] - came)
+                count += 1
+        yesterday = means
+    return {name: total / count for name, total in off.items()}
+
+
+def test_it_foretells_real_traffic_better_than_the_last_value_and_than_yesterdays() -> None:
+    for ahead in (1, 2):
+        off = errors(ahead)
+        assert off["forecast"] < 0.85 * min(off["last value"], off["yesterday"]), (ahead, off)
+
+
+def weeks(chance: random.Random, count: int) -> list[float]:
+    """A busy noon on working days, a quiet weekend, some noise: a value for each quarter of an hour from a Thursday."""
+    return [
+        (30 if (number // DAY + 3) % 7 < 5 else 6)
+        * (1.1 - math.cos(2 * math.pi * (number % DAY) / DAY))
+        * chance.uniform(0.8, 1.25)
+        for number in range(count * 7 * DAY)
+    ]
+
+
+def test_after_weeks_it_knows_the_working_days_from_the_others() -> None:
+    demand = Demand()
+    for number, mean in enumerate(weeks(random.Random(1), 4)):
+        demand.learn(number, mean, 1.3 * mean)
+    begin = 4 * 7 * DAY
+    friday, saturday = (demand.ahead((begin + day * DAY + DAY // 2) * BIN_S) for day in (1, 2))
+    assert friday > 50
+    assert saturday < friday / 2
+    assert demand.is_trusted
+    assert 1.2 < demand.peak(0.0) / demand.ahead(0.0) < 1.4
+
+
+def test_noise_without_a_pattern_is_not_trusted() -> None:
+    demand, chance, tasks = Demand(), random.Random(2), 20.0
+    for number in range(10 * DAY):
+        tasks = min(100.0, max(1.0, tasks * chance.uniform(0.8, 1.25)))  # it goes anywhere from where it is
+        demand.learn(number, tasks, tasks)
+    assert not demand.is_trusted
+
+
+def test_what_was_learned_outlives_a_restart_and_nonsense_does_not() -> None:
+    demand = Demand()
+    for number, mean in enumerate(weeks(random.Random(3), 1)):
+        demand.learn(number, mean, mean)
+    again = Demand(msgspec.json.decode(msgspec.json.encode(demand.learned), type=Learned))
+    assert again.ahead(9e5) == demand.ahead(9e5) > 0
+    assert Demand(Learned(day=[1.0], week=[])).ahead(9e5) == 0.0

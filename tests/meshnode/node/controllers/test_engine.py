@@ -1,0 +1,247 @@
+"""What becomes of proposals: bounds, effects, disagreement, and what people say. No clock: times are given."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from meshnode.core.config.controllers import Settings
+from meshnode.errors import InvalidInput, MeshError
+from meshnode.node.controllers.decision_log import FILE, KEPT, Book
+from meshnode.node.controllers.engine import ADVICE_S, DISAGREE_HOLD_S, PERSON_REST_S, REST_S, Engine
+from meshnode.node.controllers.parameters import Knob
+from meshnode.node.controllers.proposals import Facts, Hold, Proposal, Value
+
+
+class Says:
+    """A controller that proposes what the test says."""
+
+    def __init__(self, answer: Proposal | Hold | None = None) -> None:
+        self.answer = answer
+
+    def observe(self, facts: Facts, value: Value, now_s: float) -> Proposal | Hold | None:
+        return self.answer
+
+
+def to(after: Value, *, worst: float | None = None) -> Proposal:
+    return Proposal(after=after, reason=f"{after} is better", figure="wait", was=5.0, expected=1.0, worst=worst)
+
+
+class Bench:
+    """One knob of 1 to 8, configured as 2, and an engine that looks every 5 s."""
+
+    def __init__(self, *says: Says, mode: str = "act", folder: Path | None = None, **bounds: float) -> None:
+        self.value: Value = 2
+        self.refuses = False
+        self.now_s = 1_000_000.0
+        self.engine = Engine(Book(folder), {"workers": Settings(mode=mode, **bounds)})  # type: ignore[arg-type]
+        knob = Knob(name="workers", kind="workers", fixed=2, read=lambda: self.value, write=self.write, most=8)
+        self.engine.attach(knob, *says)
+
+    def write(self, value: Value) -> None:
+        if self.refuses:
+            raise MeshError("no room")
+        self.value = value
+
+    def look(self, seconds: float = 5.0, **facts: float) -> None:
+        """Look until so much time has passed."""
+        end = self.now_s + seconds
+        while self.now_s < end:
+            self.now_s += 5.0
+            self.engine.step(facts, self.now_s)
+
+    @property
+    def told(self) -> list[tuple[Value, Value, str]]:
+        """All decisions, the oldest first."""
+        return [(one.before, one.after, one.state) for one in reversed(list(self.engine.book))]
+
+    @property
+    def note(self) -> str:
+        return str(self.engine.describe()[0]["note"])
+
+
+def test_advice_changes_nothing_and_is_given_once() -> None:
+    says = Says(to(4))
+    bench = Bench(says, mode="advise")
+    bench.look(600)
+    assert (bench.value, bench.told) == (2, [(2, 4, "advised")])
+    says.answer = None
+    bench.look(ADVICE_S + 10)
+    assert bench.told == [(2, 4, "past")]
+
+
+def test_what_only_finds_something_out_is_done_but_never_advised() -> None:
+    trial = Proposal(after=4, reason="it may be better", figure="wait", was=5.0, expected=5.0, is_trial=True)
+    advised, done = Bench(Says(trial), mode="advise"), Bench(Says(trial))
+    for bench in (advised, done):
+        bench.look(5)
+    assert (advised.told, done.value) == ([], 4)
+
+
+def test_a_kind_that_is_off_is_not_even_asked() -> None:
+    bench = Bench(Says(to(4)), mode="off")
+    bench.look(600)
+    assert bench.told == []
+
+
+def test_a_change_that_keeps_its_promise_stays_and_its_effect_is_told() -> None:
+    says = Says(to(4, worst=6.0))
+    bench = Bench(says)
+    bench.look(5, wait=5.0)
+    assert (bench.value, bench.told) == (4, [(2, 4, "measured")])
+    says.answer = None
+    bench.look(70, wait=1.5)
+    assert (bench.value, bench.told) == (4, [(2, 4, "kept")])
+    assert next(iter(bench.engine.book)).measured == 1.5
+
+
+def test_a_change_that_makes_it_worse_is_taken_back_and_not_made_again_for_a_while() -> None:
+    bench = Bench(Says(to(4, worst=6.0)))
+    bench.look(70, wait=9.0)
+    assert (bench.value, bench.told) == (2, [(2, 4, "undone")])
+    assert next(iter(bench.engine.book)).outcome == "wait was 9, not 1 as expected"
+    bench.look(REST_S - 80, wait=9.0)
+    assert len(bench.told) == 1
+    assert "2 to 4 was undone (decision 1); not again for" in bench.note
+    bench.look(90, wait=9.0)
+    assert len(bench.told) == 2
+
+
+def test_while_an_effect_is_measured_a_knob_only_turns_back() -> None:
+    says = Says(to(4))
+    bench = Bench(says)
+    bench.look(5)
+    says.answer = to(6)
+    bench.look(30)
+    assert bench.value == 4
+    says.answer = to(3)
+    bench.look(5)
+    assert bench.value == 3
+
+
+def test_no_proposal_leads_beyond_the_bounds_and_that_is_said() -> None:
+    bench = Bench(Says(to(100)), max=5)
+    bench.look(600)
+    assert (bench.value, bench.note) == (5, "at its bound; without it, it would be 100")
+
+
+def test_new_bounds_hold_at_once_and_a_kind_that_acts_no_more_leaves_what_was_configured() -> None:
+    bench = Bench(Says(to(8)))
+    bench.look(5)
+    assert bench.value == 8
+    bench.engine.set("workers", Settings(mode="act", max=3), bench.now_s)
+    bench.look(5)
+    assert bench.value == 3
+    bench.engine.set("workers", Settings(mode="advise"), bench.now_s)
+    assert bench.value == 2
+    assert next(iter(bench.engine.book)).reason == "the controller was set to advise"
+
+
+def test_controllers_that_disagree_leave_what_was_configured() -> None:
+    more, less = Says(to(5)), Says()
+    bench = Bench(more, less)
+    bench.look(5)
+    assert bench.value == 5
+    more.answer, less.answer = to(8), to(1)
+    bench.look(5)
+    assert bench.value == 2
+    assert "controllers disagree: to 8, for 8 is better; to 1" in bench.note
+    less.answer = None
+    bench.look(DISAGREE_HOLD_S - 10)
+    assert bench.value == 2
+    bench.look(20)
+    assert bench.value == 8
+
+
+def test_where_a_controller_cannot_tell_the_configured_value_holds() -> None:
+    says = Says(to(5))
+    bench = Bench(says)
+    bench.look(5)
+    says.answer = Hold("nothing tells how busy the workers are")
+    bench.look(5)
+    assert (bench.value, bench.note) == (2, "the configured value holds: nothing tells how busy the workers are")
+
+
+@pytest.mark.parametrize("jump_s", [-3600.0, 86_400.0])
+def test_after_the_clock_has_jumped_the_configured_value_holds_for_a_minute(jump_s: float) -> None:
+    bench = Bench(Says(to(5)))
+    bench.look(5)
+    bench.now_s += jump_s
+    bench.look(5)
+    assert bench.value == 2
+    assert "the clock jumped by" in bench.note
+    bench.look(65)
+    assert bench.value == 5
+
+
+def test_a_person_takes_a_change_back_with_those_after_it() -> None:
+    says = Says(to(4))
+    bench = Bench(says)
+    bench.look(70)
+    says.answer = to(6)
+    bench.look(70)
+    assert bench.value == 6
+    bench.engine.undo(1, bench.now_s)
+    assert (bench.value, bench.told) == (2, [(2, 4, "undone"), (4, 6, "undone")])
+    bench.look(PERSON_REST_S - 10)
+    assert bench.value == 2
+    says.answer = to(1)
+    bench.look(5)
+    assert bench.value == 1, "the other way is free"
+    with pytest.raises(InvalidInput, match="decision 1 was taken back already: undone by a person"):
+        bench.engine.undo(1, bench.now_s)
+    with pytest.raises(InvalidInput, match="there is no decision 77 here"):
+        bench.engine.undo(77, bench.now_s)
+
+
+def test_a_person_does_what_was_advised_or_puts_it_aside() -> None:
+    bench = Bench(Says(to(4)), mode="advise")
+    bench.look(5)
+    bench.engine.take(1, bench.now_s)
+    bench.look(120, wait=1.0)
+    assert (bench.value, bench.told) == (4, [(2, 4, "kept")])
+    with pytest.raises(InvalidInput, match="no advice that stands"):
+        bench.engine.take(1, bench.now_s)
+    other = Bench(Says(to(4)), mode="advise")
+    other.look(5)
+    other.engine.undo(1, other.now_s)
+    other.look(600)
+    assert other.told == [(2, 4, "undone")]
+
+
+def test_what_could_not_be_done_is_told_as_such() -> None:
+    bench = Bench(Says(to(4)))
+    bench.refuses = True
+    bench.look(30)
+    assert (bench.value, bench.told) == (2, [(2, 4, "undone")])
+    assert next(iter(bench.engine.book)).outcome == "it could not be done: no room"
+
+
+def test_decisions_outlive_a_restart_and_so_does_what_a_person_said(tmp_path: Path) -> None:
+    bench = Bench(Says(to(4)), folder=tmp_path)
+    bench.look(5)
+    bench.engine.undo(1, bench.now_s)
+    with (tmp_path / FILE).open("ab") as file:
+        file.write(b'{"number": 2, "at"')  # the process was killed here
+    after = Bench(Says(to(4)), folder=tmp_path)
+    after.look(600)
+    assert (after.value, after.told) == (2, [(2, 4, "undone")])
+    after.look(PERSON_REST_S)
+    assert after.told[1:] == [(2, 4, "kept")]
+    assert [one.number for one in Book(tmp_path)] == [2, 1]
+
+
+def test_the_book_is_bounded_and_a_full_disk_costs_no_decision(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    bench = Bench(Says(to(4)), folder=tmp_path)
+    bench.look(5)
+    book, decision = bench.engine.book, next(iter(bench.engine.book))
+    for number in range(2, 5 * KEPT):
+        decision.number = number
+        book.write(type(decision)(**{name: getattr(decision, name) for name in decision.__struct_fields__}))
+    assert len(list(book)) == KEPT
+    assert len((tmp_path / FILE).read_bytes().splitlines()) <= 4 * KEPT
+    monkeypatch.setattr(book, "_path", tmp_path / "gone" / FILE)
+    decision.number = 5 * KEPT
+    book.write(decision)
+    assert book.get(5 * KEPT) is decision

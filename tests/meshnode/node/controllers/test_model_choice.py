@@ -1,0 +1,190 @@
+"""Which of several models answers, by what is measured; the controller with given figures, then real servers."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import meshnode
+from meshnode.core.config.models import checked
+from meshnode.errors import ConfigError, UnknownMethod
+from meshnode.models import model_groups
+from meshnode.node.controllers.model_choice import Choice, fact
+from meshnode.node.controllers.proposals import Hold, Proposal
+from tests.meshnode.models.stub import Asked, Stub, said, whole
+from tests.meshnode.models.test_mesh import mesh
+from tests.waiting import until
+
+
+def facts(**models: tuple[float, float, float | None]) -> dict[str, float]:
+    """(seconds, dollars, quality) of each."""
+    told = {}
+    for name, (took_s, usd, quality) in models.items():
+        told |= {fact("best", name, "took"): took_s, fact("best", name, "usd"): usd}
+        if quality is not None:
+            told[fact("best", name, "quality")] = quality
+    return told
+
+
+def observed(floor: float | None, value: str = "small", **models: tuple[float, float, float | None]) -> Any:
+    return Choice("best", tuple(models), floor=floor, second_usd=0.001).observe(facts(**models), value, 0.0)
+
+
+def test_the_cheapest_and_quickest_above_the_floor_is_chosen() -> None:
+    chosen = observed(0.8, small=(9.0, 0.0002, 0.9), large=(1.0, 0.003, 0.95), tiny=(0.1, 0.0, 0.5))
+    assert isinstance(chosen, Proposal)
+    assert chosen.after == "large"
+    assert chosen.reason == (
+        "large takes 1 s, costs 0.003 USD, answers 95% well; small takes 9 s, costs 0.0002 USD, answers 90% well"
+    )
+    assert observed(None, small=(9.0, 0.0002, None), large=(8.5, 0.0002, None)) is None, "not worth a change"
+
+
+def test_a_model_that_falls_below_the_floor_is_left_and_one_that_is_not_known_is_not_chosen() -> None:
+    assert observed(0.8, small=(1.0, 0.0, 0.7), large=(5.0, 0.01, 0.9)).after == "large"
+    assert observed(0.8, small=(5.0, 0.01, 0.9), large=(1.0, 0.0, None)) is None
+    assert observed(0.99, small=(1.0, 0.0, 0.7), large=(5.0, 0.01, None)) == Hold(
+        "no model is known to reach the floor of 0.99: small 0.70, large ?"
+    )
+
+
+def test_a_model_that_answers_nobody_is_left_however_quickly_it_fails() -> None:
+    told = {**facts(small=(0.001, 0.0, None), large=(5.0, 0.01, None)), fact("best", "small", "failed"): 0.9}
+    choice = Choice("best", ("small", "large"), floor=None, second_usd=0.001)
+    chosen = choice.observe(told, "small", 0.0)
+    assert isinstance(chosen, Proposal)
+    assert (chosen.after, "small takes 0.001 s, fails 90%" in chosen.reason) == ("large", True)
+    assert choice.observe({**told, fact("best", "large", "failed"): 1.0}, "small", 0.0) is None, "nothing would help"
+
+
+@pytest.mark.parametrize(
+    ("section", "rule"),
+    [
+        ({"any_of": ["a"], "base": "http://127.0.0.1:1"}, r"models\.best\.base: say that of a"),
+        ({"any_of": ["a", "best"]}, r"models\.best\.any_of: other models, each once"),
+        ({"any_of": ["a", "a"]}, r"models\.best\.any_of: other models, each once"),
+        ({"any_of": ["a"], "floor": 2, "examples": "x"}, r"models\.best\.floor: a share above 0 and at most 1, got 2"),
+        ({"any_of": ["a"], "floor": 0.5}, r"models\.best\.examples: a floor needs examples"),
+        ({"any_of": []}, r"models\.best: say where it is"),
+    ],
+)
+def test_what_cannot_be_is_refused_with_its_rule(section: dict[str, Any], rule: str) -> None:
+    with pytest.raises(ConfigError, match=rule):
+        checked("best", section)
+
+
+def slow(text: str, pause_s: float) -> Callable[[Asked, Callable[[bytes], Awaitable[None]]], Awaitable[None]]:
+    async def answer(asked: Asked, write: Callable[[bytes], Awaitable[None]]) -> None:
+        await asyncio.sleep(pause_s)
+        await said(text)(asked, write)
+
+    return answer
+
+
+class Served:
+    """A node with two models, and a third that is either; `acts`, so it chooses by itself."""
+
+    def __init__(self, one: Stub, two: Stub, **best: Any) -> None:
+        models = {"one": {"base": one.base}, "two": {"base": two.base}, "best": {"any_of": ["one", "two"], **best}}
+        controllers = {"models": {"mode": "act"}}
+        self.node = meshnode.Node(meshnode.Config(port=0, http=False, models=models, controllers=controllers))
+
+    async def __aenter__(self) -> Served:
+        await self.node.start()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.node.stop()
+
+    async def ask(self) -> str:
+        return str(await self.node.models.chat("best", "hi"))
+
+    def look(self) -> None:
+        controllers = self.node._parts.controllers
+        controllers.engine.step(controllers.facts(), time.time())
+
+
+async def test_a_slowed_model_loses_its_calls_within_twenty_and_gets_them_back(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(model_groups, "TRY_S", 0.05)
+    monkeypatch.setattr("meshnode.node.controllers.model_choice.MEASURE_S", 0.1)
+    async with Stub(said("one")) as one, Stub(slow("two", 0.02)) as two, Served(one, two) as served:
+        asked = [await served.ask() for _ in range(100)]
+        assert asked.count("one") > 90, "the other is only tried"
+        assert "two" in asked
+        one.answer_by(slow("one", 0.3))
+        asked = [await served.ask() for _ in range(20)]
+        assert asked[10:].count("one") <= 1, "but for one that finds out whether it is slow still"
+        one.answer_by(said("one"))
+        async with asyncio.timeout(30):
+            while [await served.ask() for _ in range(10)].count("one") < 9:
+                pass
+
+
+async def test_when_one_fails_another_answers_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with (
+        Stub(whole(429, {"error": {"message": "later"}}, {"retry-after": "30"})) as one,
+        Stub(said("two")) as two,
+        Served(one, two) as served,
+    ):
+        began = time.monotonic()
+        answer = await served.node.models.chat("best", "hi")
+        assert (str(answer), answer.endpoint) == ("two", f"{served.node.name}/two")
+        one.answer_by(whole(500, {"error": {"message": "out of memory"}}))
+        assert await served.ask() == "two"
+        assert time.monotonic() - began < 10, "it waited for nobody"
+
+
+async def test_so_it_does_where_the_key_of_one_has_expired() -> None:
+    refusal = whole(401, {"error": {"message": "this key has expired"}})
+    async with Stub(refusal) as one, Stub(said("two")) as two, Served(one, two) as served:
+        assert await served.ask() == "two"
+        assert len(one.asked) == 1
+
+
+async def test_one_that_names_another_such_name_says_so() -> None:
+    models = {"best": {"any_of": ["good"]}, "good": {"any_of": ["one"]}}
+    async with meshnode.Node(meshnode.Config(port=0, http=False, models=models)) as node:
+        with pytest.raises(UnknownMethod, match="good stands for several models itself; name those in any_of instead"):
+            await node.models.chat("best", "hi")
+
+
+async def test_how_good_models_are_is_found_out_by_examples(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("meshnode.node.controllers.model_quality.HURRY_S", 0.001)
+    examples = tmp_path / "dev.jsonl"
+    examples.write_text("".join(json.dumps({"question": f"{n}?", "answer": "forty two"}) + "\n" for n in range(5)))
+    async with AsyncExitStack() as stack:
+        one, two = [await stack.enter_async_context(Stub(said(text))) for text in ("no idea", "It is forty two.")]
+        served = await stack.enter_async_context(Served(one, two, floor=0.8, examples=str(examples)))
+        engine = served.node._parts.controllers.engine
+        served.look()
+        (told,) = [knob for knob in engine.describe() if knob["knob"] == "models best"]
+        assert "no model is known to reach the floor of 0.8: one ?, two ?" in told["note"]
+
+        def chosen() -> bool:
+            served.look()
+            return served.node.models.own["best"].preferred == "two"
+
+        await until(chosen)
+        assert await served.ask() == "It is forty two."
+        assert one.asked[0].json["messages"] == [{"role": "user", "content": "0?"}]
+        assert {spent.name for spent in served.node.models.spending.sums("program", 0.0)} >= {"examples of best"}
+
+
+async def test_the_models_may_be_anywhere_in_the_mesh_but_not_choose_among_themselves() -> None:
+    async with Stub(said("hello")) as stub:
+        small = {"base": stub.base, "price_input": 1000.0, "price_output": 1000.0}
+        first = {"small": small, "a": {"any_of": ["b"]}}
+        second = {"best": {"any_of": ["small"]}, "b": {"any_of": ["a"]}}
+        async with mesh(first, second, {}) as (_, choosing_node, asking):
+            assert str(await asking.models.chat("best", "hi")) == "hello"
+            seen = choosing_node.models.own["best"].seen["small"]
+            assert (seen.calls, round(seen.usd, 4)) == (1, 0.011), "the price came by gossip"
+            with pytest.raises(UnknownMethod, match=r"[ab] stands for several models itself"):
+                await asking.models.chat("a", "hi", timeout_s=20.0)

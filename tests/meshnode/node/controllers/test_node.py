@@ -1,0 +1,91 @@
+"""A real node whose workers are turned by its controllers, and what people see and say of that."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+import httpx
+
+import meshnode
+from meshnode.node.controllers.worker_count import BUSY, THREADS, WAITING
+from tests.waiting import until
+
+
+class Page:
+    """The node's HTTP side."""
+
+    def __init__(self, node: meshnode.Node) -> None:
+        self._node = node
+
+    async def advice(self) -> dict[str, Any]:
+        (one,) = await self._ask("GET")
+        return one
+
+    async def post(self, **body: Any) -> Any:
+        return await self._ask("POST", json=body)
+
+    async def _ask(self, method: str, **more: Any) -> Any:
+        headers = {"authorization": f"Bearer {self._node.token}"}
+        async with httpx.AsyncClient(headers=headers) as client:
+            return (await client.request(method, f"http://{self._node.ready['http']}/advice", **more)).json()
+
+
+def crowd(node: meshnode.Node, busy: int, later_s: float = 0.0) -> None:
+    """Have its controllers look at so many tasks, twice."""
+    controllers = node._parts.controllers
+    for seconds in (0.0, 5.0):
+        controllers.engine.step({BUSY: busy, THREADS: 2, WAITING: busy - 2}, time.time() + later_s + seconds)
+
+
+def processes(node: meshnode.Node) -> int:
+    return len(node.health()["workers"]["workers"])
+
+
+async def test_workers_come_for_the_work_and_go_when_a_person_says_so(node: meshnode.Node) -> None:
+    page = Page(node)
+    assert (await page.advice())["decisions"] == []
+    crowd(node, busy=20)
+    await until(lambda: node.mesh.me.slots == 4)
+    await until(lambda: processes(node) == 2)
+    told = await page.advice()
+    (decision,) = told["decisions"]
+    assert (decision["before"], decision["after"], decision["state"]) == (1, 2, "measured")
+    assert decision["reason"] == "20 tasks are here, and there is room for 2"
+    assert told["knobs"][0]["value"] == 2
+    undone = await page.post(undo="1")
+    assert (undone["node"], undone["state"], undone["outcome"]) == ("node-1", "undone", "undone by a person")
+    await until(lambda: processes(node) == 1)
+    assert node.mesh.me.slots == 2
+    async with httpx.AsyncClient() as client:
+        metrics = (await client.get(f"http://{node.ready['http']}/metrics")).text
+    assert 'meshnode_controller_decisions_total{kind="workers",state="undone"} 1.0' in metrics
+
+
+async def test_how_far_they_may_go_is_said_while_the_node_runs(node: meshnode.Node) -> None:
+    page = Page(node)
+    assert await page.post(allow="workers", mode="advise") == {"nodes": ["node-1"]}
+    crowd(node, busy=20)
+    (decision,) = (await page.advice())["decisions"]
+    assert (decision["state"], processes(node)) == ("advised", 1)
+    assert (await page.post(take="node-1:1"))["state"] == "measured"
+    await until(lambda: processes(node) == 2)
+
+
+async def test_what_cannot_be_is_refused_with_the_rule() -> None:
+    wrong: tuple[tuple[dict[str, Any], str], ...] = (
+        ({}, "say what to do: undo, take or allow"),
+        ({"undo": "7"}, "there is no decision 7; see `meshnode advice`"),
+        ({"undo": "node-9:1"}, "there is no decision node-9:1"),
+        ({"undo": "last"}, "'last' is no decision; write its number, or NODE:NUMBER"),
+        ({"allow": "worker", "mode": "act"}, "there is no controller 'worker'; did you mean 'workers'?"),
+        ({"allow": "workers", "mode": "on"}, "controllers.workers.mode: off, advise or act, got 'on'"),
+        ({"allow": "workers", "min": 9}, "controllers.workers: min 9 is above max 3"),
+        ({"allow": "workers", "max": 0}, "controllers.workers.max: a whole number, at least 1, got 0"),
+        ({"allow": "models", "max": 2}, "controllers.models has no min and max"),
+        ({"allow": "workers", "node": "node-9"}, "no living node is called 'node-9'"),
+        ({"please": 1}, "unknown field `please`"),
+    )
+    async with meshnode.Node(meshnode.Config(name="node-1", port=0, controllers={"workers": {"max": 3}})) as node:
+        for body, rule in wrong:
+            assert rule in (await Page(node).post(**body))["error"]["message"]

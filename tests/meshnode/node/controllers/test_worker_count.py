@@ -1,0 +1,61 @@
+"""How many workers: ahead of the usual peak, after what comes unforeseen, and no more than bring something."""
+
+from __future__ import annotations
+
+import pytest
+
+from meshnode.core.config.controllers import Settings
+from meshnode.node.controllers.decision_log import Book
+from meshnode.node.controllers.demand_forecast import BIN_S, DAY, Demand
+from meshnode.node.controllers.engine import Engine
+from meshnode.node.controllers.parameters import Knob
+from meshnode.node.controllers.proposals import Hold, Proposal
+from meshnode.node.controllers.worker_count import BUSY, PACE, QUIET_S, THREADS, WAITING, Workers
+
+NINE = 20_000 * 86_400.0 + 9 * 3600
+
+
+def used_to_mornings() -> Demand:
+    """Two tasks at once all day, and 30 from nine to twelve."""
+    demand = Demand()
+    for number in range(int(NINE // BIN_S) - 5 * DAY, int(NINE // BIN_S) - 4):
+        tasks = 30.0 if 36 <= number % DAY < 48 else 2.0
+        demand.learn(number, tasks, tasks)
+    return demand
+
+
+def test_workers_are_added_before_the_usual_peak() -> None:
+    controller = Workers(used_to_mornings())
+    quiet = {THREADS: 8.0, BUSY: 2.0, WAITING: 0.0}
+    assert controller.observe(quiet, 1, NINE - 45 * 60) is None
+    chosen = controller.observe(quiet, 1, NINE - 10 * 60)
+    assert isinstance(chosen, Proposal)
+    assert chosen.after == 5
+    assert chosen.reason == "30 tasks at once are usual at 09:05 UTC, and there is room for 8"
+
+
+def test_a_worker_ends_only_after_it_was_not_needed_for_a_while() -> None:
+    controller = Workers()
+    facts = {THREADS: 8.0, BUSY: 3.0, WAITING: 0.0}
+    for seconds in range(0, int(QUIET_S), 5):
+        assert controller.observe(facts, 4, float(seconds)) is None
+    chosen = controller.observe(facts, 4, QUIET_S)
+    assert isinstance(chosen, Proposal)
+    assert (chosen.after, chosen.worst) == (1, 1.0)
+
+
+@pytest.mark.parametrize(("gain", "stays"), [(2.0, 2), (1.05, 1)])
+def test_a_further_worker_stays_only_if_more_gets_done(gain: float, stays: int) -> None:
+    workers = [1]
+    knob = Knob(name="workers", kind="workers", fixed=1, read=lambda: workers[-1], write=workers.append, most=2)
+    engine = Engine(Book(None), {"workers": Settings(mode="act")})
+    engine.attach(knob, Workers())
+    for look in range(12):
+        pace = 10.0 * (gain if workers[-1] == 2 else 1.0)
+        engine.step({THREADS: 8.0, BUSY: 40.0, WAITING: 20.0, PACE: pace}, 5.0 * look)
+    assert workers[:2] == [1, 2]
+    assert workers[-1] == stays
+
+
+def test_without_its_figures_it_cannot_tell() -> None:
+    assert Workers().observe({THREADS: 8.0}, 1, 0.0) == Hold("nothing tells how busy the workers are")

@@ -1,0 +1,139 @@
+"""A mesh for blocking code: Ctrl-C while it joins or leaves ends the wait, and leaves nothing open."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import threading
+from collections.abc import Callable, Coroutine
+from concurrent.futures import Future
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import meshnode
+from channels.thread_priority import is_io_thread, threads
+from meshnode.node.blocking_client import BlockingMesh
+
+
+def interrupt_after(moment: Callable[[], object], monkeypatch: pytest.MonkeyPatch) -> None:
+    """Have whoever waits for the node's loop from now on interrupted there, once `moment` returns."""
+    submit = BlockingMesh._submit
+
+    def result() -> None:
+        moment()
+        raise KeyboardInterrupt
+
+    def submit_interrupted(mesh: BlockingMesh, work: Coroutine[Any, Any, Any]) -> Future[Any]:
+        future = submit(mesh, work)
+        monkeypatch.setattr(future, "result", result)
+        return future
+
+    monkeypatch.setattr(BlockingMesh, "_submit", submit_interrupted)
+
+
+def test_ctrl_c_while_it_joins(monkeypatch: pytest.MonkeyPatch) -> None:
+    before = threads()
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as seed:
+        seed.bind(("127.0.0.1", 0))
+        interrupt_after(lambda: seed.recv(65536), monkeypatch)  # it asks to join, and nobody will answer
+        with pytest.raises(KeyboardInterrupt):
+            meshnode.connect(f"127.0.0.1:{seed.getsockname()[1]}")
+    assert not list(filter(is_io_thread, threads() - before))
+
+
+def test_ctrl_c_while_it_leaves(monkeypatch: pytest.MonkeyPatch) -> None:
+    leaving, given_up, left = threading.Event(), threading.Event(), threading.Event()
+    mesh = meshnode.connect()
+    leave, join = meshnode.Node.leave, mesh._thread.join
+
+    async def leave_slowly(node: meshnode.Node) -> None:
+        leaving.set()
+        await asyncio.to_thread(given_up.wait)
+        await leave(node)
+        left.set()
+
+    def join_thread() -> None:
+        given_up.set()
+        join()
+
+    monkeypatch.setattr(meshnode.Node, "leave", leave_slowly)
+    monkeypatch.setattr(mesh._thread, "join", join_thread)
+    interrupt_after(leaving.wait, monkeypatch)
+    with pytest.raises(KeyboardInterrupt):
+        mesh.close()
+    assert left.is_set()
+
+
+def test_whoever_still_asks_when_the_mesh_is_closed_is_told() -> None:
+    """In threads of DSPy's, for example: they must neither wait for ever nor hold up the end of the process."""
+    ended: list[BaseException] = []
+
+    def ask(mesh: meshnode.BlockingMesh, pause_s: float) -> None:
+        try:
+            while True:
+                mesh._run(asyncio.sleep(pause_s))
+        except BaseException as error:
+            ended.append(error)
+
+    for _ in range(5):
+        with meshnode.connect(port=0, role="node", workers=0, http=False) as mesh:
+            threads = [threading.Thread(target=ask, args=(mesh, pause_s), daemon=True) for pause_s in (0, 0, 0.001, 60)]
+            for thread in threads:
+                thread.start()
+        for thread in threads:
+            thread.join(20)
+            assert not thread.is_alive()
+    assert {type(error) for error in ended} == {meshnode.Closed}
+    assert len(ended) == 20
+
+
+def test_why_every_example_failed_is_logged_for_scripts_that_print_the_score(caplog: pytest.LogCaptureFixture) -> None:
+    app = meshnode.App()
+
+    @app.program("asks")
+    def asks() -> Callable[..., Any]:
+        return lambda inputs: {"answer": inputs["question"]} if inputs["question"] else {}
+
+    with meshnode.connect(app=app) as mesh:
+        assert mesh.evaluate(
+            "asks", [{"question": "a", "answer": "a"}, {"text": "b", "answer": "b"}], keep=False
+        ).failed
+        assert "every example" not in caplog.text
+        assert mesh.evaluate("asks", [{"text": "a", "answer": "a"}], keep=False).score == 0
+    assert "every example of 'asks' failed" in caplog.text
+    assert "KeyError: 'question'" in caplog.text
+
+
+def test_who_waits_for_a_silent_seed_is_told_what_for(caplog: pytest.LogCaptureFixture) -> None:
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as seed:
+        seed.bind(("127.0.0.1", 0))
+        address = f"127.0.0.1:{seed.getsockname()[1]}"
+        with pytest.raises(meshnode.JoinError, match=address):
+            meshnode.connect(address, join_timeout_s=1.5)
+    assert f"no seed has let us in yet, trying on' seeds='{address}'" in caplog.text
+
+
+def test_alone_it_goes_on_with_the_variables_in_its_data_directory(tmp_path: Path) -> None:
+    with meshnode.connect(data_dir=tmp_path) as mesh:
+        mesh.variables.register("count", int, 1)
+        mesh.variables.set("count", 2)
+    with meshnode.connect(data_dir=tmp_path) as mesh:
+        assert mesh.variables.get("count") == 2
+
+
+def test_alone_it_keeps_variables_and_optimizes_them() -> None:
+    app = meshnode.App()
+    loud = app.variable("loud", bool, False)
+
+    @app.program("says")
+    def says() -> Callable[..., Any]:
+        return lambda _: {"answer": "HI" if loud.get() else "hi"}
+
+    with meshnode.connect(app=app) as mesh:
+        mesh.variables.set("loud", True)
+        data = [{"text": "hello", "answer": "HI"}]
+        assert mesh.evaluate("says", data).score == 100
+        mesh.variables.set("loud", False)
+        assert mesh.optimize("says", data, variables=["loud"]).score == 100

@@ -1,0 +1,60 @@
+"""A data directory in which a node works is refused to a second one, before that has written or asked anything."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+import meshnode
+from meshnode.state.wal import DirectoryInUse, DirectoryLock
+from tests.meshnode.nodes import Nodes
+
+
+@pytest.fixture
+async def nodes() -> AsyncIterator[Nodes]:
+    nodes = Nodes()
+    yield nodes
+    await nodes.close()
+
+
+async def test_a_second_node_in_the_directory_of_one_that_joined_is_told_so(nodes: Nodes, tmp_path: Path) -> None:
+    await nodes.start("n1", data_dir=tmp_path / "d1")
+    await nodes.start("n2", data_dir=tmp_path / "d2")
+    with pytest.raises(DirectoryInUse, match="d2: in use by process"):
+        await nodes.start("n3", data_dir=tmp_path / "d2")
+    key = (tmp_path / "d2" / "identity.key").rename(tmp_path / "identity.key")
+    with pytest.raises(DirectoryInUse, match="d2: in use by process"):
+        await nodes.start("n3", data_dir=tmp_path / "d2")
+    assert not (tmp_path / "d2" / "identity.key").exists()
+    key.rename(tmp_path / "d2" / "identity.key")
+    node_id = nodes["n2"].node_id
+    await nodes.crash("n2")
+    assert (await nodes.start("n2", data_dir=tmp_path / "d2")).node_id == node_id
+
+
+async def test_a_client_keeps_its_directory_too(nodes: Nodes, tmp_path: Path) -> None:
+    await nodes.start("n1")
+    await nodes.start("asks", role="client", data_dir=tmp_path)
+    with pytest.raises(DirectoryInUse):
+        await nodes.start("asks too", role="client", data_dir=tmp_path)
+
+
+@pytest.mark.parametrize("has_key", [True, False])
+async def test_a_node_of_the_first_release_holds_only_its_log(nodes: Nodes, tmp_path: Path, has_key: bool) -> None:
+    if has_key:
+        (tmp_path / "identity.key").write_bytes(bytes(32))
+    held = DirectoryLock(tmp_path / "raft")
+    with pytest.raises(DirectoryInUse, match="in use by process"):
+        await nodes.start("n1", data_dir=tmp_path)
+    assert (tmp_path / "identity.key").exists() == has_key
+    held.release()
+    await nodes.start("n1", data_dir=tmp_path)
+
+
+async def test_where_no_lock_can_be_written_a_client_reads_its_key_all_the_same(nodes: Nodes, tmp_path: Path) -> None:
+    node_id = meshnode.Node(meshnode.Config(data_dir=tmp_path)).node_id
+    (tmp_path / "lock").mkdir()  # as root, whom no permission stops
+    await nodes.start("n1")
+    assert (await nodes.start("asks", role="client", data_dir=tmp_path)).node_id == node_id

@@ -1,0 +1,63 @@
+"""Where an app is declared: in a file that is told by its place, or beside it, in the script that uses it."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import meshnode
+
+ROOT = Path(__file__).parents[3]
+app = meshnode.App()
+APP = """
+import meshnode
+app = meshnode.App()
+
+@app.program("old")
+def old():
+    return lambda inputs: {"answer": "old"}
+"""
+BESIDE = """
+import meshnode
+
+if __name__ == "__main__":
+    with meshnode.connect(app="the_app:app") as mesh:
+        from the_app import app
+
+        @app.program("new")
+        def new():
+            return lambda inputs: {"answer": "new"}
+
+        @app.metric("own")
+        def own(example, prediction, trace=None):
+            return prediction["answer"] == "old"
+
+        for program, metric in (("old", "exact"), ("new", "exact"), ("old", "own"), ("new", "own")):
+            print(mesh.evaluate(program, [{"answer": "new"}], metric=metric, keep=False).score)
+"""
+
+
+def test_what_is_declared_beside_the_apps_file_runs_too(tmp_path: Path) -> None:
+    (tmp_path / "the_app.py").write_text(APP)
+    (tmp_path / "script.py").write_text(BESIDE)
+    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
+    done = subprocess.run(
+        [sys.executable, "script.py"], cwd=tmp_path, env=environment, capture_output=True, text=True, check=False
+    )
+    assert done.stdout.split() == ["0.0", "100.0", "100.0", "0.0"], done.stderr
+
+
+async def test_an_app_may_be_told_by_its_place() -> None:
+    place = f"{__name__}:app"
+    async with meshnode.Node(meshnode.Config(port=0, http=False, workers=0), app=place) as node:
+        assert node.app is app
+    with pytest.raises(
+        meshnode.AppError, match=r"app is a module; pass tests.meshnode.programs.test_app_locations.app"
+    ):
+        meshnode.connect(app=sys.modules[__name__])  # type: ignore[arg-type]
+    with pytest.raises(meshnode.AppError, match=r"app is a int; pass a meshnode.App, or where it is: 'app:app'"):
+        meshnode.Node(app=5)  # type: ignore[arg-type]

@@ -1,0 +1,29 @@
+"""The HTTP server of a stand-in for a node, and a client of it."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+
+import httpx
+import pytest
+
+from meshnode.server.http_server import HttpServer
+from tests.meshnode.server.standin import PATIENCE_S, StandIn, serve
+
+
+@pytest.fixture
+def node() -> StandIn:
+    return StandIn()
+
+
+@pytest.fixture
+async def server(node: StandIn) -> AsyncIterator[HttpServer]:
+    server = await serve(node)
+    yield server
+    await server.close()
+
+
+@pytest.fixture
+async def client(server: HttpServer) -> AsyncIterator[httpx.AsyncClient]:
+    async with httpx.AsyncClient(base_url=f"http://{server.address}", timeout=PATIENCE_S, verify=False) as client:
+        yield client

@@ -1,0 +1,49 @@
+"""One node with a model server that speaks all forms, for all tests of real clients."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Iterator
+
+import pytest
+
+from meshnode import Config
+from meshnode.models.gateway_address import Reach
+from meshnode.models.middleware.retry import Patience
+from meshnode.node.blocking_client import BlockingMesh
+from tests.meshnode.models.stub import Stub
+from tests.meshnode.server.gateway.vendors import speak
+
+HURRIED = 10
+
+
+class Served:
+    """reach: where and by which key clients come. server: what stands behind."""
+
+    def __init__(self, mesh: BlockingMesh, server: Stub) -> None:
+        node = mesh._node
+        self.mesh, self.server = mesh, server
+        self.reach = Reach.at(node.ready["http"], node.model_key or "")
+
+
+@pytest.fixture(scope="package")
+def served() -> Iterator[Served]:
+    loop, server = asyncio.new_event_loop(), Stub(speak)
+    thread = threading.Thread(target=loop.run_forever)
+    thread.start()
+    asyncio.run_coroutine_threadsafe(server.__aenter__(), loop).result()
+    try:
+        small = {"base": server.base, "model": "org/tiny"}
+        hurry = {"timeout_s": 0.3, "first_token_timeout_s": 0.3, "gap_timeout_s": 0.3}
+        # One for each test that breaks its server: what fails often is asked less.
+        hurried = {f"hurried-{number}": {**small, **hurry} for number in range(HURRIED)}
+        with BlockingMesh(Config(port=0, models={"small": small, **hurried})) as mesh:
+            # A server that comes back is worth the wait, but not here.
+            mesh._node.models._ways.patience = Patience(attempts=2, outage_s=0.2, first_pause_s=0.01)
+            yield Served(mesh, server)
+    finally:
+        asyncio.run_coroutine_threadsafe(server.die(), loop).result()
+        loop.call_soon_threadsafe(loop.stop)
+        thread.join()
+        loop.close()

@@ -1,0 +1,49 @@
+"""The key to the models: one for all of a user's nodes, which outlives them."""
+
+from __future__ import annotations
+
+import stat
+from pathlib import Path
+
+import pytest
+
+from meshnode.core.text.redaction import HIDDEN, hide_in_text
+from meshnode.errors import ConfigError
+from meshnode.server.gateway.api_key import model_key
+
+
+@pytest.fixture(autouse=True)
+def own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    return tmp_path / "meshnode" / "model.key"
+
+
+def test_it_stays_the_same_and_is_for_its_owner_only(own: Path) -> None:
+    key = model_key(None)
+    assert model_key(None) == key == own.read_text().strip()
+    assert stat.S_IMODE(own.stat().st_mode) == 0o600
+    assert [path.name for path in own.parent.iterdir()] == ["model.key"]
+
+
+def test_it_is_hidden_in_any_text() -> None:
+    assert hide_in_text(f"refused {model_key(None)}") == f"refused {HIDDEN}"
+
+
+def test_a_file_that_is_named_must_hold_a_good_one(tmp_path: Path) -> None:
+    file = tmp_path / "key"
+    file.write_text("correct-horse-battery-staple\n")
+    assert model_key(file) == "correct-horse-battery-staple"
+    file.write_text("short")
+    with pytest.raises(ConfigError, match=r"model key file .* at least 20"):
+        model_key(file)
+    with pytest.raises(ConfigError, match=r"model key file .*No such file"):
+        model_key(tmp_path / "nowhere")
+
+
+def test_the_users_own_file_keeps_no_node_from_starting(own: Path) -> None:
+    own.parent.write_text("a file where the folder should be")
+    assert model_key(None) != model_key(None)
+    own.parent.unlink()
+    own.parent.mkdir()
+    own.write_text("")
+    assert model_key(None) != model_key(None)

@@ -1,0 +1,325 @@
+"""What clients see at the door, whatever stands behind it: keys, origins, errors, streams, and clients that go."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncIterator
+
+import httpx
+import pytest
+
+from meshnode.errors import MeshTimeout, Overloaded, RemoteError, Unreachable
+from meshnode.models.request_types import Answer, Call
+from meshnode.server import http_protocol
+from meshnode.server.app import build
+from meshnode.server.gateway import app
+from meshnode.server.gateway.app import Door
+from meshnode.server.http_server import HttpServer, listen
+from tests.meshnode.server.gateway.standin import Pieces, StandIn
+from tests.meshnode.server.standin import PATIENCE_S, TOKEN
+from tests.meshnode.server.standin import StandIn as StandInNode
+
+KEY = "the-models-key"
+PAGE = "http://localhost:3000"
+CHAT = {"model": "small", "messages": [{"role": "user", "content": "Hi"}]}
+FORMS = ("chat/completions", "embeddings", "responses", "messages")
+
+
+@pytest.fixture
+async def models() -> StandIn:
+    return StandIn()
+
+
+@pytest.fixture
+async def server(models: StandIn) -> AsyncIterator[HttpServer]:
+    app = build(StandInNode(), token=TOKEN, door=Door(models, KEY), origins=[PAGE])
+    server = HttpServer(app, listen("127.0.0.1", 0))
+    await server.start()
+    yield server
+    await server.close()
+
+
+@pytest.fixture
+async def client(server: HttpServer) -> AsyncIterator[httpx.AsyncClient]:
+    headers = {"authorization": f"Bearer {KEY}"}
+    async with httpx.AsyncClient(
+        base_url=f"http://{server.address}/v1/", headers=headers, timeout=PATIENCE_S, verify=False
+    ) as client:
+        yield client
+
+
+@pytest.mark.parametrize("path", FORMS)
+async def test_a_call_goes_on_as_it_came(client: httpx.AsyncClient, models: StandIn, path: str) -> None:
+    body = b'{ "model": "small", "never_heard_of": [1, {"x": null}], "stream": false }'
+    told = {"anthropic-version": "2023-06-01", "openai-organization": "org-1", "cookie": "a=b"}
+    answer = await client.post(path, content=body, headers=told)
+    assert answer.json() == {"said": "hello"}
+    assert answer.headers["x-request-id"] == "7"
+    assert answer.headers["x-meshnode-endpoint"] == "a %C3%BC%0A/small"
+    assert "set-cookie" not in answer.headers
+    (call,) = models.calls
+    assert (call.body, call.stream, call.headers) == (body, False, {"anthropic-version": "2023-06-01"})
+
+
+@pytest.mark.parametrize(
+    ("headers", "status"),
+    [
+        ({"authorization": f"Bearer {KEY}"}, 200),
+        ({"authorization": f"bearer {KEY}"}, 200),
+        ({"x-api-key": KEY}, 200),
+        ({"x-api-key": "unused", "authorization": f"Bearer {KEY}"}, 200),
+        ({"authorization": f"Bearer {TOKEN}"}, 401),  # what changes the node's state asks no model
+        ({"authorization": "Bearer"}, 401),
+        ({"authorization": KEY}, 401),
+        ({"x-api-key": KEY[:-1]}, 401),
+        ({}, 401),
+    ],
+)
+async def test_only_the_model_key_opens_the_door(
+    server: HttpServer, models: StandIn, headers: dict[str, str], status: int
+) -> None:
+    async with httpx.AsyncClient(base_url=f"http://{server.address}", verify=False) as client:
+        assert (await client.get("/v1/models", headers=headers)).status_code == status
+        answer = await client.post("/v1/chat/completions", json=CHAT, headers=headers)
+        assert answer.status_code == status
+        assert len(models.calls) == (status == 200)
+        if status == 401:
+            assert answer.json()["error"]["code"] == "invalid_api_key"
+            assert "meshnode models env" in answer.json()["error"]["message"]
+            assert not any(secret in answer.text for secret in (KEY[:-1], TOKEN))
+        # And it opens nothing else.
+        assert (await client.post("/leave", headers=headers)).status_code == (202 if TOKEN in str(headers) else 401)
+
+
+@pytest.mark.parametrize("said", ["usr=alice", "alice", "user=alice&rnu=x", "&".join(f"user=a{n}" for n in range(9))])
+async def test_who_says_it_wrong_whom_it_asks_for_is_refused(server: HttpServer, models: StandIn, said: str) -> None:
+    async with httpx.AsyncClient(base_url=f"http://{server.address}") as client:
+        asked = {"json": CHAT, "headers": {"x-api-key": f"{KEY}/{said}"}}
+        answer = await client.post("/v1/chat/completions", **asked)
+        assert (answer.status_code, models.calls) == (401, [])
+        assert "/user=NAME" in answer.json()["error"]["message"]
+
+
+async def test_who_forgets_v1_is_told(server: HttpServer, models: StandIn) -> None:
+    async with httpx.AsyncClient(base_url=f"http://{server.address}") as client:
+        answer = await client.post("/chat/completions", json=CHAT, headers={"x-api-key": KEY})
+        assert (answer.status_code, models.calls) == (404, [])
+        assert f"below /v1: http://{server.address}/v1" in answer.text
+
+
+async def test_models_are_listed_once_and_one_by_one(client: httpx.AsyncClient) -> None:
+    listed = (await client.get("models")).json()
+    assert [model["id"] for model in listed["data"]] == ["small"]
+    assert (await client.get("models/small")).json() == listed["data"][0]
+    unknown = await client.get("models/large")
+    assert unknown.status_code == 404
+    assert "there is: small" in unknown.json()["error"]["message"]
+
+
+@pytest.mark.parametrize(
+    ("body", "told"),
+    [
+        (b"", "not the JSON"),
+        (b"{", "not the JSON"),
+        (b"\xff", "not the JSON"),
+        (b"[" * 100_000, "not the JSON"),
+        (b"[]", "not the JSON"),
+        (b'{"model": 7}', "$.model"),
+        (b'{"model": "small", "stream": "yes"}', "$.stream"),
+        (b'{"messages": []}', "`model` is missing"),
+    ],
+)
+async def test_a_malformed_call_is_the_clients_fault(client: httpx.AsyncClient, body: bytes, told: str) -> None:
+    answer = await client.post("chat/completions", content=body)
+    assert answer.status_code == 400
+    assert told in answer.json()["error"]["message"]
+    assert answer.json()["error"]["type"] == "invalid_request_error"
+    other = await client.post("messages", content=body)
+    assert other.json()["type"] == "error"
+    assert other.json()["error"]["type"] == "invalid_request_error"
+
+
+async def test_a_body_too_large_is_refused_once_it_is_sent(
+    client: httpx.AsyncClient, models: StandIn, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(app, "MAX_BODY", 1_000_000)
+    answer = await client.post("chat/completions", content=json.dumps({**CHAT, "x": "x" * 3_000_000}))
+    assert (answer.status_code, answer.json()["error"]["code"]) == (413, "too_large")
+    other = await client.post("messages", content=json.dumps({**CHAT, "x": "x" * 3_000_000}))
+    assert other.json()["error"]["type"] == "request_too_large"
+    assert not models.calls
+    assert (await client.post("chat/completions", json={**CHAT, "x": "x" * 900_000})).status_code == 200
+
+
+@pytest.mark.parametrize(
+    ("error", "status", "openai", "anthropic", "retry"),
+    [
+        (Unreachable("no endpoint of 'small' is left"), 502, "server_error", "api_error", "false"),
+        (MeshTimeout("no answer within 9 s"), 504, "server_error", "timeout_error", "false"),
+        (Overloaded("all are busy", retry_after_s=2.0), 429, "rate_limit_error", "rate_limit_error", None),
+        (RemoteError("it answered HTML", code="bad_answer"), 502, "server_error", "api_error", "false"),
+        (ValueError("inside"), 500, "server_error", "api_error", None),
+    ],
+)
+async def test_an_error_has_the_vendors_form(
+    client: httpx.AsyncClient,
+    models: StandIn,
+    error: Exception,
+    status: int,
+    openai: str,
+    anthropic: str,
+    retry: str | None,
+) -> None:
+    async def fail(call: Call) -> Answer:
+        raise error
+
+    models.answer = fail
+    answer = await client.post("chat/completions", json=CHAT)
+    assert (answer.status_code, answer.json()["error"]["type"]) == (status, openai)
+    assert answer.headers.get("x-should-retry") == retry  # the mesh has tried again already
+    assert (str(error) in answer.text) == (status != 500)  # what is wrong with us is for the log
+    assert answer.headers.get("retry-after") == ("2" if status == 429 else None)
+    assert (await client.post("messages", json=CHAT)).json()["error"]["type"] == anthropic
+
+
+async def test_a_servers_own_error_passes_and_is_not_tried_again(client: httpx.AsyncClient, models: StandIn) -> None:
+    async def fail(call: Call) -> Answer:
+        return Answer(503, b'{"error":{"message":"loading"}}', headers={"retry-after": "3"})
+
+    models.answer = fail
+    answer = await client.post("chat/completions", json=CHAT)
+    assert (answer.status_code, answer.json()) == (503, {"error": {"message": "loading"}})
+    assert (answer.headers["retry-after"], answer.headers["x-should-retry"]) == ("3", "false")
+
+
+async def test_a_server_that_takes_no_notice_of_stream_is_streamed_all_the_same(
+    client: httpx.AsyncClient, models: StandIn
+) -> None:
+    whole = {"id": "1", "choices": [{"index": 0, "finish_reason": "stop", "message": {"content": "hello"}}]}
+
+    async def answer_whole(call: Call) -> Answer:
+        return Answer(200, json.dumps(whole).encode())
+
+    models.answer = answer_whole
+    answer = await client.post("chat/completions", json={**CHAT, "stream": True})
+    assert answer.headers["content-type"].startswith("text/event-stream")
+    event, done = answer.text.strip().split("\n\n")
+    assert json.loads(event.removeprefix("data: "))["choices"][0]["delta"] == {"content": "hello"}
+    assert done == "data: [DONE]"
+    refused = await client.post("messages", json={**CHAT, "stream": True})
+    assert "does not stream" in refused.json()["error"]["message"]
+
+
+async def test_a_node_that_joins_knows_no_models_yet_and_says_so(models: StandIn) -> None:
+    app = build(StandInNode(), token=TOKEN, door=Door(models, KEY, is_open=lambda: False))
+    transport = httpx.ASGITransport(app)
+    async with httpx.AsyncClient(transport=transport, base_url="http://localhost", verify=False) as client:
+        answer = await client.post("/v1/messages", json=CHAT, headers={"x-api-key": KEY})
+    assert (answer.status_code, answer.json()["error"]["type"]) == (503, "overloaded_error")
+    assert answer.headers["retry-after"] == "1"
+    assert not models.calls
+
+
+async def test_what_is_not_offered_says_what_is(client: httpx.AsyncClient) -> None:
+    answer = await client.post("completions", json=CHAT)
+    assert answer.status_code == 404
+    assert "/v1/chat/completions" in answer.json()["error"]["message"]
+    assert (await client.get("chat/completions")).status_code == 405
+    assert (await client.post("models")).status_code == 405
+
+
+async def test_a_stream_is_passed_on_as_it_comes_and_ends_with_its_error(
+    client: httpx.AsyncClient, models: StandIn
+) -> None:
+    pieces = Pieces(b'data: {"a": 1}\n\n', b'data: {"b"', RemoteError("the server broke off"))
+
+    async def stream(call: Call) -> Answer:
+        return Answer(200, chunks=pieces)
+
+    models.answer = stream
+    answer = await client.post("chat/completions", json={**CHAT, "stream": True})
+    assert answer.headers["content-type"].startswith("text/event-stream")
+    first, _, last = answer.text.strip().split("\n\n")
+    assert first == 'data: {"a": 1}'
+    assert json.loads(last.removeprefix("data: "))["error"]["message"] == "the server broke off"
+    assert pieces.closed.is_set()
+    assert models.calls[0].stream
+
+
+async def test_a_client_that_goes_cancels_its_call(client: httpx.AsyncClient, models: StandIn) -> None:
+    models.answer = models.hang
+    call = asyncio.create_task(client.post("chat/completions", json={**CHAT, "x": "x" * 300_000}))
+    await asyncio.wait_for(models.asked.wait(), PATIENCE_S)
+    call.cancel()
+    await asyncio.wait_for(models.cancelled.wait(), PATIENCE_S)
+
+
+async def test_a_client_that_goes_in_mid_stream_ends_it(client: httpx.AsyncClient, models: StandIn) -> None:
+    pieces = Pieces(b"data: 1\n\n", None)
+
+    async def stream(call: Call) -> Answer:
+        return Answer(200, chunks=pieces)
+
+    models.answer = stream
+    async with client.stream("POST", "chat/completions", json={**CHAT, "stream": True}) as answer:
+        async for line in answer.aiter_lines():
+            assert line == "data: 1"
+            break
+    await asyncio.wait_for(pieces.closed.wait(), PATIENCE_S)
+
+
+async def test_a_client_that_reads_nothing_is_cut_off(
+    server: HttpServer, models: StandIn, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(http_protocol, "STALLED_S", 0.05)
+    pieces = Pieces(*[bytes(1_000_000)] * 50)
+
+    async def stream(call: Call) -> Answer:
+        return Answer(200, chunks=pieces)
+
+    models.answer = stream
+    _, writer = await asyncio.open_connection(*server.address.rsplit(":", 1), limit=1024)
+    body = json.dumps({**CHAT, "stream": True}).encode()
+    head = f"POST /v1/chat/completions HTTP/1.1\r\nhost: {server.address}\r\nx-api-key: {KEY}\r\n"
+    writer.write(f"{head}content-length: {len(body)}\r\n\r\n".encode() + body)
+    await asyncio.wait_for(pieces.closed.wait(), PATIENCE_S)
+    assert pieces.pieces
+    writer.close()
+
+
+async def test_closing_the_server_tells_who_waits(
+    server: HttpServer, client: httpx.AsyncClient, models: StandIn
+) -> None:
+    models.answer = models.hang
+    call = asyncio.create_task(client.post("messages", json=CHAT))
+    await asyncio.wait_for(models.asked.wait(), PATIENCE_S)
+    await server.close()
+    answer = await call
+    assert (answer.status_code, answer.json()["error"]["type"]) == (503, "overloaded_error")
+
+
+async def test_a_page_of_another_origin_is_let_in_only_where_the_settings_name_it(
+    client: httpx.AsyncClient, models: StandIn
+) -> None:
+    asks = {"access-control-request-method": "POST", "access-control-request-headers": "authorization,content-type"}
+    foreign = {"origin": "http://evil.example", "sec-fetch-site": "cross-site", "sec-fetch-mode": "cors"}
+    refused = await client.post("chat/completions", json=CHAT, headers=foreign)
+    assert refused.status_code == 403
+    assert "--model-origin http://evil.example" in refused.json()["error"]["message"]
+    assert (
+        "access-control-allow-origin" not in (await client.options("chat/completions", headers=foreign | asks)).headers
+    )
+    assert not models.calls
+
+    page = {**foreign, "origin": PAGE}
+    allowed = await client.options("chat/completions", headers=page | asks)
+    assert allowed.status_code == 204
+    assert allowed.headers["access-control-allow-headers"] == "authorization,content-type"
+    answer = await client.post("chat/completions", json=CHAT, headers=page)
+    assert (answer.status_code, answer.headers["access-control-allow-origin"]) == (200, PAGE)
+    without = await client.post("chat/completions", json=CHAT, headers=page | {"authorization": ""})
+    assert (without.status_code, without.headers["access-control-allow-origin"]) == (401, PAGE)
+    # Elsewhere it is as foreign as any.
+    elsewhere = await client.get(str(client.base_url).replace("/v1/", "/status"), headers=page)
+    assert elsewhere.status_code == 403

@@ -1,0 +1,86 @@
+"""What `meshnode ask` says where no answer comes, or half of one."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import sys
+
+import pytest
+
+from consensus.machines.ledger import NONE, Rules
+from meshnode.errors import UnknownMethod
+from meshnode.models.middleware.retry import Patience
+from tests.meshnode.cli.command import CommandLine
+from tests.meshnode.models.stub import chunk, events, whole
+from tests.meshnode.server.gateway.conftest import Served
+from tests.meshnode.server.gateway.test_commands import meshnode as meshnode
+from tests.meshnode.server.gateway.vendors import TEXT, speak
+
+
+@pytest.mark.parametrize(
+    ("status", "body", "told"),
+    [
+        (500, {"error": {"message": "Internal CUDA error"}}, "Internal CUDA error"),
+        (
+            404,
+            {"error": {"message": "The model `tiny` does not exist.", "code": "model_not_found"}},
+            "its server has no such model; correct `model` in [models.small] (The model `tiny` does not exist.)",
+        ),
+        (404, {"detail": "Not Found"}, "its server has nothing there (404); correct `base` in [models.small]"),
+        (400, b"no JSON", "status 400"),
+    ],
+)
+async def test_a_servers_error_says_whose_it_is(
+    meshnode: CommandLine, served: Served, status: int, body: dict[str, object] | bytes, told: str
+) -> None:
+    served.server.answer_by(whole(status, body))
+    refused = await meshnode.run("ask", "small", "Hi")
+    assert refused.error.startswith(f"{served.mesh._node.name}/small: {told}")
+    if status == 404:
+        with pytest.raises(UnknownMethod) as raised:
+            await asyncio.to_thread(served.mesh.models.chat, "small", "Hi")
+        assert str(raised.value) == refused.error
+
+
+async def test_an_error_stands_on_a_line_of_its_own_behind_half_an_answer(
+    meshnode: CommandLine, served: Served
+) -> None:
+    served.server.answer_by(events(chunk("Hel"), end=b""))
+    process = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-m", "meshnode", "ask", "small", "Hi"),
+        cwd=meshnode.directory,
+        env=meshnode.environment,
+        stdout=asyncio.subprocess.PIPE,
+        stderr=asyncio.subprocess.STDOUT,
+    )
+    out, _ = await process.communicate()
+    answer, error = out.decode().splitlines()
+    assert answer == "Hel"
+    assert error.startswith(f"error: {served.mesh._node.name}/small: ")
+
+
+async def test_who_waits_is_told_for_what_and_in_the_end_for_how_long(
+    meshnode: CommandLine, served: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = served.mesh._node
+    monkeypatch.setattr(node.models._ways, "patience", Patience(total_s=4))
+    served.server.answer_by(whole(429, {"error": {"message": "Rate limit reached"}}))
+    waiting, error = (await meshnode.run("ask", "small", "Hi")).err.splitlines()
+    assert waiting == f"waiting: small on {node.name} refuses calls (429: Rate limit reached)"
+    assert re.fullmatch(rf"error: {node.name}/small: .*Rate limit reached.*; tried for \d\.\d s", error)
+
+
+async def test_who_waits_for_a_limit_of_the_mesh_is_told_which(meshnode: CommandLine, served: Served) -> None:
+    node = served.mesh._node
+    served.server.answer_by(speak)
+    served.mesh._run(node.models.limits.set("model small", Rules(requests=1)))
+    try:
+        assert (await meshnode.run("ask", "small", "Hi")).code == 0
+        waiting = await meshnode.start("ask", "small", "Hi again")
+        assert waiting.stderr is not None
+        assert await waiting.stderr.readline() == b"waiting for the limit of small: 1 a minute\n"
+    finally:
+        served.mesh._run(node.models.limits.set("model small", NONE))
+    out, err = await waiting.communicate()
+    assert (out.decode(), err) == (f"{TEXT}\n", b"")

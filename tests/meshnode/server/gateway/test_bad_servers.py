@@ -1,0 +1,114 @@
+"""What a client of a vendor sees where the model server misbehaves: an error of its own, that says what happened."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from tests.lazy import anthropic, openai
+from tests.meshnode.models.stub import Way, chunk, events, raw, silence, whole
+from tests.meshnode.server.gateway.conftest import HURRIED, Served
+from tests.meshnode.server.gateway.vendors import STREAMED_MESSAGE, TEXT, named, speak
+
+ASKED = [{"role": "user", "content": "Say hello."}]
+HTML = {"content-type": "text/html"}
+SECRET = "sk-of-the-endpoint-1234"
+
+
+@pytest.fixture
+def server(served: Served) -> Iterator[Served]:
+    yield served
+    served.server.answer_by(speak)
+
+
+@pytest.fixture
+def hurried(numbers: Iterator[int]) -> str:
+    """A model with short limits of time that no other test has asked."""
+    return f"hurried-{next(numbers)}"
+
+
+@pytest.fixture(scope="module")
+def numbers() -> Iterator[int]:
+    return iter(range(HURRIED))
+
+
+@pytest.fixture(scope="module")
+def of_openai(served: Served) -> Iterator[openai.OpenAI]:
+    with openai.OpenAI(base_url=served.reach.base, api_key=served.reach.key) as client:
+        yield client
+
+
+@pytest.fixture(scope="module")
+def of_anthropic(served: Served) -> Iterator[anthropic.Anthropic]:
+    base = served.reach.base.removesuffix("/v1")
+    with anthropic.Anthropic(base_url=base, api_key=served.reach.key) as client:
+        yield client
+
+
+@pytest.mark.parametrize(
+    ("way", "told"),
+    [
+        (whole(200, b"<html><body>Welcome to nginx!</body></html>", HTML), "text/html|not JSON|no JSON"),
+        (whole(502, b"<html><body>Bad Gateway</body></html>", HTML), "502|Bad Gateway"),
+        (raw(b"", then_close=True), "hung up|broke off|closed"),
+        (raw(b"HTTP/1.1 200 OK\r\ncontent-length: 100\r\n\r\n{", then_close=True), "hung up|broke off|closed"),
+        (raw(b"\x16\x03\x01 no HTTP \r\n\r\n", then_close=True), "HTTP"),
+        (silence, "within|in time"),
+    ],
+    ids=["HTML", "HTML with a status", "nothing", "half an answer", "no HTTP", "for ever"],
+)
+def test_what_is_no_answer_is_an_error_that_says_so(
+    server: Served, of_openai: openai.OpenAI, of_anthropic: anthropic.Anthropic, hurried: str, way: Way, told: str
+) -> None:
+    server.server.answer_by(way)
+    with pytest.raises(openai.InternalServerError, match=told):
+        of_openai.chat.completions.create(model=hurried, messages=ASKED)
+    with pytest.raises(anthropic.InternalServerError, match=told):
+        of_anthropic.messages.create(model=hurried, messages=ASKED, max_tokens=9)
+    server.server.answer_by(speak)
+    assert of_openai.chat.completions.create(model="small", messages=ASKED).choices[0].message.content == TEXT
+
+
+@pytest.mark.parametrize("end", [b"", None], ids=["breaks off", "stops for ever"])
+def test_half_a_stream_is_no_whole_answer(
+    server: Served, of_openai: openai.OpenAI, hurried: str, end: bytes | None
+) -> None:
+    if end is None:
+
+        async def stall(asked: object, write: object) -> None:
+            await events(chunk("Hel"), end=b"1\r\n:\r\n")(asked, write)  # type: ignore[arg-type]
+            await silence(asked, write)  # type: ignore[arg-type]
+
+        server.server.answer_by(stall)
+    else:
+        server.server.answer_by(events(chunk("Hel"), end=end))
+    stream = of_openai.chat.completions.create(model=hurried, messages=ASKED, stream=True)
+    assert next(stream).choices[0].delta.content == "Hel"
+    with pytest.raises(openai.APIError):
+        next(stream)
+
+
+def test_half_a_stream_of_anthropics_is_no_whole_answer_either(
+    server: Served, of_anthropic: anthropic.Anthropic, hurried: str
+) -> None:
+    start, block, word, *_ = STREAMED_MESSAGE
+    server.server.answer_by(named(start, block, word, end=b""))
+    with of_anthropic.messages.stream(model=hurried, messages=ASKED, max_tokens=9) as stream:
+        texts = stream.text_stream
+        assert next(texts) == "Hel"
+        with pytest.raises(anthropic.APIStatusError, match=r"hung up|broke off"):
+            next(texts)
+
+
+def test_an_endpoints_own_key_is_never_told(
+    server: Served, of_openai: openai.OpenAI, caplog: pytest.LogCaptureFixture
+) -> None:
+    refusal = {"error": {"message": f"Incorrect API key provided: {SECRET}", "code": "invalid_api_key"}}
+    server.server.answer_by(whole(401, refusal))
+    with pytest.raises(openai.InternalServerError, match="refuses the node's key") as refused:
+        of_openai.chat.completions.create(model="small", messages=ASKED)
+    assert SECRET not in str(refused.value.body)
+    spans = server.mesh._node.spans
+    assert spans is not None
+    assert SECRET not in str(vars(spans)) + caplog.text

@@ -1,0 +1,115 @@
+"""`meshnode models`, `ask` and `doctor`, with a node that serves."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from meshnode import Config, Node
+from meshnode.core.host.node_registry import registered
+from meshnode.models.advertisements import Offer
+from tests.meshnode.cli.command import CommandLine
+from tests.meshnode.models.stub import Asked, Stub, Write, chunk, events, whole
+from tests.meshnode.server.gateway.conftest import Served
+from tests.meshnode.server.gateway.vendors import TEXT, speak
+
+
+@pytest.fixture
+def meshnode(served: Served, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[CommandLine]:
+    command_line = CommandLine(tmp_path)
+    monkeypatch.setenv("MESHNODE_RUNTIME_DIR", command_line.environment["MESHNODE_RUNTIME_DIR"])
+    node = served.mesh._node
+    with registered({**node.ready, "pid": os.getpid()}, node.token, node.model_key):
+        yield command_line
+    served.server.answer_by(speak)
+
+
+def variables_of(lines: str) -> dict[str, str]:
+    """What a shell has in its environment once it has run these."""
+    told = subprocess.run(["sh", "-c", f"{lines}\nenv"], capture_output=True, text=True, check=True, env={}).stdout
+    return dict(line.split("=", 1) for line in told.splitlines())
+
+
+async def test_models_are_listed_with_how_they_do(meshnode: CommandLine, served: Served) -> None:
+    assert (await meshnode.run("ask", "small", "Say hello.")).out == f"{TEXT}\n"
+    *_, small = (await meshnode.run("models", "--json")).json
+    assert (small["model"], small["node"], small["state"]) == ("small", served.mesh._node.name, "ok")
+    assert small["answered"] >= 1
+    assert "small" in (await meshnode.run("models")).out
+
+
+async def test_a_model_that_has_only_failed_is_not_ok(
+    meshnode: CommandLine, served: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    offers = [("b", Offer("bad", 1, failed=4)), ("b", Offer("good", 1, answered=1, failed=4)), ("b", Offer("new", 1))]
+    monkeypatch.setattr(served.mesh._node.models, "offers", lambda: offers)
+    listed = (await meshnode.run("models", "--json")).json
+    assert [one["state"] for one in listed] == ["failing", "ok", "ok"]
+
+
+async def test_env_leads_clients_to_the_node(meshnode: CommandLine, served: Served) -> None:
+    variables = variables_of((await meshnode.run("models", "env")).out)
+    assert (variables["OPENAI_BASE_URL"], variables["OPENAI_API_KEY"]) == (served.reach.base, served.reach.key)
+    assert variables["ANTHROPIC_BASE_URL"] + "/v1" == served.reach.base
+    assert (await meshnode.run("models", "env", "--json")).json == {
+        name: value for name, value in variables.items() if name.startswith(("OPENAI", "ANTHROPIC"))
+    }
+
+
+async def test_ask_says_what_is_wrong(meshnode: CommandLine, served: Served) -> None:
+    unknown = await meshnode.run("ask", "smal", "Hi")
+    assert (unknown.code, unknown.out) == (1, "")
+    assert "did you mean 'small'?" in unknown.error
+    answer = await meshnode.run("ask", "small", "Hi", "--json", "--system", "Be brief.", "--temperature", "0")
+    assert answer.json["answer"] == TEXT
+    assert served.server.asked[-1].json["messages"][0] == {"role": "system", "content": "Be brief."}
+    served.server.answer_by(events(chunk("Hel"), end=b""))  # it breaks off
+    broken = await meshnode.run("ask", "small", "Hi")
+    assert (broken.code, broken.out) == (1, "Hel")
+    assert broken.err
+
+
+async def test_the_doctor_asks_each_model_one_token(meshnode: CommandLine, served: Served) -> None:
+    async def found() -> dict[str, str | bool]:
+        checks = (await meshnode.run("doctor", "--json")).json["checks"]
+        return next(check for check in checks if check["check"].startswith("model small"))
+
+    assert (await found())["ok"]
+    assert served.server.asked[-1].json["max_tokens"] == 1
+    said = {"error": {"message": "Incorrect API key provided: sk-real-key", "code": "invalid_api_key"}}
+    served.server.answer_by(whole(401, said))
+    refused = await found()
+    assert not refused["ok"]
+    assert "key_file" in str(refused["advice"])
+    assert "sk-real" not in json.dumps(refused)
+
+    async def refuse(asked: Asked, write: Write) -> None:
+        message = "no embeddings here" if asked.path.endswith("/embeddings") else "no GPU"
+        await whole(400, {"error": {"message": message}})(asked, write)
+
+    served.server.answer_by(refuse)
+    assert "no GPU" in json.dumps(await found())
+
+
+async def test_reload_tells_what_has_changed_and_the_doctor_what_has_no_price(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    command_line, file = CommandLine(tmp_path), tmp_path / "models.toml"
+    monkeypatch.setenv("MESHNODE_RUNTIME_DIR", command_line.environment["MESHNODE_RUNTIME_DIR"])
+    async with Stub(speak) as server:
+        small = f'[models.small]\nbase = "{server.base}"\n'
+        file.write_text(small)
+        async with Node(Config(port=0, models_file=file)) as node:
+            with registered({**node.ready, "pid": os.getpid()}, node.token, node.model_key):
+                assert (await command_line.run("models", "reload")).err == "no model has changed\n"
+                file.write_text(f"{small}budget_usd = 5\n{small.replace('small', 'other')}")
+                assert (await command_line.run("models", "reload")).err == "added: other; changed: small\n"
+                checks = (await command_line.run("doctor", "--json")).json["checks"]
+        (found,) = (check for check in checks if check["check"].startswith("model small"))
+        assert "set price_input" in found["found"]
+        assert "`meshnode models reload`" in found["advice"]

@@ -1,0 +1,110 @@
+"""`meshnode models limit` and `spend`, with a node that serves."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import httpx
+import pytest
+
+from consensus.machines.ledger import NANO, Rules
+from meshnode import Config, Node
+from meshnode.core.host.node_registry import registered
+from meshnode.errors import InvalidInput
+from meshnode.models.advertisements import Offer
+from meshnode.server.routes.limits import refuse_choice
+from tests.meshnode.cli.command import CommandLine
+from tests.meshnode.server.gateway.conftest import Served
+from tests.meshnode.server.gateway.test_commands import meshnode as meshnode
+from tests.waiting import until
+
+
+async def test_a_limit_is_set_listed_and_ended_while_the_mesh_runs(meshnode: CommandLine, served: Served) -> None:
+    done = await meshnode.run("models", "limit", "small", "--requests-per-minute", "500", "--budget", "50/day")
+    assert "from now on: 500 requests a minute, 50.00 USD a day" in done.err + done.out
+    refused = await meshnode.run("ask", "small", "Hi")
+    assert "nobody knows the price of small" in refused.error
+    assert "500 requests a minute, 50.00 USD a day" in (await meshnode.run("models", "limit")).out
+    await meshnode.run("models", "limit", "small", "--end")
+    assert "no node offers a model 'smal'" in (await meshnode.run("models", "limit", "smal", "--budget", "5")).err
+    await meshnode.run("models", "limit", "smal", "--end")
+    assert (await meshnode.run("models", "limit", "--json")).json == {"limits": [], "waiting": {}}
+    assert (await meshnode.run("ask", "small", "Hi")).code == 0
+
+    for wrong, rule in (
+        (("--requests-per-minute", "0"), "a whole number above 0, got 0"),
+        (("--budget", "5 EUR"), "write dollars, and for how long"),
+        ((), "say how much"),
+    ):
+        assert rule in (await meshnode.run("models", "limit", "small", *wrong)).error
+
+
+async def test_the_configured_budget_holds_again_once_a_limit_is_ended(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    command_line, file = CommandLine(tmp_path), tmp_path / "models.toml"
+    monkeypatch.setenv("MESHNODE_RUNTIME_DIR", command_line.environment["MESHNODE_RUNTIME_DIR"])
+    m = '[models.m]\nbase = "http://127.0.0.1:9/v1"\nprice_input = 1\nprice_output = 2\n'
+    file.write_text(f"{m}budget_usd = 5\n")
+
+    async def told(*arguments: str) -> str:
+        return (await command_line.run("models", *arguments)).err.strip()
+
+    async with Node(Config(port=0, models_file=file)) as node:
+        await until(lambda: node.models.limits.ledger.rules("model m") == Rules(money=5 * NANO))
+        with registered({**node.ready, "pid": os.getpid()}, node.token, node.model_key):
+            limited = await told("limit", "m", "--requests-per-minute", "500", "--budget", "9")
+            assert limited == "from now on: 500 requests a minute, 9.00 USD"
+            assert await told("limit", "m", "--end") == "from now on: 5.00 USD, as it is configured"
+            assert "5.00 USD" in (await command_line.run("models", "limit")).out
+            file.write_text(m)
+            assert await told("reload") == "changed: m"
+            await until(lambda: node.models.limits.ledger.rules("model m") is None)
+
+
+async def test_a_small_budget_is_told_as_it_was_set(meshnode: CommandLine) -> None:
+    done = await meshnode.run("models", "limit", "small", "--budget", "0.002/day")
+    assert "from now on: 0.002 USD a day" in done.err + done.out
+    assert "0.002 USD a day" in (await meshnode.run("models", "limit")).out
+    await meshnode.run("models", "limit", "small", "--end")
+
+
+def test_a_name_for_several_models_is_not_limited_for_no_call_would_count() -> None:
+    offers = [Offer("best", 1, chooses=True), Offer("small", 1)]
+    refuse_choice("small", offers)
+    with pytest.raises(InvalidInput, match="best stands for several models"):
+        refuse_choice("best", offers)
+
+
+async def test_a_limit_that_a_server_has_shown_is_told_as_learned(meshnode: CommandLine, served: Served) -> None:
+    limits = served.mesh._node.models.limits
+    served.mesh._run(limits.set("model small", Rules(requests=90), "server"))
+    (small,) = (await meshnode.run("models", "limit", "--json")).json["limits"]
+    assert (small["requests_per_minute"], small["learned"]) == (90, True)
+    await meshnode.run("models", "limit", "small", "--requests-per-minute", "50")
+    (small,) = (await meshnode.run("models", "limit", "--json")).json["limits"]
+    assert small["requests_per_minute"] == 50
+    assert "learned" not in small
+    await meshnode.run("models", "limit", "small", "--end")
+
+
+async def test_what_was_spent_is_told_by_what_one_asks_for(meshnode: CommandLine, served: Served) -> None:
+    await meshnode.run("ask", "small", "Hi")
+    (small,) = [one for one in (await meshnode.run("spend", "--json")).json if one["model"] == "small"]
+    assert small["calls"] == small["unpriced_calls"] > 0
+    assert small["prompt_tokens"] > 0
+    assert "small" in (await meshnode.run("spend", "--since", "1h")).out
+    assert "is no time" in (await meshnode.run("spend", "--since", "soon")).err
+
+
+async def test_a_field_that_nobody_knows_sets_no_limit(served: Served) -> None:
+    node = served.mesh._node
+    async with httpx.AsyncClient(
+        base_url=f"http://{node.ready['http']}", headers={"authorization": f"Bearer {node.token}"}
+    ) as client:
+        refused = await client.post("/models/limits", json={"model": "small", "tokens": 500, "request": 3})
+        assert (refused.status_code, "did you mean 'requests'?" in refused.text) == (400, True)
+        set_up = await client.post("/models/limits", json={"model": "small", "requests_per_minute": 500})
+        assert set_up.json()["requests_per_minute"] == 500
+        await client.post("/models/limits", json={"model": "small", "end": True})

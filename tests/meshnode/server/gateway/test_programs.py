@@ -1,0 +1,31 @@
+"""Programs and metrics on a node ask the mesh's models, which no variable told them of."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from meshnode import Config, Node
+from meshnode.models.embedded.server import running
+
+ROOT = Path(__file__).parents[4]
+
+
+async def test_an_examples_program_and_its_metric_ask_the_mesh(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(ROOT)
+    monkeypatch.delenv("LM_BASE", raising=False)
+    monkeypatch.setenv("DOCSTRINGS", str(tmp_path))
+    dev = [{"docstring": f"Word{n} does it", "answer": f"m{n}"} for n in range(2)]
+    for name in ("train.jsonl", "dev.jsonl"):
+        (tmp_path / name).write_text("".join(json.dumps(example) + "\n" for example in dev))
+    async with running() as server:
+        config = Config(port=0, app="examples.app:app", model_urls={"tiny": server.base})
+        async with Node(config) as node:
+            result = await node.evaluate("module_of", dev, metric="semantic:tiny")
+            assert [row.error for row in result.results] == [None, None]
+            assert server.statistics.answered == 4, "an answer and its embedding for each"
+            (told,) = node.health()["model"]["models"]
+            assert (told["model"], told["answered"]) == ("tiny", 4)
+            assert told["prompt_tokens"] > 0

@@ -1,0 +1,142 @@
+"""A real language model behind a real llama.cpp server, asked over the mesh in each form: plumbing, not quality."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import dspy
+import httpx
+import pytest
+from huggingface_hub import HfApi
+
+from examples import llama
+from meshnode import Config, Node
+from meshnode.models.gateway_address import Reach
+from meshnode.node.blocking_client import BlockingMesh
+from tests.e2e.conftest import ROOT
+from tests.lazy import anthropic, openai
+from tests.waiting import until, wait_until
+
+KEY = "the-servers-own-key"
+ASKED = [{"role": "user", "content": "Write one sentence about the sea."}]
+SHORT = {"max_tokens": 12, "temperature": 0.0}
+
+
+@pytest.fixture(scope="module")
+def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]]:
+    """The model's server, as a node is told of it."""
+    if why := llama.missing():
+        assert not (os.environ.get("CI") and _hub_answers()), f"in CI the real model is a must: {why}"
+        pytest.skip(why)
+    key = tmp_path_factory.mktemp("keys") / "key"
+    key.write_text(KEY)
+    server = subprocess.Popen(
+        [sys.executable, "-m", "examples.llama", "--key", KEY], cwd=ROOT, stdout=subprocess.PIPE, text=True
+    )
+    try:
+        assert server.stdout is not None
+        yield {"base": server.stdout.readline().strip(), "key_file": str(key)}
+    finally:
+        server.terminate()
+        server.communicate()
+
+
+@pytest.fixture(scope="module")
+def mesh(served: dict[str, str]) -> Iterator[BlockingMesh]:
+    """A node that asks; another offers the model."""
+    with (
+        BlockingMesh(Config(port=0, http=False, models={"small": served})) as offering,
+        BlockingMesh(Config(port=0, seeds=[offering._node.ready["gossip"]])) as asking,
+    ):
+        wait_until(lambda: asking._node.models.offers(), "an offer")
+        yield asking
+
+
+@pytest.fixture
+def reach(mesh: BlockingMesh) -> Reach:
+    return Reach.at(mesh._node.ready["http"], mesh._node.model_key or "")
+
+
+def test_openais_client_chats_and_embeds(reach: Reach) -> None:
+    with openai.OpenAI(base_url=reach.base, api_key=reach.key) as client:
+        whole = client.chat.completions.create(model="small", messages=ASKED, **SHORT)
+        streamed = [
+            chunk.choices[0].delta.content or ""
+            for chunk in client.chat.completions.create(model="small", messages=ASKED, stream=True, **SHORT)
+            if chunk.choices
+        ]
+        vector = client.embeddings.create(model="small", input="the sea").data[0].embedding
+    assert len(streamed) > 5, "it came at once"
+    assert _begins_as("".join(streamed), whole.choices[0].message.content)
+    assert whole.usage is not None
+    assert whole.usage.completion_tokens <= 12
+    assert len(vector) == 576
+
+
+def test_openais_client_asks_in_the_newer_form(reach: Reach) -> None:
+    asked = {"model": "small", "input": ASKED[0]["content"], "max_output_tokens": 12, "temperature": 0.0}
+    with openai.OpenAI(base_url=reach.base, api_key=reach.key) as client:
+        whole = client.responses.create(**asked)
+        events = list(client.responses.create(**asked, stream=True))
+    pieces = [event.delta for event in events if event.type == "response.output_text.delta"]
+    assert len(pieces) > 5, "it came at once"
+    assert _begins_as("".join(pieces), whole.output_text)
+    assert events[-1].type in ("response.completed", "response.incomplete")
+
+
+def test_anthropics_client_streams(reach: Reach) -> None:
+    with (
+        anthropic.Anthropic(base_url=reach.base.removesuffix("/v1"), api_key=reach.key) as client,
+        client.messages.stream(model="small", messages=ASKED, max_tokens=12) as stream,
+    ):
+        assert len(list(stream.text_stream)) > 5
+
+
+def test_dspy_asks_by_the_meshs_name_and_by_a_nodes_address(mesh: BlockingMesh, reach: Reach) -> None:
+    options = {"cache": False, "max_tokens": 12, "temperature": 0.0}
+    by_name = dspy.LM("mesh/small", **options)(ASKED[0]["content"])
+    by_address = dspy.LM("openai/small", api_base=reach.base, api_key=reach.key, **options)(ASKED[0]["content"])
+    assert _begins_as(_text(by_name), _text(by_address))
+
+
+async def test_the_example_ecosystem_makes_a_module_of_whatever_it_says(
+    served: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(ROOT)
+    monkeypatch.delenv("LM_BASE", raising=False)
+    monkeypatch.setenv("DOCSTRINGS", str(tmp_path))
+    dev = [{"docstring": f"Read a file of {name}.", "answer": name} for name in ("csv", "json", "email")]
+    for name in ("train.jsonl", "dev.jsonl"):
+        (tmp_path / name).write_text("".join(json.dumps(example) + "\n" for example in dev))
+    config = Config(port=0, http=False, app="examples.inference:app", models={"tiny": served})
+    async with Node(config) as node:
+        await until(lambda: {one["state"] for one in node.ecosystems.describe()} == {"up"}, "all roles")
+        first, again = [await node.evaluate("inference", dev, metric="exact") for _ in range(2)]
+        (told,) = node.health()["model"]["models"]
+    assert first.failed == again.failed == 0
+    answers = [row.prediction["answer"] for row in first.results]
+    assert set(answers) <= {"", *sys.stdlib_module_names}
+    assert answers == [row.prediction["answer"] for row in again.results]
+    assert told["answered"] == 3, "the second time the cache knows"
+
+
+def _text(said: list[str | dict[str, str]]) -> str:
+    """What DSPy gives of an answer that was cut off is a dict."""
+    return said[0]["text"] if isinstance(said[0], dict) else said[0]
+
+
+def _begins_as(one: str, other: str | None) -> bool:
+    return one.split()[:3] == (other or "").split()[:3] != []
+
+
+def _hub_answers() -> bool:
+    try:
+        HfApi().model_info(llama.MODEL, timeout=10.0)
+    except (OSError, httpx.HTTPError):
+        return False
+    return True

@@ -1,0 +1,240 @@
+"""The live picture over HTTP: what a page gets, what it costs, and what it never does."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncIterator
+from typing import Any
+
+import httpx
+import pytest
+
+from consensus.machines.values import MAX_TEXT_LENGTH
+from meshnode.errors import Unreachable
+from meshnode.mesh import Member
+from meshnode.models.limits.spend_records import Spent, Sum
+from meshnode.server.http_server import HttpServer
+from meshnode.server.status import mesh_status
+from meshnode.server.status.mesh_status import Picture
+from meshnode.server.status.node_status import Look
+from tests.meshnode.server.standin import PATIENCE_S, TOKEN, StandIn, serve
+
+
+async def events(response: httpx.Response) -> AsyncIterator[dict[str, Any]]:
+    async for line in response.aiter_lines():
+        if line.startswith("data: "):
+            yield json.loads(line.removeprefix("data: "))
+
+
+async def test_the_first_event_is_the_whole_picture(node: StandIn, client: httpx.AsyncClient) -> None:
+    await node.variables.register("retries", int, 3)
+    async with client.stream("GET", "/events") as response:
+        assert response.headers["content-type"] == "text/event-stream"
+        assert response.headers["x-frame-options"] == "DENY"
+        first = await anext(events(response))
+    assert set(first) == {"hello", "members", "moves", "variables", "changes", "sessions", "rounds", "node:aa"}
+    assert first["hello"] == {"name": "node-a", "node_id": "aa", "mesh_id": "m", "edits": False}
+    assert [(one["name"], one["state"]) for one in first["members"]] == [("node-a", "alive"), ("node-b", "dead")]
+    assert [(one["name"], one["value"]) for one in first["variables"]] == [("retries", 3)]
+    assert [change["what"] for change in first["changes"]] == ["registered"]
+    glance = first["node:aa"]
+    assert glance["channels"]["inference"]["sent"] == 7
+    assert glance["channels"]["inference"]["dropped"] == 2
+    assert glance["evaluations"][0]["done"] == 3
+    assert glance["memory_bytes"] > 1_000_000
+    assert TOKEN not in json.dumps(first)
+
+
+async def test_a_change_comes_without_being_asked_for(node: StandIn, client: httpx.AsyncClient) -> None:
+    await node.variables.register("retries", int, 3)
+    async with client.stream("GET", "/events") as response:
+        told = events(response)
+        await anext(told)
+        await node.variables.set("retries", 4)
+        async for sections in told:
+            if "variables" in sections:
+                break
+    assert sections["variables"][0]["value"] == 4
+    assert sections["changes"][-1]["value"] == 4
+    assert "members" not in sections  # they did not change
+
+
+async def test_a_slow_viewer_gets_the_newest_once(node: StandIn) -> None:
+    shown = Picture(node)
+    viewer = shown.join()
+    viewer.take()
+    for value in range(100):
+        shown._put("members", [value])
+    assert json.loads(viewer.take()) == {"members": [99]}
+    assert json.loads(viewer.take()) == {}
+    await shown.leave(viewer)
+
+
+async def test_a_forgotten_node_is_told_as_null(node: StandIn) -> None:
+    shown = Picture(node)
+    viewer = shown.join()
+    shown._put("node:zz", {})
+    viewer.take()
+    shown._drop("node:zz")
+    assert json.loads(viewer.take()) == {"node:zz": None}
+    await shown.leave(viewer)
+
+
+async def test_a_node_that_is_dead_or_silent_tells_no_more_what_it_did(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(mesh_status, "LOOK_EVERY_S", 0.01)
+    states: dict[str, Any] = {"dies": "alive", "hangs": "alive"}
+    silent: set[str] = set()
+
+    class Three(StandIn):
+        def members(self) -> list[Member]:
+            return [Member(name=name, node_id=name, state=state, address="h:1") for name, state in states.items()]
+
+    async def request(peer: str, message: Any, *, timeout_s: float) -> Any:
+        if isinstance(message, Look) and peer not in silent:
+            return {"busy": 1}
+        raise Unreachable("it does not answer")
+
+    node = Three()
+    node.mesh.request = request
+    shown = Picture(node)
+    viewer = shown.join()
+
+    async def until(names: set[str]) -> None:
+        async with asyncio.timeout(PATIENCE_S):
+            while {name for name in shown.sections if name.startswith("node:")} != {"node:aa", *names}:
+                await viewer.changed(1.0)
+                viewer.take()
+
+    await until({"node:dies", "node:hangs"})
+    silent.add("hangs")
+    await until({"node:dies"})
+    states["dies"] = "dead"
+    await until(set())
+    silent.clear()
+    await until({"node:hangs"})
+    await shown.leave(viewer)
+
+
+async def test_what_became_of_members_is_told_to_pages_opened_later(node: StandIn) -> None:
+    states: dict[str, Any] = {"old": "dead", "beta": "alive"}
+    node.members = lambda: [Member(name=name, node_id=name, state=is_, address="h:1") for name, is_ in states.items()]
+    shown = Picture(node)
+
+    async def moves() -> list[tuple[str, str, str | None, bool]]:
+        viewer = shown.join()
+        told = json.loads(viewer.take())["moves"]
+        await shown.leave(viewer)
+        return [(one["name"], one["state"], one["before"], one["late"]) for one in told]
+
+    assert await moves() == [("old", "dead", None, True)]
+    viewer = shown.join()
+    states["gamma"] = "alive"
+    shown._put_members()
+    states["beta"] = "dead"
+    shown._put_members()
+    await shown.leave(viewer)
+    states["gamma"] = "left"  # while nobody looks
+    seen = [("old", "dead", None, True), ("gamma", "alive", None, False), ("beta", "dead", "alive", False)]
+    assert await moves() == [*seen, ("gamma", "left", "alive", True)]
+
+
+async def test_nothing_runs_once_the_last_viewer_is_gone(node: StandIn, client: httpx.AsyncClient) -> None:
+    async with client.stream("GET", "/events") as response:
+        await anext(events(response))
+        assert [task for task in asyncio.all_tasks() if task.get_name() == "picture"]
+    async with asyncio.timeout(PATIENCE_S):
+        # The server notices a closed link in its own time, and has no event for it.
+        while [t for t in asyncio.all_tasks() if t.get_name() in ("picture", "look", "events")]:  # noqa: ASYNC110
+            await asyncio.sleep(0)
+
+
+async def test_all_members_of_a_large_mesh_are_looked_at_in_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(mesh_status, "LOOK_EVERY_S", 0.01)
+    names = [f"n{number}" for number in range(300)]
+    asked: list[str] = []
+    everybody = asyncio.Event()
+
+    class Large(StandIn):
+        def members(self) -> list[Member]:
+            return [Member(name=name, node_id=name, state="alive", address="h:1") for name in names]
+
+    async def request(peer: str, message: Any, *, timeout_s: float) -> Any:
+        if isinstance(message, Look):
+            asked.append(peer)
+            if len(asked) == 2 * len(names):
+                everybody.set()
+        raise Unreachable("it does not matter here")
+
+    node = Large()
+    node.mesh.request = request
+    shown = Picture(node)
+    viewer = shown.join()
+    async with asyncio.timeout(PATIENCE_S):
+        await everybody.wait()
+    await shown.leave(viewer)
+    assert set(asked[:300]) == set(asked[300:600]) == set(names), "nobody twice before all had their turn"
+
+
+async def test_one_viewer_too_many_is_refused(node: StandIn, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(mesh_status, "MAX_VIEWERS", 0)
+    server = await serve(node)
+    async with httpx.AsyncClient(base_url=f"http://{server.address}", timeout=PATIENCE_S, verify=False) as client:
+        response = await client.get("/events")
+    await server.close()
+    assert response.status_code == 500
+    assert "look at another" in response.json()["error"]["message"]
+
+
+@pytest.mark.parametrize(
+    "path", ["/", "/dashboard.css", "/page.js", "/dashboard.js", "/icon.svg", "/runs", "/runs/x", "/runs.js"]
+)
+async def test_the_page_is_all_here_and_runs_nothing_inline(client: httpx.AsyncClient, path: str) -> None:
+    response = await client.get(path)
+    policy = response.headers["content-security-policy"]
+    assert response.status_code == 200
+    assert "script-src 'self'" in policy
+    assert "unsafe" not in policy
+    text = response.text.replace("http://www.w3.org/", "")
+    assert "http://" not in text
+    assert "https://" not in text
+    for inline in ("<style", " style=", " onclick=", "<script>", "innerHTML", "eval("):
+        assert inline not in text.replace("meshnode eval", "")
+
+
+async def test_a_page_may_write_only_where_the_node_allows_it(
+    node: StandIn, client: httpx.AsyncClient, server: HttpServer
+) -> None:
+    await node.variables.register("retries", int, 3)
+    as_page = {"Authorization": f"Bearer {TOKEN}", "Origin": f"http://{server.address}"}
+    refused = await client.post("/variables/retries", json={"op": "set", "value": "5"}, headers=as_page)
+    assert (refused.status_code, refused.json()["error"]["code"]) == (403, "edits_off")
+    node.config = node.config.model_copy(update={"page_edits": True})
+    without = await client.post(
+        "/variables/retries", json={"op": "set", "value": "5"}, headers={"Origin": as_page["Origin"]}
+    )
+    assert without.status_code == 401
+    assert await node.variables.get("retries") == 3
+    done = await client.post("/variables/retries", json={"op": "set", "value": "5"}, headers=as_page)
+    assert done.status_code == 200
+    assert await node.variables.get("retries") == 5
+
+
+async def test_the_longest_texts_are_swapped(node: StandIn, client: httpx.AsyncClient) -> None:
+    before, after = "\x01" * MAX_TEXT_LENGTH, "\x02" * MAX_TEXT_LENGTH
+    await node.variables.register("prompt", str, before)
+    swap = {"op": "cas", "expected": before, "value": after}
+    done = await client.post("/variables/prompt", json=swap, headers={"Authorization": f"Bearer {TOKEN}"})
+    assert done.json() == {"name": "prompt", "swapped": True}
+    assert await node.variables.get("prompt") == after
+
+
+async def test_what_one_run_has_spent_is_told_by_itself(node: StandIn, client: httpx.AsyncClient) -> None:
+    async def request(peer: str, message: Any, *, timeout_s: float) -> Any:
+        assert isinstance(message, Spent)
+        assert (message.by, message.only) == ("run", "mine")
+        return [Sum("mine", 3, 9, 9, 0, unpriced=3), Sum("another", 1)]  # as a node of an earlier release tells it
+
+    node.mesh.request = request
+    (told,) = (await client.get("/models/spent", params={"by": "run", "only": "mine"})).json()
+    assert (told["run"], told["calls"], told["unpriced_calls"]) == ("mine", 3, 3)

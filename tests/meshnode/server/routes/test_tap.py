@@ -1,0 +1,71 @@
+"""Filters of `meshnode tap`, and what a slow reader gets."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+
+import pytest
+
+from meshnode.cli.tap import readable
+from meshnode.core.tracing import Span
+from meshnode.errors import InvalidInput
+from meshnode.server.routes.tap import TapRoutes
+from meshnode.server.status.peer_handlers import WAITING, matcher, own_spans
+from meshnode.state import watch
+from tests.meshnode.server.standin import PATIENCE_S, StandIn
+
+SPAN = Span("f" * 32, "a" * 16, "", "evaluate qa", "host-a", 0, 0.5, "overloaded", {"peer": "host-b"})
+
+
+@pytest.mark.parametrize("text", ["", "QA", "evaluate host-a", "peer=host-b", "ffff", "error", "slow>0.4", "error qa"])
+def test_a_filter_fits_when_all_its_words_do(text: str) -> None:
+    assert matcher(text)(SPAN)
+
+
+@pytest.mark.parametrize("text", ["host-c", "evaluate host-c", "slow>0.6", "peer=host-a"])
+def test_a_filter_does_not_fit_when_one_word_does_not(text: str) -> None:
+    assert not matcher(text)(SPAN)
+
+
+def test_a_filter_that_makes_no_sense_is_refused() -> None:
+    for text in ("slow>soon", "x" * 300):
+        with pytest.raises(InvalidInput):
+            matcher(text)
+
+
+async def test_a_slow_reader_loses_spans_and_is_told_how_many() -> None:
+    node = StandIn()
+    assert node.spans is not None
+    stream = own_spans(node, lambda span: True)
+    first = asyncio.ensure_future(anext(stream))
+    await asyncio.sleep(0)
+    span = node.spans.begin("x")
+    assert span is not None
+    for _ in range(WAITING + 5):
+        node.spans.keep(span, 0.0, "")
+    batch = await first
+    assert (len(batch.spans), batch.dropped) == (WAITING, 5)
+    await stream.aclose()
+    assert node.spans._listeners == []
+
+
+async def test_a_gap_in_the_changes_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(watch, "MAX_WAITING_BYTES", 1)
+    node = StandIn()
+    await node.variables.register("n", int, 0)
+    lines: asyncio.Queue[bytes] = asyncio.Queue()
+    following = asyncio.create_task(TapRoutes(node)._put_variables(lines))
+    await asyncio.sleep(0)
+    for value in (1, 2, 3):  # without a pause: only the last is still there to be read
+        await node.variables.set("n", value)
+    told = json.loads(await asyncio.wait_for(lines.get(), PATIENCE_S))
+    following.cancel()
+    assert (told["text"].partition(" (")[0], len(told["missed"])) == ("n set: 3 by node-a", 2)
+    assert "changes are missing before it, of versions" in readable(told)
+
+
+def test_a_span_is_one_line_for_people() -> None:
+    line = {"kind": "span", **{field: getattr(SPAN, field) for field in SPAN.__struct_fields__}}
+    assert "host-a" in readable(line)
+    assert "500.00 ms  evaluate qa  overloaded  peer=host-b" in readable(line)

@@ -1,0 +1,103 @@
+"""What a connection adds to uvicorn's, over real sockets."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+
+from meshnode.server.http_protocol import MAX_HEAD, client_waits
+from meshnode.server.http_server import HttpServer, listen
+
+PATIENCE_S = 30.0
+
+
+class Echo:
+    """Says back how long a body is; /hang never answers, and notes that it was cancelled."""
+
+    def __init__(self) -> None:
+        self.hanging = asyncio.Event()
+        self.cancelled = asyncio.Event()
+
+    async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
+        size, more = 0, True
+        while more:
+            message = await receive()
+            size, more = size + len(message["body"]), message["more_body"]
+        if scope["path"] == "/hang":
+            client_waits(scope).add(asyncio.current_task())
+            self.hanging.set()
+            try:
+                await asyncio.Event().wait()
+            except asyncio.CancelledError:
+                self.cancelled.set()
+                return
+        answer = b"%d" % size
+        await send(
+            {"type": "http.response.start", "status": 200, "headers": [(b"content-length", b"%d" % len(answer))]}
+        )
+        await send({"type": "http.response.body", "body": answer})
+
+
+@pytest.fixture
+async def echo() -> Echo:
+    return Echo()
+
+
+@pytest.fixture
+async def client(echo: Echo) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
+    server = HttpServer(echo, listen("127.0.0.1", 0))
+    await server.start()
+    reader, writer = await asyncio.open_connection(*server.address.rsplit(":", 1))
+    yield reader, writer
+    writer.close()
+    await server.close()
+
+
+async def answer(reader: asyncio.StreamReader) -> tuple[bytes, bytes]:
+    """Status line and body."""
+    async with asyncio.timeout(PATIENCE_S):
+        head = await reader.readuntil(b"\r\n\r\n")
+        size = next(int(line.partition(b":")[2]) for line in head.splitlines() if line.startswith(b"content-length"))
+        return head.splitlines()[0], await reader.readexactly(size)
+
+
+@pytest.mark.parametrize("size", [0, 10, 1_000_000])
+async def test_a_client_that_vanishes_cancels_what_is_done_for_it(client: Any, echo: Echo, size: int) -> None:
+    _, writer = client
+    writer.write(b"POST /hang HTTP/1.1\r\nhost: x\r\ncontent-length: %d\r\n\r\n" % size + bytes(size))
+    await asyncio.wait_for(echo.hanging.wait(), PATIENCE_S)
+    writer.close()
+    await asyncio.wait_for(echo.cancelled.wait(), PATIENCE_S)
+
+
+async def test_a_head_without_end_is_refused(client: Any) -> None:
+    reader, writer = client
+    writer.write(b"GET / HTTP/1.1\r\nendless: ")
+    for _ in range(MAX_HEAD // 1024 + 1):
+        writer.write(bytes(b"x" * 1024))
+    status, told = await answer(reader)
+    assert status == b"HTTP/1.1 400 Bad Request"
+    assert str(MAX_HEAD).encode() in told
+
+
+async def test_a_long_body_in_small_pieces_is_no_long_head(client: Any) -> None:
+    reader, writer = client
+    for _ in range(2):
+        writer.write(b"POST / HTTP/1.1\r\nhost: x\r\ncontent-length: %d\r\n\r\n" % (2 * MAX_HEAD))
+        for _ in range(64):
+            writer.write(bytes(MAX_HEAD // 32))
+            await writer.drain()
+        assert await answer(reader) == (b"HTTP/1.1 200 OK", b"%d" % (2 * MAX_HEAD))
+
+
+async def test_a_client_that_would_rather_speak_http_2_is_answered_as_any_other(client: Any) -> None:
+    reader, writer = client
+    for _ in range(2):
+        writer.write(
+            b"POST / HTTP/1.1\r\nhost: x\r\nconnection: upgrade, http2-settings\r\nupgrade: h2c\r\n"
+            b"http2-settings: AAMAAABk\r\ncontent-length: 5\r\n\r\nhello"
+        )
+        assert await answer(reader) == (b"HTTP/1.1 200 OK", b"5")

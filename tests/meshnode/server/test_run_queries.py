@@ -1,0 +1,23 @@
+"""What a table of rows is told of values that users' programs made."""
+
+import pytest
+
+from meshnode.core.serialization import pack
+from meshnode.evaluation.results import Row
+from meshnode.evaluation.store import open_runs
+from meshnode.evaluation.stored_row import Details, to_finished
+from meshnode.server import run_queries
+
+
+def test_marks_of_direction_in_a_field_end_with_it(tmp_path, monkeypatch: pytest.MonkeyPatch) -> None:
+    url = f"sqlite:///{tmp_path}/runs.db"
+    monkeypatch.setenv("MESHNODE_RUNS", url)
+    store = open_runs(url)
+    store.create_run("qa", run_id="one")
+    example = pack({"title": "abc \u202e def\u2069", "question": "why?", "answer": "so"})
+    row = Row(0, 1.0, {"answer": "so"}, None, "node-1")
+    store.add_finished("one", [to_finished(row, b"d", 0, Details(example=example))])
+    store.close()
+    (told,) = run_queries.rows({"run": "one", "at": "0"})
+    assert told["input"] == "title: \u2068abc \u202e def\u2069 · question: why?"
+    assert (told["wanted"], told["output"]) == ("so", "so")

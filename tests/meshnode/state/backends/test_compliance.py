@@ -1,0 +1,162 @@
+"""What holds for shared variables wherever they are kept: in the mesh, in this process, in Redis."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from typing import Any
+
+import pytest
+
+import meshnode
+from meshnode.state.variables import VariableChange, Variables, Watch
+from tests.meshnode.state.backends.conftest import User
+from tests.simulation.raft.checker import Operation, is_linearizable
+
+pytestmark = pytest.mark.asyncio(loop_scope="module")
+PATIENCE_S = 60.0
+
+
+async def coming(watch: Watch, count: int) -> list[VariableChange]:
+    async with asyncio.timeout(PATIENCE_S):
+        return [await anext(watch) for _ in range(count)]
+
+
+async def test_what_one_writes_the_other_reads(users: tuple[User, User]) -> None:
+    here, there = (user.variables for user in users)
+    await here.register("read.t", float, 0.7, ge=0.0, le=2.0, description="how wild")
+    version = await here.set("read.t", 0.3)
+    assert await there.get("read.t", consistency="linearizable") == 0.3
+    assert await there.set("read.t", 1) > version
+    assert await here.get("read.t", consistency="lease") == 1.0
+    (told,) = [one for one in here.describe() if one["name"] == "read.t"]
+    assert (told["type"], told["ge"], told["le"], told["description"]) == ("float", 0.0, 2.0, "how wild")
+
+
+@pytest.mark.parametrize("value", [5.0, "hot", True, float("nan"), None])
+async def test_a_bad_value_is_refused_naming_variable_and_rule(users: tuple[User, User], value: Any) -> None:
+    here = users[0].variables
+    await here.register("rule.t", float, 0.7, ge=0.0, le=2.0)
+    with pytest.raises(meshnode.InvalidInput, match=r"^rule\.t: .*rule: "):
+        await here.set("rule.t", value)
+    assert await here.get("rule.t", consistency="linearizable") == 0.7
+
+
+async def test_what_is_unknown_is_said_to_be(users: tuple[User, User]) -> None:
+    here = users[0].variables
+    for attempt in (here.get("nowhere"), here.set("nowhere", 1), here.cas("nowhere", 1, 2)):
+        with pytest.raises(meshnode.InvalidInput, match="nowhere"):
+            await attempt
+    await here.unregister("nowhere")
+
+
+async def test_another_declaration_of_a_name_is_refused(users: tuple[User, User]) -> None:
+    here, there = (user.variables for user in users)
+    await asyncio.gather(here.register("twice", int, 0, le=9), there.register("twice", int, 0, le=9))
+    with pytest.raises(meshnode.InvalidInput, match="twice"):
+        await there.register("twice", int, 0, le=10)
+
+
+async def test_no_change_is_lost_where_many_compare_and_set(users: tuple[User, User]) -> None:
+    await users[0].variables.register("count", int, 0)
+    await users[1].variables.get("count", consistency="linearizable")
+
+    async def add(variables: Variables) -> None:
+        for _ in range(10):
+            while not await variables.cas("count", seen := await variables.get("count"), seen + 1):
+                pass
+
+    await asyncio.gather(*(add(user.variables) for user in users for _ in range(2)))
+    assert await users[1].variables.get("count", consistency="linearizable") == 40
+
+
+async def test_a_watch_elsewhere_sees_every_change_once_and_in_order(users: tuple[User, User]) -> None:
+    here, there = (user.variables for user in users)
+    await here.register("watched", int, 0)
+    await there.get("watched", consistency="linearizable")
+    watch, everything = there.watch("watched"), there.watch()
+    versions = [await here.set("watched", value, metadata={"reason": str(value)}) for value in range(1, 30)]
+    await here.unregister("watched")
+    for each in (watch, everything):
+        changes = await coming(each, 30)
+        assert [change.value for change in changes] == [*range(1, 30), 29]
+        assert [change.version for change in changes[:-1]] == versions
+        assert [change.before for change in changes[1:]] == versions
+        assert {change.missed for change in changes} == {None}
+        assert (changes[-1].what, changes[4].metadata) == ("removed", {"reason": "5"})
+        each.close()
+
+
+async def test_a_history_is_the_same_everywhere_and_a_cursor_goes_on_from_it(users: tuple[User, User]) -> None:
+    here, there = (user.variables for user in users)
+    await here.register("kept", str, "")
+    for text in ("ünïcode 💡", "line\nline", "x" * 5000):
+        await here.set("kept", text, metadata={"why": "a test"})
+    await there.get("kept", consistency="linearizable")
+    history = await there.history("kept")
+    assert history == await here.history("kept")
+    assert [change.value for change in history] == ["", "ünïcode 💡", "line\nline", "x" * 5000]
+    with_cursor = there.watch("kept", after=history[1].version)
+    assert [change.value for change in with_cursor.take()] == ["line\nline", "x" * 5000]
+
+
+async def test_a_cursor_older_than_the_history_tells_what_is_missing(users: tuple[User, User]) -> None:
+    here = users[0].variables
+    await here.register("long", int, 0)
+    versions = [await here.set("long", value) for value in range(30)]
+    first = here.watch("long", after=versions[0]).take()[0]
+    assert first.missed == (versions[0] + 1, first.version - 1)
+
+
+async def test_what_is_registered_in_a_session_goes_with_it(users: tuple[User, User]) -> None:
+    here, there = users
+    async with here.session(ttl_s=60) as session:
+        await session.variables.register("attempt", int, 0)
+        await there.variables.set("attempt", 1)
+        watch = there.variables.watch("attempt")
+        assert session.alive
+    assert (await coming(watch, 1))[0].what == "removed"
+    assert await there.variables.get("attempt", None, consistency="linearizable") is None
+
+
+async def test_a_session_that_nobody_renews_expires(users: tuple[User, User]) -> None:
+    here, there = users
+    session = here.session(ttl_s=0.3)
+    await session.start()
+    await session.variables.register("short.lived", int, 0)
+    watch = there.variables.watch("short.lived")
+    assert session._renewing is not None
+    session._renewing.cancel()
+    while (await coming(watch, 1))[0].what != "removed":
+        pass
+    assert await here.variables.get("short.lived", "gone", consistency="linearizable") == "gone"
+    assert not session.alive
+
+
+async def test_concurrent_histories_are_linearizable(users: tuple[User, User]) -> None:
+    await users[0].variables.register("x", int, 0)
+    await users[1].variables.get("x", consistency="linearizable")
+    seed = random.randrange(1 << 32)
+
+    async def operate(number: int, user: User) -> list[Operation]:
+        rng, done, variables = random.Random(seed + number), [], user.variables
+        for count in range(25):
+            value, dice = number * 1000 + count + 1, rng.random()
+            action: tuple[Any, ...] = ("read",)
+            if dice < 0.4:
+                action = ("write", value)
+            elif dice < 0.7:
+                action = ("cas", variables.peek("x"), value)
+            called, result = time.monotonic(), None
+            if action[0] == "write":
+                await variables.set("x", value)
+            elif action[0] == "cas":
+                result = await variables.cas("x", action[1], value)
+            else:
+                result = await variables.get("x", consistency="linearizable")
+            done.append(Operation(called, action, time.monotonic(), result, str(number)))
+        return done
+
+    histories = await asyncio.gather(*(operate(number, user) for number, user in enumerate(users * 2)))
+    assert is_linearizable([each for history in histories for each in history], initial=0), f"seed {seed}"

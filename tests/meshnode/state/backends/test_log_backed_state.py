@@ -1,0 +1,211 @@
+"""A copy of the shared state and a home that fails: answers are lost, the home forgets, the copy sleeps."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import AsyncIterator, Sequence
+
+import pytest
+
+import meshnode
+from meshnode.state.backends import log_backed_state as states
+from meshnode.state.backends.log_backed_state import LogState
+from meshnode.state.backends.log_protocol import Log, Page, Place, Trouble, Whole
+from meshnode.state.backends.memory import MemoryLog
+from meshnode.state.variables import Variables
+from tests.waiting import until
+
+
+class Link(Log):
+    """A way to a log that others use as well; `is_cut` while it leads nowhere. lose: the share of answers lost."""
+
+    name = "a link"
+
+    def __init__(self, log: MemoryLog, rng: random.Random, lose: float = 0.0) -> None:
+        self._log, self._rng, self._lose = log, rng, lose
+        self.is_cut = False
+
+    async def exchange(self, at: Place, entries: Sequence[bytes], *, above: int = 0) -> Page:
+        if self.is_cut or self._rng.random() < self._lose / 2:
+            raise Trouble("cut", is_sure=True)
+        page = await self._log.exchange(at, entries, above=above)
+        if self._rng.random() < self._lose:
+            raise Trouble("the answer was lost", is_sure=False)
+        return page
+
+    async def load(self) -> Whole | None:
+        return await self._log.load()
+
+    async def keep(self, at: Place, snapshot: bytes) -> None:
+        await self._log.keep(at, snapshot)
+
+    async def begin(self, instead_of: Place | None, whole: Whole) -> bool:
+        return await self._log.begin(instead_of, whole)
+
+    async def wait(self, index: int) -> int:
+        return await self._log.wait(index)
+
+    async def close(self) -> None:
+        pass
+
+
+class Lab:
+    def __init__(self) -> None:
+        self.log = MemoryLog()
+        self.opened: list[LogState] = []
+
+    async def open(self, name: str, link: Log | None = None) -> Variables:
+        state = LogState(link or self.log)
+        self.opened.append(state)
+        await state.synced()
+        return Variables(state, {}, name)
+
+
+@pytest.fixture
+async def lab(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Lab]:
+    monkeypatch.setattr(states, "PAUSE_S", 0.001)
+    monkeypatch.setattr(states, "PAUSE_MAX_S", 0.005)
+    lab = Lab()
+    yield lab
+    for state in lab.opened:
+        await state.close()
+
+
+def look_soon(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("meshnode.state.backends.memory.WAIT_S", 0.01)
+
+
+async def test_a_write_whose_answer_was_lost_applies_once(lab: Lab) -> None:
+    seed = random.randrange(1 << 32)
+    link = Link(lab.log, random.Random(seed), lose=0.3)
+    writer, reader = await lab.open("writer", link), await lab.open("reader")
+    await writer.register("n", int, 0)
+    watch = reader.watch("n", after=0)
+
+    async def add() -> None:
+        for _ in range(10):
+            while not await writer.cas("n", seen := writer.peek("n"), seen + 1):
+                pass
+
+    await asyncio.gather(*(add() for _ in range(4)))
+    await reader.get("n", consistency="linearizable")
+    assert [change.value for change in watch.take()] == list(range(41)), f"seed {seed}"
+
+
+async def test_a_copy_that_slept_jumps_and_tells_what_it_missed(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(states, "KEEP_EVERY", 20)
+    link = Link(lab.log, random.Random(0))
+    sleeper, others = await lab.open("sleeper", link), await lab.open("others")
+    await others.register("n", int, 0)
+    await sleeper.get("n", consistency="linearizable")
+    watch = sleeper.watch("n")
+    link.is_cut = True
+    for value in range(1, 51):
+        await others.set("n", value)
+    await until(lambda: lab.log._entries[0].at.index > 20, "a snapshot to stand for what is old")
+    link.is_cut = False
+    await sleeper.get("n", consistency="linearizable")
+    first, *rest = watch.take()
+    assert first.missed is not None
+    assert [first.value, *(change.value for change in rest)] == list(range(first.value, 51))
+    assert {change.missed for change in rest} == {None}
+
+
+async def test_who_comes_late_has_all_from_the_snapshot(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(states, "KEEP_EVERY", 10)
+    first = await lab.open("first")
+    await first.register("n", int, 0)
+    for value in range(40):
+        await first.set("n", value)
+    late = await lab.open("late")
+    assert await late.get("n") == 39
+    assert await late.history("n") == await first.history("n")
+
+
+@pytest.mark.parametrize("lost", ["all", "the newest"])
+async def test_a_home_that_lost_changes_has_them_again_from_who_saw_them(
+    lab: Lab, monkeypatch: pytest.MonkeyPatch, lost: str
+) -> None:
+    look_soon(monkeypatch)
+    keeper = await lab.open("keeper")
+    await keeper.register("n", int, 0)
+    before = (lab.log._whole, list(lab.log._entries)) if lost == "the newest" else (None, [])
+    await keeper.set("n", 7)
+    watch = keeper.watch()
+    lab.log._whole, lab.log._entries = before
+    await until(lambda: lab.log._whole is not None and lab.log._whole.at.index > 2, "the copy to be put back")
+    late = await lab.open("late")
+    assert await late.get("n") == 7
+    await keeper.set("n", 8)
+    assert [change.value for change in watch.take()] == [8]
+
+
+async def test_who_begins_anew_at_an_emptied_home_does_not_end_what_others_know(lab: Lab) -> None:
+    link = Link(lab.log, random.Random(0))
+    keeper = await lab.open("keeper", link)
+    await keeper.register("n", int, 0)
+    await keeper.set("n", 7)
+    link.is_cut = True
+    lab.log._whole, lab.log._entries = None, []
+    newcomer = await lab.open("newcomer")
+    await newcomer.register("n", int, 0)
+    watch = newcomer.watch("n")
+    link.is_cut = False
+    assert await keeper.get("n", consistency="linearizable") == 7
+    assert await newcomer.get("n", consistency="linearizable") == 7
+    assert [change.value for change in watch.take()] == [7]
+    assert await newcomer.cas("n", 7, 8)
+    assert await keeper.get("n", consistency="linearizable") == 8
+
+
+async def test_another_history_is_followed_and_what_it_lacks_is_told(lab: Lab) -> None:
+    link = Link(lab.log, random.Random(0))
+    slow = await lab.open("slow", link)
+    for name in ("same", "changed", "gone"):
+        await slow.register(name, int, 0)
+    await slow.set("changed", 5)
+    watch, newest = slow.watch(), slow.describe()[0]["version"]
+    link.is_cut = True
+    lab.log._whole, lab.log._entries = None, []  # and somebody who knows nothing of it comes first
+    newcomer = await lab.open("newcomer")
+    for name in ("same", "changed", "new"):
+        await newcomer.register(name, int, 0)
+    link.is_cut = False
+    assert await slow.get("changed", consistency="linearizable") == 0
+    told = {(change.name, change.what, change.value) for change in watch.take()}
+    assert told == {("changed", "set", 0), ("gone", "removed", 0), ("new", "registered", 0)}
+    assert await slow.set("changed", 9) > newest
+    assert await newcomer.get("changed", consistency="linearizable") == 9
+    assert [change.value for change in watch.take()] == [9]
+
+
+async def test_a_home_that_can_not_be_reached_is_said_to_be(lab: Lab) -> None:
+    link = Link(lab.log, random.Random(0))
+    variables = await lab.open("anna", link)
+    await variables.register("n", int, 3)
+    link.is_cut = True
+    with pytest.raises(meshnode.NoLeader, match="a link: cut; nothing was written, retry"):
+        await variables.set("n", 4, timeout_s=0.1)
+    with pytest.raises(meshnode.NoLeader, match="consistency='stale'"):
+        await variables._state.barrier("linearizable", 0.1)
+    assert await variables.get("n") == 3
+
+
+async def test_what_a_newer_release_wrote_is_refused_with_advice(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+    newer = await lab.open("newer")
+    newer._state.machine.format = 99
+    lab.log._whole = None
+    await newer.get("n", None, consistency="linearizable")
+    with pytest.raises(meshnode.ConfigError, match="upgrade this node"):
+        await lab.open("older")
+
+
+async def test_nothing_stays_once_it_is_closed() -> None:
+    before = asyncio.all_tasks()
+    state = LogState(MemoryLog())
+    await state.synced()
+    await state.close()
+    assert asyncio.all_tasks() == before
+    with pytest.raises(meshnode.Closed):
+        await Variables(state, {}, "anna").register("n", int, 0)

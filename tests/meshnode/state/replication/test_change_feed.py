@@ -1,0 +1,158 @@
+"""The committed stream as a replica gives it: all of it, once, in order, in parts of bounded size."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+
+import msgspec
+import pytest
+
+from consensus.machines.composite import Machine
+from meshnode.state.replication import change_feed as module
+from meshnode.state.replication.change_feed import Feed
+from meshnode.state.replication.messages import Part, Reached
+
+
+def indexes(parts: list[Part]) -> list[int]:
+    return [first + at for part in parts for first, commands in part.stretches for at in range(len(commands))]
+
+
+async def test_everything_comes_once_in_order_and_no_part_is_too_large() -> None:
+    feed = Feed(Machine(), lambda: "leader")
+    # What is not the machine's, as a new leader's first entry at 1501, leaves a gap.
+    feed.add(1500, [(1, [b"x"] * 1500)])
+    feed.add(4000, [(1502, [b"y"] * 2499)])
+    parts, stream = [], feed.stream(7)
+    async for part in stream:
+        parts.append(part)
+        if part.applied_index == 4000:
+            break
+    await stream.aclose()  # type: ignore[attr-defined]  # a generator
+    assert indexes(parts) == [*range(8, 1501), *range(1502, 4001)]
+    assert max(sum(len(commands) for _, commands in part.stretches) for part in parts) <= module.COMMANDS_A_PART
+
+
+async def test_who_is_not_followed_keeps_no_commands() -> None:
+    feed = Feed(Machine(), lambda: "leader")
+    feed.is_followed = False
+    feed.add(1500, [(1, [b"x"] * 1500)])
+    assert not feed._recent
+    stream = feed.stream(7)
+    assert (await anext(stream)).done, "who asks all the same is given a snapshot, not a gap"
+    await stream.aclose()  # type: ignore[attr-defined]  # a generator
+
+
+async def test_commands_that_come_one_by_one_take_no_more_than_many_at_once() -> None:
+    feed = Feed(Machine(), lambda: "leader")
+    given = [(index, [b"x"]) for index in range(1, 1001)]
+    for index, commands in given:
+        feed.add(index, [(index, commands)])
+    assert len(feed._recent) == math.ceil(1000 / module.GROUPED)
+    assert all(commands == [b"x"] for _, commands in given), "a list belongs to who gave it"
+    stream = feed.stream(7)
+    assert indexes([await anext(stream)]) == [*range(8, 1001)]
+    await stream.aclose()  # type: ignore[attr-defined]  # a generator
+
+
+async def test_groups_hold_no_more_bytes_than_they_may() -> None:
+    feed = Feed(Machine(), lambda: "leader")
+    for index in range(1, 11):
+        feed.add(index, [(index, [bytes(module.GROUPED_BYTES // 2)])])
+    feed.add(12, [(12, [b"after a gap"])])
+    assert [(first, len(commands)) for first, commands in feed._recent] == [
+        (1, 2),
+        (3, 2),
+        (5, 2),
+        (7, 2),
+        (9, 2),
+        (12, 1),
+    ]
+
+
+async def test_large_commands_travel_in_more_parts() -> None:
+    feed = Feed(Machine(), lambda: "leader")
+    feed.add(5, [(1, [bytes(module.PART_BYTES // 2 + 1)] * 5)])
+    parts, stream = [], feed.stream(0)
+    async for part in stream:
+        parts.append(part)
+        if part.applied_index == 5:
+            break
+    await stream.aclose()  # type: ignore[attr-defined]  # a generator
+    assert [len(part.stretches[0][1]) for part in parts] == [1] * 5
+
+
+async def test_a_pause_ends_when_somebody_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "PAUSE_S", 3600.0)
+    feed = Feed(Machine(), lambda: "leader")
+    feed.add(1, [(1, [b"x"])])
+    stream = feed.stream(0)
+    assert indexes([await anext(stream)]) == [1]
+    feed.add(2, [(2, [b"y"])])
+    coming = asyncio.ensure_future(anext(stream))
+    while not coming.done():
+        feed.hurry()
+        await asyncio.sleep(0)
+    assert indexes([coming.result()]) == [2]
+    await stream.aclose()  # type: ignore[attr-defined]  # a generator
+
+
+async def test_what_makes_room_during_a_pause_comes_by_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "PAUSE_S", 3600.0)
+    monkeypatch.setattr(module, "KEPT", 4)
+    monkeypatch.setattr(module, "GROUPED", 1)
+    feed = Feed(Machine(), lambda: "leader")
+    feed.add(1, [(1, [b"x"])])
+    stream = feed.stream(0)
+    assert indexes([await anext(stream)]) == [1]
+    feed.add(2, [(2, [b"y"])])
+    coming = asyncio.ensure_future(anext(stream))
+    while not feed._pausing:  # noqa: ASYNC110 - there is no event for it
+        await asyncio.sleep(0)
+    for index in range(3, 9):
+        feed.add(index, [(index, [b"z"])])
+    feed.hurry()
+    assert (await coming).done
+    await stream.aclose()  # type: ignore[attr-defined]  # a generator
+
+
+def reached(feed: Feed, index: int, number: int = 3) -> None:
+    feed.reached("me", msgspec.msgpack.encode(Reached(number, index)))
+
+
+async def test_what_a_follower_has_by_itself_is_left_out() -> None:
+    feed = Feed(Machine(), lambda: "leader")
+    stream = feed.stream(0, ("me", 3))
+    feed.add(2, [(1, [b"x", b"y"])])
+    assert indexes([await anext(stream)]) == [1, 2]
+    feed.add(6, [(3, [b"z"] * 4)])
+    reached(feed, 5)
+    assert indexes([await anext(stream)]) == [6]
+    await stream.aclose()  # type: ignore[attr-defined]  # a generator
+
+
+async def test_what_another_stream_reached_or_nobody_understands_counts_for_nothing() -> None:
+    feed = Feed(Machine(), lambda: "leader")
+    stream = feed.stream(0, ("me", 3))
+    feed.add(1, [(1, [b"x"])])
+    assert indexes([await anext(stream)]) == [1]
+    feed.add(3, [(2, [b"y"] * 2)])
+    reached(feed, 3, number=2)
+    feed.reached("me", b"garbage")
+    assert indexes([await anext(stream)]) == [2, 3]
+    await stream.aclose()  # type: ignore[attr-defined]  # a generator
+
+
+async def test_who_is_ahead_of_the_source_gets_the_rest_once_that_has_it() -> None:
+    feed = Feed(Machine(), lambda: "leader")
+    stream = feed.stream(0, ("me", 3))
+    feed.add(1, [(1, [b"x"])])
+    assert indexes([await anext(stream)]) == [1]
+    reached(feed, 4)
+    feed.add(3, [(2, [b"y"] * 2)])
+    feed.add(5, [(4, [b"z"] * 2)])
+    parts = [await anext(stream)]
+    while parts[-1].applied_index < 5:
+        parts.append(await anext(stream))
+    assert indexes(parts) == [5]
+    await stream.aclose()  # type: ignore[attr-defined]  # a generator

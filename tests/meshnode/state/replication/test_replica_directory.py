@@ -1,0 +1,80 @@
+"""How a node without the state finds those that keep it."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+from typing import Any
+
+from meshnode.errors import Unreachable
+from meshnode.state.replication.messages import Locate, Located
+from meshnode.state.replication.replica_directory import ASKED, Keepers
+
+NODES = [f"n{number}" for number in range(300)]
+VOTERS = ("n1", "n2", "n3")
+
+
+class Others:
+    """Three hundred nodes, of which three keep the state, and all know that."""
+
+    def __init__(self, *, told: Located | None = None, silent: tuple[str, ...] = ()) -> None:
+        self.me = SimpleNamespace(node_id="me")
+        self.told = told or Located("n1", 1, 5, 5, VOTERS)
+        self.silent = silent
+        self.doubted: tuple[str, ...] = ()
+        self.asked: list[str] = []
+        self.leaders: list[str | None] = []
+        mesh: Any = self
+        self.keepers = Keepers(mesh, heard=self.leaders.append, is_linked=lambda node: node == "n7")
+
+    def members(self) -> list[Any]:
+        doubted = dict.fromkeys(self.doubted, "suspect")
+        return [SimpleNamespace(node_id=node, state=doubted.get(node, "alive"), role="node") for node in (*NODES, "me")]
+
+    async def request(self, node: str, _message: Locate, *, timeout_s: float) -> Located:
+        self.asked.append(node)
+        if node in self.silent:
+            raise Unreachable("it is silent")
+        return self.told
+
+
+async def test_a_newcomer_asks_one_that_it_has_a_link_to_who_keeps_the_state() -> None:
+    mesh = Others()
+    found = await mesh.keepers.find()
+    assert set(found[:3]) == set(VOTERS)
+    assert len(found) == 300
+    assert mesh.asked == ["n7"]
+    assert mesh.leaders == ["n1"]
+
+
+async def test_it_asks_again_only_once_all_it_knows_were_of_no_use() -> None:
+    mesh = Others()
+    await mesh.keepers.find()
+    for voter in VOTERS[:2]:
+        mesh.keepers.avoid(voter)
+    assert (await mesh.keepers.find())[0] == "n3"
+    assert len(mesh.asked) == 1
+    mesh.keepers.avoid("n3")
+    mesh.told = Located("n9", 2, 5, 5, ("n8", "n9"), ("n5",))
+    assert set((await mesh.keepers.find())[:3]) == {"n5", "n8", "n9"}
+
+
+async def test_who_keeps_the_state_is_asked_again_before_those_who_do_not() -> None:
+    mesh = Others()
+    await mesh.keepers.find()
+    for voter in reversed(VOTERS):
+        mesh.keepers.avoid(voter)
+    assert (await mesh.keepers.find())[:3] == ["n3", "n2", "n1"]
+
+
+async def test_a_keeper_that_may_be_dead_is_asked_after_the_others_but_before_those_who_have_nothing() -> None:
+    mesh = Others()
+    mesh.doubted = ("n2", "n200")
+    assert (await mesh.keepers.find())[2] == "n2"
+
+
+async def test_of_many_that_do_not_answer_it_asks_some() -> None:
+    mesh = Others(silent=tuple(NODES))
+    async with asyncio.timeout(5):
+        assert len(await mesh.keepers.find()) == 300
+    assert len(mesh.asked) == ASKED

@@ -1,0 +1,165 @@
+"""Whom a node without a log follows, when its sources are slow, silent or gone."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Coroutine
+from typing import Any
+
+import pytest
+
+from consensus.machines.composite import Machine
+from meshnode.errors import Unreachable
+from meshnode.state.replication.feed_follower import AGAIN_MAX_S, ASKED, HURRY_S, LEADERLESS_S, SILENCE_S, Following
+from meshnode.state.replication.messages import Part
+from tests.simulation.replication.loop import VirtualLoop, run
+
+#: What a source says: after how many seconds, under which leader. None at the end: it is gone then, else silent.
+Words = list[tuple[float, str | None] | None]
+
+
+class Sources:
+    """A mesh of sources by name. `asked` and `left` tell when."""
+
+    def __init__(self, words: dict[str, Words]) -> None:
+        self.words = words
+        self.asked: list[tuple[str, float]] = []
+        self.left: list[tuple[str, float]] = []
+        self.lost: list[str] = []
+        self.looked = 0
+        self.following = Following(
+            self,  # type: ignore[arg-type]  # as much of a mesh as it takes
+            Machine(),
+            sources=self.sources,
+            is_needed=lambda: True,
+            applied=lambda *_: None,
+            restored=lambda _: None,
+            heard=lambda _: None,
+            lost=self.lost.append,
+            tell=lambda *_: None,
+        )
+
+    async def sources(self) -> list[str]:
+        self.looked += 1
+        return sorted(self.words, key=self.lost.count)
+
+    async def stream(self, source: str, _follow: Any, *, timeout_s: float) -> AsyncIterator[Part]:
+        now = asyncio.get_running_loop().time
+        self.asked.append((source, round(now() - 1000)))
+        try:
+            for word in self.words[source]:
+                if word is None:
+                    raise Unreachable(f"{source} is gone")
+                await asyncio.sleep(word[0])
+                yield Part(0, word[1])
+            await asyncio.Event().wait()
+        finally:
+            self.left.append((source, round(now() - 1000)))
+
+    def follow(self, seconds: float, then: Callable[[], None] = lambda: None) -> None:
+        async def work() -> None:
+            task = asyncio.ensure_future(self.following.run())
+            done, _ = await asyncio.wait([task], timeout=seconds)
+            if done:
+                task.result()
+            then()
+            task.cancel()
+            await asyncio.wait([task])
+
+        self.run(work())
+
+    def run(self, work: Coroutine[Any, Any, None]) -> None:
+        run(VirtualLoop(), work)
+
+
+def beats(every_s: float, count: int) -> Words:
+    return [(0.0, "leader"), *[(every_s, "leader")] * count]
+
+
+def test_who_speaks_is_followed_and_nobody_else_asked() -> None:
+    mesh = Sources({"a": beats(1.0, 100), "b": beats(1.0, 100)})
+    mesh.follow(90)
+    assert mesh.asked == [("a", 0)]
+
+
+def test_who_falls_silent_is_left_once_another_speaks() -> None:
+    mesh = Sources({"a": beats(1.0, 10), "b": beats(1.0, 100)})
+    mesh.follow(90)
+    assert mesh.asked == [("a", 0), ("b", 10 + SILENCE_S)]
+    assert mesh.left[0] == ("a", 10 + SILENCE_S)
+
+
+def test_who_is_gone_is_replaced_at_once() -> None:
+    mesh = Sources({"a": [*beats(1.0, 10), None], "b": beats(1.0, 100)})
+    mesh.follow(90)
+    assert mesh.asked == [("a", 0), ("b", 10)]
+    assert mesh.lost == ["a"]
+
+
+def test_where_all_are_slow_nobody_runs_from_one_to_the_next() -> None:
+    slow = [(5.0, "leader")] * 100
+    mesh = Sources(dict.fromkeys("abcdefgh", slow))
+    mesh.follow(400)
+    assert mesh.asked == [("a", 0), ("b", SILENCE_S)]
+    assert mesh.lost == []
+
+
+def test_who_was_slow_once_may_not_be_silent_for_ever() -> None:
+    mesh = Sources({"a": [(5.0, "leader"), *beats(1.0, 90)], "b": [(10.0, "leader"), *beats(1.0, 100)]})
+    mesh.follow(150)
+    assert mesh.asked == [("a", 0), ("b", SILENCE_S), ("b", 5 + 90 + SILENCE_S)]
+
+
+def test_of_the_silent_only_some_are_kept() -> None:
+    mesh = Sources({name: [] for name in "abcdefgh"})
+    running: list[int] = []
+    mesh.follow(100, lambda: running.append(len(mesh.asked) - len(mesh.left)))
+    assert running == [ASKED]
+    assert [name for name, _ in mesh.asked[:8]] == list("abcdefgh")
+    assert mesh.asked[7][1] == 7 * SILENCE_S
+
+
+def test_who_knows_no_leader_is_left_though_it_speaks() -> None:
+    mesh = Sources({"a": [(1.0, None)] * 100, "b": beats(1.0, 100)})
+    mesh.follow(90)
+    assert mesh.asked == [("a", 0), ("b", LEADERLESS_S + 1)]
+
+
+@pytest.mark.parametrize("words", [[None], [(0.0, "leader"), None]], ids=["says nothing", "speaks once"])
+def test_who_is_gone_each_time_is_asked_ever_less_often(words: Words) -> None:
+    mesh = Sources(dict.fromkeys("abcdefgh", words))
+    mesh.follow(1000)
+    assert len([at for _, at in mesh.asked if at < 2]) >= 5
+    assert 1000 / AGAIN_MAX_S < len(mesh.asked) < 2 * 1000 / AGAIN_MAX_S + 10
+
+
+def test_while_somebody_waits_it_asks_more_often() -> None:
+    mesh = Sources({name: [None] for name in "abcdefgh"})
+
+    async def work() -> None:
+        task = asyncio.ensure_future(mesh.following.run())
+        await asyncio.sleep(200)
+        asked = len(mesh.asked)
+        for _ in range(1000):
+            mesh.following.hurry()
+            await asyncio.sleep(0.1)
+        assert 100 / HURRY_S - 2 <= len(mesh.asked) - asked <= 100 / HURRY_S + 20
+        task.cancel()
+
+    mesh.run(work())
+
+
+def test_who_is_alone_looks_for_others_each_second() -> None:
+    mesh = Sources({})
+    mesh.follow(100)
+    assert 100 < mesh.looked < 220
+
+
+def test_what_no_source_is_to_blame_for_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+    def broken(*_: Any) -> None:
+        raise ZeroDivisionError
+
+    mesh = Sources({"a": beats(1.0, 100)})
+    monkeypatch.setattr(mesh.following, "_applied", broken)
+    with pytest.raises(ZeroDivisionError):
+        mesh.follow(10)

@@ -1,0 +1,31 @@
+"""Whoever ends a session reads at once that it is over, also where his node's copy of the state lags behind."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from meshnode import Config, Node
+from meshnode.state.replication.feed_follower import Following
+from meshnode.state.replication.messages import Part
+from meshnode.state.replication.write_submission import Submission
+
+
+async def test_what_belonged_to_a_session_is_gone_for_who_ended_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    apply = Following._apply
+
+    def apply_later(follower: Following, part: Part) -> None:
+        asyncio.get_running_loop().call_later(0.2, apply, follower, part)
+
+    settings = {"port": 0, "http": False, "gossip_profile": "local"}
+    async with (
+        Node(Config(name="one", workers=0, **settings)) as one,
+        Node(Config(name="two", role="client", seeds=[one.ready["gossip"]], **settings)) as two,
+    ):
+        async with two.session() as session:
+            await session.variables.register("attempt", int, 1)
+            assert await two.variables.get("attempt", consistency="linearizable") == 1
+            monkeypatch.setattr(Following, "_apply", apply_later)
+            monkeypatch.setattr(Submission, "_take_in", lambda *_: None)
+        assert await two.variables.get("attempt", "gone") == "gone"

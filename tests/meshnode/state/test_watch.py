@@ -1,0 +1,134 @@
+"""What a watch could not give, it tells with the next change."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from meshnode.state import watch as watching
+from meshnode.state.variables import Variables
+from tests.meshnode.instant_state import InstantState
+
+
+class Sleeper:
+    """A node that falls behind: what others write reaches it only when it wakes, by a snapshot."""
+
+    def __init__(self) -> None:
+        self.state, self._others = InstantState(), InstantState()
+        self.variables, self.others = Variables(self.state, {}, "sleeper"), Variables(self._others, {}, "others")
+
+    def wake(self) -> None:
+        self.state.machine.restore(self._others.machine.snapshot())
+        self.state._sequence = self._others._sequence
+        for listener in list(self.state._listeners):
+            listener([])
+
+
+@pytest.fixture
+async def sleeper() -> Sleeper:
+    """It and the others know the variable `n`, at version 2."""
+    sleeper = Sleeper()
+    await sleeper.others.register("n", int, 0)
+    sleeper.wake()
+    return sleeper
+
+
+def told(changes: list[watching.VariableChange]) -> list[tuple[str, Any, tuple[int, int] | None]]:
+    return [(change.what, change.value, change.missed) for change in changes]
+
+
+async def test_a_node_that_fell_behind_tells_what_it_missed(sleeper: Sleeper) -> None:
+    watch = sleeper.variables.watch("n")
+    for value in range(1, 31):
+        version = await sleeper.others.set("n", value)
+    sleeper.wake()
+    first, *others = watch.take()
+    assert (first.value, first.missed) == (15, (3, first.version - 1))  # a history keeps 16 changes
+    assert [(change.value, change.missed) for change in others] == [(value, None) for value in range(16, 31)]
+    assert others[-1].version == version
+
+
+async def test_a_jump_that_left_nothing_out_tells_nothing(sleeper: Sleeper) -> None:
+    watch = sleeper.variables.watch("n")
+    for value in (1, 2):
+        await sleeper.others.set("n", value)
+    await sleeper.others.register("other", int, 0)
+    sleeper.wake()
+    sleeper.wake()
+    assert told(watch.take()) == [("set", 1, None), ("set", 2, None)]
+
+
+async def test_a_variable_that_was_removed_meanwhile_is_told_to_be_gone(sleeper: Sleeper) -> None:
+    watches = sleeper.variables.watch("n"), sleeper.variables.watch()
+    await sleeper.others.set("n", 1)
+    await sleeper.others.unregister("n")
+    sleeper.wake()
+    for watch in watches:
+        (change,) = watch.take()
+        assert (change.what, change.value, change.version, change.missed is None) == ("removed", 0, 4, False)
+
+
+async def test_a_variable_that_was_registered_anew_meanwhile_had_changes_before(sleeper: Sleeper) -> None:
+    watch = sleeper.variables.watch("n")
+    await sleeper.others.unregister("n")
+    await sleeper.others.register("n", int, 7)
+    sleeper.wake()
+    assert told(watch.take()) == [("registered", 7, (3, 3))]
+
+
+async def test_a_watch_of_all_is_told_that_variables_may_have_come_and_gone(sleeper: Sleeper) -> None:
+    watch = sleeper.variables.watch()
+    await sleeper.others.register("short", int, 0)
+    sleeper.wake()
+    assert told(watch.take()) == [("registered", 0, (3, 3))]
+    await sleeper.others.unregister("short")
+    await sleeper.others.register("shorter", int, 0)
+    await sleeper.others.unregister("shorter")
+    sleeper.wake()
+    await sleeper.variables.set("n", 5)
+    assert told(watch.take()) == [("removed", 0, (4, 6)), ("set", 5, None)]
+
+
+async def test_what_was_missed_in_two_jumps_is_told_as_one(sleeper: Sleeper) -> None:
+    watch = sleeper.variables.watch()
+    for _ in range(2):
+        await sleeper.others.register("short", int, 0)
+        await sleeper.others.unregister("short")
+        sleeper.wake()
+    await sleeper.variables.set("n", 5)
+    assert told(watch.take()) == [("set", 5, (3, 6))]
+
+
+async def test_a_node_that_has_just_joined_missed_nothing() -> None:
+    sleeper = Sleeper()
+    sleeper.state.machine.index = 0
+    watch = sleeper.variables.watch("n")
+    await sleeper.others.register("n", int, 0)
+    for value in range(1, 31):
+        await sleeper.others.set("n", value)
+    sleeper.wake()
+    assert {change.missed for change in watch.take()} == {None}
+
+
+async def test_a_cursor_that_the_history_does_not_reach_back_to_says_so(sleeper: Sleeper) -> None:
+    versions = [await sleeper.others.set("n", value) for value in range(1, 31)]
+    old, new = (sleeper.others.watch(name, after=versions[0]) for name in ("n", None))
+    assert old.take()[0].missed == (versions[0] + 1, versions[14] - 1)
+    assert new.take()[0].missed is not None
+    for name in ("n", None):
+        (change,) = sleeper.others.watch(name, after=versions[-2]).take()
+        assert change.missed is None
+
+
+async def test_a_slow_reader_keeps_what_fits_and_is_told_of_the_rest(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(watching, "MAX_WAITING_BYTES", 10 * watching.CHANGE_BYTES)
+    variables = Variables(InstantState(), {}, "anna")
+    await variables.register("n", int, 0)
+    watch = variables.watch("n")
+    versions = [await variables.set("n", value) for value in range(30)]
+    assert (await anext(watch)).missed == (versions[0], versions[19])
+    rest = [await anext(watch) for _ in range(9)]
+    assert told(rest) == [("set", value, None) for value in range(21, 30)]
+    await variables.set("n", 30)
+    assert told([await anext(watch)]) == [("set", 30, None)]

@@ -1,0 +1,142 @@
+"""What a host keeps of the apps it was sent: whole, or not at all."""
+
+import msgspec
+import pytest
+
+from meshnode.errors import ConfigError, InvalidInput, MeshError
+from meshnode.workers.deploy import app_store as keeping
+from meshnode.workers.deploy.app_store import Changes, KeptApps, State
+from meshnode.workers.deploy.bundle import File, file_of
+
+
+def take(kept, **contents):
+    arrived, changes = kept.write([file_of(name, text.encode()) for name, text in contents.items()], "host-a")
+    kept.switch(arrived)
+    return changes
+
+
+def names(root):
+    return sorted(entry.name for entry in root.iterdir())
+
+
+def test_what_came_is_there_after_a_restart(tmp_path):
+    kept = KeptApps(tmp_path / "apps")
+    assert kept.folder is None
+    assert take(kept, a="1", b="2") == Changes(["a", "b"])
+    assert take(kept, a="1", b="3", c="4") == Changes(["c"], ["b"])
+    again = KeptApps(tmp_path / "apps")
+    assert again.folder == kept.folder
+    assert {path.name: path.read_text() for path in again.folder.iterdir()} == {"a": "1", "b": "3", "c": "4"}
+    assert again.state.previous.sender == "host-a"
+
+
+def test_a_file_that_the_host_has_need_not_come_unless_a_program_changed_it(tmp_path):
+    kept = KeptApps(tmp_path)
+    take(kept, a="1", b="2")
+    known = {one.path: one for one in kept.files()}
+    arrived, _ = kept.write([known["a"], file_of("b", b"3")], "")
+    kept.switch(arrived)
+    assert (kept.folder / "a").read_text() == "1"
+    (kept.folder / "a").write_text("changed")
+    assert [one.path for one in kept.files()] == ["b"]
+    with pytest.raises(InvalidInput, match="'a' did not come"):
+        kept.write([known["a"]], "")
+
+
+def test_what_does_not_arrive_whole_leaves_nothing(tmp_path, monkeypatch):
+    kept = KeptApps(tmp_path)
+    take(kept, a="1")
+    there = names(tmp_path)
+    good = file_of("x/y", b"1")
+    for bad in (File("z", 1, good.digest, data=b"2"), File("z", 2, good.digest, data=b"1"), file_of("../z", b"1")):
+        with pytest.raises(InvalidInput):
+            kept.write([good, bad], "")
+        assert names(tmp_path) == there
+
+    def full(path, data):
+        raise OSError(28, "No space left on device")
+
+    monkeypatch.setattr(keeping, "write_atomic", full)
+    with pytest.raises(MeshError, match="No space left"):
+        kept.write([good], "")
+    assert names(tmp_path) == there
+    assert KeptApps(tmp_path).folder == kept.folder
+
+
+def test_only_the_current_the_one_before_and_those_in_use_stay(tmp_path):
+    kept = KeptApps(tmp_path)
+    (tmp_path / "notes.txt").write_text("not ours")
+    folders = []
+    for number in range(4):
+        take(kept, a=str(number))
+        folders.append(kept.folder)
+    kept.tidy(in_use=[folders[0]])
+    assert [folder.exists() for folder in folders] == [True, False, True, True]
+    kept.tidy()
+    assert [folder.exists() for folder in folders] == [False, False, True, True]
+    assert len(names(tmp_path)) == 2 * 2 + 2
+
+
+def test_files_of_the_user_are_never_deleted_or_overwritten(tmp_path):
+    own = [
+        "202611-experiment/notes",
+        "261203-results.json",
+        "999999-0123456789ab/x",
+        "999999-0123456789ab.json",
+        "lock",
+    ]
+    for name in own:
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text("[]")
+    kept = KeptApps(tmp_path)
+    kept.hold()
+    for content in "1123":
+        take(kept, a=content)
+    kept.tidy()
+    kept.release()
+    assert {(tmp_path / name).read_text() for name in own} == {"[]"}
+    assert len(list(tmp_path.glob("*/a"))) == 2
+    (tmp_path / "state.json").write_text('{"instructions": "mine"}')
+    with pytest.raises(ConfigError, match="not written by a node"):
+        KeptApps(tmp_path)
+
+
+def test_a_stored_way_back_to_the_same_files_is_none(tmp_path):
+    kept = KeptApps(tmp_path)
+    take(kept, a="1")
+    first = kept.state.current
+    take(kept, a="1")
+    second = kept.state.current
+    (tmp_path / "state.json").write_bytes(msgspec.json.encode(State(second, first)))  # as older nodes did
+    assert KeptApps(tmp_path).state == State(second)
+
+
+def test_one_node_at_a_time_uses_it_and_clears_up_after_one_that_died(tmp_path):
+    first, second = KeptApps(tmp_path), KeptApps(tmp_path)
+    first.hold()
+    with pytest.raises(ConfigError, match="another node keeps its apps there"):
+        second.hold()
+    take(first, a="1")
+    first.write([file_of("a", b"2")], "")  # and there it died
+    first.release()
+    again = KeptApps(tmp_path)
+    again.hold()
+    assert [path.name for path in tmp_path.glob("0*") if path.is_dir()] == [again.folder.name]
+    again.release()
+
+
+def test_a_place_where_others_write_is_refused(tmp_path):
+    tmp_path.chmod(0o777)
+    with pytest.raises(ConfigError, match="others may write there"):
+        KeptApps(tmp_path)
+
+
+def test_a_state_that_is_damaged_or_lacks_its_folder_is_told(tmp_path):
+    kept = KeptApps(tmp_path)
+    take(kept, a="1")
+    kept.folder.rename(tmp_path / "elsewhere")
+    with pytest.raises(ConfigError, match="is gone"):
+        KeptApps(tmp_path)
+    (tmp_path / "state.json").write_text("{")
+    with pytest.raises(ConfigError, match="can't be read"):
+        KeptApps(tmp_path)

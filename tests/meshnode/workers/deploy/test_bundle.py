@@ -1,0 +1,87 @@
+"""What may travel: no path leaves its folder or meets another, and no push is without end."""
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from meshnode.errors import InvalidInput, TooLarge
+from meshnode.workers.deploy.bundle import MAX_BYTES, MAX_FILES, File, check, check_path, digest_of, file_of
+
+
+@pytest.mark.parametrize(
+    ("path", "why"),
+    [
+        ("../app.py", "'..' is no name"),
+        ("a/../../app.py", "'..' is no name"),
+        ("/etc/passwd", "begins at the root"),
+        ("C:/app.py", "mean something else"),
+        ("C:app.py", "mean something else"),
+        ("a\\..\\app.py", "mean something else"),
+        ("", "1 to 1,000 bytes"),
+        ("a//b", "'' is no name"),
+        ("a/", "'' is no name"),
+        ("./a", "'.' is no name"),
+        ("a\0b", "control character"),
+        ("a\nb", "control character"),
+        ("nul", "a device"),
+        ("lib/COM1.txt", "a device"),
+        ("app.py.", "loses it"),
+        ("a /b", "loses it"),
+        ("x" * 256, "255 bytes"),
+        ("x/" * 600 + "x", "1,000 bytes"),
+        ("\ud800", "UTF-8"),
+    ],
+)
+def test_a_path_that_could_lead_elsewhere_is_refused(path, why):
+    with pytest.raises(InvalidInput, match=why):
+        check_path(path)
+
+
+@pytest.mark.parametrize(
+    "path", ["app.py", "lib/prompts/qa.txt", "Grüße/日本.txt", ".streamlit/x", "console.py", "a b.txt"]
+)
+def test_an_ordinary_path_may_go(path):
+    check_path(path)
+
+
+@given(
+    st.lists(st.sampled_from(["a", "..", ".", "", "b.txt", "/", "~", "$HOME"]), min_size=1, max_size=5).map("/".join)
+)
+def test_no_path_that_passes_leaves_its_folder(path):
+    import os.path
+
+    try:
+        check_path(path)
+    except InvalidInput:
+        return
+    assert os.path.normpath(os.path.join("/srv/app", path)).startswith("/srv/app/")
+
+
+@pytest.mark.parametrize(
+    ("paths", "why"),
+    [
+        (["App.py", "app.py"], "one name on some hosts"),
+        (["lib/a.py", "Lib/b.py"], "one name on some hosts"),
+        (["é", "e\u0301"], "one name on some hosts"),
+        (["a", "a"], "comes twice"),
+        (["a", "a/b"], "can't be a file and hold"),
+        ([], "no file"),
+    ],
+)
+def test_names_that_meet_are_refused(paths, why):
+    with pytest.raises(InvalidInput, match=why):
+        check([file_of(path, b"") for path in paths])
+
+
+def test_too_many_and_too_large_are_refused():
+    with pytest.raises(TooLarge, match="5,000 files"):
+        check([File(f"{number}", 0, b"") for number in range(MAX_FILES + 1)])
+    with pytest.raises(TooLarge, match="32 MiB"):
+        check([File("a", MAX_BYTES, b""), File("b", 1, b"")])
+
+
+def test_the_digest_tells_contents_names_and_modes_and_not_the_order():
+    one, other = file_of("a", b"1"), file_of("b", b"2")
+    assert digest_of([one, other]) == digest_of([other, one])
+    versions = [[one], [other], [file_of("a", b"2")], [file_of("a", b"1", executable=True)], [one, other]]
+    assert len({digest_of(files) for files in versions}) == len(versions)

@@ -1,0 +1,353 @@
+"""What becomes of a call, over a mesh whose nodes are functions: no process, no socket, no wait."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+
+import pytest
+
+from meshnode.account import Account
+from meshnode.core.serialization import pack, unpack
+from meshnode.errors import (
+    AppError,
+    Closed,
+    InvalidInput,
+    MeshTimeout,
+    Overloaded,
+    RemoteError,
+    UnknownMethod,
+    Unreachable,
+)
+from meshnode.evaluation.scheduler.messages import RunTask, TaskError, TaskReply
+from meshnode.mesh import Caller, Member
+from meshnode.programs.roles import ecosystem, group_of, role
+from meshnode.usage import Use
+from meshnode.workers.ecosystems.calls import Calls
+from meshnode.workers.ecosystems.messages import AskRole, RunRole
+
+
+def member(name, **tags):
+    return Member(name=name, node_id=name, state="alive", address="", tags=tags, slots=4)
+
+
+class Roles:
+    """What `session.roles` is to a coordinator, as one life of it has it: it counts what it asks."""
+
+    def __init__(self, mesh, part):
+        self.mesh, self.part, self.asked = mesh, part, {}
+
+    async def ask(self, name, **inputs):
+        packed = pack(inputs)
+        nth = self.asked[name, packed] = self.asked.get((name, packed), -1) + 1
+        reply = await self.mesh.calls.ask(AskRole(self.part, name, packed, nth), Caller("", 0.0))
+        return reply.skipped or unpack(reply.outputs)
+
+
+class Mesh:
+    """Nodes by name; `roles[path]` is what runs there: (inputs, message, node, Roles) -> outputs."""
+
+    def __init__(self, roles, *names, members=None):
+        self.roles = roles
+        self.members = members or [member(name) for name in names or ("a",)]
+        self.ran = []  # (node, role's name)
+        self.calls = Calls(self, lambda _: self.members, None)
+
+    async def request(self, node, message, *, timeout_s):
+        assert isinstance(message, RunRole)
+        self.ran.append((node, message.role.rpartition(".")[2]))
+        try:
+            outputs = self.roles[message.role](unpack(message.inputs), message, node, Roles(self, message.part))
+            if asyncio.iscoroutine(outputs):
+                async with asyncio.timeout(message.timeout_s):
+                    outputs = await outputs
+        except ValueError as error:
+            return TaskReply(b"", None, TaskError("ValueError", str(error)))
+        except TimeoutError:
+            raise MeshTimeout("it ran too long") from None
+        return TaskReply(pack(outputs), account=Account([Use("gpt-4o", 1, 0, 1000, 100)]))
+
+    def count(self, name):
+        return [one for _, one in self.ran].count(name)
+
+
+def none(inputs, session=None):
+    return {}
+
+
+async def answered(mesh, group, inputs, **options):
+    reply = await mesh.calls.answer(group, RunTask("e", pack(inputs), **options), "caller")
+    return unpack(reply.prediction) if reply.error is None else reply.error
+
+
+async def coordinate(inputs, message, node, roles):
+    found = await roles.ask("cache", q=inputs["q"])
+    said = await roles.ask("processor", q=inputs["q"])
+    return {"found": found, "said": said["a"]}
+
+
+PLAIN = group_of(ecosystem("e", coordinator=none, processor=none, cache=none))
+
+
+def upper(inputs, *_):
+    return {"a": inputs["q"].upper()}
+
+
+async def test_a_coordinator_that_is_begun_again_gets_the_answers_that_are_there():
+    lives = []
+
+    async def die_once(inputs, message, node, roles):
+        one = await roles.ask("processor", q="x")
+        two = await roles.ask("processor", q="x")  # the same once more is another question
+        lives.append(node)
+        if len(lives) == 1:
+            raise Unreachable(f"{node} died")
+        return {"both": [one, two]}
+
+    numbers = iter(range(10))
+    mesh = Mesh({"e.coordinator": die_once, "e.processor": lambda *_: {"n": next(numbers)}}, "a", "b")
+    assert await answered(mesh, PLAIN, {}) == {"both": [{"n": 0}, {"n": 1}]}
+    assert mesh.count("processor") == 2
+    assert len(set(lives)) == 2  # it was taken up by the other node
+
+
+async def test_without_a_role_that_is_not_needed_the_call_goes_on_and_is_told_why():
+    def down(*_):
+        raise Unreachable("no process")
+
+    mesh = Mesh({"e.coordinator": coordinate, "e.processor": upper, "e.cache": down}, "a", "b")
+    said = await answered(mesh, PLAIN, {"q": "x"})
+    assert said == {"found": "Unreachable: no process", "said": "X"}
+    assert mesh.count("cache") == 2  # each node was asked once, and none waited for
+    assert mesh.calls.skipped == {"e.cache": 1}
+
+    def broken(*_):
+        raise ValueError("a bug")
+
+    mesh = Mesh({"e.coordinator": coordinate, "e.processor": upper, "e.cache": broken})
+    assert (await answered(mesh, PLAIN, {"q": "x"}))["found"] == "RemoteError: a bug"
+
+
+async def test_a_role_that_is_needed_is_waited_for():
+    tries = []
+
+    def up_later(inputs, *_):
+        tries.append(1)
+        if len(tries) < 4:
+            raise Unreachable("it starts", retry_after_s=0.01)
+        return upper(inputs)
+
+    mesh = Mesh({"e.coordinator": coordinate, "e.processor": up_later, "e.cache": lambda *_: {}})
+    assert (await answered(mesh, PLAIN, {"q": "x"}))["said"] == "X"
+
+
+async def test_a_call_out_of_time_says_what_it_waited_for():
+    def down(*_):
+        raise Overloaded("full", retry_after_s=5.0)
+
+    with pytest.raises(MeshTimeout, match=r"e\.coordinator was not to be had in time; .*full"):
+        await answered(Mesh({"e.coordinator": down}), PLAIN, {}, timeout_s=0.1)
+
+
+async def test_what_no_node_can_run_is_not_waited_for():
+    def broken(*_):
+        raise AppError("it can't be built")
+
+    mesh = Mesh({"e.coordinator": broken}, "a", "b", "c")
+    with pytest.raises(AppError, match="can't be built"):
+        await answered(mesh, PLAIN, {})
+    assert sorted(node for node, _ in mesh.ran) == ["a", "b", "c"]
+
+
+async def test_one_node_that_lacks_something_is_no_reason_while_another_is_busy():
+    begun = []
+
+    def only_b_can(inputs, message, node, _):
+        begun.append(node)
+        if node == "a":
+            raise AppError("a lacks a package")
+        if begun.count("b") < 3:
+            raise Overloaded("full", retry_after_s=0.02)
+        return {"node": node}
+
+    mesh = Mesh({"e.coordinator": only_b_can}, "a", "b")
+    assert await answered(mesh, PLAIN, {}) == {"node": "b"}
+
+
+async def test_what_a_role_raises_reaches_the_coordinator_by_its_name():
+    async def careful(inputs, message, node, roles):
+        try:
+            await roles.ask("processor", q=inputs["q"])
+        except RemoteError as error:
+            return {"code": error.code, "message": str(error)}
+
+    def refuse(*_):
+        raise ValueError("no")
+
+    mesh = Mesh({"e.coordinator": careful, "e.processor": refuse})
+    assert await answered(mesh, PLAIN, {"q": "x"}) == {"code": "ValueError", "message": "no"}
+    mesh = Mesh({"e.coordinator": coordinate, "e.processor": refuse, "e.cache": lambda *_: {}})
+    mesh.roles["e.coordinator"] = refuse
+    assert (await answered(mesh, PLAIN, {})).type == "ValueError"
+
+
+async def test_equal_questions_go_to_one_node_and_its_work_to_another_once_it_is_gone():
+    group = group_of(ecosystem("e", coordinator=none, cache=role(none, by="q")))
+
+    async def look_up(inputs, message, node, roles):
+        return {"found": await roles.ask("cache", q=inputs["q"])}
+
+    mesh = Mesh({"e.coordinator": look_up, "e.cache": lambda inputs, message, node, _: {"node": node}}, *"abcde")
+    homes = {q: (await answered(mesh, group, {"q": q}))["found"]["node"] for q in "0123456789"}
+    assert len(set(homes.values())) > 2
+    for q, home in homes.items():
+        assert (await answered(mesh, group, {"q": q}))["found"]["node"] == home
+    mesh.members = [one for one in mesh.members if one.name != homes["0"]]
+    moved = {q: (await answered(mesh, group, {"q": q}))["found"]["node"] for q in homes}
+    assert all(moved[q] == home for q, home in homes.items() if home != homes["0"])
+    assert moved["0"] != homes["0"]
+
+
+async def test_a_role_runs_only_where_its_tags_are():
+    group = group_of(ecosystem("e", coordinator=role(none, tags={"gpu": "yes"})))
+    roles = {"e.coordinator": lambda inputs, message, node, _: {"node": node}}
+    mesh = Mesh(roles, members=[member("a"), member("b", gpu="yes")])
+    assert {(await answered(mesh, group, {}))["node"] for _ in range(10)} == {"b"}
+    mesh.members = [member("a")]
+    with pytest.raises(MeshTimeout, match="gpu=yes"):
+        await answered(mesh, group, {}, timeout_s=0.1)
+
+
+async def test_ecosystems_nest():
+    inner = ecosystem("any", coordinator=none, helper=none)
+    group = group_of(ecosystem("e", coordinator=none, processor=inner, cache=none))
+
+    async def ask_helper(inputs, message, node, roles):
+        return {"a": (await roles.ask("helper", q=inputs["q"]))["a"] * 2}
+
+    mesh = Mesh(
+        {
+            "e.coordinator": coordinate,
+            "e.cache": lambda *_: {},
+            "e.processor.coordinator": ask_helper,
+            "e.processor.helper": upper,
+        }
+    )
+    assert (await answered(mesh, group, {"q": "x"}))["said"] == "XX"
+
+
+async def test_each_role_has_its_own_state_and_all_have_the_variables():
+    async def tell(inputs, message, node, roles):
+        return {"own": json.loads(message.state), "other": await roles.ask("processor")}
+
+    mesh = Mesh({"e.coordinator": tell, "e.processor": lambda inputs, message, *_: {"own": json.loads(message.state)}})
+    state = {"processor": {"demos": [1]}, "variables": {"warmth": 0.3}}
+    assert await answered(mesh, PLAIN, {}, state=json.dumps(state).encode()) == {
+        "own": {"variables": {"warmth": 0.3}},
+        "other": {"own": {"demos": [1], "variables": {"warmth": 0.3}}},
+    }
+    with pytest.raises(InvalidInput, match="demos, which is no role; there is: coordinator, processor, cache"):
+        await answered(mesh, PLAIN, {}, state=b'{"demos": {}}')
+
+
+async def test_a_row_tells_the_roles_as_steps_and_what_their_models_cost():
+    mesh = Mesh({"e.coordinator": coordinate, "e.processor": upper, "e.cache": lambda *_: {}})
+    reply = await mesh.calls.answer(PLAIN, RunTask("e", pack({"q": "x"}), accounted=True), "caller")
+    assert [(step.name, step.outputs) for step in reply.account.steps] == [
+        ("e.coordinator", '{"found":{},"said":"X"}'),
+        ("e.cache", "{}"),
+        ("e.processor", '{"a":"X"}'),
+    ]
+    assert [(use.model, use.answered, use.prompt_tokens) for use in reply.account.uses] == [("gpt-4o", 3, 3000)]
+
+
+async def test_a_monitor_is_told_of_each_call_once_it_is_over_and_nobody_waits_for_it():
+    group, go, told = group_of(ecosystem("e", coordinator=none, monitor=none)), asyncio.Event(), asyncio.Queue()
+
+    async def watch(inputs, *_):
+        await go.wait()
+        told.put_nowait(inputs)
+        return {}
+
+    def sometimes(inputs, *_):
+        if inputs["q"] == "bad":
+            raise ValueError("no")
+        return {"a": 1}
+
+    mesh = Mesh({"e.coordinator": sometimes, "e.monitor": watch})
+    await answered(mesh, group, {"q": "good"})
+    await answered(mesh, group, {"q": "bad"})
+    assert told.empty()
+    go.set()
+    seen = [await told.get(), await told.get()]
+    assert [(one["inputs"]["q"], one["outputs"], one["error"]) for one in seen] == [
+        ("good", {"a": 1}, ""),
+        ("bad", None, "ValueError: no"),
+    ]
+    assert seen[0]["usd"] == pytest.approx(0.0035)  # gpt-4o: 2.50 and 10 USD for a million tokens
+    assert [one["role"] for one in seen[0]["roles"]] == ["e.coordinator"]
+    await mesh.calls.close()
+
+
+async def test_a_monitor_is_told_which_role_a_call_did_not_wait_for_any_longer():
+    group, told = group_of(ecosystem("e", coordinator=none, processor=none, monitor=none)), asyncio.Queue()
+
+    async def hang(*_):
+        await asyncio.Event().wait()
+
+    async def lose_patience(inputs, message, node, roles):
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(roles.ask("processor"), 0.05)
+        return {}
+
+    roles = {"e.coordinator": lose_patience, "e.processor": hang}
+    mesh = Mesh({**roles, "e.monitor": lambda inputs, *_: told.put_nowait(inputs) or {}})
+    await answered(mesh, group, {})
+    processor = (await told.get())["roles"][1]
+    assert (processor["role"], processor["error"]) == ("e.processor", "the call was over before it was done")
+    assert processor["seconds"] > 0.04
+    await mesh.calls.close()
+
+
+async def test_a_role_that_does_not_exist_and_a_call_that_is_over_are_refused():
+    parts = []
+
+    async def ask_nobody(inputs, message, node, roles):
+        parts.append(message.part)
+        with pytest.raises(UnknownMethod, match="no role 'nobody'; its roles: coordinator, processor, cache"):
+            await roles.ask("nobody")
+        return {}
+
+    mesh = Mesh({"e.coordinator": ask_nobody})
+    await answered(mesh, PLAIN, {})
+    with pytest.raises(Closed):
+        await mesh.calls.ask(AskRole(parts[0], "cache", pack({}), 0), Caller("", 0.0))
+
+
+async def test_roles_that_ask_each_other_without_end_are_ended():
+    async def again(inputs, message, node, roles):
+        return await roles.ask("coordinator", n=inputs["n"] + 1)
+
+    mesh = Mesh({"e.coordinator": again})
+    with pytest.raises(InvalidInput, match="asked 1000 times"):
+        await answered(mesh, PLAIN, {"n": 0})
+
+
+async def test_a_call_that_is_cancelled_leaves_nothing_under_way():
+    begun, ended = asyncio.Event(), asyncio.Event()
+
+    async def hang(*_):
+        begun.set()
+        try:
+            await asyncio.Event().wait()
+        finally:
+            ended.set()
+
+    mesh = Mesh({"e.coordinator": coordinate, "e.processor": hang, "e.cache": lambda *_: {}})
+    call = asyncio.ensure_future(answered(mesh, PLAIN, {"q": "x"}))
+    await begun.wait()
+    call.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await call
+    await ended.wait()
+    assert asyncio.all_tasks() == {asyncio.current_task()}

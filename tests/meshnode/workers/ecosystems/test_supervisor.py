@@ -1,0 +1,177 @@
+"""The supervisor's rules, one test for each of Erlang's sentences, and random lives of random trees."""
+
+from __future__ import annotations
+
+import math
+import os
+import random
+from collections import deque
+
+import pytest
+
+from meshnode.programs.roles import Group, Role, leaves
+from meshnode.workers.ecosystems.supervisor import (
+    FIRST_REST_S,
+    LONGEST_REST_S,
+    Again,
+    Ended,
+    Start,
+    Started,
+    Stop,
+    Supervisor,
+)
+
+
+def group(*names, spared=(), **settings):
+    roles = tuple(Role(name=name, program=name, needed=name not in spared) for name in names)
+    return Group(name="e", roles=roles, **settings)
+
+
+def running(tree):
+    """A supervisor all of whose roles are up at 0."""
+    supervisor = Supervisor(tree)
+    waiting = deque(supervisor.step(0.0, None))
+    while waiting:
+        waiting += supervisor.step(0.0, Started(waiting.popleft().role))
+    return supervisor
+
+
+def starts(*names):
+    return [Start(f"e.{name}") for name in names]
+
+
+def test_one_for_one_starts_again_only_what_ended():
+    supervisor = running(group("a", "b", "c"))
+    assert supervisor.step(1.0, Ended("e.b", "killed")) == starts("b")
+
+
+def test_rest_for_one_ends_those_declared_after_it_in_reverse_and_starts_them_in_order():
+    supervisor = running(group("a", "b", "c", "d", strategy="rest_for_one"))
+    assert supervisor.step(1.0, Ended("e.b", "killed")) == [Stop("e.d")]
+    assert supervisor.step(1.1, Ended("e.d", "asked to")) == [Stop("e.c")]
+    assert supervisor.step(1.2, Ended("e.c", "asked to")) == starts("b")
+    assert supervisor.step(1.3, Started("e.b")) == starts("c")
+    assert supervisor.step(1.4, Started("e.c")) == starts("d")
+
+
+def test_one_for_all_ends_all_others_first():
+    supervisor = running(group("a", "b", "c", strategy="one_for_all"))
+    assert supervisor.step(1.0, Ended("e.b", "killed")) == [Stop("e.c")]
+    assert supervisor.step(1.1, Ended("e.c", "asked to")) == [Stop("e.a")]
+    assert supervisor.step(1.2, Ended("e.a", "asked to")) == starts("a")
+
+
+def test_with_an_order_a_role_waits_until_those_before_it_are_up():
+    supervisor = Supervisor(group("a", "b", strategy="rest_for_one"))
+    assert supervisor.step(0.0, None) == starts("a")
+    assert supervisor.step(0.1, Started("e.a")) == starts("b")
+    assert Supervisor(group("a", "b")).step(0.0, None) == starts("a", "b")  # none depends on another
+
+
+def test_more_restarts_than_allowed_within_the_time_end_the_whole_ecosystem_which_rests():
+    supervisor = running(group("a", "b", restarts=2, within_s=10.0))
+    for now in (1.0, 2.0):
+        supervisor.step(now, Ended("e.a", "killed"))
+        supervisor.step(supervisor.due if supervisor.due < math.inf else now, None)
+        supervisor.step(now + 0.5, Started("e.a"))
+    assert supervisor.step(3.0, Ended("e.a", "killed")) == [Stop("e.b")]
+    assert supervisor.step(3.1, Ended("e.b", "asked to")) == []
+    assert supervisor.standing("e.b").state == "resting"
+    assert "3 times within 10 s" in supervisor.standing("e.b").trouble
+    assert supervisor.due == 3.1 + FIRST_REST_S
+    assert supervisor.step(supervisor.due, None) == starts("a", "b")
+
+
+def test_restarts_that_lie_further_apart_are_allowed_for_ever():
+    supervisor = running(group("a", "b", restarts=2, within_s=10.0))
+    for now in range(0, 1000, 5):
+        assert supervisor.step(float(now), Ended("e.a", "killed")) in ([], starts("a"))
+        supervisor.step(now + 1.0, None)
+        assert supervisor.step(now + 2.0, Started("e.a")) == []
+
+
+def test_a_role_that_is_not_needed_rests_alone():
+    supervisor = running(group("a", "cache", "c", spared=["cache"], restarts=1, strategy="one_for_all"))
+    supervisor.step(1.0, Ended("e.cache", "killed"))
+    assert supervisor.step(1.1, Ended("e.cache", "did not come up")) == []
+    assert supervisor.standing("e.cache").state == "resting"
+    assert [supervisor.standing(f"e.{name}").state for name in "ac"] == ["up", "up"]
+    assert supervisor.step(1.1 + FIRST_REST_S, None) == starts("cache")
+
+
+def test_an_ecosystem_that_gives_up_is_a_role_that_ended_to_its_parent():
+    inner = Group(name="e.b", restarts=0, roles=(Role(name="x", program="x"), Role(name="y", program="y")))
+    roles = Role(name="a", program="a"), Role(name="b", group=inner), Role(name="c", program="c")
+    supervisor = running(Group(name="e", roles=roles, strategy="rest_for_one"))
+    assert supervisor.step(1.0, Ended("e.b.x", "killed")) == [Stop("e.b.y")]
+    assert supervisor.step(1.1, Ended("e.b.y", "asked to")) == [Stop("e.c")]
+    assert supervisor.step(1.2, Ended("e.c", "asked to")) == [Start("e.b.x"), Start("e.b.y")]
+    assert supervisor.standing("e.a").state == "up"
+
+
+def test_a_person_has_a_resting_ecosystem_tried_again_and_a_running_role_replaced():
+    supervisor = running(group("a", "b", restarts=0))
+    supervisor.step(1.0, Ended("e.a", "killed"))
+    supervisor.step(1.0, Ended("e.b", "asked to"))
+    assert supervisor.standing("e.a").state == "resting"
+    assert supervisor.step(1.5, Again("e")) == starts("a", "b")
+    supervisor.step(1.6, Started("e.a"))
+    assert supervisor.step(1.7, Again("e.a")) == [Stop("e.a")]
+    assert supervisor.step(1.8, Ended("e.a", "asked to")) == starts("a")  # and nothing is counted against it
+
+
+def random_group(rng, name="e", depth=0):
+    roles = []
+    for number in range(rng.randint(1, 4)):
+        path, needed = f"{name}.r{number}", rng.random() < 0.7
+        inner = random_group(rng, path, depth + 1) if depth < 2 and rng.random() < 0.25 else None
+        roles.append(Role(name=f"r{number}", program="p", needed=needed, group=inner))
+    strategy = rng.choice(["one_for_one", "rest_for_one", "one_for_all"])
+    return Group(name=name, roles=tuple(roles), strategy=strategy, restarts=rng.randint(0, 3), within_s=20.0)
+
+
+@pytest.mark.parametrize("seed", range(int(os.environ.get("SEEDS", "60"))))
+def test_whatever_ends_when_each_role_has_one_process_at_most_and_all_are_up_at_last(seed):
+    rng = random.Random(seed)
+    tree = random_group(rng)
+    supervisor = Supervisor(tree)
+    alive = {}  # role: whether it is up, of those that have a process
+    under_way = []  # (when, event) of what was asked for
+    now, calm_from = 0.0, 120.0
+
+    def perform(effects):
+        for effect in effects:
+            if isinstance(effect, Start):
+                assert effect.role not in alive, "a second process"
+                alive[effect.role] = False
+                fails = now < calm_from and rng.random() < 0.2
+                event = Ended(effect.role, "did not come up") if fails else Started(effect.role)
+            else:
+                assert effect.role in alive, "nothing to end"
+                event = Ended(effect.role, "asked to")
+            under_way.append((now + rng.uniform(0.0, 1.0), event))
+
+    perform(supervisor.step(now, None))
+    while now < calm_from + 2 * LONGEST_REST_S:
+        next_end = now + rng.expovariate(0.5) if now < calm_from else math.inf
+        due = min([supervisor.due, next_end, *(when for when, _ in under_way)])
+        if due == math.inf:
+            break
+        now = max(now, due)
+        arrived = [one for one in under_way if one[0] <= now]
+        if arrived:
+            under_way.remove(arrived[0])
+            event = arrived[0][1]
+            if event.role not in alive:
+                continue  # it died before that was noticed
+        elif due == next_end and alive:
+            event = Ended(rng.choice(sorted(alive)), "killed")
+            under_way[:] = [one for one in under_way if one[1].role != event.role]
+        else:
+            event = None
+        if isinstance(event, Started):
+            alive[event.role] = True
+        elif isinstance(event, Ended):
+            del alive[event.role]
+        perform(supervisor.step(now, event))
+    assert alive == dict.fromkeys((path for path, _ in leaves(tree)), True)

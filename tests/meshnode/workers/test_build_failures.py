@@ -1,0 +1,31 @@
+"""A host on which a program can't be built says so, until it can."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from meshnode.errors import AppError
+from meshnode.programs.app import App
+from meshnode.workers.pool import ThreadPool
+from tests.meshnode.workers.conftest import answer, task
+
+
+async def test_a_program_that_can_not_be_built_is_told_until_it_can(tmp_path: Path) -> None:
+    app, key = App(), tmp_path / "key"
+
+    @app.program("keyed")
+    def keyed() -> Any:
+        key.read_text()
+        return lambda inputs, session=None: {"answer": 1}
+
+    async with ThreadPool(app) as pool:
+        assert pool.statistics()["unbuilt"] == {}
+        with pytest.raises(AppError):
+            await pool.run(task("keyed"))
+        assert "its builder raised FileNotFoundError" in pool.statistics()["unbuilt"]["keyed"]
+        key.touch()
+        assert answer(await pool.run(task("keyed"))) == 1
+        assert pool.statistics()["unbuilt"] == {}
