@@ -56,7 +56,18 @@ DSPY = "tests/meshnode/integrations/dspy/"
 GATEWAY = "tests/meshnode/server/gateway/"
 #: Where files take long though their tests are few. They are begun first, so that nobody is left alone with one at the
 #: end; the rest follows by the number of tests, as xdist would have it for all.
-LONG = (DSPY, GATEWAY, "tests/netns/", "tests/e2e/", "tests/examples/", "tests/meshnode/cli/", "tests/simulation/")
+LONG = (
+    DSPY,
+    GATEWAY,
+    "tests/meshnode/optimisation/demos/",
+    "tests/compatibility/",
+    "tests/netns/",
+    "tests/e2e/",
+    "tests/examples/",
+    "tests/meshnode/cli/",
+    "tests/meshnode/workers/",
+    "tests/simulation/",
+)
 
 
 def unit_of(nodeid: str) -> str:
