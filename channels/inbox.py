@@ -319,6 +319,10 @@ class Inbox:
         if sum(map(len, pieces)) <= JOIN_HERE:
             self.dispatch(peer, [with_body(whole.message, b"".join(pieces))])
             return
+        joining = self._loop.run_in_executor(None, b"".join, pieces)
+        if type(whole.message) is Response and whole.message.success:
+            self._asked.resolve_later(peer, whole.message.id, joining)
+            return
         epoch = peer.epoch
         request = (peer.id, whole.message.id) if type(whole.message) is Request else None
         if request is not None:
@@ -334,7 +338,7 @@ class Inbox:
             else:
                 self._drops.count("incomplete")
 
-        self._loop.run_in_executor(None, b"".join, pieces).add_done_callback(joined)
+        joining.add_done_callback(joined)
 
     def _on_window(self, peer: Peer, window: Window) -> None:
         peer.window = max(1, min(window.in_flight, self._window))

@@ -36,6 +36,26 @@ class Asked:
             result = Fault("malformed", "the peer sent a failure without a fault")
         return self.error(result)
 
+    def resolve_later(self, peer: Peer, call_id: int, body: asyncio.Future[bytes]) -> None:
+        """Complete a call whose response has arrived and is being reassembled; losing the peer can't fail it now."""
+        call = self.calls.get(call_id)
+        if call is None or call[1] is not peer:
+            self._drops.count("late")
+            return
+        del self.calls[call_id]
+        peer.in_flight -= 1
+        future = call[0]
+
+        def resolve(_: object) -> None:
+            if future.done():
+                return
+            if body.cancelled() or body.exception():
+                future.set_exception(self.error(Fault("overloaded", "could not reassemble a large response; retry")))
+            else:
+                future.set_result(body.result())
+
+        body.add_done_callback(resolve)
+
     def fail(self, peer: Peer, call_id: int, fault: Fault | None) -> None:
         """End a call or stream with a fault; without one it was cancelled."""
         call = self.calls.get(call_id)

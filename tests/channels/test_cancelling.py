@@ -71,3 +71,13 @@ async def test_a_call_cancelled_while_its_body_is_put_together_is_never_handled(
     held.release()
     await kept
     assert handled == [4 * MIB]
+
+
+async def test_a_fully_received_response_survives_its_sender_leaving_during_reassembly(memory: Mesh) -> None:
+    a, _ = await memory.open("a"), await memory.open("b", lambda _: bytes(3 * MIB))
+    asyncio.get_running_loop().set_default_executor(held := Held())
+    call = asyncio.ensure_future(a["inference"].request("b", "fetch", b""))
+    await until(lambda: held.work)
+    a.drop_peer("b")
+    held.release()
+    assert await call == bytes(3 * MIB)
