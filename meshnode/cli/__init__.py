@@ -95,16 +95,16 @@ def _run(told: object = None) -> int:
 
 def _meant(error: click.UsageError) -> str:
     """The command that is nearest to one that there is not."""
-    from difflib import get_close_matches
-
     import click
+
+    from meshnode.core.text.suggestions import did_you_mean
 
     group = error.ctx.command if error.ctx is not None else None
     if error.ctx is None or not isinstance(group, click.Group) or "No such command" not in error.message:
         return ""
     typed = error.message.split("'")[1]
-    near = get_close_matches(typed, group.list_commands(error.ctx), 1)
-    return f"; did you mean {near[0]!r}?" if near else ""
+    hint = did_you_mean(typed, group.list_commands(error.ctx))
+    return f"; {hint}" if hint else ""
 
 
 def _fail(message: str, code: int) -> NoReturn:

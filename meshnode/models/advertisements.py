@@ -14,6 +14,7 @@ from typing import Any, ClassVar, Literal, TypeAlias
 import msgspec
 
 from channels.transport import ChannelName
+from meshnode.core.text.suggestions import did_you_mean
 from meshnode.errors import UnknownMethod
 from meshnode.mesh import Request
 
@@ -73,10 +74,8 @@ def no_such_model(model: str, offered: Iterable[str]) -> UnknownMethod:
     names = sorted(offered)
     if not names:
         return UnknownMethod(f"no node offers a model {model!r}, nor any other; start one with --model NAME=URL")
-    import difflib
 
-    near = difflib.get_close_matches(model, names, n=1)
-    hint = f"did you mean {near[0]!r}? " if near else ""
+    hint = did_you_mean(model, names, end=" ")
     more = f", and {len(names) - NAMED} more: `meshnode models` lists them" if len(names) > NAMED else ""
     return UnknownMethod(f"no node offers a model {model!r}; {hint}there is: {', '.join(names[:NAMED])}{more}")
 

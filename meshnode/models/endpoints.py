@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable
 
+from meshnode.core.backoff import backoff_delay
 from meshnode.core.config.models import ModelSettings
 from meshnode.core.text.redaction import register_secret, url_secrets
 from meshnode.errors import ConfigError
@@ -154,7 +155,7 @@ class Endpoint:
         pause_s = TRY_S
         while self._breaker.is_open:
             await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, TRY_MAX_S)
+            pause_s = backoff_delay(pause_s, TRY_MAX_S)
             if await provider.is_there():
                 self._breaker.seems_well()
                 self.figures.changed()

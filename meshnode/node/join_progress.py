@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING
 
 import structlog
 
+from meshnode.core.backoff import backoff_delay
+
 if TYPE_CHECKING:  # a node keeps nothing of what read its settings
     from meshnode.core.config.node import Config
 
@@ -30,4 +32,4 @@ async def tell_while_joining(
     while True:
         await asyncio.sleep(pause_s)
         tell(", ".join(config.seeds), max(0, round(deadline - loop.time())))
-        pause_s = min(pause_s * 2, 10.0)
+        pause_s = backoff_delay(pause_s, 10.0)

@@ -13,6 +13,7 @@ import structlog
 from msgspec.structs import replace
 
 from meshnode.core.text.redaction import hide_in_text
+from meshnode.core.text.suggestions import did_you_mean
 from meshnode.core.tracing import Spans, await_within, within
 from meshnode.errors import Closed, InvalidInput, MeshError, UnknownMethod, Unreachable
 from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
@@ -249,11 +250,9 @@ class Work:
     def _unknown(self, program: str, programs: frozenset[str]) -> UnknownMethod:
         if self._app is None and self._config.role == "client":
             return UnknownMethod("this client has no app to run it; connect(…, app=app), or start a node with --app")
-        from difflib import get_close_matches  # rarely needed
 
         known = ", ".join(sorted(programs)) if self._app else "none, it was started without --app"
-        near = get_close_matches(program, programs, n=1)
-        hint = f"did you mean {near[0]!r}? " if near else ""
+        hint = did_you_mean(program, programs, end=" ")
         whose = "this app" if self._config.role == "client" else "this node"
         return UnknownMethod(f"{whose} has no program {program!r}; {hint}its programs: {known}")
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from difflib import get_close_matches
 from typing import Any, TypeAlias
 
 import msgspec
 
 from meshnode.core.text.parse_values import json_or_text, typed_list
+from meshnode.core.text.suggestions import did_you_mean
 from meshnode.errors import InvalidInput
 from meshnode.state.variable_declarations import declared_as
 
@@ -143,9 +143,9 @@ def domains(
         if name in known:
             found[name] = _checked(name, domain, known[name])
             continue
-        near = get_close_matches(name, known, n=1, cutoff=0.7)
+        near = did_you_mean(name, known, cutoff=0.7)
         if domain is None or near:
-            hint = f"did you mean {near[0]!r}?" if near else f"there is: {', '.join(sorted(known)) or 'none'}"
+            hint = near or f"there is: {', '.join(sorted(known)) or 'none'}"
             raise InvalidInput(f"there is no variable {name!r}; {hint}")
         if isinstance(domain, str):  # read by the program from its session only: nobody says of what kind it is
             domain = [json_or_text(part.strip()) for part in domain.split(",")]

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import ctypes
 import threading
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from contextvars import copy_context
 from typing import TypeVar
 
+from meshnode.core.runtime.thread_interrupt import raise_in_thread
 from meshnode.programs.app import App
 from meshnode.programs.tasks.timeouts import UNDECLARED, ran_late
 
@@ -40,8 +40,7 @@ def run_in_time(app: App | None, program: str, run: Callable[[], T]) -> T:
         return outcome.result(declared.timeout_s)
     except BaseException as error:
         if not outcome.done():  # late, or Ctrl-C
-            # It sees this at its next byte code; one that waits inside of C code only when that returns.
-            ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread.ident or 0), ctypes.py_object(_Late))
+            raise_in_thread(thread, _Late)
             if isinstance(error, TimeoutError):
                 raise ran_late(program, declared.timeout_s, declared) from None
         raise

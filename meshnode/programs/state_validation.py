@@ -6,11 +6,11 @@ A state that is misspelt, or wrapped in something, would run the program as it w
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from difflib import get_close_matches
 from typing import Any
 
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.text.json_text import from_json
+from meshnode.core.text.suggestions import closest_match
 from meshnode.errors import AppError, InvalidInput
 from meshnode.state.variable_declarations import Variable, declared_as
 
@@ -28,8 +28,8 @@ def variables_of(state: Mapping[str, Any], declared: Mapping[str, Variable[Any]]
     if not isinstance(variables, Mapping):
         raise AppError(f"its state's variables are a {type(variables).__name__}, not an object")
     for name in variables:
-        if name not in declared and (near := get_close_matches(str(name), declared, n=1, cutoff=0.7)):
-            raise AppError(f"its state sets {name!r}, which is no variable; did you mean {near[0]!r}?")
+        if name not in declared and (near := closest_match(str(name), declared, cutoff=0.7)):
+            raise AppError(f"its state sets {name!r}, which is no variable; did you mean {near!r}?")
     return {name: declared[name].check(value) if name in declared else value for name, value in variables.items()}
 
 
@@ -63,7 +63,7 @@ def check_keys(state: Mapping[str, Any], declared: Mapping[str, Variable[Any]]) 
             continue
         if key in declared:
             raise AppError(f"its state has {key!r} at the top; it belongs under 'variables'")
-        near = get_close_matches(key.strip().lower(), _OURS, n=1, cutoff=0.85)
+        near = closest_match(key.strip().lower(), _OURS, cutoff=0.85)
         # A program may well have a key "instruction" of its own; what is like "variables" is nobody else's.
-        if near and (near[0] == "variables" or key.strip().lower() == near[0]):
-            raise AppError(f"its state has {key!r}; did you mean {near[0]!r}?")
+        if near and (near == "variables" or key.strip().lower() == near):
+            raise AppError(f"its state has {key!r}; did you mean {near!r}?")

@@ -23,6 +23,7 @@ from typing import Protocol
 
 import structlog
 
+from meshnode.core.backoff import backoff_delay
 from meshnode.errors import AppError, MeshError
 from meshnode.workers.hosts import Host, Worker
 from meshnode.workers.jobs import Limits
@@ -399,7 +400,7 @@ class Staff:
             return
         place.failures += 1
         if place.failures < (tries or CRASH_LOOP) or any(one.serving for one in self._standing_at(place)):
-            self._relaunch(place, delay_s=min(BACKOFF_MAX_S, BACKOFF_S * 2 ** min(place.failures - 1, 10)))
+            self._relaunch(place, delay_s=backoff_delay(BACKOFF_S, BACKOFF_MAX_S, doublings=place.failures - 1))
             return
         again_s = max(BACKOFF_MAX_S, took_s / LOADING_SHARE)
         if not place.gave_up:

@@ -11,6 +11,8 @@ import threading
 from collections.abc import Callable
 from queue import SimpleQueue
 
+from meshnode.core.runtime.thread_interrupt import raise_in_thread
+
 
 class Interrupted(BaseException):
     """Raised in user code that ran out of its time; not an Exception, so that `except Exception` lets it pass."""
@@ -60,7 +62,7 @@ class Threads:
         with self._lock:
             if job.thread is not None:
                 job.interrupted = True
-                _raise_in(job.thread, Interrupted)
+                raise_in_thread(job.thread, Interrupted)
 
     def close(self) -> None:
         """Let the threads end after what they run."""
@@ -90,7 +92,7 @@ class Threads:
     def _end(self, job: Job, thread: _Thread) -> None:
         with self._lock:
             if job.interrupted:
-                _raise_in(thread, None)  # takes back what has not been delivered: from here on none can come
+                raise_in_thread(thread, None)  # takes back what has not been delivered: from here on none can come
             job.thread = None
             self._pending -= 1
         job.ended()
@@ -103,12 +105,3 @@ class _Thread(threading.Thread):
 
     def run(self) -> None:
         self._threads.serve(self)
-
-
-def _raise_in(thread: threading.Thread, kind: type[BaseException] | None) -> None:
-    import ctypes  # only when it comes to that
-
-    assert thread.ident is not None
-    ctypes.pythonapi.PyThreadState_SetAsyncExc(
-        ctypes.c_ulong(thread.ident), ctypes.py_object(kind) if kind is not None else None
-    )

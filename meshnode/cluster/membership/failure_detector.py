@@ -39,6 +39,7 @@ from meshnode.cluster.membership.messages import (
 from meshnode.cluster.membership.settings import Settings
 from meshnode.cluster.membership.suspicion import doubts_before_all_are_told
 from meshnode.cluster.membership.timers import Timer, Timers
+from meshnode.core.backoff import backoff_delay
 
 ROOM = DATAGRAM_BYTES - SEAL_BYTES - HEAD_BYTES
 _RELAYS_MAX = 512  # pings on behalf of others under way; beyond that requests are not answered
@@ -140,7 +141,7 @@ class Prober:
             return
         target = self._rng.choice(due)
         _, backoff = self._retries.get(target.record.node_id, (0, 0))
-        backoff = min(self._settings.retry_max_ticks, max(self._settings.retry_interval_ticks, 2 * backoff))
+        backoff = backoff_delay(backoff, self._settings.retry_max_ticks, minimum=self._settings.retry_interval_ticks)
         self._retries[target.record.node_id] = (now + backoff, backoff)
         sequence = self._ping(target)
         self._retried[sequence] = target

@@ -38,6 +38,7 @@ from meshnode.cluster.membership.swim import Swim
 from meshnode.cluster.membership.udp_transport import Carrier, SocketAddress, address_of
 from meshnode.cluster.membership.zmtp_greeting import mechanism_at
 from meshnode.core.addresses import split_address
+from meshnode.core.backoff import backoff_delay
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.errors import ConfigError, JoinError, MeshError, Unreachable
 
@@ -101,7 +102,7 @@ class Joining(msgspec.Struct):
                 told = "; ".join(f"{seed}: {reasons[seed]}" for seed in seeds)
                 raise JoinError(f"no seed let us in ({told}){self._missing(reasons)}")
             await asyncio.sleep(backoff)
-            backoff = min(2 * backoff, _BACKOFF_MAX_S)
+            backoff = backoff_delay(backoff, _BACKOFF_MAX_S)
 
     def _is_ours(self, seeds: Sequence[str], reasons: dict[str, Exception], rounds: int) -> bool:
         """Whether the mesh is ours to found, by what the seeds said in the last round."""

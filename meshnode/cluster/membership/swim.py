@@ -91,6 +91,7 @@ from meshnode.cluster.membership.messages import (
 )
 from meshnode.cluster.membership.settings import Settings
 from meshnode.cluster.membership.timers import Timers
+from meshnode.core.backoff import backoff_delay
 from meshnode.mesh import Member
 
 _GOSSIP_ROOM = DATAGRAM_BYTES - SEAL_BYTES - 80  # a Gossip's own fields are short
@@ -445,7 +446,7 @@ class Swim:
         if not self._beliefs.leaving:
             for known in self._beliefs.table.sample(self._rng, 1):
                 self._out.append(SendReliable(known.record.node_id, self.offer()))
-        self._exchange_pause = min(2 * self._exchange_pause, self.settings.push_pull_interval_ticks)
+        self._exchange_pause = backoff_delay(self._exchange_pause, self.settings.push_pull_interval_ticks)
         jitter = self._rng.randint(0, self._exchange_pause // 4)
         self._timers.after(self._exchange_pause - jitter, self._exchange)
 

@@ -7,7 +7,6 @@ is refused with the nearest known name: a mistyped setting that is ignored is fo
 
 from __future__ import annotations
 
-import difflib
 import os
 import re
 from collections.abc import Iterable
@@ -17,6 +16,7 @@ from typing import Any
 
 from meshnode.core.config.models import anchored
 from meshnode.core.config.parsing import unquoted
+from meshnode.core.text.suggestions import closest_match
 from meshnode.core.text.text_files import path_of, read_text
 from meshnode.core.text.toml_files import read_toml
 from meshnode.errors import ConfigError
@@ -109,7 +109,8 @@ def _nearest(name: str, known: Iterable[str]) -> str:
     """The known name that was meant: by its flag, in another letter case, or misspelt."""
     by_flag = {flag.replace("-", "_"): setting for setting, flag in FLAGS.items() if setting in known}
     meant = {**by_flag, **{one.lower(): one for one in known}}
-    (found,) = difflib.get_close_matches(name.replace("-", "_").lower(), meant, n=1, cutoff=0.0)
+    found = closest_match(name.replace("-", "_").lower(), meant, cutoff=0.0)
+    assert found is not None  # any name passes a cutoff of 0
     return meant[found]
 
 

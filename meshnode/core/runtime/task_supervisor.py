@@ -7,6 +7,8 @@ from collections.abc import Awaitable, Callable
 
 import structlog
 
+from meshnode.core.backoff import backoff_delay
+
 log = structlog.get_logger("meshnode.supervision")
 
 
@@ -69,6 +71,6 @@ class Supervisor:
                 if crashes >= self._max_crashes:
                     self._gave_up(name, error)
                     return
-                await asyncio.sleep(min(self._backoff_s * 2 ** (crashes - 1), self._backoff_max_s))
+                await asyncio.sleep(backoff_delay(self._backoff_s, self._backoff_max_s, doublings=crashes - 1))
             else:
                 return

@@ -10,9 +10,9 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
-from difflib import get_close_matches
 from typing import Any, TypeAlias
 
+from meshnode.core.text.suggestions import closest_match
 from meshnode.errors import InvalidInput
 
 #: New name to column, or the same as text.
@@ -82,8 +82,8 @@ def _value(example: Mapping[str, Any], column: Column) -> Any:
 
 def _there(name: str, example: Mapping[str, Any]) -> str:
     by_case = {str(known).casefold(): str(known) for known in example}
-    if near := get_close_matches(name.casefold(), by_case, n=1, cutoff=0.7):
-        return f"did you mean {by_case[near[0]]!r}?"
+    if near := closest_match(name.casefold(), by_case, cutoff=0.7):
+        return f"did you mean {by_case[near]!r}?"
     return f"there is: {', '.join(map(str, example)) or 'none'}"
 
 

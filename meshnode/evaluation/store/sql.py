@@ -18,6 +18,7 @@ import sqlalchemy as sa
 from sqlalchemy.engine import Connection
 from sqlalchemy.exc import IntegrityError, SQLAlchemyError
 
+from meshnode.core.backoff import backoff_delay
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.store.runs import (
     MAX_INDEX,
@@ -318,7 +319,7 @@ class SqlRuns(Runs):
                     raise StorageError(f"{self._name}: {first_line(error)}") from None
             work = again or work
             time.sleep(pause_s)
-            pause_s = min(2 * pause_s, 1.0)
+            pause_s = backoff_delay(pause_s, 1.0)
 
 
 def _migrate(connection: Connection, migrations: Sequence[Sequence[sa.schema.ExecutableDDLElement]], name: str) -> None:

@@ -19,7 +19,6 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from concurrent.futures import Future
 from contextvars import copy_context
 from dataclasses import dataclass
-from difflib import get_close_matches
 from functools import partial
 from typing import Any, TypeVar
 
@@ -29,6 +28,7 @@ from dspy.utils import BaseCallback
 
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.task_context import SESSION_SETTING, session_here
+from meshnode.core.text.suggestions import did_you_mean
 from meshnode.errors import AppError, InvalidInput, MeshError, MeshTimeout, RemoteError
 from meshnode.evaluation.scheduler.messages import TaskError
 from meshnode.integrations.dspy import failures, lm_serialization, program_attributes, state
@@ -97,8 +97,7 @@ class Link:
             raise AppError("this client has no app, so it knows no program; connect(…, app=app)")
         builder = self._app.programs.get(name)
         if builder is None:
-            near = get_close_matches(name, self._app.programs, n=1)
-            hint = f"did you mean {near[0]!r}? " if near else ""
+            hint = did_you_mean(name, self._app.programs, end=" ")
             raise AppError(f"no program {name!r}; {hint}the app has: {', '.join(sorted(self._app.programs)) or 'none'}")
         made = builder()
         if not isinstance(made, dspy.Module):

@@ -10,6 +10,7 @@ from consensus.machines.ledger import NANO, Kind, Per, Rules
 from meshnode.core.config.limits import LEAST_TOKENS
 from meshnode.core.config.models import ModelSettings
 from meshnode.core.text.money import dollars
+from meshnode.core.text.suggestions import did_you_mean
 from meshnode.errors import InvalidInput
 from meshnode.models.limits.spend_database import SCOPES
 from meshnode.models.request_types import Call
@@ -63,10 +64,8 @@ def fields_of(given: Mapping[str, Any]) -> dict[str, Any]:
     found: dict[str, Any] = {}
     for name, value in given.items():
         if name not in _FIELDS:
-            import difflib
-
-            (near,) = difflib.get_close_matches(name, _FIELDS, n=1, cutoff=0.0)
-            raise InvalidInput(f"there is no field {name!r}; did you mean {near!r}?")
+            hint = did_you_mean(name, _FIELDS, cutoff=0.0)
+            raise InvalidInput(f"there is no field {name!r}; {hint}")
         if value is None:
             continue
         ours = _CONFIGURED.get(name, name)

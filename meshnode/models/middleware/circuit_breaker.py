@@ -11,6 +11,7 @@ import asyncio
 from collections.abc import Callable
 
 from channels.rng import chance
+from meshnode.core.backoff import backoff_delay
 from meshnode.errors import MeshError, Unreachable
 from meshnode.models.request_types import Answer, Backend, Call, Usage
 from meshnode.models.upstream_errors import is_busy, is_fault
@@ -58,7 +59,7 @@ class Breaker:
             wait_s = self._next_try - now
             raise Unreachable(f"{self.reason} ({self.failures} times in a row)", retry_after_s=wait_s)
         self._next_try = now + self._pause_now_s * chance.uniform(0.8, 1.2)
-        self._pause_now_s = min(self._pause_now_s * 2, self._pause_max_s)
+        self._pause_now_s = backoff_delay(self._pause_now_s, self._pause_max_s)
 
     def failed(self, reason: str) -> None:
         """It did not answer as it should."""

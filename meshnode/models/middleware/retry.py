@@ -16,6 +16,7 @@ from typing import Protocol, TypeVar
 import msgspec
 
 from channels.rng import chance
+from meshnode.core.backoff import backoff_delay
 from meshnode.errors import MeshError, NoLeader, Unreachable
 from meshnode.models.error_messages import tried
 from meshnode.models.request_types import Answer, Call
@@ -130,4 +131,4 @@ def _handed_on(outcome: Answer | MeshError, one: A) -> tuple[Answer, A]:
 
 
 def _pause_s(patience: Patience, rounds: int) -> float:
-    return min(patience.longest_pause_s, patience.first_pause_s * float(2**rounds)) * chance.uniform(0.5, 1.0)
+    return backoff_delay(patience.first_pause_s, patience.longest_pause_s, doublings=rounds) * chance.uniform(0.5, 1.0)

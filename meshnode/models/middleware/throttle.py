@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 
+from meshnode.core.backoff import backoff_delay
 from meshnode.errors import Overloaded
 from meshnode.models.error_messages import again, rest
 from meshnode.models.request_types import Answer, Backend, Call
@@ -110,7 +111,7 @@ class Throttle:
             if self._has_answered:
                 self._too_much, self._has_answered = used, False
             self.allowed = max(1.0, KEPT * used)
-            self._rest_s = min(max(FIRST_REST_S, 2 * self._rest_s), LONGEST_REST_S)
+            self._rest_s = backoff_delay(self._rest_s, LONGEST_REST_S, minimum=FIRST_REST_S)
             wait_s = max(wait_s, self._rest_s)
         if wait_s > 0:
             self.paused_until = max(self.paused_until, asyncio.get_running_loop().time() + wait_s)

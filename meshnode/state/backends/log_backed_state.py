@@ -31,6 +31,7 @@ from consensus.errors import ConsensusError
 from consensus.machines.composite import Change, Command, Machine, Result, encode_advance
 from consensus.machines.values import RefusedByRule, Value
 from consensus.machines.variables import Change as VariableChange
+from meshnode.core.backoff import backoff_delay
 from meshnode.core.runtime.task_supervisor import Supervisor
 from meshnode.core.state_freshness import Freshness
 from meshnode.core.tracing import Spans, within
@@ -261,7 +262,7 @@ class LogState:
         self.trouble = error if isinstance(error, MeshError) else NoLeader(f"{self.name}: {error}")
         if before is None:
             log.warning("variables can't be reached, trying on", error=str(self.trouble))
-        self._pause_s = min(max(PAUSE_S, self._pause_s * 2), PAUSE_MAX_S)
+        self._pause_s = backoff_delay(self._pause_s, PAUSE_MAX_S, minimum=PAUSE_S)
         self._not_before = monotonic() + self._pause_s * chance.uniform(0.5, 1.0)
         return error
 

@@ -20,6 +20,7 @@ import structlog
 from channels.rng import chance
 from consensus.machines import formats
 from consensus.machines.composite import Change, Machine
+from meshnode.core.backoff import backoff_delay
 from meshnode.errors import MeshError, Unreachable
 from meshnode.mesh import Mesh
 from meshnode.state.replication.change_feed import BEAT_S, OWN_PAUSE_S
@@ -192,7 +193,7 @@ class Following:
         """Ask nobody for a while, each time for longer."""
         self._asked_at = asyncio.get_running_loop().time()
         self._tries += 1
-        pause_s = min(AGAIN_S * 2 ** min(self._tries, 10), longest_s)
+        pause_s = backoff_delay(AGAIN_S, longest_s, doublings=self._tries)
         self._again_at = self._asked_at + chance.uniform(0.5, 1) * pause_s
 
     def _ask(self, source: str) -> None:

@@ -17,6 +17,7 @@ import structlog
 from consensus.machines import formats
 from consensus.machines.composite import Machine
 from consensus.raft.messages import COMMAND, Entry
+from meshnode.core.backoff import backoff_delay
 from meshnode.core.node_identity import verify
 from meshnode.core.state_freshness import Freshness
 from meshnode.errors import Closed, NoLeader
@@ -117,7 +118,7 @@ async def sync_when_led(
             with contextlib.suppress(NoLeader, Closed):
                 await sync(SYNC_TIMEOUT_S)
                 return
-            backoff_s = min(2 * backoff_s, SYNC_BACKOFF_MAX_S)
+            backoff_s = backoff_delay(backoff_s, SYNC_BACKOFF_MAX_S)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(backoff_s):
                 await leader_changed.wait()

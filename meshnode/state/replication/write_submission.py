@@ -22,6 +22,7 @@ import msgspec
 import structlog
 
 from consensus.raft import client_sessions as clients
+from meshnode.core.backoff import backoff_delay
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.tracing import opened_here
 from meshnode.errors import (
@@ -475,7 +476,7 @@ class Submission(Generic[C, T]):
             self._later()
 
     def _later(self) -> None:
-        self._pause_s = min(max(PAUSE_S, self._pause_s * 2), PAUSE_MAX_S)
+        self._pause_s = backoff_delay(self._pause_s, PAUSE_MAX_S, minimum=PAUSE_S)
         if self._retry is None and not self._is_closed:
             self._retry = asyncio.get_running_loop().call_later(self._pause_s, self._try_again)
 
@@ -528,7 +529,7 @@ class Submission(Generic[C, T]):
             if leader is not None and (self._client is not None or await self._opened(leader)):
                 return
             await asyncio.sleep(pause)
-            pause = min(pause * 2, PAUSE_MAX_S)
+            pause = backoff_delay(pause, PAUSE_MAX_S)
             await self._look()
 
     async def _opened(self, leader: str) -> bool:

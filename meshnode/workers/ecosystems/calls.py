@@ -31,6 +31,7 @@ import structlog
 from msgspec.structs import replace
 
 from meshnode.account import MAX_STEPS, Account, Step, step_of
+from meshnode.core.backoff import backoff_delay
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.text.json_text import to_json
 from meshnode.core.tracing import Spans, within
@@ -253,7 +254,7 @@ class Calls:
                     raise MeshTimeout(f"{message.role} was not to be had in time; the last reason: {reason}")
                 await asyncio.sleep(wait_s)
                 tried.clear()
-                lacking, pause_s, said_s = True, min(LONGEST_PAUSE_S, 2 * pause_s), math.inf
+                lacking, pause_s, said_s = True, backoff_delay(pause_s, LONGEST_PAUSE_S), math.inf
                 continue
             tried.add(node)
             places.began(node)

@@ -36,6 +36,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Literal, TypeAlias
 
+from meshnode.core.backoff import backoff_delay
 from meshnode.programs.roles import Group, Role
 
 FIRST_PAUSE_S = 0.1
@@ -335,4 +336,4 @@ def _above(child: _Leaf | _Branch) -> Iterator[_Branch]:
 
 def _doubled(first_s: float, times: int, longest_s: float) -> float:
     """Nothing below no doubling at all."""
-    return 0.0 if times < 0 else min(longest_s, first_s * 2.0 ** min(times, 30))
+    return 0.0 if times < 0 else backoff_delay(first_s, longest_s, doublings=times)

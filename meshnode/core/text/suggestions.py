@@ -1,0 +1,17 @@
+"""Suggests the intended name for a misspelled one, for "did you mean" hints in error messages."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from difflib import get_close_matches
+
+
+def closest_match(name: str, known: Iterable[str], *, cutoff: float = 0.6) -> str | None:
+    """Return the known name most similar to `name`, or None if none reaches the similarity `cutoff` (0 to 1)."""
+    return next(iter(get_close_matches(name, list(known), n=1, cutoff=cutoff)), None)
+
+
+def did_you_mean(name: str, known: Iterable[str], *, cutoff: float = 0.6, end: str = "") -> str:
+    """Return "did you mean 'x'?" followed by `end`, or an empty string if no known name is similar enough."""
+    match = closest_match(name, known, cutoff=cutoff)
+    return "" if match is None else f"did you mean {match!r}?{end}"
