@@ -13,6 +13,8 @@ from typing import Any, Literal, TypeAlias, get_args
 
 import msgspec
 
+from meshnode.core.config.validation import parse_section
+from meshnode.core.text.suggestions import did_you_mean
 from meshnode.errors import ConfigError
 
 Kind: TypeAlias = Literal["workers", "models", "cache", "limits"]
@@ -35,27 +37,17 @@ def kind_of(name: str) -> Kind:
     for kind in KINDS:
         if kind == name:
             return kind
-    import difflib
 
-    near = difflib.get_close_matches(name, KINDS, n=1, cutoff=0.0)[0]
-    raise ConfigError(f"there is no controller {name!r}; did you mean {near!r}? There are {', '.join(KINDS)}")
+    hint = did_you_mean(name, KINDS, cutoff=0.0)
+    raise ConfigError(f"there is no controller {name!r}; {hint} There are {', '.join(KINDS)}")
 
 
 def checked(kind: Kind, values: Any) -> Settings:
     """One section as settings. Raises ConfigError that names the section, the setting and the rule."""
     if not isinstance(values, Mapping):
         raise ConfigError(f'controllers.{kind}: this is a section; write [controllers.{kind}], below it mode = "act"')
-    for name in values:
-        if name not in Settings.__struct_fields__:
-            import difflib
-
-            near = difflib.get_close_matches(str(name), Settings.__struct_fields__, n=1, cutoff=0.0)[0]
-            raise ConfigError(f"controllers.{kind}: there is no setting {name!r}; did you mean {near!r}?")
     given = {**values, **{name: _number(kind, name, values[name]) for name in ("min", "max") if name in values}}
-    try:
-        settings = msgspec.convert(given, Settings)
-    except msgspec.ValidationError:
-        raise ConfigError(f"controllers.{kind}.mode: off, advise or act, got {given.get('mode')!r}") from None
+    settings = parse_section(f"controllers.{kind}", given, Settings)
     least, most = settings.min, settings.max
     if kind == "models" and (least, most) != (None, None):
         raise ConfigError("controllers.models has no min and max: it chooses among the names that a model lists")

@@ -14,7 +14,7 @@ from typing import Any, Literal
 import msgspec
 
 from consensus.machines.ledger import LARGEST, NANO, Rules
-from meshnode.core.config.validation import misfit
+from meshnode.core.config.validation import parse_section
 from meshnode.errors import ConfigError
 
 LEAST_TOKENS = 50  # a short question and a word or two
@@ -48,19 +48,10 @@ def read_limits(sections: Any) -> dict[str, Rules]:
 def _rules(where: str, values: Any) -> Rules:
     if not isinstance(values, Mapping) or not values:
         raise ConfigError(f"{where}: this is a section; write below it what is allowed: requests_per_minute = 60")
-    known = _Section.__struct_fields__
+    given = parse_section(where, values, _Section)
     for field, value in values.items():
-        if field not in known:
-            import difflib
-
-            (near,) = difflib.get_close_matches(str(field), known, n=1, cutoff=0.0)
-            raise ConfigError(f"{where}: there is no setting {field!r}; did you mean {near!r}?")
         if isinstance(value, int | float) and not 0 < value < LARGEST / NANO:
             raise ConfigError(f"{where}.{field}: above 0, got {value}; leave it out for no limit")
-    try:
-        given = msgspec.convert(dict(values), _Section)
-    except msgspec.ValidationError as error:
-        raise ConfigError(misfit(where, _Section, error)) from None
     check_tokens(where, given.tokens_per_minute)
     money = round(given.budget_usd * NANO)
     return Rules(given.requests_per_minute, given.tokens_per_minute, given.parallel, money, given.budget_per)

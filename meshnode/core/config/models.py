@@ -19,7 +19,7 @@ import msgspec
 
 from consensus.machines.ledger import Rules
 from meshnode.core.config.limits import check_tokens, read_limits
-from meshnode.core.config.validation import misfit
+from meshnode.core.config.validation import parse_section
 from meshnode.core.text.toml_files import read_toml
 from meshnode.errors import ConfigError
 
@@ -183,19 +183,10 @@ def checked(name: str, values: Any) -> ModelSettings:
         raise ConfigError(f"models: {name!r} is no name; it has up to 64 letters, digits and . _ - : / @")
     if not isinstance(values, Mapping):
         raise ConfigError(f"models.{name}: this is a section; write [models.{name}] and below it base = …")
-    known = ModelSettings.__struct_fields__
     for field in values:
         if field in _SECRETS:
             raise ConfigError(f"models.{name}.{field}: keys are not written here; say where it is: key_file or key_env")
-        if field not in known:
-            import difflib
-
-            (near,) = difflib.get_close_matches(str(field), known, n=1, cutoff=0.0)
-            raise ConfigError(f"models.{name}: there is no setting {field!r}; did you mean {near!r}?")
-    try:
-        settings = msgspec.convert(dict(values), ModelSettings)
-    except msgspec.ValidationError as error:
-        raise ConfigError(misfit(f"models.{name}", ModelSettings, error)) from None
+    settings = parse_section(f"models.{name}", values, ModelSettings)
     if settings.any_of:
         _check_choice(name, settings, values)
     elif settings.base is None and settings.key_file is None and settings.key_env is None:
@@ -211,7 +202,7 @@ def checked(name: str, values: Any) -> ModelSettings:
     for field in ("price_input", "price_output", "price_cached"):
         if not 0 <= (getattr(settings, field) or 0.0) < _MOST:
             raise ConfigError(f"models.{name}.{field}: dollars for a million tokens, 0 or more")
-    for field in known:
+    for field in ModelSettings.__struct_fields__:
         if field.endswith("_s") and not getattr(settings, field) > 0:
             raise ConfigError(f"models.{name}.{field}: above 0, got {getattr(settings, field)}")
     return settings

@@ -1,11 +1,15 @@
-"""What is wrong with a section of the configuration, in its reader's words and not in those of the library."""
+"""Validates a configuration section against its struct, with errors in the user's terms instead of msgspec's."""
 
 from __future__ import annotations
 
 import re
-from typing import Any, get_args, get_type_hints
+from collections.abc import Mapping
+from typing import Any, Literal, TypeVar, get_args, get_origin, get_type_hints
 
 import msgspec
+
+from meshnode.core.text.suggestions import did_you_mean
+from meshnode.errors import ConfigError
 
 _MISFIT = re.compile(r"(?P<what>.*?)(?: - at `\$\.(?P<field>\w+).*`)?", re.S)
 _KINDS = re.compile(r"Expected `(?P<expected>[^`]+)`, got `(?P<got>[^`]+)`")
@@ -18,17 +22,32 @@ _WORDS = {
     "object": "a section",
 }
 
+Section = TypeVar("Section", bound=msgspec.Struct)
 
-def misfit(where: str, section: type[msgspec.Struct], error: msgspec.ValidationError) -> str:
+
+def parse_section(where: str, values: Mapping[str, Any], section: type[Section]) -> Section:
+    """Convert the section named `where` to its struct. Raises ConfigError for an unknown or mistyped setting."""
+    known = section.__struct_fields__
+    for field in values:
+        if field not in known:
+            raise ConfigError(f"{where}: there is no setting {field!r}; {did_you_mean(str(field), known, cutoff=0.0)}")
+    try:
+        return msgspec.convert(dict(values), section)
+    except msgspec.ValidationError as error:
+        raise ConfigError(_describe_error(where, values, section, error)) from None
+
+
+def _describe_error(
+    where: str, values: Mapping[str, Any], section: type[msgspec.Struct], error: msgspec.ValidationError
+) -> str:
     """ "models.a.parallel: a whole number, got text": setting, rule, and what stands there."""
     found = _MISFIT.fullmatch(str(error))
     assert found is not None
     field = found["field"]
     place = f"{where}.{field}" if field else where
+    if field and get_origin(hint := get_type_hints(section)[field]) is Literal:
+        return f"{place}: one of {', '.join(map(str, get_args(hint)))}, got {values[field]!r}"
     if (kinds := _KINDS.fullmatch(found["what"])) is not None:
         expected = [_WORDS.get(kind, kind) for kind in kinds["expected"].split(" | ") if kind != "null"]
         return f"{place}: {' or '.join(expected)}, got {_WORDS.get(kinds['got'], kinds['got'])}"
-    if "enum value" in found["what"] and field:
-        choices: tuple[Any, ...] = get_args(get_type_hints(section)[field])
-        return f"{place}: one of {', '.join(map(str, choices))}, got {found['what'].rpartition(' ')[2]}"
     return f"{place}: {found['what'][:1].lower()}{found['what'][1:]}"

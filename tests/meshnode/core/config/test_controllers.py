@@ -29,7 +29,7 @@ def test_sections_are_read_from_a_file_and_from_the_environment(
         ({"worker": {}}, "there is no controller 'worker'; did you mean 'workers'?"),
         ({"workers": "act"}, "controllers.workers: this is a section"),
         ({"workers": {"mod": "act"}}, "controllers.workers: there is no setting 'mod'; did you mean 'mode'?"),
-        ({"workers": {"mode": True}}, "controllers.workers.mode: off, advise or act, got True"),
+        ({"workers": {"mode": True}}, "controllers.workers.mode: one of off, advise, act, got True"),
         ({"workers": {"min": 4, "max": 2}}, "controllers.workers: min 4 is above max 2"),
         ({"workers": {"max": 2.5}}, "controllers.workers.max: a whole number, at least 1, got 2.5"),
         ({"workers": {"max": "64MiB"}}, "controllers.workers.max: a whole number, at least 1, got '64MiB'"),

@@ -79,7 +79,7 @@ async def test_what_cannot_be_is_refused_with_the_rule() -> None:
         ({"undo": "node-9:1"}, "there is no decision node-9:1"),
         ({"undo": "last"}, "'last' is no decision; write its number, or NODE:NUMBER"),
         ({"allow": "worker", "mode": "act"}, "there is no controller 'worker'; did you mean 'workers'?"),
-        ({"allow": "workers", "mode": "on"}, "controllers.workers.mode: off, advise or act, got 'on'"),
+        ({"allow": "workers", "mode": "on"}, "controllers.workers.mode: one of off, advise, act, got 'on'"),
         ({"allow": "workers", "min": 9}, "controllers.workers: min 9 is above max 3"),
         ({"allow": "workers", "max": 0}, "controllers.workers.max: a whole number, at least 1, got 0"),
         ({"allow": "models", "max": 2}, "controllers.models has no min and max"),
