@@ -11,6 +11,7 @@ from typing import Any
 from urllib.parse import unquote
 
 from meshnode.cli.http_client import Exchange
+from meshnode.core import sse
 from meshnode.core.host.node_registry import LocalNode
 from meshnode.errors import MeshError, error_of
 from meshnode.models import error_messages
@@ -25,9 +26,8 @@ def events_of(node: LocalNode, body: dict[str, Any], *, silence_s: float) -> Ite
         response = exchange.connection.getresponse()
         if response.status != 200:
             raise _refusal(response, time.monotonic() - began)
-        for line in response:
-            data = line.removeprefix(b"data:").strip()
-            if data != line.strip() and data != b"[DONE]":
+        for data in sse.read_data(response):
+            if data != sse.DONE:
                 event = json.loads(data)
                 if "error" in event:
                     raise _error(event, f"{_endpoint(response)}: ")

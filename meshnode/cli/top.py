@@ -12,6 +12,7 @@ import click
 from meshnode.cli.options import node_option
 from meshnode.cli.output import CELL, COPIED, brief
 from meshnode.cli.status import is_past_client, load
+from meshnode.core import sse
 from meshnode.core.text.terminal_escaping import visible
 
 if TYPE_CHECKING:
@@ -55,9 +56,8 @@ def events(node: str | None) -> Iterator[dict[str, Any]]:
 
     from meshnode.cli.http_client import get_text_lines
 
-    for line in get_text_lines(node, "/events"):
-        if line.startswith("data: "):
-            yield json.loads(line.removeprefix("data: "))
+    for data in sse.read_data(f"{line}\n".encode() for line in get_text_lines(node, "/events")):
+        yield json.loads(data)
 
 
 class View:

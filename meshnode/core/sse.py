@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from meshnode.errors import RemoteError
 
@@ -36,6 +36,13 @@ class Events:
         """What came after the last complete event."""
         rest, self._rest = self._rest, b""
         return rest
+
+
+def read_data(chunks: Iterable[bytes]) -> Iterator[bytes]:
+    """Yield the data of each complete event in a blocking stream, skipping comments and pings."""
+    events = Events()
+    for chunk in chunks:
+        yield from filter(None, map(data_of, events.feed(chunk)))
 
 
 def data_of(event: bytes) -> bytes:

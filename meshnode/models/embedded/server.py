@@ -8,14 +8,13 @@ import os
 import signal
 import socket
 import sys
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
 import msgspec
-import uvicorn
 
-from meshnode.core.addresses import join_address
 from meshnode.core.host.ready_file import clear_ready_file, write_ready_file
+from meshnode.core.runtime.asgi_server import AsgiServer
 from meshnode.errors import ConfigError
 from meshnode.models.embedded.api import application
 from meshnode.models.embedded.rate_limits import Settings, Statistics
@@ -35,18 +34,12 @@ async def running(
     """Serve on the running loop while the block lasts. Raises ConfigError if the address can't be had."""
     app = application(settings)
     with _listen(host, port) as listener:
-        server = _Server(
-            uvicorn.Config(
-                app, log_config=None, access_log=False, lifespan="off", ws="none", timeout_graceful_shutdown=5
-            )
-        )
-        serving = asyncio.create_task(server.serve(sockets=[listener]))
+        server = AsgiServer(app, listener, close_timeout_s=5)
         try:
-            # The socket listens by now: who connects at once waits in its backlog until the loop comes round.
-            yield Running(_base(listener), app.state.statistics)
+            await server.start()
+            yield Running(f"http://{server.address}/v1", app.state.statistics)
         finally:
-            server.should_exit = True
-            await serving
+            await server.close()
 
 
 async def serve(host: str, port: int, settings: Settings, on_ready: Callable[[str], object]) -> None:
@@ -95,13 +88,6 @@ def run_server(
     asyncio.run(serve(host, port, settings or Settings(), ready))
 
 
-class _Server(uvicorn.Server):
-    @contextlib.contextmanager
-    def capture_signals(self) -> Iterator[None]:
-        """Leave signals to `serve`, or to the process this runs in; uvicorn would raise them again and end with -15."""
-        yield
-
-
 def _listen(host: str, port: int) -> socket.socket:
     with contextlib.ExitStack() as stack:
         try:
@@ -115,8 +101,3 @@ def _listen(host: str, port: int) -> socket.socket:
             raise ConfigError(f"can't listen on {host}:{port}: {error.strerror}; choose another host or port") from None
         stack.pop_all()
     return listener
-
-
-def _base(listener: socket.socket) -> str:
-    host, port = listener.getsockname()[:2]
-    return f"http://{join_address(host, port)}/v1"
