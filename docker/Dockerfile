@@ -8,6 +8,7 @@
 ARG BASE_IMAGE=python:3.12-slim
 
 FROM ${BASE_IMAGE} AS build
+# The examples extra is always installed, because compose.yaml runs examples.app by default.
 ARG EXTRAS=""
 ARG PIP_INDEX_URL
 WORKDIR /build
@@ -19,7 +20,7 @@ RUN set -eu; \
     python3 -m venv tools; \
     python3 -m venv --without-pip /opt/meshnode; \
     if cat certificates/*.crt > authorities.pem 2>/dev/null; then printf '[global]\ncert = /build/authorities.pem\n' > /etc/pip.conf; fi; \
-    tools/bin/python -c "import sys, tomllib; project = tomllib.load(open('pyproject.toml', 'rb'))['project']; print(*project['dependencies'], *(one for extra in sys.argv[1].split(',') if extra for one in project['optional-dependencies'][extra]), sep='\n')" "$EXTRAS" > requirements.txt; \
+    tools/bin/python -c "import sys, tomllib; project = tomllib.load(open('pyproject.toml', 'rb'))['project']; print(*project['dependencies'], *(one for extra in sys.argv[1].split(',') if extra for one in project['optional-dependencies'][extra]), sep='\n')" "examples,$EXTRAS" > requirements.txt; \
     tools/bin/pip --python /opt/meshnode/bin/python install --no-cache-dir --disable-pip-version-check -q -r requirements.txt
 COPY README.md LICENSE ./
 COPY channels/ channels/

@@ -7,9 +7,12 @@ import random
 import time
 from email.utils import parsedate_to_datetime
 
-import httpx
-
 from meshnode import usage
+
+try:
+    import httpx
+except ModuleNotFoundError:
+    raise ModuleNotFoundError("the examples need httpx: pip install '.[examples]'") from None
 
 ATTEMPTS = 8
 MAX_WAIT_S = 10.0
