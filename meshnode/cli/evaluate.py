@@ -50,7 +50,14 @@ EXIT_UNDER = 3
     help="Keep the run until you prune it, each row on the disk before it counts; or keep nothing. Without either, "
     "old runs are deleted by themselves.",
 )
-@click.option("--budget", metavar="USD", type=float, help="End when the mesh's models have cost so much for it.")
+@click.option(
+    "--budget-usd",
+    "--budget",
+    "budget",
+    metavar="USD",
+    type=float,
+    help="End when the mesh's models have cost so much for it.",
+)
 @click.option("--resume", metavar="RUN", help="Go on with a kept run. What was finished is not run again.")
 @click.option("--out", metavar="FILE", type=FILE, help="Write each row to a .jsonl or .csv file.")
 @click.option(
@@ -106,7 +113,7 @@ def evaluate(
 
     mode = _distributed(distributed)
     if budget is not None and not 0 < budget < float("inf"):  # JSON would make nothing of it, and so no limit
-        raise click.BadParameter(f"dollars above 0, got {budget}", param_hint="--budget")
+        raise click.BadParameter(f"dollars above 0, got {budget}", param_hint="--budget-usd")
     if node is not None and (app or seed):
         raise click.BadParameter("asks a running node; leave out --app and --seed", param_hint="--node")
     found = look_at(data, columns, metric)

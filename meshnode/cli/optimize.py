@@ -37,7 +37,15 @@ Examples = Iterable[Mapping[str, Any]]
     help="random, bootstrap, beam, genetic, or one that you have installed.",
 )
 @click.option("--option", "options", metavar="K=V", multiple=True, help="An option for the strategy.")
-@click.option("--budget", metavar="N", type=click.IntRange(1), default=20, help="How many candidates to try [20].")
+@click.option(
+    "--max-trials",
+    "--budget",
+    "budget",
+    metavar="N",
+    type=click.IntRange(1),
+    default=20,
+    help="How many candidates to try [20].",
+)
 @click.option("--train", metavar="FILE", help="Take demos from this file. Without it, they come from half of DATA.")
 @click.option(
     "--demos",

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
-_BUDGET = re.compile(r" --budget[ =]\S+")
+_BUDGET = re.compile(r" --budget(?:-usd)?[ =]\S+")
 
 
 @contextmanager

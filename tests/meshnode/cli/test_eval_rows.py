@@ -56,7 +56,7 @@ def test_a_score_that_is_too_low_and_a_program_that_only_fails_have_exit_codes_o
         return COMMANDS.run(*command, env=dict(os.environ), cwd=ROOT, timeout_s=150)
 
     out = tmp_path / "rows.jsonl"
-    done = run("reverse", data, "--fail-under", "60", "--budget", "1", "--out", str(out))
+    done = run("reverse", data, "--fail-under", "60", "--budget-usd", "1", "--out", str(out))
     assert (done.returncode, done.stderr.strip().splitlines()[-1]) == (3, "score 50.00 is below 60")
     assert "--budget held nothing back" in done.stderr
     assert "node" not in done.stdout.partition("the worst rows")[2].splitlines()[2].split()

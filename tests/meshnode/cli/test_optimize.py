@@ -51,7 +51,7 @@ async def test_it_optimises_in_this_process_and_the_run_can_be_shown(meshnode: C
     store = f"file://{meshnode.directory}/runs"
     options = ("--metric", "exact", "--strategy", "beam", "--option", "width=2", "--option", "branches=3")
     outcome = await meshnode.run(
-        "optimize", "nearest", str(data), *options, "--budget", "10", "--demos", "6", "--vary", "warmth",
+        "optimize", "nearest", str(data), *options, "--max-trials", "10", "--demos", "6", "--vary", "warmth",
         "--app", "own:app", "--runs", store, "--out", "best.json",
     )  # fmt: skip
     assert outcome.code == 0, outcome.err

@@ -35,7 +35,7 @@ def test_it_is_told_after_ctrl_c_and_when_the_node_is_gone(
     assert capsys.readouterr().err == ""
 
 
-@pytest.mark.parametrize("given", [["--budget", "0.10"], ["--budget=0.10"]])
+@pytest.mark.parametrize("given", [["--budget", "0.10"], ["--budget=0.10"], ["--budget-usd", "0.10"]])
 def test_a_run_whose_own_budget_is_used_up_goes_on_with_more(monkeypatch: pytest.MonkeyPatch, given: list[str]) -> None:
     monkeypatch.setattr(sys, "argv", ["meshnode", "eval", "qa", "d", *given, "--keep"])
     for account, line in (
