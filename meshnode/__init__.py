@@ -4,15 +4,20 @@ The front door. `App` declares programs, handlers, tools and metrics; `Node` is 
 `connect` is the same for blocking code (notebooks, DSPy); `Config` holds a node's settings; `register` lets a type of
 your own travel; `variables_at` opens shared variables without a node; every error derives from `MeshError`.
 
-The layers, each seeing only what stands below it:
+Each package imports only from those listed below it:
 
-    cli, observe, evaluation, storage      what people do with a mesh; see a node only through `meshnode.mesh.Mesh`
-    node                                   one node: its life, and how its parts are put together
-    controllers                            what a node turns by itself, within bounds
-    door, models                           language models of the mesh, and the address where any client asks them
-    homes                                  the same state over a log elsewhere: in this process, in Redis
-    membership, replication, workers       gossip, replicated state, worker processes
-    runtime, persistence                   drivers of pure cores and supervised tasks; log and snapshots on disk
+    cli                                    the command line
+    node                                   node lifecycle, assembly and controllers
+    server                                 HTTP API, dashboard and model gateway
+    integrations                           DSPy, Redis and OpenTelemetry
+    workers                                worker processes and app deployment
+    optimisation                           parameter search and demo selection
+    evaluation                             datasets, scheduling, metrics and stored runs
+    models                                 model routing, rate limits and caching
+    programs                               apps, tasks and tools
+    state                                  replicated state and its storage
+    cluster                                membership and security
+    core                                   configuration, serialization and host utilities
     consensus                              agreement, pure: Raft and the Byzantine vote
     channels                               transport: four ZeroMQ channels, one envelope
 
@@ -27,6 +32,7 @@ from typing import TYPE_CHECKING, Any
 
 import channels
 from meshnode._moved import MOVED, MovedModules
+from meshnode.core.import_hooks import when_imported
 
 if not hasattr(channels, "__meshnode__"):
     raise ImportError(
@@ -138,20 +144,11 @@ def __dir__() -> list[str]:
     return sorted({*globals(), *__all__, *_MODULES})
 
 
-class _DspyComes:
-    """Tells DSPy of the mesh's models, `mesh/NAME`, once it is imported: nobody who doesn't use it pays for it."""
+def _install_dspy_adapter() -> None:
+    if hasattr(sys.modules.get("dspy"), "LM"):  # not an unrelated module of the same name
+        from meshnode.integrations.dspy_adapter import install
 
-    @classmethod
-    def find_spec(cls, fullname: str, path: Any = None, target: Any = None) -> Any:
-        """The package as others find it; None for anything else."""
-        if fullname != "dspy" or cls not in sys.meta_path:
-            return None
-        sys.meta_path.remove(cls)
-        import_module("meshnode.integrations.dspy_provider").expect_a_mesh()
-        return sys.meta_path[0].find_spec(fullname, path, target)  # which now waits for it
+        install()
 
 
-if hasattr(sys.modules.get("dspy"), "LM"):
-    import_module("meshnode.integrations.dspy_provider").expect_a_mesh()
-else:
-    sys.meta_path.insert(0, _DspyComes)
+when_imported("dspy", _install_dspy_adapter)

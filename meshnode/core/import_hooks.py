@@ -9,7 +9,6 @@ from __future__ import annotations
 import importlib.util
 import sys
 from collections.abc import Callable, Sequence
-from importlib.abc import MetaPathFinder
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 
@@ -24,7 +23,7 @@ def when_imported(package: str, then: Callable[[], None]) -> Callable[[], None]:
     return finder.stop
 
 
-class _Finder(MetaPathFinder):
+class _Finder:
     def __init__(self, package: str, then: Callable[[], None]) -> None:
         self._package = package
         self._then = then

@@ -22,17 +22,16 @@ from __future__ import annotations
 import inspect
 import math
 import string
-import sys
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cache
-from importlib import import_module
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from meshnode.errors import UnknownMethod
 from meshnode.evaluation.answer_normalization import are_equal, choice_of, number_of, same_form, text_of, words_of
 from meshnode.evaluation.answer_normalization import normalize as normalize
 from meshnode.models.request_types import Origin
+from meshnode.programs.adapters import wrap_metric
 
 if TYPE_CHECKING:
     from meshnode.programs.app import App
@@ -64,11 +63,9 @@ def find(name: str, own: Mapping[str, Metric] | None = None) -> Metric:
 
 def of_app(app: App) -> Mapping[str, Metric]:
     """An app's own metrics, with the app's language model for those that ask one, as its programs have it."""
-    # By name, for DSPy is an extra that the core never imports; a metric that uses it has imported it.
-    if not app.metrics or app.lm_builder is None or "dspy" not in sys.modules:
+    if app.lm_builder is None:
         return app.metrics
-    with_model = import_module("meshnode.integrations.dspy.default_lm").with_model
-    return {name: with_model(app, metric) for name, metric in app.metrics.items()}
+    return {name: wrap_metric(app, metric) for name, metric in app.metrics.items()}
 
 
 def score(metric: Metric, example: Any, prediction: Any) -> float:

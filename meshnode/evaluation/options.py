@@ -9,10 +9,10 @@ from __future__ import annotations
 
 import reprlib
 from collections.abc import Callable, Iterable, Mapping
-from importlib import import_module
 from typing import Any, NamedTuple, SupportsFloat, SupportsIndex
 
 from meshnode.errors import InvalidInput
+from meshnode.programs.adapters import adapter_for
 
 
 class _Rule(NamedTuple):
@@ -95,14 +95,9 @@ def check_asked(program: Any, metric: Any) -> None:
         )
 
 
-def is_module(given: Any) -> bool:
-    """Whether it is a dspy.Module: told by name, for DSPy is an extra that the core never imports."""
-    return any(base.__name__ == "Module" and base.__module__.startswith("dspy.") for base in type(given).__mro__)
-
-
 def _by_name(program: Any) -> str:
     told = f"the program is a {type(program).__name__}; give its name in the app"
-    if not is_module(program):
+    if (adapter := adapter_for(program)) is None:
         return f"{told}, a text such as 'qa'"
-    name = import_module("meshnode.integrations.dspy.proxy").program_of(program)
+    name = adapter.name_of(program)
     return f"{told}{f', {name!r}' if name else ''}; mesh.Evaluate(…) and mesh.RandomSearch(…) take modules"

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
-from importlib import import_module
 from pathlib import Path
 from typing import Any
 
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.text.json_text import from_json, to_json
 from meshnode.errors import InvalidInput
-from meshnode.evaluation.options import is_module
+from meshnode.programs.adapters import adapter_for
 
 
 def state_as_json(given: Any) -> bytes:
@@ -25,8 +24,8 @@ def state_as_json(given: Any) -> bytes:
             raise InvalidInput(f"a state holds what JSON can: {error}") from None
     if isinstance(given, str | os.PathLike):
         return _read(Path(given))
-    if is_module(given):
-        return bytes(import_module("meshnode.integrations.dspy.compiled_state").state_of(given))
+    if (adapter := adapter_for(given)) is not None:
+        return adapter.state_of(given)
     raise InvalidInput(
         f"the state is a {type(given).__name__}; give a dict, its JSON as bytes, the path of a JSON file, or a "
         "compiled dspy.Module"

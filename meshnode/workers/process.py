@@ -23,7 +23,7 @@ from channels.timer_alignment import next_beat
 from meshnode.core.text.redaction import hide_in_text, register_secret
 from meshnode.core.tracebacks import one_line, user_traceback
 from meshnode.errors import AppError
-from meshnode.integrations.dspy_provider import offer_here as offer_models
+from meshnode.programs.adapters import run_worker_start_hooks
 from meshnode.programs.app import load_app
 from meshnode.workers.code_version import loaded_version
 from meshnode.workers.output_capture import Output
@@ -74,7 +74,7 @@ def main(arguments: list[str]) -> NoReturn:
     output.set_up()
     since = time.time()
     try:
-        offer_models()  # first: the app may make a `dspy.LM` as it is loaded
+        run_worker_start_hooks()  # first: the app may make a `dspy.LM` as it is loaded
         app = load_app(begin.location)
     except BaseException as error:
         text = str(error) if isinstance(error, AppError) else f"app {begin.location!r}: {one_line(error)}"

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 from meshnode.core.text.redaction import redacted_message
 from meshnode.core.tracebacks import one_line, where
 from meshnode.errors import AppError, InvalidInput, UnknownMethod
+from meshnode.programs.adapters import adapter_for
 from meshnode.programs.app import App, Keeps
 from meshnode.programs.isolation.program_copies import Built
 from meshnode.programs.state_validation import TAKES_NONE, check_keys, variables_of
@@ -180,11 +181,8 @@ def build(app: App, name: str, state: bytes | None, modules: dict[str, Any] | No
 
 
 def _adapt_module(made: Any, app: App, name: str) -> Any:
-    # By name, for DSPy is an extra that the core never imports; who declares a dspy.Module has it.
-    if any(base.__name__ == "Module" and base.__module__.startswith("dspy.") for base in type(made).__mro__):
-        from importlib import import_module
-
-        return import_module("meshnode.integrations.dspy").adapt(made, app, name)
+    if (adapter := adapter_for(made)) is not None:
+        return adapter.adapt(made, app, name)
     if app.keeps.get(name) == "caller":
         raise AppError('keeps="caller" is for a dspy.Module, whose caller has one, too; take "nothing" or "worker"')
     return made

@@ -1,0 +1,51 @@
+"""The `ProgramAdapter` for `dspy.Module`, installed as soon as both meshnode and DSPy are imported.
+
+The `integrations.dspy` package is slow to import, so it is loaded only when a program or metric needs it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Any
+
+from meshnode.integrations.dspy_provider import expect_a_mesh, offer_here
+from meshnode.programs.adapters import register_adapter
+
+if TYPE_CHECKING:
+    from meshnode.programs.app import App
+
+
+def install() -> None:
+    """Register the `mesh/NAME` provider with DSPy, and the DSPy adapter with meshnode."""
+    expect_a_mesh()
+    register_adapter(_DspyAdapter())
+
+
+class _DspyAdapter:
+    def accepts(self, program: Any) -> bool:
+        import dspy
+
+        return isinstance(program, dspy.Module)
+
+    def adapt(self, program: Any, app: App, name: str) -> Callable[[Mapping[str, Any]], Any]:
+        from meshnode.integrations.dspy.worker import adapt
+
+        return adapt(program, app, name)
+
+    def name_of(self, program: Any) -> str | None:
+        from meshnode.integrations.dspy.proxy import program_of
+
+        return program_of(program)
+
+    def state_of(self, program: Any) -> bytes:
+        from meshnode.integrations.dspy.compiled_state import state_of
+
+        return state_of(program)
+
+    def wrap_metric(self, app: App, metric: Callable[..., Any]) -> Callable[..., Any]:
+        from meshnode.integrations.dspy.default_lm import with_model
+
+        return with_model(app, metric)
+
+    def on_worker_start(self) -> None:
+        offer_here()

@@ -1,0 +1,62 @@
+"""Registry through which integrations such as DSPy plug into the core, which never imports them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Any, Protocol
+
+if TYPE_CHECKING:
+    from meshnode.programs.app import App
+
+
+class ProgramAdapter(Protocol):
+    """Lets the mesh run and evaluate the program objects of another library."""
+
+    def accepts(self, program: Any) -> bool:
+        """Whether the object is a program of this library."""
+
+    def adapt(self, program: Any, app: App, name: str) -> Callable[[Mapping[str, Any]], Any]:
+        """Wrap the program in a function that a worker calls with the inputs."""
+
+    def name_of(self, program: Any) -> str | None:
+        """The name in the app if the program is a remote proxy, otherwise None."""
+
+    def state_of(self, program: Any) -> bytes:
+        """Serialize the program's state as JSON. Raises InvalidInput."""
+
+    def wrap_metric(self, app: App, metric: Callable[..., Any]) -> Callable[..., Any]:
+        """Wrap a metric so that it uses the app's language model by default."""
+
+    def on_worker_start(self) -> None:
+        """Configure the library for a worker process, before the app can use it."""
+
+
+_adapters: list[ProgramAdapter] = []
+_in_worker = False
+
+
+def register_adapter(adapter: ProgramAdapter) -> None:
+    """Add an adapter. In a worker that has already started, its start hook runs immediately."""
+    _adapters.append(adapter)
+    if _in_worker:
+        adapter.on_worker_start()
+
+
+def adapter_for(program: Any) -> ProgramAdapter | None:
+    """The adapter that accepts this object, if any."""
+    return next((adapter for adapter in _adapters if adapter.accepts(program)), None)
+
+
+def wrap_metric(app: App, metric: Callable[..., Any]) -> Callable[..., Any]:
+    """Apply every adapter's metric wrapper."""
+    for adapter in _adapters:
+        metric = adapter.wrap_metric(app, metric)
+    return metric
+
+
+def run_worker_start_hooks() -> None:
+    """Mark this process as a worker and run the hooks of the adapters registered so far."""
+    global _in_worker
+    _in_worker = True
+    for adapter in _adapters:
+        adapter.on_worker_start()
