@@ -7,7 +7,6 @@ tenth of a second, and typer (with pydantic) and httpx would each take another.
 
 from __future__ import annotations
 
-import gc
 import io
 import os
 import sys
@@ -29,7 +28,7 @@ def main() -> None:
             # it, which in JSON is JSON.
             stream.reconfigure(errors="backslashreplace")
     try:
-        code = _start() if _is_start(sys.argv[1:]) else _run()
+        code = _run()
     except ConfigError as error:
         _fail(str(error), 2)
     except MeshError as error:
@@ -45,38 +44,14 @@ def main() -> None:
     sys.exit(code)
 
 
-def _is_start(arguments: list[str]) -> bool:
-    return hasattr(os, "fork") and arguments[:1] == ["start"] and not {"-h", "--help"} & set(arguments)
-
-
-def _start() -> int:
-    """`meshnode start`, whose command line a child reads."""
-    from meshnode.cli import apart
-
-    usual = gc.get_threshold()
-    gc.set_threshold(20_000, 5, 5)  # hardly anything that is loaded is garbage, and each look for some takes time
-    begun = apart.begin()
-    if not isinstance(begun, apart.Child):
-        return _run(begun)
-    from meshnode.cli.serve import load, serve
-
-    load()
-    gc.set_threshold(*usual)
-    found = begun.result()
-    if isinstance(found, int):
-        return found if found >= 0 else _run()  # killed, for want of memory maybe: then it is done here
-    serve(*found)
-    return 0
-
-
-def _run(told: object = None) -> int:
-    """Parse the arguments and do what they say; the exit code. told: what the command finds in its context."""
+def _run() -> int:
+    """Run the command named by the arguments and return its exit code."""
     import click
 
     from meshnode.cli.commands import cli
 
     try:
-        code = cli.main(prog_name="meshnode", standalone_mode=False, obj=told)
+        code = cli.main(prog_name="meshnode", standalone_mode=False)
     except click.exceptions.NoArgsIsHelpError as error:
         error.show()
         return 2

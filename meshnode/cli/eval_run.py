@@ -57,9 +57,6 @@ def in_this_process(
     program: str, examples: Examples, options: dict[str, Any], config: Config, keep: bool | None, rows: Rows
 ) -> dict[str, Any]:
     """In this process: a node of its own, a client of the mesh if there are seeds."""
-    from meshnode.cli.lean import load_log
-
-    load_log()
     import msgspec
 
     from meshnode.cli.resume_hint import telling_how_to_resume

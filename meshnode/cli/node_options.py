@@ -159,9 +159,6 @@ def load(
     **settings: Any,
 ) -> Config:
     """The effective configuration: defaults, file, environment, flags. Raises ConfigError."""
-    from meshnode.cli.lean import load_settings
-
-    load_settings()
     from meshnode.core.config.node import Config
 
     return Config.load(

@@ -12,7 +12,6 @@ import sys
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Literal, TextIO
 
-from meshnode.cli.tables import draw, width_of
 from meshnode.core.host.safe_stdout import Printed
 from meshnode.core.text.terminal_escaping import visible, visible_json
 
@@ -94,22 +93,20 @@ def print_table(
     # Without a terminal the width is a guess that would cut cells off: give what scripts read all the room it needs.
     width = _terminal_width() if is_terminal else 1000
     for column in spare:
-        if width_of(columns, cells) <= width:
+        if _table_width(columns, cells) <= width:
             break
         at = columns.index(column)
         columns, *cells = ([*row[:at], *row[at + 1 :]] for row in (columns, *cells))
-    if title is None and _is_unicode():
-        bold = is_terminal and os.environ.get("TERM", "dumb") not in ("dumb", "unknown")
-        if (drawn := draw(columns, cells, width, bold=bold)) is not None:
-            result_stream().write(drawn)
-            result_stream().flush()
-            return
-    _print_rich_table(columns, cells, title, width=None if is_terminal else width)
+    _print_rich_table(columns, cells, title, width=width)
 
 
-def _print_rich_table(
-    columns: Sequence[str], rows: Iterable[Sequence[str]], title: str | None, *, width: int | None
-) -> None:
+def _table_width(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> int:
+    """The width of the unwrapped table: three characters between columns and one at each edge."""
+    header = [column.removeprefix("#") for column in columns]
+    return sum(max(map(len, column)) + 3 for column in zip(header, *rows, strict=True)) - 1
+
+
+def _print_rich_table(columns: Sequence[str], rows: Iterable[Sequence[str]], title: str | None, *, width: int) -> None:
     from rich import box
     from rich.console import Console
     from rich.table import Table

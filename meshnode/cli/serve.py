@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import signal
 import sys
@@ -15,7 +14,6 @@ if TYPE_CHECKING:
 
     from meshnode import Config, Node
     from meshnode.core.logs import LogFormat
-    from meshnode.core.node_identity import Identity
 
 #: How long threads of the app may go on once the node has stopped.
 THREADS_S = 3.0
@@ -23,10 +21,8 @@ THREADS_S = 3.0
 DOUBT_AFTER_S = 1.0
 
 
-def serve(config: Config, log_format: LogFormat, identity: Identity | None = None) -> None:
+def serve(config: Config, log_format: LogFormat) -> None:
     """Run a node with these settings; return when it has left. Raises ConfigError and what else `Node` does."""
-    load()
-
     from meshnode.core.host import file_descriptors
     from meshnode.core.host.safe_stdout import Printed
     from meshnode.core.logs import configure_logs
@@ -35,22 +31,10 @@ def serve(config: Config, log_format: LogFormat, identity: Identity | None = Non
     sys.stdout, sys.stderr = Printed(1), Printed(2)  # handlers print here, too
     configure_logs(config.log_level, form=log_format)
     file_descriptors.raise_limit()
-    run(_serve(config, identity))
+    run(_serve(config))
 
 
-def load() -> None:
-    """Import what a node is made of."""
-    from meshnode.cli.lean import load_codec, load_log, seldom_used
-
-    with seldom_used():
-        load_codec()
-        load_log()
-
-        with contextlib.suppress(ImportError):  # `meshnode.core.runtime.event_loop` does without where there is none
-            import uvloop  # noqa: F401
-
-
-async def _serve(config: Config, identity: Identity | None) -> None:
+async def _serve(config: Config) -> None:
     import asyncio
 
     from channels.errors import AddressInUse
@@ -68,7 +52,7 @@ async def _serve(config: Config, identity: Identity | None) -> None:
     told = _stop_on_signals()
     try:
         refuse_pages(config.seeds, running())
-        node = Node(config, identity=identity)
+        node = Node(config)
         try:
             starting = asyncio.ensure_future(node.start())
             telling = asyncio.ensure_future(tell_while_joining(config))

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from meshnode.cli.node_options import load, settings_options
+from meshnode.core.runtime.zombie_reaper import leave_first_process
 
 if TYPE_CHECKING:
-    from meshnode import Config
     from meshnode.core.logs import LogFormat
 
 
@@ -23,18 +22,13 @@ if TYPE_CHECKING:
     default="auto",
     help="The form of the log; auto is text in a terminal, JSON elsewhere.",
 )
-@click.pass_obj
-def start(
-    tell: Callable[[Config, LogFormat], None] | None, /, file: Path | None, log_format: LogFormat, **settings: Any
-) -> None:
+def start(file: Path | None, log_format: LogFormat, **settings: Any) -> None:
     """Start a node.
 
     It runs until SIGTERM, Ctrl-C or `meshnode leave`.
     """
+    leave_first_process()  # may fork, so it must run before any thread starts
     config = load(file, **settings)
-    if tell is not None:
-        tell(config, log_format)  # another process will be the node (`meshnode.cli.apart`)
-        return
     from meshnode.cli.serve import serve
 
     serve(config, log_format)

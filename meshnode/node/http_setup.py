@@ -1,10 +1,11 @@
-"""A node's HTTP server: its pages and routes, and the door to the mesh's models. Imported when somebody first asks."""
+"""A node's HTTP server: its pages and routes, and the door to the mesh's models."""
 
 from __future__ import annotations
 
 import socket
 
 from meshnode.node.addresses import host_of
+from meshnode.node.controllers.routes import AdviceRoutes
 from meshnode.server.app import build
 from meshnode.server.gateway.app import Door
 from meshnode.server.http_server import HttpServer
@@ -20,4 +21,5 @@ def server_of(node: Served, listener: socket.socket, *, token: str, model_key: s
         admits=lambda origin: node.models.admits(origin),
     )
     hosts, origins = [host_of(node.config)], node.config.model_origins
-    return HttpServer(build(node, token=token, hosts=hosts, door=door, origins=origins), listener)
+    routes = AdviceRoutes(node).routes()
+    return HttpServer(build(node, token=token, hosts=hosts, door=door, origins=origins, extra_routes=routes), listener)

@@ -124,7 +124,7 @@ def record_of(
 def _listen(config: Config, stack: AsyncExitStack) -> socket.socket | None:
     if not config.http:
         return None
-    from meshnode.server.on_demand import listen
+    from meshnode.server.http_server import listen
 
     listener = listen(config.http_bind, config.port + HTTP if config.port else 0)
     stack.callback(listener.close)

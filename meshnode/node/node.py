@@ -39,11 +39,11 @@ from meshnode.node.dispatch import Dispatch
 from meshnode.node.drain import Drain, drain_timeout_s
 from meshnode.node.events import NodeEvents
 from meshnode.node.facade import NodeMesh
+from meshnode.node.http_setup import server_of
 from meshnode.node.member_directory import Directory
 from meshnode.node.quorum_diagnosis import lost_quorum
 from meshnode.server.gateway.api_key import model_key
 from meshnode.server.health import state_health, write_health
-from meshnode.server.on_demand import OnDemand
 from meshnode.server.status.peer_handlers import answer_viewers
 
 if TYPE_CHECKING:
@@ -55,7 +55,6 @@ if TYPE_CHECKING:
     from meshnode.optimisation.results import OptimisationResult
     from meshnode.pipelines import Pipeline, PipelineResult
     from meshnode.programs.app import App
-    from meshnode.server.http_server import HttpServer
     from meshnode.state.sessions import Session
     from meshnode.state.variables import Variables
     from meshnode.workers.ecosystems.service import Ecosystems
@@ -131,7 +130,7 @@ class Node:
             self._parts = await self._assembly(self._stack).make()
             await self._stack.enter_async_context(self._failed_writes.retrying())
             if self._parts.http_listener is not None and self.model_key is not None:
-                self._serve_http(self._parts.http_listener, self.model_key, self._stack)
+                await self._serve_http(self._parts.http_listener, self.model_key, self._stack)
             self.dispatch.admit = self._admission.joining
             await self._parts.join()
             self.dispatch.admit = None
@@ -166,16 +165,11 @@ class Node:
             stack=stack,
         )
 
-    def _serve_http(self, listener: socket.socket, model_key: str, stack: AsyncExitStack) -> None:
-        def load() -> Callable[[], HttpServer]:
-            from meshnode.node.http_setup import server_of
-
-            return lambda: server_of(self, listener, token=self.token, model_key=model_key)
-
+    async def _serve_http(self, listener: socket.socket, model_key: str, stack: AsyncExitStack) -> None:
         answer_viewers(self)
-        server = OnDemand(listener, load)
+        server = server_of(self, listener, token=self.token, model_key=model_key)
         stack.push_async_callback(server.close)
-        server.open()
+        await server.start()
 
     async def leave(self) -> None:
         """Reject new work, finish running work within `drain_timeout_s`, and leave; `stop` then frees everything."""

@@ -25,7 +25,6 @@ from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.text.json_text import from_json
 from meshnode.core.text.redaction import hide_secrets
 from meshnode.errors import InvalidInput, MeshError, OutcomeUnknown
-from meshnode.node.controllers.routes import AdviceRoutes
 from meshnode.server.access_control import Door, Guard
 from meshnode.server.health import why_not_ready
 from meshnode.server.node_protocol import Served
@@ -64,11 +63,18 @@ class CallBody(msgspec.Struct, forbid_unknown_fields=True):
 
 
 def build(
-    node: Served, *, token: str, hosts: Iterable[str] = (), door: Door | None = None, origins: Iterable[str] = ()
+    node: Served,
+    *,
+    token: str,
+    hosts: Iterable[str] = (),
+    door: Door | None = None,
+    origins: Iterable[str] = (),
+    extra_routes: Iterable[Route] = (),
 ) -> ASGIApp:
     """The ASGI app of a node. `token` is what state-changing requests must bear; `hosts` further names of this host.
 
     door: the mesh's models below /v1; origins: whose pages may ask there.
+    extra_routes: routes of higher layers, served behind the same access control.
     """
     routes = _Routes(node)
     picture = Picture(node)
@@ -94,7 +100,7 @@ def build(
             *SecurityRoutes(node).routes(),
             *ModelRoutes(node).routes(),
             *EcosystemRoutes(node).routes(),
-            *AdviceRoutes(node).routes(),
+            *extra_routes,
             Route("/events", EventsEndpoint(picture)),
             *TapRoutes(node).routes(),
             *dashboard.routes(node),
@@ -152,7 +158,6 @@ class _Routes:
     async def metrics(self, _: Request) -> Response:
         """The Prometheus text format."""
         if self._metrics is None:
-            # Only a node that is scraped pays for the library.
             from meshnode.server.prometheus import exporter
 
             self._metrics = exporter(self._node)

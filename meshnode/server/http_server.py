@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
+import errno
 import socket
 
 from starlette.types import ASGIApp
 
+from meshnode.core.addresses import join_address
 from meshnode.core.runtime.asgi_server import AsgiServer
+from meshnode.errors import ConfigError
 from meshnode.server.http_protocol import Connection
-from meshnode.server.on_demand import listen
 
 MAX_CONNECTIONS = 1024
 CLOSE_TIMEOUT_S = 1
-
-__all__ = ["HttpServer", "listen"]
 
 
 class HttpServer(AsgiServer):
@@ -30,3 +30,22 @@ class HttpServer(AsgiServer):
             server_header=False,
             limit_concurrency=MAX_CONNECTIONS,
         )
+
+
+def listen(host: str, port: int) -> socket.socket:
+    """A bound TCP socket for a server; port 0 takes a free one. Raises ConfigError if the port is taken."""
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    # The protocol is named: asyncio sets TCP_NODELAY on no other, and half an answer would wait 40 ms for an ACK.
+    listener = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
+    try:
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        listener.bind((host, port))
+        listener.setblocking(False)
+    except OSError as error:
+        listener.close()
+        if error.errno == errno.EADDRINUSE:
+            raise ConfigError(
+                f"port {port} (HTTP) on {host} is in use; stop what uses it, or choose another base with --port"
+            ) from None
+        raise ConfigError(f"can't listen on {join_address(host, port)}: {error.strerror}") from None
+    return listener

@@ -1,45 +1,19 @@
-"""Tables that are drawn without rich look as rich would have them."""
+"""Table output with markup, wide characters and narrow terminals."""
 
 from __future__ import annotations
-
-import io
-import re
 
 import pytest
 
 from meshnode.cli import output, status
-from meshnode.cli.tables import draw
 from tests.meshnode.cli.terminal import in_a_terminal
 
 COLUMNS = ("name", "state", "#busy", "tags")
 ROWS = [["node-a", "alive", "2/8", "gpu=no"], ["b", "", "-", ""], ["[bold]markup[/bold]", "dead", "12.5 ms", "a, b"]]
 
 
-def by_rich(columns: tuple[str, ...], rows: list[list[str]], monkeypatch: pytest.MonkeyPatch) -> str:
-    out = io.StringIO()
-    with monkeypatch.context() as patched:
-        patched.setattr("sys.stdout", out)
-        output._print_rich_table(columns, rows, None, width=200)
-    return out.getvalue()
-
-
-@pytest.mark.parametrize("rows", [ROWS, ROWS[:1], []])
-def test_a_table_is_the_same_with_and_without_rich(rows: list[list[str]], monkeypatch: pytest.MonkeyPatch) -> None:
-    drawn = draw(COLUMNS, rows, 200)
-    assert drawn == by_rich(COLUMNS, rows, monkeypatch)
-    bold = draw(COLUMNS, rows, 200, bold=True)
-    assert bold is not None
-    assert re.sub(r"\x1b\[\d+m", "", bold) == drawn != bold
-
-
-def test_what_is_too_wide_or_has_wide_letters_is_left_to_rich() -> None:
-    drawn = draw(COLUMNS, ROWS, 200)
-    assert drawn is not None
-    width = len(drawn.splitlines()[0])
-    assert draw(COLUMNS, ROWS, width) == drawn
-    assert draw(COLUMNS, ROWS, width - 1) is None
-    assert draw(COLUMNS, [["木", "", "", ""]], 200) is None
-    assert draw(COLUMNS, [["two\nlines", "", "", ""]], 200) is None
+def test_cells_are_not_interpreted_as_markup(capsys: pytest.CaptureFixture[str]) -> None:
+    output.print_table(COLUMNS, ROWS)
+    assert "[bold]markup[/bold]" in capsys.readouterr().out
 
 
 def test_a_table_with_wide_letters_is_printed_whole(capsys: pytest.CaptureFixture[str]) -> None:
