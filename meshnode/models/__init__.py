@@ -1,22 +1,21 @@
-"""Models as part of the mesh: any node asks any model that some node offers, and never learns its key.
+"""Mesh-wide model access: any node can call a model that another node offers, without seeing its API key.
 
-    calls         what is asked and what comes back, and the one shape that all below have: `Backend`
-    service       the node's part: answers its peers, asks them, and tells what it offers
-    routing       which endpoint of the mesh a call goes to
-    peers         the endpoints of other nodes, asked over the inference channel; `offers`: what gossip tells of them
-    endpoints     what this node offers, as `settings` say, with `figures` of how it does
-    waits         calls that wait until a model takes them again; `telling`: what people are told of refusals
-    guards        backends around a backend: throttle, time limits, breaker, retry, hedging, equal calls as one
-    speaking      any form of call for any provider, by `translation` where it does not speak it
-    providers     one endpoint's interface: OpenAI-compatible, Anthropic, Gemini, or an installed one
-    connections   HTTP to model servers; `asked`: which calls have reached one, and may have cost something
-    asking        questions in Python's own values; `blocking` for code that waits, `worker` for programs
+    request_types     requests, responses and the `Backend` interface that all layers share
+    service           serves peers' requests and advertises this node's models (`advertisements`)
+    dispatch          single flight, tracing, retry and failover; `routing` picks the endpoint
+    endpoints         this node's endpoints; `remote_endpoints` are those of its peers
+    middleware        throttle, timeouts, circuit breaker, retry, hedging, single flight
+    limits            mesh-wide rate limits and budgets
+    api_fallback      uses `translation` for API formats that a provider lacks
+    providers         adapters for OpenAI-compatible servers, Anthropic, Gemini and plugins
+    http_client       pooled HTTP connections to model servers
+    python_api        chat, stream and embed; wrapped by `blocking_api` and `worker_client`
 
-A call's way:
+Request path, for a local and for a remote endpoint:
 
-    door or Python -> service -> routing -> guards -> provider -> model server, for an endpoint of this node
-    door or Python -> service -> routing -> inference channel -> the peer's guards -> provider -> model server
+    gateway or Python -> service -> routing -> middleware -> provider -> model server
+    gateway or Python -> service -> routing -> inference channel -> peer's middleware -> provider -> model server
 
-Where a limit is to hold for the mesh, a guard goes between an endpoint's throttle and its provider: it asks before the
-call, and `Answer.when_read` tells it the tokens, whatever becomes of the answer.
+Mesh-wide limits sit between an endpoint's throttle and its provider. They reserve quota before a request, and
+`Answer.when_read` reports the token usage however the response ends.
 """

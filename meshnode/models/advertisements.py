@@ -1,8 +1,8 @@
-"""Which node offers which model, and how it is there: told by gossip, and by every answer that comes from a peer.
+"""Model advertisements: each node's models and their health, spread by gossip and attached to peer responses.
 
-Each node shouts what it offers (`meshnode.cluster.membership.user_events`): nodes that know nothing of models pass it
-on. What changed goes out at a limited rate, everything now and then; who joins asks one member for all that it knows. A
-key, an address or the server's own name of a model is never told.
+Offers are broadcast as user events (`meshnode.cluster.membership.user_events`), so nodes without model support relay
+them too. Changes are rate-limited, the full set is resent periodically, and a joining node fetches a snapshot from one
+member. API keys, addresses and upstream model names are never advertised.
 """
 
 from __future__ import annotations
@@ -20,18 +20,18 @@ from meshnode.mesh import Request
 
 EVENT = "mesh.models"
 EVENT_BYTES = 512
-NAMED = 20  # models, to who asks for one that there is not
+NAMED = 20  # maximum number of models listed in an unknown-model error
 
-#: ok: takes calls. busy: told to slow down. failing: it does not answer. gone: no longer offered.
+#: ok: accepts requests. busy: rate-limited. failing: not responding. gone: no longer offered.
 OfferState: TypeAlias = Literal["ok", "busy", "failing", "gone"]
 
 
 class Offer(msgspec.Struct, array_like=True, frozen=True):
-    """One model at one node, as that tells it. `version` grows with each change.
+    """One node's advertisement of one model. `version` increases with each change.
 
-    in_flight: calls that run or wait there, of `places` that may run at once. first_token_ms, tokens_s: of late; 0: not
-    known. answered, failed: calls since the endpoint was opened. hedge: a slow call may be asked elsewhere as well.
-    usd_in, usd_out: dollars for a million tokens; below 0: not known. chooses: it has others answer (`choosing`).
+    in_flight: running or queued requests. places: concurrency limit. first_token_ms, tokens_s: recent averages, 0 if
+    unknown. answered, failed: request counts since the endpoint opened. hedge: slow requests may be hedged. usd_in,
+    usd_out: dollars per million tokens, negative if unknown. chooses: this is a model group (`model_groups`).
     """
 
     model: str
@@ -50,14 +50,14 @@ class Offer(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Told(msgspec.Struct, array_like=True, frozen=True):
-    """All that one member knows of one node's offers."""
+    """The known offers of one node."""
 
     node_id: str
     offers: list[Offer]
 
 
 class WhatIsOffered(Request[list[Told]], array_like=True, frozen=True):
-    """All offers that a member knows of; for who has just joined."""
+    """Request for all offers a member knows, sent by a node that has just joined."""
 
     command: ClassVar[str] = "mesh.models.offered"
     channel: ClassVar[ChannelName] = "coordination"
@@ -65,19 +65,19 @@ class WhatIsOffered(Request[list[Told]], array_like=True, frozen=True):
 
 
 def next_version(version: int) -> int:
-    """Above the last, and above those that a node of the same id has told before its restart."""
+    """Return a higher version, based on the clock so that it also increases across restarts."""
     return max(version + 1, time.time_ns() // 1000)
 
 
 def no_such_model(model: str, offered: Iterable[str]) -> UnknownMethod:
-    """What to raise for a model that nobody offers: with the nearest name, and what there is."""
+    """Build the error for an unknown model, with the closest match and the available models."""
     names = sorted(offered)
     if not names:
         return UnknownMethod(f"no node offers a model {model!r}, nor any other; start one with --model NAME=URL")
 
     hint = did_you_mean(model, names, end=" ")
     more = f", and {len(names) - NAMED} more: `meshnode models` lists them" if len(names) > NAMED else ""
-    return UnknownMethod(f"no node offers a model {model!r}; {hint}there is: {', '.join(names[:NAMED])}{more}")
+    return UnknownMethod(f"no node offers a model {model!r}; {hint}available: {', '.join(names[:NAMED])}{more}")
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -85,7 +85,7 @@ _decode = msgspec.msgpack.Decoder(list[Offer]).decode
 
 
 def packed(offers: Iterable[Offer]) -> Iterator[bytes]:
-    """The offers as payloads of events, as few as they fit in."""
+    """Pack the offers into as few event payloads as possible."""
     room, batch = EVENT_BYTES - 3, b""
     count = 0
     for offer in offers:
@@ -100,10 +100,10 @@ def packed(offers: Iterable[Offer]) -> Iterator[bytes]:
 
 
 def unpacked(payload: bytes) -> list[Offer]:
-    """What a payload tells. Raises one of `meshnode.core.decode_errors.UNDECODABLE`."""
+    """Decode an event payload. Raises one of `meshnode.core.decode_errors.UNDECODABLE`."""
     return _decode(payload)
 
 
 def _array(count: int) -> bytes:
-    """The head of a MessagePack array."""
+    """Return a MessagePack array header."""
     return bytes([0x90 | count]) if count < 16 else b"\xdc" + count.to_bytes(2, "big")

@@ -1,7 +1,7 @@
-"""A provider as a backend that takes every form: what it does not speak goes by way of OpenAI's chat.
+"""Lets a provider accept every API format by translating unsupported ones to OpenAI chat completions.
 
-Of a server that is compatible with OpenAI nobody knows beforehand which of the newer forms it has. So it is asked once:
-if it says that there is no such path, and answers the same as a chat, it is asked so from then on.
+An OpenAI-compatible server may or may not support the newer formats, so each is tried natively first. If the path does
+not exist and the translated request succeeds, later requests are translated directly.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _NO_SUCH_PATH = frozenset({404, 405, 501})
 
 
 class _Way(NamedTuple):
-    """From a form to a chat and back."""
+    """Converters between one API format and chat completions."""
 
     to_chat: Callable[[Mapping[str, Any]], dict[str, Any]]
     from_chat: Callable[[Mapping[str, Any]], dict[str, Any]]
@@ -37,9 +37,9 @@ _WAYS: dict[Form, _Way] = {
 
 
 def backend_of(provider: Provider) -> Backend:
-    """A provider as whoever asks it sees it."""
+    """Wrap a provider as a backend that accepts every API format."""
     spoken = set(provider.forms)
-    known: set[Form] = {"chat", "embeddings"}  # to be there if they are spoken: no answer says otherwise
+    known: set[Form] = {"chat", "embeddings"}  # formats that never fall back, whatever the response
 
     async def ask(call: Call) -> Answer:
         return await (provider.stream(call) if call.stream else provider.generate(call))
@@ -48,7 +48,7 @@ def backend_of(provider: Provider) -> Backend:
         form = call.form
         if form == "embeddings":
             if form not in spoken:
-                raise InvalidInput(f"the model {call.model!r} makes no embeddings; ask one that does")
+                raise InvalidInput(f"the model {call.model!r} does not support embeddings; use an embedding model")
             return await provider.embed(call)
         if form not in spoken:
             return await _by_chat(ask, call)

@@ -1,7 +1,7 @@
-"""Whether a call has reached a model: only then may it have cost something.
+"""Tracks whether a request reached a model and may therefore be billed.
 
-The limits count whatever raises as asked, but for `Unreachable` and `Closed`. Yet a call may be refused before any
-server is asked, end while it connects, or find a web page where a model should be. Who speaks to servers tells so here.
+The limits charge for every exception except `Unreachable` and `Closed`. But a request is also free if it is rejected
+before sending, ends while connecting, or hits a server that is not a model. The HTTP layer reports these cases here.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from meshnode.models.request_types import Answer, Backend, Call, Guard
 
 
 class _Reached:
-    """What is known of one call. a_model: None while nobody has looked for its server."""
+    """Per-request state. `a_model` is None until the HTTP layer handles the request."""
 
     __slots__ = ("a_model",)
 
@@ -26,13 +26,13 @@ _reached: ContextVar[_Reached | None] = ContextVar("reached", default=None)
 
 
 def has_reached(a_model: bool) -> None:
-    """Tell of the call that is being made: a request went out, or none did, or what answered was no model."""
+    """Record whether the current request reached a model."""
     if (reached := _reached.get()) is not None:
         reached.a_model = a_model
 
 
 class _Free(Unreachable):
-    """Carries an error past those who count."""
+    """Wrapper that carries an error through the accounting middleware without a charge."""
 
     def __init__(self, error: BaseException) -> None:
         super().__init__(str(error))
@@ -40,7 +40,7 @@ class _Free(Unreachable):
 
 
 def counts_if_asked(guard: Guard) -> Guard:
-    """A guard that counts what calls cost, and is told of those that cost nothing. Errors stay as they are."""
+    """Wrap accounting middleware so that it only charges for billable requests. Errors propagate unchanged."""
 
     def around(backend: Backend) -> Backend:
         async def ask(call: Call) -> Answer:

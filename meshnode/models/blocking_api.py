@@ -1,10 +1,10 @@
-"""The mesh's models for code that waits: notebooks, scripts, and programs in worker processes.
+"""Blocking model API for notebooks, scripts and programs in worker processes.
 
     models.chat("small", "Why is the sky blue?").text
     for text in models.stream("small", "…"): ...
     models.embed("small", ["a", "b"])
 
-Async code gets the same from it: it awaits the first and the last, and iterates over the second with `async for`.
+In async code, await `chat` and `embed`, and iterate over `stream` with `async for`.
 """
 
 from __future__ import annotations
@@ -19,29 +19,29 @@ from meshnode.models.python_api import Messages
 from meshnode.models.request_types import Backend
 
 T = TypeVar("T")
-#: Runs a coroutine on the loop where the models are, from any thread.
+#: Runs a coroutine on the model service's event loop, from any thread.
 Submit: TypeAlias = Callable[[Coroutine[Any, Any, Any]], "Future[Any]"]
-LOOK_UP_S = 0.25  # a thread that waits for a lock can't be interrupted; so often it looks up
+LOOK_UP_S = 0.25  # polling interval, because a thread blocked on a lock cannot be interrupted
 _END = object()
 
 
 class BlockingModels:
-    """`ask` runs on the loop that `submit` reaches; safe to use from any thread, and from any other loop."""
+    """Model client for any thread or event loop. Runs the `ask` backend through `submit`."""
 
     def __init__(self, ask: Backend, submit: Submit) -> None:
         self._ask = ask
         self._submit = submit
 
     def chat(self, model: str, messages: Messages, **fields: Any) -> Any:
-        """Ask a model: a `Said`, or in async code an awaitable of one. See `meshnode.models.python_api.chat`."""
+        """Send a chat request and return a `Said` (awaitable in async code). See `meshnode.models.python_api.chat`."""
         return self._run(python_api.chat(self._ask, model, messages, **fields))
 
     def embed(self, model: str, texts: str | Sequence[str], **fields: Any) -> Any:
-        """A vector for each text, or an awaitable of them."""
+        """Return one embedding per text (awaitable in async code)."""
         return self._run(python_api.embed(self._ask, model, texts, **fields))
 
     def stream(self, model: str, messages: Messages, **fields: Any) -> Any:
-        """The answer's text as it comes: an iterator, or in async code an async one."""
+        """Return an iterator over the response text (an async iterator in async code)."""
         parts = python_api.stream(self._ask, model, messages, **fields)
         return self._async_parts(parts) if _in_a_loop() else self._parts(parts)
 
@@ -82,7 +82,7 @@ def _in_a_loop() -> bool:
 
 
 def _result(future: Future[T]) -> T:
-    """Wait for it; who is interrupted cancels it."""
+    """Wait for the future, and cancel it if interrupted."""
     try:
         while True:
             try:

@@ -1,6 +1,6 @@
-"""Model servers on this host that nobody has configured: found where they usually listen, if that is asked for.
+"""Opt-in discovery of local model servers on their default ports.
 
-Nothing but these ports of the loopback interface is ever looked at, and a server that wants a key is left alone.
+Only these loopback ports are probed, and servers that require an API key are skipped.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ class _Models(msgspec.Struct):
 
 
 async def discover(ports: Iterable[int]) -> dict[str, ModelSettings]:
-    """What is served there, by the servers' own names; of two of a name the first."""
+    """Return the models served on these ports, by upstream name. The first of any duplicate name wins."""
     found: dict[str, ModelSettings] = {}
     for port, names in zip(ports, await asyncio.gather(*map(_names_at, ports)), strict=True):
         for name in names:
             try:
                 found.setdefault(name, checked(name, {"base": _base(port)}))
             except ConfigError:
-                continue  # the path of a file, say: no name that could be asked for
+                continue  # not a valid model name, e.g. a file path
     return found
 
 
@@ -46,7 +46,7 @@ async def _names_at(port: int) -> list[str]:
             reply = await server.get("models")
         return [model.id for model in msgspec.json.decode(reply.body or b"", type=_Models).data]
     except (MeshError, TimeoutError, *UNDECODABLE):
-        return []  # nobody, or somebody else
+        return []  # no model server on this port
     finally:
         await server.aclose()
 

@@ -1,6 +1,6 @@
-"""The way of a call to who answers it: asked once for all who ask the same, traced, and asked again elsewhere.
+"""Dispatches a model request: single flight, tracing, retry and failover.
 
-Loaded with the first call that a node's own people or programs make: most nodes are asked by nobody.
+Imported on the first local request, because most nodes never make one.
 """
 
 from __future__ import annotations
@@ -22,9 +22,10 @@ from meshnode.models.upstream_errors import is_busy, may_do_better_elsewhere, sa
 
 
 class Ways:
-    """own: this node's endpoint of a model. others: those of others, by node id. names: of living members, by node id.
+    """Sends model requests to local or remote endpoints.
 
-    cache: what the mesh has paid for. spans: where calls are traced; None: nowhere.
+    own: returns a model's local endpoint. others: returns its remote endpoints by node id. names: returns live members'
+    names by node id. cache: the shared response cache. spans: the trace sink, or None to disable tracing.
     """
 
     def __init__(
@@ -46,17 +47,17 @@ class Ways:
         self.waits = Waits()
 
     def ask(self, call: Call) -> Awaitable[Answer]:
-        """Have a call answered from wherever there is an endpoint of its model."""
+        """Send a request to any endpoint of its model."""
         span = None if self._spans is None else begin_span(self._spans, call)
         return self._ask(call) if span is None else answer_within(span, self._ask, call)
 
     async def ask_each(self, call: Call, unknown: Callable[[str], MeshError]) -> Answer:
-        """Ask each endpoint of a model once, until one answers; who may choose another model is not to wait for one."""
-        # Those that choose themselves are passed over, else two might ask each other in a circle.
+        """Try each endpoint once until one responds. Never backs off, since the caller can use another model."""
+        # Skip model groups, or two groups could call each other in a cycle.
         failed = [place for place in self.places_of(call.model) if place.offer().chooses]
         outcome: Answer | MeshError = unknown(call.model)
         if failed:
-            outcome = UnknownMethod(f"{call.model} stands for several models itself; name those in any_of instead")
+            outcome = UnknownMethod(f"{call.model} is itself a model group; list its models in any_of instead")
         while (place := self._routes.choose(call, failed)) is not None:
             failed.append(place)
             try:
@@ -74,7 +75,7 @@ class Ways:
         return _Whose(place, f"{self._names().get(place.node_id, place.node_id)}/{model}")
 
     def places_of(self, model: str) -> list[Place]:
-        """All endpoints of a model."""
+        """Return all endpoints of a model."""
         own = self._own(model)
         return [*self._others(model).values(), *([own] if own is not None else [])]
 
@@ -114,7 +115,7 @@ class Ways:
 
 
 class _Whose:
-    """An endpoint whose answers and errors tell whose they are. refusal: why it gave no answer, while a call waits."""
+    """Labels an endpoint's responses and errors with its name. refusal: the last failure, shown during backoff."""
 
     __slots__ = ("endpoint", "place", "refusal")
 
@@ -124,7 +125,7 @@ class _Whose:
         self.refusal = ""
 
     async def answer(self, call: Call) -> Answer:
-        """Ask it."""
+        """Send the request to the endpoint."""
         try:
             answer = await self.place.answer(call)
         except MeshError as error:
@@ -134,5 +135,5 @@ class _Whose:
         if answer.status >= 400:
             does = "refuses calls" if is_busy(answer.status) else "fails"
             self.refusal = waits_for(self.endpoint, f"{SERVER} {does} ({said_in(answer.status, answer.body or b'')})")
-        answer.endpoint = answer.endpoint or self.endpoint  # one that chose another model tells which
+        answer.endpoint = answer.endpoint or self.endpoint  # a model group has already set the endpoint it chose
         return answer

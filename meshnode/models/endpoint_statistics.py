@@ -1,4 +1,4 @@
-"""How an endpoint does: what runs, how fast it answers, what it was asked and failed. One small record for each."""
+"""Per-endpoint statistics: in-flight requests, latency, throughput and failures."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from meshnode.models.request_types import Answer, Backend, Call, Usage
 from meshnode.models.upstream_errors import is_busy, is_fault, is_locked
 
 _FORGOTTEN_S = 30.0
-_UNSERVED = frozenset({401, 403, 404})  # the key or the model's name is wrong: nobody gets an answer here
-_WEIGHT = 0.2  # of the newest measurement in a smoothed one
+_UNSERVED = frozenset({401, 403, 404})  # wrong API key or model name: every request will fail
+_WEIGHT = 0.2  # weight of the newest sample in a moving average
 
 
 class Figures:
-    """Of one endpoint, since it was opened. Times are smoothed; 0: not known yet."""
+    """Statistics of one endpoint since it opened. Timings are moving averages, 0 if unknown."""
 
     def __init__(self, changed: Callable[[], None]) -> None:
         self.changed = changed
@@ -29,16 +29,16 @@ class Figures:
 
     @property
     def is_locked(self) -> bool:
-        """Whether the server has refused this node's key of late: others may do better, and it is tried again later."""
+        """Whether the server recently rejected this node's API key. Expires, so that the key is retried."""
         return monotonic() - self._locked_at < _FORGOTTEN_S
 
     def forget_refusal(self) -> bool:
-        """Whether the server had refused this node's key; from now on nobody knows."""
+        """Clear a recorded API key rejection, and return whether there was one."""
         was_locked, self._locked_at = self.is_locked, -math.inf
         return was_locked
 
     def answered_with(self, status: int) -> None:
-        """An answer has begun."""
+        """Record a response status."""
         if is_locked(status):
             self._locked_at = monotonic()
         elif status < 400:
@@ -46,28 +46,28 @@ class Figures:
 
     @property
     def first_token_s(self) -> float:
-        """The time to the first token; halved for each half minute without one, for nobody asks who was slow once."""
+        """Time to first token. Halves every 30 s without a sample, so that a once-slow endpoint is retried."""
         return self._first_token_s * float(0.5 ** ((monotonic() - self._first_token_at) / _FORGOTTEN_S))
 
     def first_token(self, took_s: float) -> None:
-        """A streamed answer has begun."""
+        """Record a stream's time to first token."""
         self._first_token_s = smoothed(self.first_token_s, took_s)
         self._first_token_at = monotonic()
 
     async def idle(self) -> None:
-        """Wait until no call runs or waits."""
+        """Wait until no request is running or queued."""
         while self.in_flight:
             if self._idle is None or self._idle.done():
                 self._idle = asyncio.get_running_loop().create_future()
-            await asyncio.shield(self._idle)  # others may wait for it as well
+            await asyncio.shield(self._idle)  # the future is shared between waiters
 
     def began(self) -> None:
-        """A call came."""
+        """Record the start of a request."""
         self.in_flight += 1
         self.changed()
 
     def ended(self, asked_at: float, *, well: bool | None, usage: Usage | None = None) -> None:
-        """It is over. well: None for what was no fault of the server, and no answer either."""
+        """Record the end of a request. `well` is None if it ended without a response or a server fault."""
         self.in_flight -= 1
         if not self.in_flight and self._idle is not None and not self._idle.done():
             self._idle.set_result(None)
@@ -80,7 +80,7 @@ class Figures:
 
 
 def with_figures(backend: Backend, figures: Figures) -> Backend:
-    """Measure what passes."""
+    """Wrap a backend to record statistics for each request."""
 
     async def answer_measured(call: Call) -> Answer:
         figures.began()

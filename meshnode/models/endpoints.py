@@ -1,4 +1,4 @@
-"""What this node offers: each model of its configuration with its provider, and the guards before it."""
+"""Local endpoints: each configured model with its provider and middleware."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ from meshnode.models.middleware.timeouts import with_time_limits
 from meshnode.models.providers import Findable, provider_of
 from meshnode.models.request_types import Answer, Backend, Call, Guard, Usage
 
-TRY_S = 1.0  # after a server began to fail it is looked whether it is there again; then after twice that, and so on
+TRY_S = 1.0  # delay before the first health probe of a failing server; doubles each time
 TRY_MAX_S = 30.0
 
 
 class Endpoint:
-    """One model that this node offers. Raises ConfigError if it can't be set up; the server itself isn't asked yet.
+    """A model offered by this node. Raises ConfigError for invalid settings; does not contact the server.
 
-    guard: stands before the provider, behind the throttle.
+    guard: middleware to insert between the throttle and the provider.
     """
 
     def __init__(
@@ -63,7 +63,7 @@ class Endpoint:
         self._backend = with_figures(with_breaker(with_throttle(limited, self._throttle), self._breaker), self.figures)
 
     def _with_pace(self, backend: Backend) -> Backend:
-        """Tell `on_answered` of each call: how many ran beside it, itself among them, its seconds and its tokens."""
+        """Report each successful request's concurrency, duration and tokens to `on_answered`."""
 
         async def answer(call: Call) -> Answer:
             at_once, asked_at = self._throttle.running, time.monotonic()
@@ -75,7 +75,7 @@ class Endpoint:
                     beside = (at_once + self._throttle.running) / 2
                     self.on_answered(max(1.0, beside), time.monotonic() - asked_at, tokens)
 
-            answer_status = answer.status  # who is told of an answer's end must not hold it
+            answer_status = answer.status  # the callback must not keep the response alive
             answer.when_read(over)
             return answer
 
@@ -83,7 +83,7 @@ class Endpoint:
 
     @property
     def parallel(self) -> int:
-        """How many calls its server gets at once."""
+        """Maximum number of concurrent requests to the server."""
         return self._throttle.places
 
     @parallel.setter
@@ -93,37 +93,37 @@ class Endpoint:
 
     @property
     def waiting(self) -> int:
-        """Calls that wait for a place at its server."""
+        """Number of requests waiting for a slot."""
         return self._throttle.waiting
 
     def answer(self, call: Call) -> Awaitable[Answer]:
-        """Ask its server, with all guards between."""
+        """Send a request to the server through all middleware."""
         return self._backend(call)
 
     @property
     def state(self) -> OfferState:
-        """How its server is."""
+        """The server's health, as advertised."""
         if self._breaker.is_open or self.figures.is_locked:
             return "failing"
         return "busy" if self._throttle.is_paused else "ok"
 
     @property
     def is_free(self) -> bool:
-        """Whether it is well and has a free place."""
+        """Whether the endpoint is healthy and has a free slot."""
         return self.figures.in_flight < self._places and self.state == "ok"
 
     @property
     def _places(self) -> int:
-        """As many as the server has shown to take, of those that the settings allow."""
+        """The adaptive concurrency limit, at most the configured one."""
         return int(self._throttle.allowed)
 
     def try_again(self) -> bool:
-        """Forget how the server refused or failed before; whether a call would have had to wait for it."""
+        """Clear the cooldown, circuit breaker and key rejection. Return whether any was active."""
         found = self._throttle.forget_rest(), self._breaker.forget(), self.figures.forget_refusal()
         return any(found)
 
     def offer(self) -> Offer:
-        """What the mesh is told of it."""
+        """Return a fresh advertisement for this endpoint."""
         figures = self.figures
         self._version = next_version(self._version)
         return Offer(
@@ -142,11 +142,11 @@ class Endpoint:
         )
 
     def is_as(self, other: object) -> bool:
-        """Whether the two would ask the same server in the same way, with the same key."""
+        """Return whether both endpoints have the same settings and API key."""
         return isinstance(other, Endpoint) and (self.settings, self._key) == (other.settings, other._key)
 
     def _failed(self) -> None:
-        """Nobody who has another endpoint asks this one now: find out by itself when its server is there again."""
+        """Start health probes: routing avoids a failing endpoint, so requests may not reveal its recovery."""
         self.figures.changed()
         if isinstance(self._provider, Findable) and (self._finding_out is None or self._finding_out.done()):
             self._finding_out = asyncio.get_running_loop().create_task(self._find_out(self._provider))
@@ -161,14 +161,14 @@ class Endpoint:
                 self.figures.changed()
 
     async def retire(self) -> None:
-        """It is no longer offered: hang up once the calls it has are over."""
+        """Wait for in-flight requests, then close the endpoint."""
         try:
             await self.figures.idle()
         finally:
             await self.aclose()
 
     async def aclose(self) -> None:
-        """Hang up."""
+        """Stop health probes and close the provider."""
         if self._finding_out is not None:
             self._finding_out.cancel()
             await asyncio.wait([self._finding_out])

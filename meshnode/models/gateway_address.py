@@ -1,4 +1,4 @@
-"""How a process reaches a door: its node's worker processes are told by their environment."""
+"""The gateway's address and API key, passed to worker processes through the environment."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ import msgspec
 
 from meshnode.errors import AppError
 
-#: For worker processes; no settings of a node.
+#: Internal variables for worker processes, not node settings.
 BASE_VARIABLE = "_MESHNODE_MODELS_BASE"
 KEY_VARIABLE = "_MESHNODE_MODELS_KEY"
 
 
-#: A program, the run that it belongs to, and the mark of the single task (`meshnode.programs.tasks.abandoned`).
+#: Program name, run id and task marker (`meshnode.programs.tasks.abandoned`).
 Names: TypeAlias = tuple[str, str, str]
 
 
@@ -31,10 +31,10 @@ class _Run:
 
 
 class RunningHere:
-    """The programs that go on in this worker process, and their runs. Each has a context, and is over when that is.
+    """Tracks the programs running in this worker process. Each entry lives as long as its context.
 
-    A thread that a program starts has a context of its own. What it does is told by what all that go on here have in
-    common: mostly that is all, for an evaluation's rows are of one program and one run.
+    A thread started by a program has a fresh context, so its requests are attributed to the names that all running
+    programs share. That is usually enough, because an evaluation's rows share one program and run.
     """
 
     def __init__(self) -> None:
@@ -43,19 +43,19 @@ class RunningHere:
         self._changing = threading.Lock()
 
     def set(self, names: Names) -> None:
-        """A program begins in this context."""
+        """Register the program running in the current context."""
         run = _Run(names)
         self._here.set(run)
         with self._changing:
             self._all.add(run)
 
     def get(self) -> Names | None:
-        """What goes on in this context."""
+        """Return the names registered in the current context."""
         run = self._here.get()
         return None if run is None else run.names
 
     def common(self) -> Names:
-        """What all that go on have in common; empty where they differ."""
+        """Return the names shared by all running programs, with "" where they differ."""
         with self._changing:
             names = [run.names for run in self._all]
         program, run, mark = ({one[place] for one in names} for place in range(3))
@@ -70,14 +70,14 @@ running_here = RunningHere()
 
 
 class Reach(msgspec.Struct, frozen=True):
-    """base: the address that clients of OpenAI's interface take, "http://127.0.0.1:7705/v1"."""
+    """A gateway's API key and its base URL for OpenAI clients, e.g. "http://127.0.0.1:7705/v1"."""
 
     base: str
     key: str
 
     @classmethod
     def at(cls, http: str, key: str) -> Reach:
-        """The door of a node that serves HTTP at "host:port"."""
+        """Return the gateway address of a node that serves HTTP at "host:port"."""
         return cls(f"http://{http}/v1", key)
 
     @property
@@ -86,14 +86,14 @@ class Reach(msgspec.Struct, frozen=True):
         return {BASE_VARIABLE: self.base, KEY_VARIABLE: self.key, **self.past_proxies()}
 
     def past_proxies(self) -> Mapping[str, str]:
-        """Variables by which clients that heed HTTP_PROXY come straight here, and to all servers on this host.
+        """Return variables that make clients bypass HTTP_PROXY for the gateway and localhost.
 
-        None where the environment names no such proxy.
+        Empty if no proxy is configured.
         """
         return past_proxies(urlsplit(self.base).hostname or "")
 
     def key_for(self, *, user: str = "", program: str = "", run: str = "", mark: str = "") -> str:
-        """The key with a word on whose behalf it is borne: for limits, and to tell what was spent."""
+        """Return the API key with an attribution suffix, used for limits and spend reports."""
         told = {"user": user, "program": program, "run": run, "mark": mark}
         return f"{self.key}/{urlencode({name: value for name, value in told.items() if value})}".rstrip("/")
 
@@ -102,9 +102,9 @@ class Reach(msgspec.Struct, frozen=True):
 
 
 def past_proxies(*hosts: str) -> Mapping[str, str]:
-    """NO_PROXY, in both spellings, with this host and `hosts` added; nothing where there is no proxy to pass by.
+    """Return NO_PROXY and no_proxy with localhost and `hosts` added; empty if no proxy applies.
 
-    Clients ask a proxy for 127.0.0.1 as well unless they are told otherwise, and it would look at itself.
+    By default clients also proxy requests for 127.0.0.1, which the proxy would send to itself.
     """
     if not any(os.environ.get(name) for name in ("http_proxy", "HTTP_PROXY", "all_proxy", "ALL_PROXY")):
         return {}
@@ -116,11 +116,11 @@ def past_proxies(*hosts: str) -> Mapping[str, str]:
 
 
 def reach_here() -> Reach:
-    """What this worker process was told. Raises AppError elsewhere."""
+    """Return this worker's gateway address. Raises AppError outside a worker."""
     base, key = os.environ.get(BASE_VARIABLE), os.environ.get(KEY_VARIABLE)
     if not base or not key:
         raise AppError(
-            "no node's models can be reached from here: programs on a node that serves HTTP ask them; elsewhere "
-            "connect first (meshnode.connect), or take what `meshnode models env` prints"
+            "no model gateway is available in this process: run the program on a node that serves "
+            "HTTP, connect first (meshnode.connect), or use the output of `meshnode models env`"
         )
     return Reach(base, key)

@@ -1,11 +1,11 @@
-"""HTTP/1.1 to one model server: connections that are kept, and no more work for a call than it takes.
+"""Minimal pooled HTTP/1.1 client for one model server.
 
-A general client spends 0.3 to 1 ms of processor time on a call, which is more than a node may add to it. This one does
-what a model server needs: POST and GET, JSON there, and back a whole body or one that is handed on as it arrives.
+A general-purpose client uses 0.3 to 1 ms of CPU per request, which exceeds a node's overhead budget. This one only
+supports GET and POST with JSON, and buffered or streamed responses.
 
-    free connection, else a new one -> one write -> parser (httptools) -> one future -> the connection is free again
+    idle or new connection -> one write -> parser (httptools) -> one future -> connection returns to the pool
 
-Who stops waiting hangs up, so that the server stops working.
+Cancelling a request closes its connection, so that the server stops generating.
 """
 
 from __future__ import annotations
@@ -25,18 +25,18 @@ from meshnode.models.billable import has_reached
 MAX_BODY_BYTES = 64 * 1024 * 1024
 MAX_HEAD_BYTES = 64 * 1024
 THERE_S = 5.0
-IDLE_S = 50.0  # many servers and routers drop what was silent for a minute
-_PAUSE_BYTES = 256 * 1024  # of a stream that nobody reads; then its server has to wait
+IDLE_S = 50.0  # many servers and routers drop connections that are idle for a minute
+_PAUSE_BYTES = 256 * 1024  # unread stream data above which reading pauses
 _EVENTS = "text/event-stream"
 
 
 class Stream:
-    """The events of one answer as they arrive. What comes between two reads is one piece."""
+    """A streamed response body. Data that arrives between two reads is returned as one chunk."""
 
     __slots__ = ("_bytes", "_ended", "_error", "_line", "_pieces", "_waiter")
 
     def __init__(self, line: Line) -> None:
-        self._line: Line | None = line  # None: it has sent all
+        self._line: Line | None = line  # None once the response has ended
         self._pieces: list[bytes] = []
         self._bytes = 0
         self._ended = False
@@ -65,7 +65,7 @@ class Stream:
         return piece
 
     async def aclose(self) -> None:
-        """Stop reading; a server that is not done is hung up on."""
+        """Stop reading, and abort the connection if the response is incomplete."""
         self._pieces.clear()
         self._ended = True
         if self._line is not None:
@@ -77,14 +77,14 @@ class Stream:
             self._line.hang_up()
 
     def feed(self, pieces: list[bytes]) -> bool:
-        """Take what came; False: wait with more until it is read."""
+        """Buffer received data. Return False if reading should pause."""
         self._pieces += pieces
         self._bytes += sum(map(len, pieces))
         self._wake()
         return self._bytes <= _PAUSE_BYTES
 
     def end(self, error: Exception | None = None) -> None:
-        """Nothing more comes."""
+        """Mark the end of the stream, optionally with an error."""
         self._line, self._ended, self._error = None, True, error
         self._wake()
 
@@ -94,7 +94,7 @@ class Stream:
 
 
 class Reply:
-    """A server's answer: whole in `body`, or as `stream` if it consists of events. Header names are in lower case."""
+    """An HTTP response: buffered in `body`, or a `stream` of server-sent events. Header names are lowercase."""
 
     __slots__ = ("body", "headers", "status", "stream")
 
@@ -106,13 +106,13 @@ class Reply:
 
 
 class Line(asyncio.Protocol):
-    """One connection. At most one request is under way on it: from `ask` until its answer is complete."""
+    """An HTTP connection with at most one request in flight."""
 
     def __init__(self, server: Server) -> None:
         self._server = server
         self._parser = httptools.HttpResponseParser(self)
         self._transport: asyncio.Transport | None = None
-        self._reply: asyncio.Future[Reply] | None = None  # until the first bytes of the body are there, or all of it
+        self._reply: asyncio.Future[Reply] | None = None  # resolved by the first chunk or the full body
         self._stream: Stream | None = None
         self._status = 0
         self._headers: dict[str, str] = {}
@@ -124,16 +124,16 @@ class Line(asyncio.Protocol):
         self._complete = False
         self._keep = False
         self._ends_by_closing = False
-        self.heard = False  # anything of the answer
+        self.heard = False  # whether any response bytes have arrived
         self.idle_since = 0.0
 
     @property
     def usable(self) -> bool:
-        """Whether it can take another request."""
+        """Whether the connection is still open."""
         return self._transport is not None and not self._transport.is_closing()
 
     def ask(self, request: bytes, reply: asyncio.Future[Reply]) -> None:
-        """Send a request; `reply` gets its answer."""
+        """Send a request and resolve `reply` with the response."""
         assert self._transport is not None
         self._reply, self._stream = reply, None
         self._headers = {}
@@ -144,33 +144,35 @@ class Line(asyncio.Protocol):
         self._transport.write(request)
 
     def hang_up(self) -> None:
-        """Close it at once, whatever is under way."""
+        """Close the connection immediately, dropping any in-flight request."""
         self._under_way = False
         if self._transport is not None:
             self._transport.abort()
 
     def resume(self) -> None:
-        """The reader wants more."""
+        """Resume reading after backpressure."""
         if self.usable and self._transport is not None:
             self._transport.resume_reading()
 
-    # What asyncio calls.
+    # asyncio callbacks.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """It is open."""
-        self._transport = transport  # type: ignore[assignment] # uvloop's is none of asyncio's class, but does the same
+        """Store the transport."""
+        self._transport = transport  # type: ignore[assignment] # uvloop's transport is duck-typed
 
     def data_received(self, data: bytes) -> None:
-        """Bytes came; events are handed on at once."""
+        """Parse received bytes and forward stream data immediately."""
         if not self._under_way:
-            self.hang_up()  # nobody asked
+            self.hang_up()  # unsolicited data
             return
         self.heard = True
         try:
             self._parser.feed_data(data)
         except httptools.HttpParserError as error:
             cause = error.__context__
-            self._fail(cause if isinstance(cause, MeshError) else self._server.fault("speaks no HTTP", "bad_answer"))
+            self._fail(
+                cause if isinstance(cause, MeshError) else self._server.fault("did not respond with HTTP", "bad_answer")
+            )
             return
         if self._in_head:
             self._head_bytes += len(data)
@@ -186,7 +188,7 @@ class Line(asyncio.Protocol):
             self._finish(keep=self._keep)
 
     def connection_lost(self, error: Exception | None) -> None:
-        """It is closed. An answer of unknown length is complete by that."""
+        """Complete a close-delimited response, or fail the in-flight request."""
         self._transport = None
         self._server.lost(self)
         if not self._under_way:
@@ -197,14 +199,14 @@ class Line(asyncio.Protocol):
             what = "hung up in the middle of its answer" if self.heard else "hung up without an answer"
             self._fail(self._server.fault(what, "broken_off"))
 
-    # What the parser calls.
+    # Parser callbacks.
 
     def on_header(self, name: bytes, value: bytes) -> None:
-        """One header."""
+        """Record a response header."""
         self._headers[name.decode("latin-1").lower()] = value.decode("latin-1")
 
     def on_headers_complete(self) -> None:
-        """The body follows."""
+        """Decide how to read the body."""
         self._in_head = False
         headers = self._headers
         self._status = self._parser.get_status_code()
@@ -213,7 +215,7 @@ class Line(asyncio.Protocol):
             self._stream = Stream(self)
 
     def on_body(self, body: bytes) -> None:
-        """A part of the body."""
+        """Buffer a body chunk, enforcing the size limit."""
         self._body.append(body)
         if self._stream is None:
             self._body_bytes += len(body)
@@ -221,13 +223,13 @@ class Line(asyncio.Protocol):
                 raise TooLarge(f"{self._server.origin} answered with more than {MAX_BODY_BYTES} bytes")
 
     def on_message_complete(self) -> None:
-        """That was all; but an interim answer (1xx) is none."""
+        """Mark the response complete, unless it is an interim (1xx) response."""
         self._complete = self._status >= 200
-        self._keep = self._parser.should_keep_alive()  # it forgets when this returns
+        self._keep = self._parser.should_keep_alive()  # the parser resets after this callback
         if not self._complete:
             self._headers, self._in_head = {}, True
 
-    # Within.
+    # Internals.
 
     def _answer(self, body: bytes | None, stream: Stream | None) -> None:
         reply, self._reply = self._reply, None
@@ -259,9 +261,9 @@ class Line(asyncio.Protocol):
 
 
 class Server:
-    """All connections to one model server. `base`: "http(s)://host[:port]/path"; paths below it are asked.
+    """Connection pool for one model server. Paths are relative to `base`, "http(s)://host[:port]/path".
 
-    headers: sent with each request. Raises ConfigError for an address that is none.
+    headers: sent with each request. Raises ConfigError for an invalid URL.
     """
 
     def __init__(self, base: str, headers: Mapping[str, str], *, connect_timeout_s: float = 5.0) -> None:
@@ -271,7 +273,7 @@ class Server:
         except ValueError:
             parts, port = urlsplit(""), None
         if parts.scheme not in ("http", "https") or not parts.hostname or parts.username is not None:
-            raise ConfigError(f"{hide_in_text(base)!r} is no address of a model server; write http://HOST:PORT/v1")
+            raise ConfigError(f"{hide_in_text(base)!r} is not a valid model server URL; use http://HOST:PORT/v1")
         self._host = parts.hostname
         self._port = port or (443 if parts.scheme == "https" else 80)
         self._ssl = ssl.create_default_context() if parts.scheme == "https" else None
@@ -293,21 +295,21 @@ class Server:
         self._closed = False
 
     async def post(self, path: str, body: bytes, headers: Mapping[str, str] | None = None) -> Reply:
-        """Ask; returns once the first bytes of the answer's body are there, or all of it if it is no stream.
+        """Send a POST request. Return at the first chunk of a stream, or else with the full body.
 
-        Raises Unreachable (no connection), MeshTimeout (none in time), TooLarge, RemoteError (`code` "broken_off" or
-        "bad_answer"). Cancelled, it hangs up.
+        Raises Unreachable, MeshTimeout (connect timeout), TooLarge, or RemoteError (`code` "broken_off" or
+        "bad_answer"). Cancellation closes the connection.
         """
         head = f"POST {self._path}/{path}{self._query} HTTP/1.1\r\ncontent-length: {len(body)}\r\n"
         return await self._ask(head.encode("latin-1") + self._fixed + _lines(headers or {}) + b"\r\n" + body)
 
     async def get(self, path: str) -> Reply:
-        """Read something; raises as `post` does."""
+        """Send a GET request. Raises the same errors as `post`."""
         head = f"GET {self._path}/{path}{self._query} HTTP/1.1\r\n"
         return await self._ask(head.encode("latin-1") + self._fixed + b"\r\n")
 
     async def is_there(self) -> bool:
-        """Whether it answers what costs nothing, with whatever but a fault of its own."""
+        """Probe the server with a free request; any status below 500 counts as healthy."""
         try:
             async with asyncio.timeout(THERE_S):
                 return (await self.get("models")).status < 500
@@ -315,7 +317,7 @@ class Server:
             return False
 
     async def aclose(self) -> None:
-        """Hang up; who still waits for an answer gets `Unreachable`."""
+        """Abort all connections. Further requests raise `Unreachable`."""
         self._closed = True
         for line in list(self._lines):
             line.hang_up()
@@ -335,7 +337,7 @@ class Server:
             except RemoteError as error:
                 if error.code == "bad_answer":
                     has_reached(a_model=False)
-                # A server may close a connection in the moment in which we use it again; it has seen nothing then.
+                # Retry if the server closed a pooled connection just as we reused it: it never saw the request.
                 if not was_kept or line.heard:
                     raise
             except asyncio.CancelledError:
@@ -373,26 +375,26 @@ class Server:
         self._lines.add(line)
         return line
 
-    # What lines tell.
+    # Connection callbacks.
 
     def free(self, line: Line) -> None:
-        """Its answer is complete; it can take another request."""
+        """Return a connection to the pool."""
         line.idle_since = asyncio.get_running_loop().time()
         self._idle.append(line)
 
     def lost(self, line: Line) -> None:
-        """It is closed."""
+        """Remove a closed connection from the pool."""
         self._lines.discard(line)
         if line in self._idle:
             self._idle.remove(line)
 
     def fault(self, what: str, code: str) -> RemoteError:
-        """What to raise for an answer that is none."""
+        """Build the error for an invalid or incomplete response."""
         return RemoteError(f"{self.origin} {what}", code=code)
 
 
 def _lines(headers: Mapping[str, str]) -> bytes:
     for name, value in headers.items():
         if "\n" in name + value or "\r" in name + value:
-            raise ConfigError(f"header {name}: a value is one line")
+            raise ConfigError(f"header {name} must not contain line breaks")
     return "".join(f"{name}: {value}\r\n" for name, value in headers.items()).encode("latin-1", "replace")

@@ -1,4 +1,4 @@
-"""The way out of networks that let nobody out: through the proxy that the environment names, by HTTP's CONNECT."""
+"""HTTP CONNECT tunnelling through the proxy configured in the environment."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ _HEAD_BYTES = 16 * 1024
 
 
 def proxy_to(host: str) -> str | None:
-    """What HTTPS_PROXY and NO_PROXY say, in upper or lower case, as all clients heed them."""
-    from urllib.request import getproxies, proxy_bypass  # heavy, and no server on this host needs it
+    """Return the proxy for a host according to HTTPS_PROXY and NO_PROXY, in either case."""
+    from urllib.request import getproxies, proxy_bypass  # slow import that local servers do not need
 
     return None if proxy_bypass(host) else getproxies().get("https")
 
 
 async def connected(proxy: str, host: str, port: int) -> socket.socket:
-    """A connection that leads to the host. Raises Unreachable, OSError."""
+    """Open a tunnel to the host through the proxy. Raises Unreachable or OSError."""
     loop = asyncio.get_running_loop()
     parts = urlsplit(proxy if "//" in proxy else f"//{proxy}")
     (family, _, _, _, address), *_ = await loop.getaddrinfo(parts.hostname, parts.port or 8080, type=socket.SOCK_STREAM)
@@ -34,12 +34,12 @@ async def connected(proxy: str, host: str, port: int) -> socket.socket:
             head += f"proxy-authorization: Basic {b64encode(who.encode()).decode()}\r\n"
         await loop.sock_sendall(way, f"{head}\r\n".encode())
         said = b""
-        # Byte by byte: what follows the blank line is the host's.
+        # Read byte by byte, because data after the blank line belongs to the tunnel.
         while not said.endswith(b"\r\n\r\n") and len(said) < _HEAD_BYTES and (more := await loop.sock_recv(way, 1)):
             said += more
         if said.split(b" ", 2)[1:2] != [b"200"]:
-            status = said.partition(b"\r\n")[0].decode("latin-1")[:100] or "it hung up"
-            raise Unreachable(f"the proxy {parts.hostname} lets nobody through to {host}: {status}")
+            status = said.partition(b"\r\n")[0].decode("latin-1")[:100] or "connection closed"
+            raise Unreachable(f"the proxy {parts.hostname} refused to connect to {host}: {status}")
     except BaseException:
         way.close()
         raise

@@ -1,4 +1,4 @@
-"""Bodies of calls and answers, read only as far as need be: what is not looked at keeps the very bytes it had."""
+"""Partial parsing of JSON bodies. Untouched fields keep their exact bytes."""
 
 from __future__ import annotations
 
@@ -16,21 +16,21 @@ encode = msgspec.json.Encoder().encode
 
 
 def fields_of(body: bytes) -> dict[str, msgspec.Raw]:
-    """The fields of a JSON object, each as its bytes. Raises InvalidInput."""
+    """Return a JSON object's fields as raw bytes. Raises InvalidInput."""
     try:
         return _fields(body)
     except UNDECODABLE as error:
-        raise InvalidInput(f"the body of a call to a model is a JSON object: {error}") from None
+        raise InvalidInput(f"the body of a model request must be a JSON object: {error}") from None
 
 
 def with_fields(body: bytes, changes: Mapping[str, Any]) -> bytes:
-    """The same object, with these fields in the place of its own. Raises InvalidInput."""
+    """Return the JSON object with these fields set. Raises InvalidInput."""
     return encode({**fields_of(body), **changes})
 
 
 def object_of(body: bytes) -> dict[str, Any]:
-    """The whole object, as values. Raises InvalidInput."""
+    """Decode a JSON object fully. Raises InvalidInput."""
     try:
         return _object(body)
     except UNDECODABLE as error:
-        raise InvalidInput(f"a body in a model's interface is a JSON object: {error}") from None
+        raise InvalidInput(f"a model API body must be a JSON object: {error}") from None

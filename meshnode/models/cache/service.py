@@ -1,12 +1,11 @@
-"""Where in the mesh an answer is, and asking there in time.
+"""Key placement and lookups for the distributed LM cache.
 
-Each key has an order of the nodes that hold parts of the cache (rendezvous hashing: Thaler and Ravishankar, 1998): its
-owner is the first, a replica the second. When a node comes or goes, only what it owned moves. A value that was paid for
-is put at both, and stays where it was paid; a question goes to both at once, and the first that has it answers:
+Rendezvous hashing (Thaler and Ravishankar, 1998) assigns each key an owner and a replica, so a node that joins or
+leaves only moves its own keys. A new value is stored locally and on both. A lookup takes the first hit:
 
-    own part -> owner and replica at once, for at most `timeout_s` -> a miss
+    local shard -> owner and replica concurrently, for at most `timeout_s` -> miss
 
-Who was late or out of reach is not asked for `PAUSE_S`, so a dead node delays few questions until gossip drops it.
+A slow or unreachable peer is skipped for `PAUSE_S`, so a dead node delays few lookups before gossip removes it.
 """
 
 from __future__ import annotations
@@ -27,24 +26,24 @@ COPIES = 2
 PAUSE_S = 5.0
 PUT_TIMEOUT_S = 10.0
 MAX_MISSED = 10_000
-MAX_PUTS = 128  # under way at once; what comes beyond is not shared
+MAX_PUTS = 128  # concurrent replication requests; further ones are dropped
 
 
 class Found(msgspec.Struct, array_like=True, frozen=True):
-    """A value; empty: not here. took_s: how long the answer took that it is."""
+    """Lookup result. An empty value is a miss. took_s: the time it took to generate the value."""
 
     value: bytes = b""
     took_s: float = USUAL_S
 
 
 class Kept(msgspec.Struct, array_like=True, frozen=True):
-    """Whether a value was kept."""
+    """Reply that says whether a value was stored."""
 
     kept: bool
 
 
 class GetAnswer(Request[Found], array_like=True, frozen=True):
-    """What the peer itself holds under a key."""
+    """Request to look up a key in a peer's shard."""
 
     command: ClassVar[str] = "mesh.lm_cache.get"
     reply: ClassVar[type[Found]] = Found
@@ -53,7 +52,7 @@ class GetAnswer(Request[Found], array_like=True, frozen=True):
 
 
 class PutAnswer(Request[Kept], array_like=True, frozen=True):
-    """Hold a value that was paid for."""
+    """Request to store a value in a peer's shard."""
 
     command: ClassVar[str] = "mesh.lm_cache.put"
     reply: ClassVar[type[Kept]] = Kept
@@ -64,25 +63,25 @@ class PutAnswer(Request[Kept], array_like=True, frozen=True):
 
 
 class LmCache:
-    """One node's way to the shared cache. store: its own part; None for one that only asks, a client.
+    """A node's interface to the distributed cache. Runs on the node's event loop.
 
-    All of it runs on the node's loop.
+    store: the local shard, or None for a client.
     """
 
     def __init__(self, mesh: Mesh, store: Store | None, *, timeout_s: float) -> None:
         self._mesh = mesh
         self.store = store
         self._timeout_s = timeout_s
-        self._paused: dict[str, float] = {}  # node id -> not asked before, on the loop's clock
+        self._paused: dict[str, float] = {}  # node id -> end of its cooldown, in loop time
         self._puts: set[asyncio.Task[None]] = set()
         self._counts: Counter[str] = Counter()
-        self._missed_at: dict[bytes, float] = {}  # keys that somebody here may be making an answer for
+        self._missed_at: dict[bytes, float] = {}  # recent misses, whose values may be being generated
         if store is not None:
             mesh.serve(GetAnswer, self._answer_get)
             mesh.serve(PutAnswer, self._answer_put)
 
     async def get(self, key: bytes) -> bytes | None:
-        """The value, from wherever it is within `timeout_s`; None for a miss, whatever the reason. Raises nothing."""
+        """Return the cached value, or None on a miss, timeout or failure. Never raises."""
         found = self.store.get(key) if self.store is not None else None
         if found is not None:
             self._counts["hits_node"] += 1
@@ -97,13 +96,13 @@ class LmCache:
                 del self._missed_at[next(iter(self._missed_at))]
             return None
         if self.store is not None:
-            self.store.put(key, answer.value, answer.took_s)  # the next of this node's workers finds it here
+            self.store.put(key, answer.value, answer.took_s)  # make the next local lookup a hit
         return answer.value
 
     def put(self, key: bytes, value: bytes) -> None:
-        """Keep a value here, and have its owners keep it, too; they are not waited for.
+        """Store a value locally and replicate it to its owners in the background.
 
-        What it saves each time it is found is the time since somebody here asked for it in vain.
+        Its generation cost is estimated as the time since the local miss on this key.
         """
         if len(key) != KEY_BYTES or not 0 < len(value) <= ENTRY_BYTES:
             self._counts["refused"] += 1
@@ -122,18 +121,18 @@ class LmCache:
             task.add_done_callback(self._puts.discard)
 
     def count(self, what: str, number: int) -> None:
-        """Add what a worker counted."""
+        """Add a count reported by a worker."""
         self._counts[what] += number
 
     def holders(self) -> int:
-        """How many living nodes hold parts of the cache."""
+        """Return the number of live nodes that hold a shard."""
         return sum(member.state == "alive" and TAG in member.tags for member in self._mesh.members())
 
     def statistics(self) -> dict[str, int]:
-        """Hits by where they were found (worker, node, mesh), misses, and how much this node holds.
+        """Return hits per tier (worker, node, mesh), misses and the size of the local shard.
 
-        late: questions whose time ran out. lost: values that did not get to an owner. refused: values too large or
-        malformed. asked: questions by peers.
+        late: timed-out lookups. lost: failed replications. refused: oversized or malformed values. asked: lookups by
+        peers.
         """
         names = ["hits_worker", "hits_node", "hits_mesh", "misses", "puts", "late", "lost", "refused", "asked"]
         held = {"entries": 0, "bytes": 0, "evicted": 0}
@@ -142,7 +141,7 @@ class LmCache:
         return {**{name: self._counts[name] for name in names}, **held}
 
     async def close(self) -> None:
-        """Give up what is under way."""
+        """Cancel in-flight replication."""
         puts = list(self._puts)
         for task in puts:
             task.cancel()
@@ -151,7 +150,7 @@ class LmCache:
     # Owners.
 
     def _owners(self, key: bytes) -> list[str]:
-        """Node ids of owner and replica, without this node."""
+        """Return the node ids of the key's owner and replica, excluding this node."""
         able = [m.node_id for m in self._mesh.members() if m.state == "alive" and TAG in m.tags]
         first = sorted(able, key=lambda node_id: blake2b(node_id.encode(), key=key, digest_size=8).digest())[:COPIES]
         me = self._mesh.me.node_id
@@ -199,7 +198,7 @@ class LmCache:
         self._paused = {node_id: until for node_id, until in self._paused.items() if until > now}
         self._paused[peer] = now + PAUSE_S
 
-    # Answering.
+    # Request handlers.
 
     def _answer_get(self, message: GetAnswer, _caller: Caller) -> Found:
         assert self.store is not None

@@ -1,11 +1,10 @@
-"""One node's part of the shared cache, in memory. What has saved the least for its size goes first.
+"""A node's in-memory cache shard. Evicts the entry that saves the least time per byte.
 
-An entry is worth the seconds that its answer took, for each time it was asked for, by its bytes; and what was not asked
-for lately counts less, for each eviction raises what new entries begin with (GreedyDual-Size-Frequency: L. Cherkasova,
-"Improving WWW proxies performance with Greedy-Dual-Size-Frequency caching policy", HP Labs, 1998). Among equal entries
-that are used once the oldest goes first.
+An entry's priority is generation time * uses / size, plus a floor that rises with each eviction so that idle entries
+age out (GreedyDual-Size-Frequency: L. Cherkasova, "Improving WWW proxies performance with Greedy-Dual-Size-Frequency
+caching policy", HP Labs, 1998). Ties evict the oldest entry.
 
-Of what went it remembers the keys for a while, to tell what more room would have saved.
+Recently evicted keys are tracked to estimate how much a larger cache would save.
 """
 
 from __future__ import annotations
@@ -15,11 +14,11 @@ from collections import OrderedDict
 
 from meshnode.models.cache import ENTRY_BYTES, KEY_BYTES
 
-OVERHEAD_BYTES = 400  # of an entry beside its value: the key, the dict's slot, the entry, its place in the order
+OVERHEAD_BYTES = 400  # per entry: the key, dict slot, entry object and heap item
 MAX_ENTRIES = 1_000_000
-REMEMBERED = 10_000  # keys of what went; a megabyte or two
+REMEMBERED = 10_000  # evicted keys to track; one or two megabytes
 LONGEST_S = 3600.0
-USUAL_S = 1.0  # what an answer took, where nobody said
+USUAL_S = 1.0  # generation time assumed when it is unknown
 
 
 class _Entry:
@@ -29,14 +28,14 @@ class _Entry:
         self.value = value
         self.worth_s = worth_s
         self.used = used
-        self.rank = 0.0  # among the entries; the lowest goes first
+        self.rank = 0.0  # the lowest rank is evicted first
 
 
 class Store:
-    """At most `max_bytes`, overhead included, in at most `max_entries`. Not safe for threads: one loop owns it.
+    """Cache shard bounded by `max_bytes` (including overhead) and `max_entries`. Not thread-safe.
 
-    saved_s: how long the answers took that were found here, in all. missed_s: the same for what had gone when it was
-    asked for, and would have been here in twice the room.
+    saved_s: total generation time saved by hits. missed_s: additional time that a cache twice as large would have
+    saved.
     """
 
     def __init__(self, max_bytes: int, max_entries: int = MAX_ENTRIES) -> None:
@@ -56,7 +55,7 @@ class Store:
         return len(self._entries)
 
     def get(self, key: bytes) -> bytes | None:
-        """The value, used just now."""
+        """Return the value, if present, and record the hit."""
         entry = self._entries.get(key)
         if entry is None:
             return None
@@ -66,25 +65,25 @@ class Store:
         return entry.value
 
     def worth_s(self, key: bytes) -> float:
-        """How long the answer took that is here."""
+        """Return the time it took to generate the key's value."""
         entry = self._entries.get(key)
         return USUAL_S if entry is None else entry.worth_s
 
     def missed(self, key: bytes) -> None:
-        """It was asked for, and nobody has it."""
+        """Record a miss on this key."""
         if (gone := self._gone.pop(key, None)) is not None:
             self.missed_s += gone[0]
             self._gone_bytes -= gone[1]
 
     def put(self, key: bytes, value: bytes, worth_s: float = USUAL_S) -> bool:
-        """Keep a value, in the place of an older one; False if it is too large, or no key, and isn't kept."""
+        """Insert or replace a value. Return False if the key is malformed or the value is empty or too large."""
         size = len(value) + OVERHEAD_BYTES
         if len(key) != KEY_BYTES or not value or len(value) > ENTRY_BYTES or size > self.max_bytes:
             return False
         before = self._entries.pop(key, None)
         if before is not None:
             self.bytes -= len(before.value) + OVERHEAD_BYTES
-        if not 0 < worth_s < LONGEST_S:  # also nan: a peer said so
+        if not 0 < worth_s < LONGEST_S:  # also catches NaN from a peer
             worth_s = USUAL_S
         if (gone := self._gone.pop(key, None)) is not None:
             self._gone_bytes -= gone[1]
@@ -98,7 +97,7 @@ class Store:
         return True
 
     def resize(self, max_bytes: int) -> None:
-        """Have so much room from now on."""
+        """Change the capacity, evicting entries if needed."""
         self.max_bytes = max_bytes
         self._make_room(0, 0)
 
@@ -112,13 +111,13 @@ class Store:
             rank, number, key = heapq.heappop(self._order)
             entry = self._entries.get(key)
             if entry is None:
-                continue  # replaced, and gone since
+                continue  # stale heap item: the entry was replaced, then evicted
             if entry.rank > rank:
                 heapq.heappush(self._order, (entry.rank, number, key))
                 continue
             self._floor = rank
             self._evict(key, entry)
-        if len(self._order) > 2 * len(self._entries) + 64:  # of values that were put anew again and again
+        if len(self._order) > 2 * len(self._entries) + 64:  # drop stale heap items left by overwrites
             self._order = [(one.rank, number, key) for number, (key, one) in enumerate(self._entries.items())]
             heapq.heapify(self._order)
             self._count = len(self._order)

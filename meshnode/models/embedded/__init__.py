@@ -1,11 +1,10 @@
-"""The embedded model: so that everything runs on a fresh machine without a key or a download.
+"""The embedded model, which lets everything run on a fresh machine without an API key or a download.
 
-    nearest   the model: the label of the nearest demonstration in the prompt. It is not an LLM.
-    prompts   the two prompt forms it reads, and how it answers in each
-    limits    settings, rate limit and counters of the server, pure
-    api       OpenAI's HTTP interface in front of it
-    server    the same as a process, or on a running loop
+    nearest_neighbour   the model (not an LLM): returns the label of the prompt's nearest demonstration
+    prompt_parsing      parses the supported prompt formats and formats responses
+    rate_limits         server settings, rate limiter and counters
+    api                 OpenAI-compatible HTTP API
+    server              runs the API as a process or on a running event loop
 
-A program reaches it as it would reach any model, over HTTP with a base address, a key and a model's name; what works
-with it works with a real endpoint.
+Programs call it over HTTP with a base URL, API key and model name, exactly as they call a real endpoint.
 """

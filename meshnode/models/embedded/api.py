@@ -1,18 +1,17 @@
-"""OpenAI's HTTP interface in front of the embedded model, with settable latency, limits and failures.
+"""OpenAI-compatible HTTP API for the embedded model, with configurable latency, limits and failures.
 
-    POST /v1/chat/completions   as OpenAI's, `stream: true` included (server-sent events)
-    POST /v1/responses          the same question in OpenAI's newer form, which DSPy asks in since 3.5
+    POST /v1/chat/completions   including `stream: true` (server-sent events)
+    POST /v1/responses          the Responses API, which DSPy uses since 3.5
     POST /v1/embeddings         hashed bags of words
-    GET  /v1/models             the one model
-    GET  /healthz               200 once it serves
-    GET  /statistics            what was asked, answered, refused, failed, in flight; tokens
+    GET  /v1/models             the single model
+    GET  /healthz               200 once the server is up
+    GET  /statistics            request and token counters
 
-A question passes: key (401), rate and concurrency (429 with Retry-After in whole seconds and retry-after-ms), body
-(400, 413), latency, chance of failure (500), answer. Errors have OpenAI's shape {"error": {"message", "type", "param",
-"code"}}. Latency comes before the first byte, so that also a stream's failure is a status code. Whatever `model` a
-request names, the one model answers and the name is echoed, as other local servers do.
+Request stages: API key (401), rate and concurrency limits (429 with Retry-After and retry-after-ms), body validation
+(400, 413), latency, injected failure (500), response. Errors use OpenAI's format. Latency precedes the first byte, so a
+failed stream also gets a status code. Any `model` name is accepted and echoed, as on other local servers.
 
-Token figures are estimates (nearest.count_tokens). Not offered: tools, logprobs, log of requests, TLS.
+Token counts are estimates (`nearest_neighbour.count_tokens`). Not supported: tools, logprobs, access log, TLS.
 """
 
 from __future__ import annotations
@@ -43,7 +42,7 @@ from meshnode.models.translation import responses_to_chat
 MAX_BODY = 4 * 1024 * 1024
 MAX_CHOICES = 16
 
-_WORDS = re.compile(r"\s*\S+|\s+")  # joined, its matches are the text again
+_WORDS = re.compile(r"\s*\S+|\s+")  # the matches concatenate to the original text
 
 B = TypeVar("B")
 
@@ -55,7 +54,7 @@ class TextPart(msgspec.Struct, tag_field="type", tag="text"):
 
 
 class ChatMessage(msgspec.Struct):
-    """A message as OpenAI defines it, as far as it is read."""
+    """The fields of an OpenAI chat message that the model uses."""
 
     role: str
     content: str | list[TextPart] | None = None
@@ -74,7 +73,7 @@ class StreamOptions(msgspec.Struct):
 
 
 class ChatRequest(msgspec.Struct):
-    """Body of POST /v1/chat/completions; other keys (temperature, …) are accepted and mean nothing here."""
+    """Body of POST /v1/chat/completions. Other keys (temperature, …) are ignored."""
 
     messages: list[ChatMessage]
     model: str = ""
@@ -92,7 +91,7 @@ class EmbeddingsRequest(msgspec.Struct):
 
 
 class _Refusal(Exception):
-    """A request that gets an error in OpenAI's shape."""
+    """Aborts a request with an OpenAI-format error response."""
 
     def __init__(self, status: int, kind: str, code: str | None, message: str, retry_after_s: float = 0.0) -> None:
         super().__init__(message)
@@ -128,7 +127,7 @@ class _Service:
             return StreamingResponse(_named_events(said), media_type="text/event-stream")
 
     def _answer(self, body: ChatRequest) -> dict[str, Any] | Iterator[dict[str, Any]]:
-        """A chat's answer, or its chunks if a stream is asked for."""
+        """Return a chat completion, or its chunks for a streaming request."""
         choices = body.n or 1
         if not 1 <= choices <= MAX_CHOICES:
             raise _Refusal(400, "invalid_request_error", None, f"n must be from 1 to {MAX_CHOICES} (got {choices})")
@@ -184,7 +183,7 @@ class _Service:
 
     @contextlib.asynccontextmanager
     async def _question(self, request: Request, kind: type[B]) -> AsyncIterator[B]:
-        """What every question goes through before and after it is answered; counts it once, by what came of it."""
+        """Apply authentication, limits and fault injection to a request, and count its outcome."""
         statistics = self.statistics
         statistics.asked += 1
         try:
@@ -205,7 +204,9 @@ class _Service:
             body = await _body(request, kind)
             await asyncio.sleep(latency_s)
             if fails:
-                raise _Refusal(500, "server_error", None, "the server failed, as its failure rate asks for; try again")
+                raise _Refusal(
+                    500, "server_error", None, "simulated failure (the server has a failure rate set); try again"
+                )
             yield body
             statistics.answered += 1
         except _Refusal as refusal:
@@ -228,7 +229,7 @@ class _Service:
     def _check_limits(self) -> None:
         limit = self.settings.max_concurrent
         if limit is not None and self.statistics.in_flight >= limit:
-            said = f"already {limit} requests in work, which is the limit; try again"
+            said = f"concurrency limit of {limit} requests reached; try again"
             raise _Refusal(
                 429, "rate_limit_error", "concurrency_limit_exceeded", said, max(self.settings.latency_s, 0.01)
             )
@@ -244,7 +245,7 @@ class _Service:
 
 
 def application(settings: Settings | None = None) -> Starlette:
-    """The ASGI application, for a server of one's own; `application.state.statistics` holds its counts."""
+    """Build the ASGI application. Its counters are in `application.state.statistics`."""
     service = _Service(settings or Settings())
     app = Starlette(
         routes=[
@@ -270,7 +271,9 @@ async def _body(request: Request, kind: type[B]) -> B:
                 raise _Refusal(413, "invalid_request_error", None, f"the body is larger than {MAX_BODY} bytes")
         return msgspec.json.decode(received, type=kind)
     except ClientDisconnect:
-        raise _Refusal(400, "invalid_request_error", None, "the connection ended within the body") from None
+        raise _Refusal(
+            400, "invalid_request_error", None, "the connection closed before the body was complete"
+        ) from None
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise _Refusal(400, "invalid_request_error", None, f"the body is not a valid request: {error}") from None
 
@@ -315,7 +318,7 @@ async def _refused(_: Request, error: Exception) -> Response:
     assert isinstance(error, _Refusal)
     headers = {}
     if error.status == 429:
-        # Retry-After is whole seconds (RFC 9110, 10.2.3); OpenAI's clients prefer the exact one beside it.
+        # Retry-After is in integer seconds (RFC 9110, 10.2.3); OpenAI's clients prefer retry-after-ms.
         headers = {
             "Retry-After": str(math.ceil(error.retry_after_s)),
             "retry-after-ms": str(math.ceil(error.retry_after_s * 1000)),
@@ -326,5 +329,5 @@ async def _refused(_: Request, error: Exception) -> Response:
 async def _not_found(request: Request, error: Exception) -> Response:
     assert isinstance(error, HTTPException)
     offered = "/v1/chat/completions, /v1/responses, /v1/embeddings, /v1/models"
-    said = f"{request.method} {request.url.path} is not offered; see {offered}"
+    said = f"{request.method} {request.url.path} is not supported; use one of {offered}"
     return _error(error.status_code, "invalid_request_error", None, said)

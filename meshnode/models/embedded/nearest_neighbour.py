@@ -32,14 +32,14 @@ _PART = re.compile(r"[A-Z]+(?![a-z])|[A-Z]?[^\W\d_A-Z]+|\d+")
 
 
 def answer(messages: Sequence[Message]) -> str:
-    """What the model says to a chat; never raises: a prompt it can't read is answered with "unknown"."""
+    """Return the model's response to a chat. Never raises: an unparsable prompt yields "unknown"."""
     prompt = prompt_parsing.read(messages)
     index = _index(tuple(demonstration.question for demonstration in prompt.demonstrations))
     likeness = index.likeness(prompt.question)
     answers = {}
     best = 0.0
     for name, default in prompt.defaults.items():
-        # The first of equals wins, and one without a word in common is no neighbour.
+        # The first demonstration wins ties; one with no shared word never matches.
         known = [place for place, shown in enumerate(prompt.demonstrations) if name in shown.answers]
         nearest = max(known, key=likeness.__getitem__, default=None)
         if nearest is None or likeness[nearest] == 0.0:
@@ -62,7 +62,7 @@ def terms(text: str) -> list[str]:
 
 
 class Index:
-    """The demonstrations of one prompt, ready to be compared with questions."""
+    """TF-IDF index over the demonstrations of one prompt."""
 
     def __init__(self, texts: Sequence[str]) -> None:
         counts = [Counter(terms(text)) for text in texts]
@@ -101,11 +101,11 @@ def embed(text: str, *, size: int = EMBEDDING_SIZE) -> list[float]:
 
 
 def count_tokens(text: str) -> int:
-    """An estimate for usage figures: four characters a token, as for English text in common tokenizers."""
+    """Estimate tokens at four characters each, which is typical of English text."""
     return -(-len(text) // 4)
 
 
-# As real servers cache a prompt's prefix: evaluation sends the same demonstrations with every question.
+# Cached, because an evaluation sends the same demonstrations with every question.
 _index = lru_cache(maxsize=64)(Index)
 
 

@@ -1,26 +1,24 @@
-"""Three prompt forms the embedded model reads: plain few-shot text, and what DSPy's ChatAdapter and XMLAdapter write.
+"""Parses the embedded model's three prompt formats: plain few-shot text, and DSPy's ChatAdapter and XMLAdapter.
 
-Plain: everything stands in the last user message. Its last line is a label with nothing behind it: that is what is
-asked for. Each earlier line with that label and a value ends one demonstration.
+Plain: the whole prompt is the last user message. Its last line is the output label without a value. Each earlier line
+with that label and a value ends one demonstration.
 
-    Name the module.                        <- whatever precedes the first input label is not read
+    Name the module.                        <- text before the first input label is ignored
 
     Docstring: Parse a JSON document.       <- the input label is the one the question starts with
     Module: json
 
     Docstring: Send a mail.
-    Module:                                 <- the question; the answer is one line, the label alone
+    Module:                                 <- the question; the response is the one-line value
 
-ChatAdapter (dspy 3.x, adapters/chat_adapter.py): demonstrations are pairs of a user and an assistant message made of
-`[[ ## field ## ]]` blocks; the last user message ends with "Respond with the corresponding output fields, starting
-with the field `[[ ## answer ## ]]`, then …", which names what is asked for. The answer has the same blocks and ends
-with `[[ ## completed ## ]]`. Output types are read from the system message's "note: the value you produce …".
+ChatAdapter (dspy 3.x, adapters/chat_adapter.py): demonstrations are user/assistant pairs of `[[ ## field ## ]]` blocks.
+The last user message names the outputs after "Respond with the corresponding output fields". The response uses the same
+blocks and ends with `[[ ## completed ## ]]`. Output types come from the notes in the system message.
 
-XMLAdapter (DSPy's default since 3.5, adapters/xml_adapter.py): the same pairs, made of `<field>` blocks with the tags
-on lines of their own. The last user message ends with "Output format (replace placeholders):", a block for each field
-that is asked for, and a note on form. The types of plain fields stand in the system message's numbered list.
+XMLAdapter (DSPy's default since 3.5, adapters/xml_adapter.py): the same pairs, with `<field>` tags on their own lines.
+The outputs follow "Output format (replace placeholders):". Scalar types come from the system message's numbered list.
 
-Not read: DSPy's JSONAdapter, tool calls, images. Such a prompt counts as a plain one without a question.
+DSPy's JSONAdapter, tool calls and images are unsupported; such prompts are treated as plain text.
 """
 
 from __future__ import annotations
@@ -68,7 +66,7 @@ class Demonstration:
 
 @dataclass(frozen=True, slots=True)
 class Prompt:
-    """What a prompt asks. `defaults` holds, for each output field in order, what to say when nothing is known."""
+    """A parsed prompt. `defaults` maps each output field, in order, to its fallback value."""
 
     form: Literal["plain", "chat_adapter", "xml_adapter"]
     demonstrations: tuple[Demonstration, ...] = ()
@@ -77,7 +75,7 @@ class Prompt:
 
 
 def read(messages: Sequence[Message]) -> Prompt:
-    """Find the demonstrations and the question; a chat in neither form is a question without demonstrations."""
+    """Parse the demonstrations and the question. An unrecognized format yields no demonstrations."""
     asked = next((index for index in reversed(range(len(messages))) if messages[index].role == "user"), None)
     if asked is None:
         return Prompt("plain")
@@ -92,7 +90,7 @@ def read(messages: Sequence[Message]) -> Prompt:
 
 
 def write(prompt: Prompt, answers: Mapping[str, str], why: str) -> str:
-    """The answer's text in the prompt's own form; `why` is one sentence and fills reasoning fields."""
+    """Format the response to match the prompt. The sentence `why` fills any reasoning fields."""
     if prompt.form == "plain":
         return next(iter(answers.values()))
     # ChainOfThought asks for a "plan" in the newer form.
@@ -149,7 +147,7 @@ def _joined(fields: Mapping[str, str]) -> str:
 
 
 def _default(note: str) -> str:
-    """A value that passes as the type a note demands (the notes: dspy, adapters/utils.py, translate_field_type)."""
+    """Return a default of the type that a DSPy note requires (see translate_field_type in adapters/utils.py)."""
     rule, _, rest = note.partition(": ")
     match rule.split("(")[0].strip():
         case "must be True or False":
@@ -180,7 +178,7 @@ def _read_plain(text: str) -> Prompt:
 
 
 def _end_of_solved(body: str, output: str) -> int:
-    """Where the last line ends that has the output label and a value; 0 if there is none."""
+    """Return the end offset of the last line with the output label and a value, or 0."""
     start = len(body)
     while (start := body.rfind(f"\n{output}", 0, start)) != -1:
         line = body[start + 1 :].partition("\n")[0]
@@ -191,8 +189,8 @@ def _end_of_solved(body: str, output: str) -> int:
 
 @lru_cache(maxsize=64)  # evaluation shows the same demonstrations with every question
 def _demonstrations(shown: str, label: str, output: str) -> tuple[Demonstration, ...]:
-    """What lies before each line with the output label, from the input label on, and that line's value."""
-    # What precedes the first input label is the instruction; its words are not the demonstration's.
+    """Split plain few-shot text into demonstrations at the input and output labels."""
+    # Text before the first input label is the instruction, not part of a demonstration.
     begin = re.compile(rf"^{re.escape(label)}", re.MULTILINE)
     start = 0
     found = []

@@ -1,4 +1,4 @@
-"""What the embedded server may refuse, and what it counts. Pure: the clock comes in as an argument."""
+"""Settings, rate limiter and counters of the embedded server. No I/O: callers pass in the time."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ from meshnode.errors import ConfigError
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
-    """How the server behaves; the defaults are a fast server without limits or faults. Raises ConfigError on nonsense.
+    """Embedded server settings; by default no latency, limits or faults. Raises ConfigError for invalid values.
 
-    latency_s: seconds before each answer (of a stream: before its first word), plus or minus up to jitter_s.
-    rate: requests per second, None for no limit; burst: how many may come at once (None: as many as one second's).
-    max_concurrent: requests in work at once, None for no limit. What exceeds either is refused with 429.
-    failure_rate: the share of requests, 0 to 1, that end in a 500 after their latency.
-    seed: of the jitter and the failures, drawn in the order requests arrive.
-    key: what `Authorization: Bearer …` must carry, None for an open server.
-    model: the name that GET /v1/models tells; requests may name any, there is only one.
+    latency_s: delay before each response's first byte, plus or minus up to jitter_s.
+    rate: requests per second, or None for no limit. burst: bucket size (None: one second's worth).
+    max_concurrent: in-flight request limit, or None. Requests over either limit get a 429.
+    failure_rate: fraction of requests, 0 to 1, that get a 500 after their latency.
+    seed: seeds jitter and failures, which are drawn in arrival order.
+    key: the required bearer token, or None for no authentication.
+    model: the name listed by GET /v1/models. Requests may use any name.
     """
 
     latency_s: float = 0.0
@@ -44,7 +44,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class TokenBucket:
-    """Lets `rate` requests per second pass, and up to `burst` at once after a rest."""
+    """Rate limiter that allows `rate` requests per second and bursts of up to `burst`."""
 
     def __init__(self, rate: float, burst: int | None = None) -> None:
         self._rate = rate
@@ -53,11 +53,11 @@ class TokenBucket:
         self._at: float | None = None
 
     def take(self, now: float) -> float:
-        """0.0 and one token less if the request may pass; else the seconds until one could, and nothing taken."""
+        """Take a token and return 0.0, or return the seconds until one is available."""
         elapsed = 0.0 if self._at is None else max(0.0, now - self._at)
         self._at = now
         self._tokens = min(self._size, self._tokens + elapsed * self._rate)
-        # A caller that waits exactly as long as told must pass, whatever the rounding of floats.
+        # Tolerate float rounding, so that waiting exactly the returned time is enough.
         if self._tokens >= 1.0 - 1e-9:
             self._tokens = max(0.0, self._tokens - 1.0)
             return 0.0
@@ -65,7 +65,7 @@ class TokenBucket:
 
 
 class Statistics(msgspec.Struct):
-    """Counts since the server started; `asked` counts all questions, whatever came of them.
+    """Counters since the server started. `asked` is the total number of requests:
 
     asked = answered + refused (429) + failed (500) + unauthorized (401) + invalid (400, 413) + in_flight
     """

@@ -1,11 +1,13 @@
-"""Limits that all nodes keep together: so many requests, tokens and calls at once, and so much money.
+"""Mesh-wide limits on requests, tokens, concurrency and spending.
 
-guard      stands before each endpoint's provider: asks before a call, and tells what it used
-service    lets calls pass or wait, and asks the mesh's ledger (consensus/machines/ledger.py) for this node's shares
-agreeing   has the mesh agree on a limit
-ending     ends what a person set, and leaves what is configured
-shares     what this node may use now, and what it asks for next; pure
-accounts   what limits are for, and how people write them
-prices     what a call costs
-spending   what calls have cost, kept over restarts
+middleware         reserves quota before each request and reports its usage
+service            admits or queues requests, and leases quota from the replicated ledger
+shares             this node's quota leases (no I/O)
+set_limit          commits a limit; `remove_limit` removes a manual one
+learned_limits     rate limits learned from response headers
+accounts           limit scopes, parsing and formatting
+budget_calendar    the current budget day and month
+prices             request costs
+spend_records      spending history, stored by `spend_database`
+spend_checkpoint   recovers budget leases after a crash
 """

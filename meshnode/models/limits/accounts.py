@@ -1,4 +1,4 @@
-"""What limits are for, and how people write them: "50/day", "500 a minute"."""
+"""The accounts that limits apply to, and parsing and formatting of limits: "50/day", "500 a minute"."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from meshnode.errors import InvalidInput
 from meshnode.models.limits.spend_database import SCOPES
 from meshnode.models.request_types import Call
 
-#: What a section of the configuration calls them.
+#: Config file key -> API field name.
 _CONFIGURED = {
     "requests_per_minute": "requests",
     "tokens_per_minute": "tokens",
@@ -27,14 +27,14 @@ _BUDGET = re.compile(r"\$?(\d+(?:\.\d+)?)(?: ?(?:usd|\$))?(?:(?:/| a | per )(\w+
 
 
 def accounts_of(call: Call) -> tuple[str, ...]:
-    """All that a call may be limited by."""
+    """Return all accounts that a request is charged to."""
     origin = call.origin
     named = (("user", origin.user), ("program", origin.program), ("run", origin.run), ("node", origin.node))
     return (f"model {call.model}", *[f"{scope} {name}" for scope, name in named if name])
 
 
 def configured_rules(settings: ModelSettings) -> Rules:
-    """What a model's section of the configuration limits."""
+    """Return the limits set in a model's config section."""
     return Rules(
         settings.requests_per_minute or 0,
         settings.tokens_per_minute or 0,
@@ -45,21 +45,23 @@ def configured_rules(settings: ModelSettings) -> Rules:
 
 
 def read_budget(text: str) -> tuple[int, Per]:
-    """ "50/day", "2.50", "$100 a month" as billionths of a dollar, and for how long. Raises InvalidInput."""
+    """Parse "50/day", "2.50" or "$100 a month" into nanodollars and a period. Raises InvalidInput."""
     found = _BUDGET.fullmatch(text.strip())
     per = (found[2] or "ever").lower() if found is not None else ""
     if found is None or per not in get_args(Per):
-        raise InvalidInput(f"{text!r} is no budget; write dollars, and for how long: 2.50, 50/day, 1000/month")
+        raise InvalidInput(
+            f"{text!r} is not a valid budget; give dollars and an optional period: 2.50, 50/day, 1000/month"
+        )
     amount = round(float(found[1]) * NANO)
     if amount <= 0:
-        raise InvalidInput(f"{text!r} is no budget: it has to be above 0; `--end` ends a limit")
-    return amount, per  # type: ignore[return-value]  # one of them, as just checked
+        raise InvalidInput(f"{text!r} is not a valid budget: it must be above 0; `--end` removes a limit")
+    return amount, per  # type: ignore[return-value]  # validated above
 
 
 def fields_of(given: Mapping[str, Any]) -> dict[str, Any]:
-    """What a request to limit something says, by the names that `read_rules` knows; those of the configuration do, too.
+    """Normalize a limit request's fields for `read_rules`, accepting config file keys as aliases.
 
-    Raises InvalidInput for a name that is none, with the nearest, and for what is said twice.
+    Raises InvalidInput for an unknown or duplicate field.
     """
     found: dict[str, Any] = {}
     for name, value in given.items():
@@ -70,31 +72,33 @@ def fields_of(given: Mapping[str, Any]) -> dict[str, Any]:
             continue
         ours = _CONFIGURED.get(name, name)
         if ours in found:
-            raise InvalidInput(f"{name}: {ours!r} says the same; give one of them")
+            raise InvalidInput(f"{name} is an alias of {ours!r}; give only one of them")
         found[ours] = f"{value:f}" if name == "budget_usd" and isinstance(value, float) else value
     if (per := found.pop("budget_per", None)) is not None:
         if given.get("budget_usd") is None:
-            raise InvalidInput("budget_per: it says for how long budget_usd is; 'budget' says both: 50/day")
+            raise InvalidInput("budget_per requires budget_usd; or give both in 'budget', e.g. 50/day")
         found["budget"] = f"{found['budget']}/{per}"
     return found
 
 
 def read_rules(given: Mapping[str, Any]) -> Rules:
-    """Rules from what a person typed: requests, tokens, parallel (above 0) and budget. Raises InvalidInput."""
+    """Parse user-supplied requests, tokens, parallel (all positive) and budget. Raises InvalidInput."""
     counts = {}
     for kind in ("requests", "tokens", "parallel"):
         amount = given.get(kind)
         if amount is not None and (type(amount) is not int or not 0 < amount < 1 << 50):
-            raise InvalidInput(f"{kind}: a limit is a whole number above 0, got {amount!r}; `--end` ends a limit")
+            raise InvalidInput(f"{kind}: a limit must be an integer above 0, got {amount!r}; `--end` removes a limit")
         if kind == "tokens" and amount is not None and amount < LEAST_TOKENS:
-            raise InvalidInput(f"tokens: one call needs {LEAST_TOKENS} a minute or more, got {amount}")
+            raise InvalidInput(
+                f"tokens: the limit must be at least {LEAST_TOKENS} a minute to fit one call, got {amount}"
+            )
         counts[kind] = amount or 0
     money, per = read_budget(str(given["budget"])) if given.get("budget") is not None else (0, "ever")
     return Rules(**counts, money=money, per=per)
 
 
 def shown(rules: Rules, kind: Kind) -> str:
-    """One of the rules in words."""
+    """Format one limit for display."""
     match kind:
         case "requests":
             return f"{rules.requests:,} a minute"
@@ -107,5 +111,5 @@ def shown(rules: Rules, kind: Kind) -> str:
 
 
 def name_of(account: str) -> str:
-    """An account in words: a model by its name alone."""
+    """Return an account's display name, which omits the "model" prefix."""
     return account.removeprefix("model ")

@@ -1,8 +1,7 @@
-"""Which day and month it is for budgets: by the middle one of the mesh's clocks, so one that is wrong moves nobody.
+"""The current budget day and month, from the median of the mesh's clocks so that one bad clock has no effect.
 
-Nodes ask each other now and then; in between time goes on by a clock that nobody sets. Where the middle clock itself is
-put right by more than a moment, the day that had begun goes on until the next midnight: it may get longer by that, and
-no day sees two budgets.
+Nodes poll each other periodically and use a monotonic clock in between. If the median jumps, the current day lasts
+until the next midnight. A day may get longer that way, but never gets two budgets.
 """
 
 from __future__ import annotations
@@ -16,11 +15,11 @@ from consensus.machines.ledger import Ledger, Per
 from meshnode.mesh import Request
 
 DAY_S = 86_400
-MOMENT_S = 30.0  # clocks that differ by less are right
+MOMENT_S = 30.0  # smaller clock differences are ignored
 
 
 class WhatTime(Request[float], array_like=True, frozen=True):
-    """What a node's clock says: seconds since 1970."""
+    """Request for a node's Unix time."""
 
     command: ClassVar[str] = "mesh.models.time"
     channel: ClassVar[ChannelName] = "coordination"
@@ -28,11 +27,11 @@ class WhatTime(Request[float], array_like=True, frozen=True):
 
 
 class Days:
-    """Pure: `now_s` is a clock that only goes on, `clocks` what people's clocks say at that moment."""
+    """Maps monotonic time (`now_s`) to budget periods. Performs no I/O."""
 
     def __init__(self) -> None:
         self._ahead_s: float | None = None
-        self._stays: dict[Per, tuple[float, int]] = {}  # until when it is still that day
+        self._stays: dict[Per, tuple[float, int]] = {}  # after a clock jump: (end time, period number)
 
     @property
     def are_known(self) -> bool:
@@ -40,7 +39,7 @@ class Days:
         return self._ahead_s is not None
 
     def set(self, now_s: float, clocks: Sequence[float]) -> None:
-        """Go by the middle of these; of two by the one that is behind."""
+        """Adopt the median of these wall clocks, or the lower median for an even count."""
         ahead_s = sorted(clocks)[(len(clocks) - 1) // 2] - now_s
         if self._ahead_s is not None:
             if abs(ahead_s - self._ahead_s) <= MOMENT_S:
@@ -50,8 +49,8 @@ class Days:
         self._ahead_s = ahead_s
 
     def number(self, now_s: float, per: Per) -> int:
-        """Of this day or month, in UTC; 0 for ever."""
-        assert self._ahead_s is not None, "set it first"
+        """Return the number of the current UTC day or month, or 0 for "ever"."""
+        assert self._ahead_s is not None, "call set() first"
         if per == "ever":
             return 0
         until_s, number = self._stays.get(per, (now_s, 0))
@@ -59,7 +58,7 @@ class Days:
 
 
 def period_of(ledger: Ledger, account: str, number: int) -> int:
-    """This day or month of an account, as the ledger counts them."""
+    """Convert a day or month number to the account's ledger period."""
     period = ledger.period(account, number)
     known = ledger.get(account)
     # A clock that was set back does not bring yesterday's budget back.
@@ -67,7 +66,7 @@ def period_of(ledger: Ledger, account: str, number: int) -> int:
 
 
 def number_of(per: Per, date_s: float) -> int:
-    """The number of the day or month in which this is (seconds since 1970, UTC); 0 for ever."""
+    """Return the number of the UTC day or month containing a Unix time, or 0 for "ever"."""
     if per == "ever":
         return 0
     if per == "day":
@@ -77,7 +76,7 @@ def number_of(per: Per, date_s: float) -> int:
 
 
 def next_s(per: Per, date_s: float) -> float:
-    """When the next day or month begins."""
+    """Return the start time of the next day or month."""
     midnight_s = (date_s // DAY_S + 1) * DAY_S
     while number_of(per, midnight_s) == number_of(per, date_s):
         midnight_s += DAY_S

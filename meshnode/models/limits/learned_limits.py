@@ -1,14 +1,14 @@
-"""What a model's own server tells of its limits, so that nobody has to know them. Pure.
+"""Learns rate limits from a model server's responses, so that users need not configure them. No I/O.
 
-| what it says | who | what is learned |
+| signal | vendor | learned |
 |---|---|---|
-| x-ratelimit-limit-requests, -tokens; -remaining-…, -reset-… | OpenAI, Azure, most | a limit a minute, not one a day |
+| x-ratelimit-limit-requests, -tokens; -remaining-…, -reset-… | OpenAI, Azure, most | per-minute limits only |
 | anthropic-ratelimit-requests-limit, -tokens-limit, … | Anthropic | the same |
-| QuotaFailure in the body of a 429 | Gemini | the same; `refusals` tells it in the first form |
-| 429, and no number | anyone | nothing: each endpoint's throttle finds its pace |
+| QuotaFailure in the body of a 429 | Gemini | the same; `upstream_errors` converts it to headers |
+| 429 without a limit | any | nothing: each endpoint's throttle adapts |
 
-The mesh's log keeps it (`Limit(…, by="server")`), and not gossip: what is learned has to count at once for the shares
-that the log gives out, and a node that joins later must know it. It changes seldom, so that costs next to nothing.
+Learned limits go in the Raft log (`Limit(…, by="server")`) rather than gossip, because they must apply immediately to
+quota leases and reach nodes that join later. They rarely change, so this is cheap.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ from collections.abc import Mapping
 from consensus.machines.ledger import NONE, Per, Rules
 from meshnode.models.upstream_errors import seconds
 
-#: Earlier releases guessed a limit where a server told none, and marked it so, in rules that are about no money.
+#: Earlier releases guessed unreported limits and marked them with this otherwise unused `per` value.
 GUESSED: Per = "day"
 MINUTE_S = 60.0
-OUTDATED_S = 3600.0  # a server's word, unless it is said again
+OUTDATED_S = 3600.0  # a learned limit expires unless the server repeats it
 
 
 def told_limits(headers: Mapping[str, str]) -> tuple[Rules, bool] | None:
-    """What a server allows in a minute, and whether more than half of that is used; None: it does not say."""
+    """Return the reported per-minute limits and whether over half is used, or None if none are reported."""
     requests, tokens = _told(headers, "requests"), _told(headers, "tokens")
     if requests is None and tokens is None:
         return None
@@ -35,52 +35,52 @@ def told_limits(headers: Mapping[str, str]) -> tuple[Rules, bool] | None:
 
 
 def _told(headers: Mapping[str, str], what: str) -> tuple[int, int | None] | None:
-    """The limit of one thing a minute, and how much of it is left."""
+    """Return the per-minute limit and remaining quota for requests or tokens."""
     if limit := _count(headers.get(f"anthropic-ratelimit-{what}-limit")):
         return limit, _count(headers.get(f"anthropic-ratelimit-{what}-remaining"))
     if not (limit := _count(headers.get(f"x-ratelimit-limit-{what}"))):
         return None
     left = _count(headers.get(f"x-ratelimit-remaining-{what}"))
     resets_s = seconds(headers.get(f"x-ratelimit-reset-{what}", "")) or 0.0
-    # It says when all will be there again. From that follows for how long the limit is: a minute, or a day.
+    # Infer the limit's window (a minute or a day) from the time until the quota is fully restored.
     used = limit if left is None else limit - left
     window_s = resets_s * limit / used if used > 0 else math.inf
     return (limit, left) if window_s <= 2 * MINUTE_S else None
 
 
 def _count(text: str | None) -> int | None:
-    """A whole number; Azure says -1 for what it does not know."""
+    """Parse a non-negative integer. Azure sends -1 for unknown values."""
     return int(text) if text and text.isascii() and text.isdecimal() and len(text) < 15 else None
 
 
 class Lessons:
-    """What one endpoint learns of its server. Each method returns what all are to keep to from now on; None: as before.
+    """Decides when one endpoint's responses should change the mesh's learned limit.
 
-    learned: what the mesh keeps to now for that reason.
+    Methods take the current limit as `learned`, and return the new one or None for no change.
     """
 
     def __init__(self) -> None:
         self._learned = NONE
-        self._since_s = -math.inf  # when that changed, or was said again
-        self._second = -1.0  # of the last answer
+        self._since_s = -math.inf  # when the limit last changed or was confirmed
+        self._second = -1.0  # time of the last response, truncated to seconds
 
     def hear(self, now_s: float, learned: Rules, told: Rules, *, is_near: bool) -> Rules | None:
-        """The server has told its limit. is_near: it was reached, or will be soon; else nobody has to keep to it."""
+        """Handle a reported limit. A first limit is only adopted when usage is close to it (`is_near`)."""
         self._look(now_s, learned)
         if told == learned:
             self._since_s = now_s
             return None
-        # Servers may differ in what they tell, and each change is a write.
+        # Change rarely: servers may report different limits, and each change is a Raft write.
         may_change = now_s - self._since_s >= MINUTE_S or learned.per == GUESSED or learned == NONE
         return told if may_change and (is_near or learned != NONE) else None
 
     def count(self, now_s: float) -> bool:
-        """The server has answered. True once a second: so often it is worth a look what there is to learn."""
+        """Return True at most once per second, to sample responses for rate limit headers."""
         second, self._second = self._second, now_s // 1
         return second != self._second
 
     def go_on(self, now_s: float, learned: Rules) -> Rules | None:
-        """The server has answered, and said nothing of limits."""
+        """Handle a response that reports no limit, expiring an outdated one."""
         self._look(now_s, learned)
         is_over = learned.per == GUESSED or now_s - self._since_s >= OUTDATED_S
         return NONE if is_over and learned != NONE else None

@@ -1,4 +1,4 @@
-"""Between an endpoint's throttle and its provider: asks the limits before a call, and tells them what it used."""
+"""Middleware that reserves quota before each request and reports the actual usage afterwards."""
 
 from __future__ import annotations
 
@@ -23,54 +23,52 @@ from meshnode.models.upstream_errors import SHOULD_RETRY
 log = structlog.get_logger("meshnode.models")
 
 _FADES = 0.98
-#: Who counts the answer that came, however long it might have been.
+#: Vendors whose rate limits count actual output tokens rather than max_tokens.
 _BY_ANSWER = frozenset({"anthropic", "gemini"})
 
 
 class Habits:
-    """How many tokens a model's calls have, as far as they don't say: the most of late."""
+    """Estimates a model's token usage from a decaying maximum over recent requests."""
 
     def __init__(self) -> None:
         self._a_byte = 0.3
         self._answer = 250.0
 
     def prompt(self, call: Call) -> int:
-        """Of the question."""
+        """Estimate the prompt tokens."""
         return math.ceil(len(call.body) * self._a_byte)
 
     def total(self, call: Call, most: int | None) -> int:
-        """Of question and answer. most: what its vendor counts for the answer; None: that will be known afterwards."""
+        """Estimate prompt plus output tokens. most: the output tokens that the vendor counts up front, if any."""
         return self.prompt(call) + (math.ceil(self._answer) if most is None else most)
 
     def longest(self, most: int | None, longest: int) -> int:
-        """Of the answer, for what it may cost; `longest`: of the model, if that is known.
+        """Return the output tokens to reserve budget for. longest: the model's maximum, or 0 if unknown.
 
-        What a model could write is a hundred times what it does. Were all that held for each call that names no limit,
-        a budget would be used up when it is half spent, and few calls could run at once.
+        The maximum is about a hundred times the typical output. Reserving it for every request without max_tokens would
+        exhaust a half-spent budget and allow few concurrent requests.
         """
         usual = max(USUAL_TOKENS, 8 * math.ceil(self._answer))
         return most if most is not None else min(usual, longest or usual)
 
     def learn(self, call: Call, usage: Usage) -> None:
-        """What it was in the end."""
+        """Update the estimates from actual usage."""
         self._a_byte = min(1.0, max(usage.prompt / (len(call.body) or 1), self._a_byte * _FADES))
         self._answer = max(float(usage.completion), self._answer * _FADES, 1.0)
 
 
 def warn_without_price(name: str, settings: ModelSettings) -> None:
-    """Say before the first call that all will be refused."""
+    """Warn early if a model has a budget but no price, since all its requests will be rejected."""
     if settings.budget_usd and price_of(name, settings) is None:
         log.warning(f"{_unpriced(name)}; until then each call is refused")
 
 
 def _unpriced(name: str) -> str:
-    return (
-        f"there is a budget, and nobody knows the price of {name}: set price_input and price_output in [models.{name}]"
-    )
+    return f"a budget applies but the price of {name} is unknown: set price_input and price_output in [models.{name}]"
 
 
 def with_limits(backend: Backend, name: str, settings: ModelSettings, limits: Limits, spending: Spending) -> Backend:
-    """Let calls through as the mesh's limits allow, and note what they cost."""
+    """Wrap a backend to enforce the mesh's limits and record spending."""
     price = price_of(name, settings)
     habits = Habits()
     lessons = Lessons()
@@ -99,7 +97,7 @@ def with_limits(backend: Backend, name: str, settings: ModelSettings, limits: Li
         if any(rules.money for _, rules in limited):
             if price is None:
                 return _refusal(_unpriced(name))
-            money = price.at_most(len(call.body), habits.longest(most, price.longest))  # no token is less than a byte
+            money = price.at_most(len(call.body), habits.longest(most, price.longest))  # a token is at least a byte
         too_much = _too_much(limited, tokens, most is not None and settings.api not in _BY_ANSWER)
         if too_much is not None:
             return _refusal(too_much)
@@ -117,7 +115,7 @@ def with_limits(backend: Backend, name: str, settings: ModelSettings, limits: Li
             return charge
 
         def over(usage: Usage, *, answered: bool = True) -> None:
-            usage.money = cost = _cost(price, usage)  # whoever asked is told of it, too
+            usage.money = cost = _cost(price, usage)  # also reported to the caller
             if answered:
                 spending.note(name, call.origin, usage, cost)
             if charge is not None:
@@ -129,7 +127,7 @@ def with_limits(backend: Backend, name: str, settings: ModelSettings, limits: Li
             over(Usage(), answered=False)
             raise
         except BaseException:
-            over(Usage(habits.prompt(call), estimated=True))  # it was asked, and may have been paid for
+            over(Usage(habits.prompt(call), estimated=True))  # the request was sent and may be billed
             raise
         if answer.status < 400:
             if lessons.count(now := clock()):
@@ -157,7 +155,7 @@ def _cost(price: Price | None, usage: Usage) -> int | None:
 
 
 def _too_much(limited: Sequence[tuple[str, Rules]], tokens: int, is_sure: bool) -> str | None:
-    """Why a call would wait for ever."""
+    """Return an error message if the request can never fit within a token limit."""
     for account, rules in limited:
         if is_sure and 0 < rules.tokens < tokens:
             return (
@@ -168,7 +166,7 @@ def _too_much(limited: Sequence[tuple[str, Rules]], tokens: int, is_sure: bool) 
 
 
 def _refusal(message: str, reason: str | None = None) -> Answer:
-    """Final: nobody is to ask again by himself. reason: the code of the error that Python code gets."""
+    """Build a non-retryable 402 response. reason: the error code for Python callers."""
     error = {"message": message, "type": "insufficient_quota", "code": "limit_reached", "param": None}
     body = {"error": {**error, "reason": reason} if reason is not None else error}
     return Answer(402, msgspec.json.encode(body), headers={SHOULD_RETRY: "false", "content-type": "application/json"})

@@ -1,6 +1,6 @@
-"""What a call to a model costs: as configured, or by a list of vendors' prices. prices.json says whose and of when.
+"""Model prices, from the config or from prices.json, which records its source and date.
 
-Money is counted in billionths of a dollar, whole ones, so that sums are exact.
+Money is counted in integer nanodollars so that sums are exact.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from meshnode.core.config.models import ModelSettings
 from meshnode.models.request_types import Call, Usage
 from meshnode.usage import Use
 
-_PER_TOKEN = NANO / 1_000_000  # of a price for a million tokens
-USUAL_TOKENS = 4096  # of an answer at most, where the call does not say
+_PER_TOKEN = NANO / 1_000_000  # converts dollars per million tokens to nanodollars per token
+USUAL_TOKENS = 4096  # assumed output limit for requests that set none
 
 
 class Price(msgspec.Struct, array_like=True, frozen=True):
-    """Dollars for a million tokens.
+    """A model's prices in dollars per million tokens.
 
-    longest: tokens that an answer may have. above: with more tokens of input, long_input and long_output count.
+    longest: maximum output tokens. above: prompt length beyond which long_input and long_output apply.
     """
 
     input: float
@@ -35,7 +35,7 @@ class Price(msgspec.Struct, array_like=True, frozen=True):
     long_output: float = 0.0
 
     def of(self, usage: Usage) -> int:
-        """What an answer cost."""
+        """Return the cost of this usage in nanodollars."""
         is_long = 0 < self.above < usage.prompt
         cached = min(usage.cached, usage.prompt)
         fresh = (usage.prompt - cached) * (self.long_input if is_long else self.input)
@@ -43,7 +43,7 @@ class Price(msgspec.Struct, array_like=True, frozen=True):
         return math.ceil((fresh + cached * self.cached + written) * _PER_TOKEN)
 
     def at_most(self, prompt: int, completion: int) -> int:
-        """What a call may cost, if nothing is cached."""
+        """Return the cost in nanodollars, assuming no cached tokens."""
         return self.of(Usage(prompt, completion))
 
 
@@ -55,12 +55,12 @@ class _Listed(msgspec.Struct):
 
 @cache
 def listed() -> _Listed:
-    """The list that came with this release."""
+    """Load the bundled price list."""
     return msgspec.json.decode((Path(__file__).parent / "prices.json").read_bytes(), type=_Listed)
 
 
 def price_of(name: str, settings: ModelSettings) -> Price | None:
-    """As configured, else as listed for a vendor's own endpoint; None: not known, which is not nothing."""
+    """Return the configured price, or else the list price. None means unknown, not free."""
     if settings.price_input is not None:
         cached = settings.price_input if settings.price_cached is None else settings.price_cached
         return Price(settings.price_input, settings.price_output or 0.0, cached)
@@ -68,9 +68,9 @@ def price_of(name: str, settings: ModelSettings) -> Price | None:
 
 
 def cost_of(use: Use) -> float | None:
-    """Dollars, as the mesh has counted them, else by the list; None: not known.
+    """Return the cost in dollars as recorded by the mesh, or else at list price, or None if unknown.
 
-    Programs call models by other names than the list does: "openai/gpt-4o".
+    The model name may have a provider prefix, as in "openai/gpt-4o".
     """
     if use.priced and use.priced >= use.answered:
         return use.money / NANO
@@ -79,7 +79,7 @@ def cost_of(use: Use) -> float | None:
 
 
 class _Asked(msgspec.Struct):
-    """As much of a call as says how long its answer may get."""
+    """The request fields that bound the output length."""
 
     max_tokens: int | None = None
     max_completion_tokens: int | None = None
@@ -91,12 +91,12 @@ _asked = msgspec.json.Decoder(_Asked).decode
 
 
 def longest_answer(call: Call) -> int | None:
-    """The most tokens that the call lets its answers have; None: it does not say."""
+    """Return the request's output token limit across all choices, or None if it sets none."""
     if call.form == "embeddings":
         return 0
     try:
         asked = _asked(call.body)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-        return None  # the server will say what is wrong with it
+        return None  # let the server report the invalid body
     most = asked.max_completion_tokens or asked.max_output_tokens or asked.max_tokens
     return None if most is None else max(0, most) * max(1, asked.n or 1)

@@ -1,7 +1,7 @@
-"""Ends a limit that a person set, so that what the configuration gives holds again.
+"""Removes a manually set limit, so that the configured limit applies again.
 
-The replicated state keeps both beside each other, and forgets with the last rule what was spent of a budget. So what a
-configuration gives stays there, unless no node's configuration says it any more.
+The ledger stores both, and discards an account's spending along with its last rule. The configured limit is therefore
+kept unless no node configures it any more.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class IsConfigured(Request[bool], array_like=True, frozen=True):
 
 
 async def end(mesh: Mesh, account: str) -> Rules:
-    """End what a person set and what a server has shown; return what holds now. Raises NoLeader, OutcomeUnknown."""
+    """Remove manual and learned limits and return the remaining rules. Raises NoLeader or OutcomeUnknown."""
     await agree(mesh.state, Limit(account, NONE, "server"))
     limited = await agree(mesh.state, Limit(account, NONE, "person"))
     if limited.rules == NONE or await _may_be_configured(mesh, account):
@@ -39,8 +39,10 @@ async def end(mesh: Mesh, account: str) -> Rules:
 
 
 async def _may_be_configured(mesh: Mesh, account: str) -> bool:
-    """Whether a node's configuration limits it; also while one can't be asked: a budget must not begin anew when that
-    comes back."""
+    """Return whether any node configures a limit for the account.
+
+    Assume that an unreachable node does, or the budget would reset when it returns.
+    """
     members = mesh.members()
     living = [member.node_id for member in members if member.state in ("alive", "suspect")]
     if any(member.role == "node" and member.node_id not in living for member in members):

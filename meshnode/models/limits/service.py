@@ -1,7 +1,7 @@
-"""A node's part in the mesh's limits: lets calls pass as its shares allow, and asks the replicated ledger for more.
+"""Enforces mesh-wide limits on one node, using quota leased from the replicated ledger.
 
-A call to a model waits here, between its endpoint's throttle and its provider, until every limit that it falls under
-has room for it; so each try is counted. Where nothing is limited, this costs one look at an empty table.
+A request waits here until all its limits have capacity. This happens between the throttle and the provider, so every
+retry counts. With no limits set, the only overhead is checking an empty table.
 """
 
 from __future__ import annotations
@@ -31,20 +31,20 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger("meshnode.models.limits")
 
-WAIT_S = 600.0  # and no call longer than this
+WAIT_S = 600.0  # longest time a request waits for quota
 PROPOSE_S = 5.0
 SYNC_S = 2.0  # a limited call waits this long for a leader on a node that has only stale state
-LOOK_S = 60.0  # between two looks at the clocks of others
-ASKED = 8  # of them
+LOOK_S = 60.0  # interval between polls of peers' clocks
+ASKED = 8  # peers per poll
 ANSWER_S = 1.0
 _YEAR_5138 = 1e11
 
-#: Seconds that go on while the machine sleeps, where the system has such a clock: a slice must not outlive its time.
+#: Monotonic clock that includes system suspend where possible, so that leases expire on time.
 clock: Callable[[], float] = partial(time.clock_gettime, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 
 class Waiting(Request[dict[str, int]], array_like=True, frozen=True):
-    """What the calls wait for that a node's endpoints have, and how many do."""
+    """Request for the number of calls waiting at a node's endpoints, by reason."""
 
     command: ClassVar[str] = "mesh.models.waiting"
     channel: ClassVar[ChannelName] = "coordination"
@@ -52,7 +52,7 @@ class Waiting(Request[dict[str, int]], array_like=True, frozen=True):
 
 
 class Limits:
-    """remains: what the node's last process may have spent."""
+    """A node's rate limit and budget enforcement. remains: the spend checkpoint, for crash recovery."""
 
     def __init__(self, mesh: Mesh, node_id: str, remains: Remains) -> None:
         self._mesh = mesh
@@ -62,7 +62,7 @@ class Limits:
         self._looking: asyncio.Task[None] | None = None
         self._look_s = -math.inf
         self._shares: Shares | None = None
-        self._configured: dict[str, Rules] = {}  # still to be agreed on
+        self._configured: dict[str, Rules] = {}  # not yet committed
         self._declaring: asyncio.Task[None] | None = None
         self._learning: asyncio.Task[None] | None = None
         self._futures: dict[Charge, asyncio.Future[None]] = {}
@@ -72,42 +72,42 @@ class Limits:
 
     @property
     def ledger(self) -> Ledger:
-        """What the mesh has agreed on, as this node knows it."""
+        """This node's replica of the ledger."""
         return self._mesh.state.machine.ledger
 
     @property
     def is_open(self) -> bool:
-        """Whether nothing at all is limited."""
+        """Whether no limits are set."""
         return self._shares is not None and not self._configured and not len(self.ledger)
 
     async def set(self, account: str, rules: Rules, by: By = "person") -> Rules:
-        """Limit an account from now on, and return what holds for it. Raises InvalidInput, NoLeader, OutcomeUnknown."""
+        """Set an account's limits and return the effective rules. Raises InvalidInput, NoLeader, OutcomeUnknown."""
         return (await agree(self._mesh.state, Limit(account, rules, by))).rules
 
     def configure(self, account: str, rules: Rules, is_known: bool) -> None:
-        """Have the mesh agree on what this node's configuration says; calls that it is for wait until it has.
+        """Queue configured limits to be committed. Affected requests wait for the commit.
 
-        is_known: the configuration said something else before, which perhaps is to end.
+        is_known: the account had configured limits before, which may need to be removed.
         """
         if rules != NONE or is_known:
             self._configured[account] = rules
 
     def lacks(self, account: str, rules: Rules) -> bool:
-        """Whether the configuration gives these, and the mesh knows of none."""
+        """Return whether these configured limits are missing from the ledger."""
         known = self.ledger.get(account)
         return rules != NONE and (known is None or known.configured == NONE)
 
     def learned(self, model: str) -> Rules:
-        """What all nodes keep to because the model's own server has shown it."""
+        """Return the limits learned from a model's server."""
         known = self.ledger.get(f"model {model}") if self._shares is not None else None
         return NONE if known is None else known.learned
 
     def learn(self, model: str, rules: Rules) -> None:
-        """A model's server has shown its own limit; all nodes are to keep to it. None: no more."""
+        """Replicate limits reported by a model's server. `NONE` clears them."""
         account = f"model {model}"
         known = self.ledger.get(account)
         if known is not None and known.learned == NONE and known.rules.within(rules) == known.rules:
-            return  # what is configured is less
+            return  # the existing limit is stricter
         if self._learning is None and rules != (NONE if known is None else known.learned):
             self._learning = asyncio.get_running_loop().create_task(self._learn(account, rules))
 
@@ -116,12 +116,12 @@ class Limits:
             await self.set(account, rules, "server")
             log.info("limit learned", account=account, rules=str(rules))
         except MeshError as error:
-            log.debug("limit not shared", error=str(error))
+            log.debug("could not replicate learned limit", error=str(error))
         finally:
             self._learning = None
 
     def declare(self) -> None:
-        """Find out what is limited, and agree on what is configured, now and not only when the first call comes."""
+        """Sync the ledger and commit configured limits in the background, ahead of the first request."""
         if (self._configured or self._shares is None) and self._declaring is None:
             self._declaring = asyncio.get_running_loop().create_task(self._declare())
 
@@ -129,17 +129,17 @@ class Limits:
         try:
             await self.rules(list(self._configured))
         except MeshError as error:
-            log.debug("limits not agreed on yet", error=str(error))
+            log.debug("limits not committed yet", error=str(error))
         finally:
             self._declaring = None
 
     async def rules(self, accounts: Sequence[str], *, is_paid: bool = False) -> list[tuple[str, Rules]]:
-        """Those of these accounts that are limited, and how.
+        """Return (account, rules) for each of these accounts that has limits.
 
         is_paid: the call costs money, so a budget that was set while this node was down may apply.
 
         Raises NoLeader if a limit may apply and this node has not synced since it started, Overloaded while configured
-        limits are not agreed on, InvalidInput if the mesh refuses them.
+        limits are uncommitted, and InvalidInput if the mesh rejects them.
         """
         if self._shares is None:
             await self._open(accounts, is_paid)
@@ -152,12 +152,12 @@ class Limits:
         return found
 
     async def enter(self, charge: Charge) -> None:
-        """Return once a call may go, after `rules`. To be followed by `leave`, however it ends.
+        """Wait until a request is admitted. Call `rules` before, and always `leave` afterwards.
 
-        Raises BudgetUsedUp, and Overloaded if it has waited for too long.
+        Raises BudgetUsedUp, or Overloaded if the wait times out.
         """
         shares = self._shares
-        assert shares is not None, "ask for the rules first"
+        assert shares is not None, "call rules() first"
         if shares.enter(clock(), charge):
             self._wake()
             return
@@ -174,19 +174,19 @@ class Limits:
             self.leave(charge)
             if isinstance(error, TimeoutError):
                 why = self._told(*lacks) if lacks is not None else "its turn"
-                raise Overloaded(f"no room within {WAIT_S:g} s: waiting for {why}", retry_after_s=10.0) from None
+                raise Overloaded(f"no quota within {WAIT_S:g} s: waiting for {why}", retry_after_s=10.0) from None
             raise
         finally:
             self._futures.pop(charge, None)
 
     def leave(self, charge: Charge, *, tokens: int = 0, money: int = 0) -> None:
-        """A call is over, or waits no more; this is what it used."""
+        """Release a finished or abandoned request and record its usage."""
         if self._shares is not None:
             self._go(self._shares.leave(clock(), charge, tokens=tokens, money=money))
             self._wake()
 
     def waiting(self) -> dict[str, int]:
-        """What calls of this node's endpoints wait for, in words, and how many do."""
+        """Return the number of waiting requests, by human-readable reason."""
         found: dict[str, int] = {}
         if self._shares is not None:
             told = ""
@@ -196,7 +196,7 @@ class Limits:
         return found
 
     async def give_back(self) -> None:
-        """No call will come any more: let others have what this node holds."""
+        """Release this node's leases at shutdown."""
         while self._asking is not None:
             await asyncio.wait([self._asking])
         if self._shares is not None:
@@ -204,7 +204,7 @@ class Limits:
             await asyncio.wait([self._begin()])
 
     async def aclose(self) -> None:
-        """Ask for nothing more."""
+        """Cancel lease renewal and all background tasks."""
         if self._timer is not None:
             self._timer.cancel()
         tasks = [t for t in (self._asking, self._declaring, self._learning, self._looking) if t is not None]
@@ -230,8 +230,8 @@ class Limits:
             self._wake()
 
     def _begun(self) -> Shares:
-        """This node's shares: it goes on from where its last process was ended, if that is known."""
-        from meshnode.models.limits.shares import Shares  # most meshes limit nothing
+        """Create this node's leases, resuming from the spend checkpoint if there is one."""
+        from meshnode.models.limits.shares import Shares  # lazy: most meshes have no limits
 
         asked = self.ledger.newest(self._node_id)
         before = self._remains.before()
@@ -244,13 +244,13 @@ class Limits:
         return shares
 
     def period(self, account: str, per: Per) -> int:
-        """Which day or month it is for an account, as the ledger counts them."""
+        """Return the account's current ledger period."""
         if not self._days.are_known:
             self._days.set(clock(), [time.time()])
         return period_of(self.ledger, account, self._days.number(clock(), per))
 
     async def look(self) -> None:
-        """Find out what time it is in the mesh."""
+        """Update the budget calendar from peers' clocks."""
         if self._looking is None:
             self._looking = asyncio.get_running_loop().create_task(self._look())
             self._looking.add_done_callback(self._looked)
@@ -269,7 +269,7 @@ class Limits:
         try:
             return await self._mesh.request(node, WhatTime(), timeout_s=ANSWER_S)
         except MeshError:
-            return None  # it goes, or is of a release that is not asked this
+            return None  # the peer is leaving or runs an older release
 
     def _looked(self, _: object) -> None:
         self._looking, self._look_s = None, clock() + LOOK_S
@@ -280,18 +280,18 @@ class Limits:
         if (NONE if known is None else known.configured) != rules:
             try:
                 await self.set(account, rules, "configuration")
-                # This node's copy may learn of it after the answer; until then a call would find no limit.
+                # Wait for the local replica to apply the limit, or requests could bypass it.
                 await self._mesh.state.barrier("linearizable", PROPOSE_S)
             except MeshError as error:
-                why = f"the limit of {name_of(account)} can't be agreed on: {error}"
+                why = f"cannot commit the limit of {name_of(account)}: {error}"
                 if isinstance(error, InvalidInput):
                     raise InvalidInput(why) from None
                 raise Overloaded(why, retry_after_s=error.retry_after_s or 5.0) from None
-            log.info("limit agreed on", account=account, rules=str(rules))
+            log.info("limit committed", account=account, rules=str(rules))
         self._configured.pop(account, None)
 
     def _wake(self) -> None:
-        """Ask for more when it is due, one at a time."""
+        """Schedule the next lease renewal, unless one is in flight."""
         shares = self._shares
         if shares is None or self._asking is not None or shares.due_s >= self._timer_s:
             return
@@ -309,7 +309,7 @@ class Limits:
 
     async def _ask(self) -> None:
         shares = self._shares
-        assert shares is not None, "it is due"
+        assert shares is not None, "renewal is only scheduled once leases exist"
         if self._days.are_known and self._looking is None and clock() >= self._look_s:
             self._looking = asyncio.get_running_loop().create_task(self._look())
             self._looking.add_done_callback(self._looked)
@@ -330,11 +330,11 @@ class Limits:
         try:
             answer = await self._mesh.state.propose(take, PROPOSE_S)
         except MeshError as error:
-            log.warning("no shares of the mesh's limits", error=str(error))
+            log.warning("could not lease rate limit or budget quota", error=str(error))
             return None
-        assert isinstance(answer, Taken), "what the ledger answers to a Take"
+        assert isinstance(answer, Taken), "the ledger must return Taken for Take"
         if take.wants and not answer.given:
-            assert self._shares is not None, "who has asked"
+            assert self._shares is not None, "a Take is only sent once leases exist"
             self._shares.overtake(*self.ledger.newest(self._node_id))
             return None
         return answer
@@ -364,8 +364,8 @@ class Limits:
                 f"the budget of {name_of(account)} is used up for this call ({budget}): it might cost "
                 f"{dollars(charge.money / NANO)}, more than the {dollars(left / NANO)} that is left"
             )
-            way = "give the call max_tokens, or raise the budget"
+            way = "set max_tokens on the call, or raise the budget"
         if scope == "run":
             return BudgetUsedUp(told)
         flag = "" if scope == "model" else f"--{scope} "
-        return BudgetUsedUp(f"{told}; to go on, {way}: meshnode models limit {flag}{name} --budget AMOUNT")
+        return BudgetUsedUp(f"{told}; to continue, {way}: meshnode models limit {flag}{name} --budget AMOUNT")

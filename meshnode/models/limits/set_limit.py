@@ -1,4 +1,4 @@
-"""Has the mesh agree on a limit, or says why it can't yet."""
+"""Commits a limit to the replicated ledger."""
 
 from __future__ import annotations
 
@@ -9,13 +9,15 @@ from meshnode.mesh import State
 
 
 async def agree(state: State, limit: Limit) -> Limited:
-    """Limit an account from now on; tells what holds for it. Raises InvalidInput, NoLeader, OutcomeUnknown."""
+    """Commit a limit and return the account's effective rules. Raises InvalidInput, NoLeader, OutcomeUnknown."""
     try:
         limited = await state.propose(limit)
     except InvalidInput:
         if state.machine.format >= SINCE[Limit]:
             raise
-        # A leader of a release that knows no limits only says that it can't read this.
-        raise InvalidInput("limits hold once all nodes are upgraded; see `meshnode members --releases`") from None
-    assert isinstance(limited, Limited), "what the ledger answers to a Limit"
+        # A leader from a release without limits only reports a decode error.
+        raise InvalidInput(
+            "limits are available once all nodes are upgraded; see `meshnode members --releases`"
+        ) from None
+    assert isinstance(limited, Limited), "the ledger must return Limited for Limit"
     return limited
