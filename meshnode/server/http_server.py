@@ -8,7 +8,7 @@ import socket
 from starlette.types import ASGIApp
 
 from meshnode.core.addresses import join_address
-from meshnode.core.runtime.asgi_server import AsgiServer
+from meshnode.core.asgi_server import AsgiServer
 from meshnode.errors import ConfigError
 from meshnode.server.http_protocol import Connection
 

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import msgspec
 
+from meshnode.core.asgi_server import AsgiServer
 from meshnode.core.host.ready_file import clear_ready_file, write_ready_file
-from meshnode.core.runtime.asgi_server import AsgiServer
 from meshnode.errors import ConfigError
 from meshnode.models.embedded.api import application
 from meshnode.models.embedded.rate_limits import Settings, Statistics
