@@ -80,9 +80,6 @@ def evaluate(
     metric: str,
     columns: tuple[str, ...],
     distributed: str,
-    task_timeout_s: float | None,
-    retry_timeouts: bool,
-    same_app: bool,
     state: Path | None,
     keep: bool | None,
     budget: float | None,
@@ -96,6 +93,7 @@ def evaluate(
     key_file: Path | None,
     node: str | None,
     as_json: bool,
+    **flags: Any,
 ) -> None:
     """Evaluate a program over examples and show the score.
 
@@ -110,6 +108,7 @@ def evaluate(
     from meshnode.cli.output_files import check_outputs
     from meshnode.cli.temporary_node import own_config
     from meshnode.errors import InvalidInput
+    from meshnode.evaluation.options import EvaluationOptions
 
     mode = _distributed(distributed)
     if budget is not None and not 0 < budget < float("inf"):  # JSON would make nothing of it, and so no limit
@@ -120,13 +119,8 @@ def evaluate(
     if repeat > 1 and (found.total is None or resume is not None or out is not None or junit is not None):
         what = "goes with data that can be read again, and without --resume, --out and --junit"
         raise click.BadParameter(what, param_hint="--repeat")
-    options: dict[str, Any] = {"metric": metric, "distributed": mode, "run": resume, "total": found.total}
-    options |= {
-        "task_timeout_s": task_timeout_s,
-        "retry_timeouts": retry_timeouts or None,
-        "same_app": same_app or None,
-        "budget": budget,
-    }
+    shared = EvaluationOptions(distributed=mode, total=found.total, budget=budget, **flags)
+    options = {"metric": metric, "run": resume, **shared.overrides()}
     given: dict[str, Any] = {name: value for name, value in options.items() if value is not None}
     if state is not None:
         given["state"] = read_object(state, "--state", InvalidInput)

@@ -19,6 +19,7 @@ from functools import partial
 from typing import Any, TypeAlias
 from uuid import uuid4
 
+import msgspec
 import structlog
 from msgspec.structs import replace as replace_in
 
@@ -30,13 +31,14 @@ from meshnode.evaluation.budget import keep_told, spent_on, used_up, within_budg
 from meshnode.evaluation.dataset import Examples, as_mapping, batches, size_of
 from meshnode.evaluation.journal import Journal, open_journal
 from meshnode.evaluation.metrics import Metric
+from meshnode.evaluation.options import EvaluationOptions
 from meshnode.evaluation.results import EvaluationResult, Progress, Row, Spent
 from meshnode.evaluation.row_aggregator import Tally
 from meshnode.evaluation.scheduler.effects import Fail, Send, Starved, Stuck
 from meshnode.evaluation.scheduler.eligible_nodes import pause_s, refuse_mixture
 from meshnode.evaluation.scheduler.executor import LEFT, Performer, Trouble
 from meshnode.evaluation.scheduler.messages import RunTask, TaskError, TaskReply
-from meshnode.evaluation.scheduler.node_tracker import Distributed, Fleet, patience_s
+from meshnode.evaluation.scheduler.node_tracker import Fleet, patience_s
 from meshnode.evaluation.scheduler.plan import Limits, Plan
 from meshnode.evaluation.scoring import Scorer
 from meshnode.evaluation.store.runs import Runs
@@ -55,19 +57,14 @@ LAST_ROWS_S = 60.0  # what is under way may take when a budget is used up; then 
 TRIED_ONCE = "; it is tried again only with retry_timeouts"
 
 
-@dataclass(frozen=True, kw_only=True)
-class Settings:
-    """How to evaluate.
+class Settings(EvaluationOptions, frozen=True, kw_only=True):
+    """The shared evaluation options, plus those that only in-process callers can set.
 
     metric: the name of a metric that the workers compute, or a callable `(example, prediction) -> float | bool` that
         this process computes in threads.
-    distributed: "auto" uses peers that have the program, and falls back to this process, also in mid-run. True needs a
-        peer. False runs here only.
     state: the program's state as JSON.
     tags: only nodes that carry all of them are used.
-    task_timeout_s: how long one example may take. retry_timeouts: other nodes try one that took longer.
     keep_results: False leaves the result without rows, so that any number of examples fits into memory.
-    total: how many examples there are, if they can't be counted.
     local_slots: how many tasks this process runs at once, if its node does not say.
     window: how far beyond the oldest unfinished example to read, at least.
     seed: of the plan's choices.
@@ -75,17 +72,14 @@ class Settings:
     """
 
     metric: str | Metric = "exact"
-    distributed: Distributed = "auto"
     state: bytes | None = None
-    tags: Mapping[str, str] = field(default_factory=dict)
+    tags: Mapping[str, str] = msgspec.field(default_factory=dict)
     task_timeout_s: float = 120.0
-    retry_timeouts: bool = True
     keep_results: bool = True
-    total: int | None = None
     local_slots: int = 8
     run_id: str = ""
     window: int = 1024
-    limits: Limits = field(default_factory=Limits)
+    limits: Limits = msgspec.field(default_factory=Limits)
     seed: int = 0
     pace: Callable[[], Awaitable[None]] | None = None
 
@@ -96,54 +90,39 @@ async def evaluate(
     examples: Examples,
     *,
     metric: str | Metric = "exact",
-    distributed: Distributed = "auto",
     state: bytes | None = None,
     tags: Mapping[str, str] | None = None,
-    task_timeout_s: float = 120.0,
-    retry_timeouts: bool = True,
-    same_app: bool = False,
     keep_results: bool = True,
-    total: int | None = None,
     local: Local | None = None,
     on_progress: Callable[[Progress], None] | None = None,
     on_row: Callable[[Row], None] | None = None,
     run: Journal | str | None = None,
     runs: Runs | str | None = None,
-    budget: float | None = None,
+    **options: Any,
 ) -> EvaluationResult:
     """Evaluate a program over all examples. The result has the rows in input order.
 
     examples: a list, an iterator or an asynchronous iterator of mappings, or the path of a data file.
-    metric, distributed, state, tags, task_timeout_s, retry_timeouts, keep_results, total: see `Settings`.
-    same_app: refuse to begin while nodes have the program from different code.
+    metric, state, tags, keep_results: see `Settings`. options: see `EvaluationOptions`.
     local: runs a task on this process's own workers. Without it, this node is asked over the mesh.
     on_row: called with each row, in input order. on_progress: called with a snapshot now and then. Both are called on
         the event loop and must not block.
     runs: a store of runs, or its URL (see `storage.open_runs`), that keeps this evaluation as a new run.
     run: the id of a run to resume there, or a journal made by hand. What a run has finished is not evaluated again.
-    budget: how many dollars the mesh's models may cost for it. What was done by then is kept.
 
     If this is cancelled, so is what is in flight; `Evaluation` keeps what was done.
 
     Raises InvalidInput (a bad or an empty data set), Unreachable (no node to run it on), UnknownMethod (no such program
     or metric), AppError (the program can't be built), BudgetUsedUp, and what `examples`, `on_row` or the journal raise.
     """
-    if same_app:
+    overrides = EvaluationOptions(**options).overrides()
+    settings = Settings(metric=metric, state=state, tags=tags or {}, keep_results=keep_results, **overrides)
+    if settings.same_app:
         refuse_mixture(mesh.members(), program)
-    settings = Settings(
-        metric=metric,
-        distributed=distributed,
-        state=state,
-        tags=tags or {},
-        task_timeout_s=task_timeout_s,
-        retry_timeouts=retry_timeouts,
-        keep_results=keep_results,
-        total=total,
-    )
     async with AsyncExitStack() as around:
         journal = await around.enter_async_context(open_journal(run, runs, program, metric=metric, state=state))
-        settings = replace(settings, run_id=uuid4().hex if journal is None else journal.run_id)
-        await around.enter_async_context(within_budget(mesh, settings.run_id, budget))
+        settings = replace_in(settings, run_id=uuid4().hex if journal is None else journal.run_id)
+        await around.enter_async_context(within_budget(mesh, settings.run_id, settings.budget))
         return await Evaluation(
             mesh, program, examples, settings, local=local, on_progress=on_progress, on_row=on_row, run=journal
         ).run()

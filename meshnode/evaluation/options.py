@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import reprlib
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, NamedTuple, SupportsFloat, SupportsIndex
+from typing import Annotated, Any, Literal, NamedTuple, SupportsFloat, SupportsIndex, get_type_hints
+
+import msgspec
 
 from meshnode.errors import InvalidInput
 from meshnode.programs.adapters import adapter_for
@@ -41,10 +43,38 @@ _FUNCTION = _Rule(callable, "a function").or_none()
 _NUMBER = _Rule(lambda given: isinstance(given, SupportsFloat), "a number")
 _WHOLE = _Rule(lambda given: isinstance(given, SupportsIndex), "a whole number")
 _SECONDS = _Rule(lambda given: isinstance(given, int | float) and given > 0, "a number of seconds above 0")
+_DISTRIBUTED = _Rule(
+    lambda given: isinstance(given, bool) or (isinstance(given, str) and given == "auto"), "True, False or 'auto'"
+)
+
+
+class EvaluationOptions(msgspec.Struct, frozen=True, kw_only=True):
+    """Evaluation options shared by the Python API, POST /evaluate and `meshnode eval`, with their validation rules.
+
+    distributed: "auto" uses peers that have the program and falls back to this process, even mid-run. True requires a
+        peer. False runs locally only.
+    task_timeout_s: the timeout for one example; by default, the node's setting.
+    retry_timeouts: retry a timed-out example on other nodes.
+    same_app: refuse to start while nodes run different code for the program.
+    total: the number of examples, for progress reports when they cannot be counted.
+    budget: the spending limit on the mesh's models, in dollars. Rows finished before it is reached are kept.
+    """
+
+    distributed: Annotated[Literal["auto"] | bool, _DISTRIBUTED] = "auto"
+    task_timeout_s: Annotated[Annotated[float, msgspec.Meta(gt=0, le=86_400)] | None, _SECONDS] = None
+    retry_timeouts: Annotated[bool, _FLAG] = False
+    same_app: Annotated[bool, _FLAG] = False
+    total: Annotated[int | None, _WHOLE.or_none()] = None
+    budget: Annotated[float | None, _NUMBER.or_none()] = None
+
+    def overrides(self) -> dict[str, Any]:
+        """Return the shared options that differ from their defaults, as keyword arguments."""
+        defaults = msgspec.structs.asdict(EvaluationOptions())
+        return {name: value for name, default in defaults.items() if (value := getattr(self, name)) != default}
+
+
 _OF_ALL = {
-    "distributed": _Rule(
-        lambda given: isinstance(given, bool) or (isinstance(given, str) and given == "auto"), "True, False or 'auto'"
-    ),
+    "distributed": _DISTRIBUTED,
     "keep": _FLAG,
     "on_progress": _FUNCTION,
     "runs": _Rule(lambda given: isinstance(given, str) or hasattr(given, "create_run"), "the URL of a store").or_none(),
@@ -55,13 +85,10 @@ _OF_ALL = {
 #: The options of `evaluate`, and those of `optimize`, where some mean something else.
 EVALUATE: Mapping[str, _Rule] = {
     **_OF_ALL,
-    "budget": _NUMBER.or_none(),
+    **{name: hint.__metadata__[0] for name, hint in get_type_hints(EvaluationOptions, include_extras=True).items()},
     "keep_results": _FLAG,
     "on_row": _FUNCTION,
-    "retry_timeouts": _FLAG,
     "run": _Rule(lambda given: isinstance(given, str) or hasattr(given, "run_id"), "the id of a run").or_none(),
-    "same_app": _FLAG,
-    "total": _WHOLE.or_none(),
 }
 OPTIMIZE: Mapping[str, _Rule] = {
     **_OF_ALL,

@@ -14,9 +14,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator
-from typing import Annotated, Any, Literal
+from typing import Any
 
-import msgspec
 import structlog
 from starlette.types import Receive, Scope, Send
 
@@ -24,6 +23,7 @@ from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.text.json_text import from_json
 from meshnode.core.text.json_text import to_json as to_state
 from meshnode.errors import InvalidInput, MeshError, TooLarge, Unreachable
+from meshnode.evaluation.options import EvaluationOptions
 from meshnode.evaluation.results import Row, row_with_its_run
 from meshnode.server.node_protocol import Served
 from meshnode.server.responses import status_of, to_json
@@ -38,25 +38,17 @@ BEHIND_BYTES = 1024 * 1024  # of rows that the client has not taken: no more exa
 log = structlog.get_logger("meshnode.http")
 
 
-class Options(msgspec.Struct, forbid_unknown_fields=True):
-    """The first line. `total` is how many examples follow, for the progress.
+class Options(EvaluationOptions, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The first line of the request body.
 
-    `state`: the program's. `keep`: keep this run in the node's store of runs; `run`: the id of one kept there, to go on
-    with. `task_timeout_s`: for one example, else the node's own; `retry_timeouts`: try one that took longer elsewhere.
-    `same_app`: refuse while nodes have the program from different code. `budget`: dollars that models may cost.
+    state: the program's state. keep: save this run in the node's run store. run: the id of a stored run to resume.
     """
 
     program: str
     metric: str
-    distributed: Literal["auto"] | bool = "auto"
     state: dict[str, Any] | None = None
     keep: bool = False
     run: str | None = None
-    total: int | None = None
-    task_timeout_s: Annotated[float, msgspec.Meta(gt=0, le=86_400)] | None = None
-    retry_timeouts: bool = False
-    same_app: bool = False
-    budget: float | None = None
 
 
 class EvaluateEndpoint:
@@ -101,15 +93,11 @@ class EvaluateEndpoint:
             options = _decode_options(await anext(body.lines(), b""))
             state = None if options.state is None else to_state(options.state)
             runs = _store() if options.keep else None
-            given = {
+            given: dict[str, Any] = {
                 "run": options.run,
-                "total": options.total,
                 "runs": runs,
                 "state": state,
-                "task_timeout_s": options.task_timeout_s,
-                "retry_timeouts": options.retry_timeouts,
-                "same_app": options.same_app or None,
-                "budget": options.budget,
+                **options.overrides(),
                 "keep": False if "keep=no" in preferences else None,
                 **({"keep_results": False, "on_row": reply.row} if streamed else {}),
             }
@@ -117,7 +105,6 @@ class EvaluateEndpoint:
                 options.program,
                 _examples(body, reply),
                 metric=options.metric,
-                distributed=options.distributed,
                 on_progress=reply.note,
                 **{name: value for name, value in given.items() if value is not None},
             )

@@ -184,7 +184,7 @@ async def test_program_that_kills_its_workers_is_one_failed_row() -> None:
 
     for node in nodes:
         node.answer = crashing(node)
-    result = await evaluate(as_mesh(mesh), "qa", examples(20))
+    result = await evaluate(as_mesh(mesh), "qa", examples(20), retry_timeouts=True)
     for index, kind in ((5, "WorkerCrashed"), (6, "MeshTimeout")):
         row = result.results[index]
         assert row.error is not None
@@ -203,7 +203,7 @@ async def test_an_example_out_of_time_is_tried_once_unless_the_caller_wants_more
 
     for node in nodes:
         node.answer = late
-    result = await evaluate(as_mesh(mesh), "qa", examples(1), retry_timeouts=False)
+    result = await evaluate(as_mesh(mesh), "qa", examples(1))
     row = result.results[0]
     assert row.error is not None
     assert row.error.message.endswith("; it is tried again only with retry_timeouts")
