@@ -15,6 +15,8 @@ import sys
 from collections.abc import Callable
 from typing import Protocol
 
+from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
+
 from channels.socket import hear_first, hear_no_more
 
 #: A longer frame is a protocol error.
@@ -191,6 +193,4 @@ def cipher_for(key: bytes) -> Cipher | None:
     """The cipher for a shared 32-byte key, or None for an empty key."""
     if not key:
         return None
-    from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
-
     return ChaCha20Poly1305(key)

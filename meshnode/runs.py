@@ -28,6 +28,7 @@ from meshnode.evaluation.store.run_liveness import standing
 from meshnode.evaluation.store.runs import LAST, Finished, Point, Run, Runs, Scored, run_called
 from meshnode.evaluation.stored_row import KeptRow, account_of, to_kept
 from meshnode.evaluation.table_export import frame, html_table
+from meshnode.optimisation.history import KIND, load_trials
 from meshnode.usage import Tally, Use
 
 if TYPE_CHECKING:
@@ -174,8 +175,6 @@ class KeptRun:
 
     def trials(self) -> list[Trial]:
         """Of an optimisation: every candidate that was tried, by number."""
-        from meshnode.optimisation.history import KIND, load_trials
-
         return load_trials(self._store, self.run_id) if self.run.kind == KIND else []
 
     def compare(self, later: KeptRun) -> Comparison:

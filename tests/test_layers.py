@@ -1,9 +1,8 @@
-"""Who may import whom. The three boundaries of the house, read from the code's own imports."""
+"""Import rules between packages, checked against the source code."""
 
 from __future__ import annotations
 
 import ast
-import re
 from collections.abc import Iterable
 from functools import cache
 from graphlib import TopologicalSorter
@@ -13,6 +12,41 @@ import pytest
 
 ROOT = Path(__file__).parent.parent
 PACKAGES = ("channels", "consensus", "meshnode")
+# The layers of meshnode, lowest first. A module may import from its own layer and from earlier ones.
+LAYERS = (
+    ("core", "errors", "recovery", "mesh", "usage", "account", "_moved"),
+    ("cluster",),
+    ("state",),
+    ("programs",),
+    ("models",),
+    ("evaluation", "pipelines"),
+    ("optimisation", "runs"),
+    ("workers",),
+    ("integrations",),
+    ("server",),
+    ("node",),
+    ("cli", "__main__"),
+)
+RANK = {name: rank for rank, layer in enumerate(LAYERS) for name in layer}
+# Optional dependencies and the modules built on them, which any function may import.
+OPTIONAL = ("dspy", "numpy", "pyarrow", "uvloop", "meshnode.integrations")
+# All other function-level imports outside the CLI, by importing module.
+DEFERRED = {
+    # CLI start-up: small commands load these modules.
+    "channels.text": ("msgspec",),
+    "meshnode.errors": ("channels.errors",),
+    # Memory budget of an idle node: chardet and SQLAlchemy are large.
+    "meshnode.core.text.code_pages": ("chardet",),
+    "meshnode.evaluation.store": ("meshnode.evaluation.store",),
+    "meshnode.server.routes.runs": ("meshnode.server.run_queries",),
+    # Worker start-up: every worker process would load the node's logging, evaluation or model client.
+    "meshnode.integrations.dspy_provider": ("structlog",),
+    "meshnode.evaluation.metrics": ("meshnode.models.worker_client",),
+    "meshnode.workers.code_version": ("importlib.metadata",),
+    "meshnode.workers.output_capture": ("meshnode.core.logs",),
+    "meshnode.workers.program_session": ("meshnode.models", "meshnode.core.tracing"),
+    "meshnode.workers.runner": ("meshnode.evaluation",),
+}
 IMPURE = {
     "asyncio",
     "socket",
@@ -62,15 +96,40 @@ def text_of(path: Path) -> str:
     return path.read_text()
 
 
+def imported_by(node: ast.AST) -> set[str]:
+    """The dotted names that one statement or `import_module` call imports; for an f-string, its fixed prefix."""
+    match node:
+        case ast.Import(names=names):
+            return {alias.name for alias in names}
+        case ast.ImportFrom(module=module, names=names, level=level):
+            assert not level, "use absolute imports"
+            return {f"{module}.{alias.name}" for alias in names}
+        case ast.Call(
+            func=ast.Name(id="import_module" | "__import__") | ast.Attribute(attr="import_module"),
+            args=[ast.Constant(value=str(name)) | ast.JoinedStr(values=[ast.Constant(value=str(name)), *_]), *_],
+        ):
+            return {name.rstrip(".")}
+    return set()
+
+
 @cache
-def imports(path: Path) -> frozenset[str]:
+def scan(path: Path) -> tuple[frozenset[str], frozenset[str]]:
+    """All imports of a file, including type-only and string imports, and its function-level import statements."""
     names: set[str] = set()
-    for node in ast.walk(ast.parse(text_of(path))):
-        if isinstance(node, ast.Import):
-            names |= {alias.name for alias in node.names}
-        elif isinstance(node, ast.ImportFrom) and node.module and not node.level:
-            names |= {node.module} | {f"{node.module}.{alias.name}" for alias in node.names}
-    return frozenset(names)
+    deferred: set[str] = set()
+    functions: list[range] = []
+    for node in ast.walk(ast.parse(text_of(path))):  # yields a function before its body
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+            functions.append(range(node.lineno, (node.end_lineno or node.lineno) + 1))
+        elif isinstance(node, ast.Import | ast.ImportFrom | ast.Call):
+            names |= imported_by(node)
+            if not isinstance(node, ast.Call) and any(node.lineno in lines for lines in functions):
+                deferred |= imported_by(node)
+    return frozenset(names), frozenset(deferred)
+
+
+def imports(path: Path) -> frozenset[str]:
+    return scan(path)[0]
 
 
 def reaching(path: Path, *forbidden: str) -> set[str]:
@@ -79,20 +138,12 @@ def reaching(path: Path, *forbidden: str) -> set[str]:
     return under(imports(path), forbidden)
 
 
-# By lines, for to parse all files takes seconds: `from meshnode.x import (a, b)`, at the top or in a function.
-_IMPORT = re.compile(
-    r"^[ \t]*from ((?:channels|consensus|meshnode)[\w.]*) import (?:\(([^)]*)\)|([^\n#]*))", re.MULTILINE
-)
-
-
 def imports_within(known: dict[str, Path]) -> dict[str, set[str]]:
-    """Which of the known modules each of them imports, when it runs or for its types."""
-    found: dict[str, set[str]] = {module: set() for module in known}
-    for module, path in known.items():
-        for package, wrapped, plain in _IMPORT.findall(text_of(path)):
-            names = (f"{package}.{name.split()[0]}" for name in (wrapped or plain).split(",") if name.strip())
-            found[module] |= {name if name in known else package for name in names} & known.keys() - {module}
-    return found
+    """The import graph of the given modules."""
+    return {
+        module: {name if name in known else name.rpartition(".")[0] for name in imports(path)} & known.keys() - {module}
+        for module, path in known.items()
+    }
 
 
 def under(names: Iterable[str], places: Iterable[str]) -> set[str]:
@@ -121,7 +172,9 @@ def test_what_controllers_decide_with_is_pure() -> None:
         for path in modules("meshnode/node/controllers")
         if path.stem not in ("decision_log", "model_quality", "service", "routes", "node_bindings", "model_bindings")
     ]
-    assert offenders(pure, "meshnode.node", "meshnode.models", "channels", *IMPURE) == {}
+    siblings = [f"meshnode.node.controllers.{path.stem}" for path in pure]
+    used = offenders(pure, "meshnode.node", "meshnode.models", "channels", *IMPURE)
+    assert {path: found for path, names in used.items() if (found := names - under(names, siblings))} == {}
 
 
 def test_above_the_facade_nothing_sees_the_node_or_its_channels() -> None:
@@ -157,19 +210,40 @@ def test_no_circle_runs_through_the_modules_of_channels_and_of_consensus(module:
     TopologicalSorter(graph).prepare()  # raises CycleError, which names the circle
 
 
-def test_no_circle_runs_through_the_modules_or_the_packages_of_meshnode() -> None:
-    by_module = imports_within(by_name("meshnode"))
-    by_package: dict[str, set[str]] = {}
-    for module, seen in by_module.items():
-        package = ".".join(module.split(".")[:2])
-        by_package.setdefault(package, set()).update(".".join(name.split(".")[:2]) for name in seen)
-        by_package[package].discard(package)
-    assert by_package["meshnode.node"] >= {"meshnode.cluster.membership", "meshnode.state.replication"}, (
-        "the rule sees nothing"
-    )
-    for graph in (by_module, by_package):
-        del graph["meshnode"]  # the front door: it hands names on when they are asked for
-        TopologicalSorter(graph).prepare()  # raises CycleError, which names the circle
+def test_meshnode_has_no_import_cycle() -> None:
+    graph = imports_within(by_name("meshnode"))
+    del graph["meshnode"]  # re-exports the public API lazily
+    assert "meshnode.node.assembly" in graph["meshnode.node.node"]
+    TopologicalSorter(graph).prepare()
+
+
+def test_no_module_imports_a_higher_layer() -> None:
+    known = by_name("meshnode")
+    del known["meshnode"]
+    rank = {module: RANK[module.split(".")[1]] for module in known}
+    graph = imports_within(known)
+    assert [(module, name) for module, names in graph.items() for name in names if rank[name] > rank[module]] == []
+
+
+def test_function_level_imports_are_limited_to_extras_and_startup() -> None:
+    deferred = {
+        module: names
+        for package in PACKAGES
+        for module, path in by_name(package).items()
+        if not module.startswith("meshnode.cli") and (names := scan(path)[1])
+    }
+    assert DEFERRED.keys() <= deferred.keys(), "remove unused exceptions"
+    assert {
+        module: unexpected
+        for module, names in deferred.items()
+        if (unexpected := names - under(names, (*OPTIONAL, *DEFERRED.get(module, ()))))
+    } == {}
+
+
+def test_string_and_function_level_imports_are_detected(tmp_path: Path) -> None:
+    path = tmp_path / "module.py"
+    path.write_text("import_module('a.b')\nimportlib.import_module(f'c.{name}')\ndef f():\n    from d import e\n")
+    assert scan(path) == ({"a.b", "c", "d.e"}, {"d.e"})
 
 
 def test_core_never_imports_an_extra() -> None:
@@ -187,8 +261,6 @@ def test_the_rules_see_what_they_look_for(tmp_path: Path) -> None:
     bad, good = tmp_path / "bad.py", tmp_path / "good.py"
     bad.write_text("import meshnode.node.node\nfrom channels import spec\n")
     good.write_text("import meshnodes\n")
-    assert offenders([bad, good], "meshnode", "channels") == {
-        str(bad): {"meshnode.node.node", "channels", "channels.spec"}
-    }
+    assert offenders([bad, good], "meshnode", "channels") == {str(bad): {"meshnode.node.node", "channels.spec"}}
     with pytest.raises(AssertionError, match="nowhere is not there"):
         modules("nowhere")

@@ -9,7 +9,9 @@ from typing import Any
 
 import click
 
+from meshnode.cli.http_client import get, post
 from meshnode.cli.options import json_option, node_option
+from meshnode.cli.output import print_json, print_line, print_table, say, say_that_it_waits
 
 WATCH_S = 2.0
 SHOWN = 20
@@ -24,8 +26,6 @@ _STATES = {"advised": "advised", "measured": "done, being measured", "kept": "do
 @click.pass_context
 def advice(ctx: click.Context, everything: bool, watch: bool, node: str | None, as_json: bool) -> None:
     """Tell what controllers advise or have done, and why."""
-    from meshnode.cli.http_client import get
-    from meshnode.cli.output import print_json, print_table, say
     from meshnode.core.host.node_registry import find_any
 
     if ctx.invoked_subcommand is not None:
@@ -116,9 +116,6 @@ def set_(
 
 def _post(ctx: click.Context, node: str | None, body: dict[str, Any], as_json: bool) -> Any:
     """What the node answers; None once it was printed as JSON."""
-    from meshnode.cli.http_client import post
-    from meshnode.cli.output import print_json
-
     named = node or (ctx.parent.params["node"] if ctx.parent is not None else None)
     done = post(named, "/advice", body)
     if as_json:
@@ -128,8 +125,6 @@ def _post(ctx: click.Context, node: str | None, body: dict[str, Any], as_json: b
 
 
 def _tell(line: str) -> None:
-    from meshnode.cli.output import say
-
     say(line)
 
 
@@ -143,9 +138,6 @@ def _number(text: str | None) -> float | str | None:
 
 
 def _watch(node: str | None, found: list[dict[str, Any]], as_json: bool) -> None:
-    from meshnode.cli.http_client import get
-    from meshnode.cli.output import print_json, print_line, say_that_it_waits
-
     say_that_it_waits("decisions")
     told = {(one["id"], one["state"]) for one in _decisions(found)}
     while True:

@@ -9,6 +9,7 @@ from typing import Any
 import click
 
 from meshnode.cli.options import json_option, node_option
+from meshnode.cli.output import print_json
 
 SILENCE_TIMEOUT_S = 600.0  # a model server may have a queue
 
@@ -33,7 +34,6 @@ def ask(
     from meshnode.cli.ask_progress import told_while_waiting
     from meshnode.cli.ask_stream import events_of
     from meshnode.cli.models import reached
-    from meshnode.cli.output import print_json
 
     typed = None if question in (None, "-") else _asked(str(question), model)
     found = reached(node)

@@ -9,11 +9,15 @@ meshnode ca revoke NODEID --ca mesh-ca.key                  where a node of the 
 from __future__ import annotations
 
 import time
+from dataclasses import replace
 from pathlib import Path
 
 import click
 
+from meshnode.cli.http_client import post
 from meshnode.cli.options import json_option, node_option
+from meshnode.cli.output import print_json, print_line, say
+from meshnode.errors import ConfigError
 
 PATH = click.Path(path_type=Path)
 DAY_S = 86_400
@@ -44,12 +48,8 @@ def init(out: Path, key_file: Path, as_json: bool) -> None:
 
     It is noted in a mesh key file. Nodes with that file ask for certificates from their next start on.
     """
-    from dataclasses import replace
-
-    from meshnode.cli.output import print_json, say
     from meshnode.cluster.security.certificates import make_authority
     from meshnode.cluster.security.keyfile import load_keys, save_keys
-    from meshnode.errors import ConfigError
 
     content = load_keys(key_file)
     if content.authority is not None:
@@ -71,7 +71,6 @@ def request(data_dir: Path, as_json: bool) -> None:
 
     A node that was never started gets its id now.
     """
-    from meshnode.cli.output import print_json, print_line
     from meshnode.core.node_identity import load_identity
 
     node_id = load_identity(data_dir).node_id
@@ -97,7 +96,6 @@ def sign(
     node_id: str | None, authority: Path, data_dir: Path | None, out: Path | None, days: int, as_json: bool
 ) -> None:
     """Certify a node."""
-    from meshnode.cli.output import print_json, say
     from meshnode.cli.output_files import check_outputs
     from meshnode.cluster.security.certificates import CERTIFICATE_FILE, load_authority
     from meshnode.cluster.security.keyfile import write_secret
@@ -128,8 +126,6 @@ def revoke(node_id: str, authority: Path, node: str | None, as_json: bool) -> No
 
     Every node closes its connections to it.
     """
-    from meshnode.cli.http_client import post
-    from meshnode.cli.output import print_json, say
     from meshnode.cluster.security.certificates import load_authority
 
     _check_id(node_id)

@@ -7,7 +7,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from meshnode.cli.http_client import get, post
 from meshnode.cli.options import TakesValues, json_option, node_option
+from meshnode.cli.output import print_json, say
+from meshnode.errors import InvalidInput, MeshError, MeshTimeout
 
 if TYPE_CHECKING:
     from meshnode.core.host.node_registry import LocalNode
@@ -27,9 +30,6 @@ def call(method: str, args: str, to: str | None, timeout_s: float | None, node: 
 
     ARGS-JSON is one JSON value. Anything else is taken as text.
     """
-    from meshnode.cli.http_client import post
-    from meshnode.cli.output import print_json
-
     del as_json  # the answer is JSON either way: it may be any value
     body = {"method": method, "args": _parse(args), "to": to, "timeout_s": timeout_s}
     # Without --timeout the node's own limit counts; ours is only for a node that hangs.
@@ -45,10 +45,7 @@ def leave(node: str | None, as_json: bool) -> None:
 
     The node finishes its tasks first.
     """
-    from meshnode.cli.http_client import get, post
-    from meshnode.cli.output import print_json, say
     from meshnode.core.host.node_registry import find, process_start
-    from meshnode.errors import MeshTimeout
 
     found = find(node)
     started = found.pid and process_start(found.pid)
@@ -69,9 +66,7 @@ def leave(node: str | None, as_json: bool) -> None:
 
 def _asked(node: str | None, to: str | None, method: str) -> LocalNode:
     """The node to ask: any that runs here for what another one answers, and for an ecosystem, which is the mesh's."""
-    from meshnode.cli.http_client import get
     from meshnode.core.host.node_registry import find, find_any, running
-    from meshnode.errors import MeshError
 
     if to is not None:
         return find_any(node)
@@ -95,7 +90,6 @@ def _asked(node: str | None, to: str | None, method: str) -> LocalNode:
 
 def _parse(text: str) -> Any:
     from meshnode.core.text.parse_values import json_or_text
-    from meshnode.errors import InvalidInput
 
     try:
         return json_or_text(text)

@@ -7,7 +7,10 @@ from typing import Any
 
 import click
 
+from meshnode.cli.http_client import get
 from meshnode.cli.options import json_option
+from meshnode.cli.output import print_json, print_table, say
+from meshnode.errors import MeshError
 
 docker_option = click.option("--docker", "in_docker", is_flag=True, help="Use containers instead of processes.")
 project_option = click.option(
@@ -60,7 +63,6 @@ def up(
     Nodes that run already stay.
     """
     from meshnode.cli import cluster_containers, cluster_processes
-    from meshnode.cli.output import print_json, print_table, say
 
     if in_docker and data_dir is not None:
         raise click.UsageError("--data-dir is for processes; a container keeps its state in a volume until `down`")
@@ -91,7 +93,6 @@ def down(in_docker: bool, project: str, as_json: bool) -> None:
     A node that does not stop by itself is killed after a while.
     """
     from meshnode.cli import cluster_containers, cluster_processes
-    from meshnode.cli.output import print_json, say
 
     if in_docker:
         stopped, forced = cluster_containers.down(cluster_containers.Project(project))
@@ -114,8 +115,6 @@ def status(in_docker: bool, project: str, as_json: bool) -> None:
 
     Exit 1 if one of them has died.
     """
-    from meshnode.cli.output import print_json, print_table, say
-
     nodes = _nodes(in_docker, project)
     if as_json:
         print_json(nodes)
@@ -138,7 +137,6 @@ def status(in_docker: bool, project: str, as_json: bool) -> None:
 def logs(name: str | None, follow: bool, tail: int, in_docker: bool, project: str) -> None:
     """Print what the nodes logged: all of them, or one."""
     from meshnode.cli.cluster_logs import show
-    from meshnode.errors import MeshError
 
     found = {node["name"]: node for node in _nodes(in_docker, project)}
     if not found:
@@ -179,7 +177,6 @@ def _process_hints(nodes: list[dict[str, Any]], program: str | None) -> dict[str
 
 def _a_program(nodes: list[dict[str, Any]]) -> str | None:
     """The first of the mesh's programs, if it has any."""
-    from meshnode.cli.http_client import get
     from meshnode.core.host.node_registry import LocalNode
 
     programs = get(LocalNode(nodes[0]["http"]), "/programs")

@@ -17,6 +17,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+from meshnode.errors import MeshError
+
 READY_TIMEOUT_S = 60.0
 STOP_TIMEOUT_S = 15.0
 
@@ -132,7 +134,6 @@ def _spawn(name: str, seed: str | None, arguments: list[str], data_dir: Path | N
 
 def _wait_ready(node: dict[str, Any]) -> None:
     from meshnode.core.host.node_registry import read_private
-    from meshnode.errors import MeshError
 
     def ready_or_gone() -> bool:
         node["ready"] = read_private(Path(node["ready_file"]))
@@ -155,7 +156,6 @@ def _shown(node: dict[str, Any]) -> dict[str, Any]:
 
 def _check_free(name: str) -> None:
     from meshnode.core.host.node_registry import running
-    from meshnode.errors import MeshError
 
     for other in running():
         if other.name == name:

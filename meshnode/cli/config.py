@@ -7,8 +7,10 @@ from typing import Any
 
 import click
 
+from meshnode.cli.http_client import get
 from meshnode.cli.node_options import load, settings_options
 from meshnode.cli.options import json_option, node_option
+from meshnode.cli.output import print_json, print_table
 
 
 @click.command()
@@ -22,8 +24,6 @@ def config(file: Path | None, node: str | None, as_json: bool, **settings: Any) 
     a TOML file, or the default. With --node it shows what a running node was started with. Secrets are hidden.
     --json prints the values by name, and "sources".
     """
-    from meshnode.cli.output import print_json, print_table
-
     values, sources = _of_node(node) if node is not None else _of_start(file, settings)
     if as_json:
         print_json({**values, "sources": sources})
@@ -39,7 +39,5 @@ def _of_start(file: Path | None, settings: dict[str, Any]) -> tuple[dict[str, An
 
 
 def _of_node(node: str) -> tuple[dict[str, Any], dict[str, str]]:
-    from meshnode.cli.http_client import get
-
     found = get(node, "/config")
     return found["values"], found["sources"]

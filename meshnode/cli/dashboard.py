@@ -5,6 +5,8 @@ from __future__ import annotations
 import click
 
 from meshnode.cli.options import node_option
+from meshnode.cli.output import print_line
+from meshnode.errors import MeshError
 
 
 @click.command()
@@ -18,9 +20,7 @@ from meshnode.cli.options import node_option
 @click.option("--open", "in_browser", is_flag=True, help="Open the page in the browser.")
 def page(node: str | None, show_token: bool, in_browser: bool) -> None:
     """Print the address of a node's live page."""
-    from meshnode.cli.output import print_line
     from meshnode.core.host.node_registry import find_any
-    from meshnode.errors import MeshError
 
     found = find_any(node)
     address = f"http://{found.http}/"

@@ -12,6 +12,8 @@ from typing import Any
 
 import click
 
+from meshnode.cli.output import say
+
 data_argument = click.argument("data", metavar="DATA…", nargs=-1, required=True)
 columns_option = click.option(
     "--map",
@@ -49,8 +51,6 @@ class Data:
     @contextmanager
     def in_use(self) -> Iterator[None]:
         """Say what does not fit: to a person before the work, which may be stopped; to a script with the result."""
-        from meshnode.cli.output import say
-
         told = f"warning: {self.misfit}" if self.misfit else ""
         is_person = sys.stderr.isatty()
         if told and is_person:
@@ -62,7 +62,6 @@ class Data:
 
 def look_at(data: Sequence[str], columns: Sequence[str], metric: str) -> Data:
     """Read the files once before anything starts: a bad line in the middle is told now. Raises InvalidInput."""
-    from meshnode.cli.output import say
     from meshnode.evaluation.datasets import read_examples
     from meshnode.evaluation.metric_precheck import LOOKED_AT
 
@@ -88,7 +87,6 @@ def _misfit(metric: str, examples: Sequence[Mapping[str, Any]]) -> str | None:
 
 def _show_warnings() -> None:
     """Show what the reader of files warns of as a line for people."""
-    from meshnode.cli.output import say
     from meshnode.evaluation.datasets import DataWarning
 
     others = warnings.showwarning

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -12,7 +13,10 @@ import click
 
 from meshnode.cli.dataset_options import columns_option, data_argument
 from meshnode.cli.file_options import FILE
+from meshnode.cli.http_client import post_for_lines
 from meshnode.cli.options import json_option, node_option
+from meshnode.cli.output import print_json, print_line, print_pairs, print_table, say
+from meshnode.errors import InvalidInput
 
 if TYPE_CHECKING:
     from meshnode.optimisation.demos import Selection
@@ -55,8 +59,6 @@ def select(
     import msgspec
 
     from meshnode.cli.dataset_options import look_at
-    from meshnode.cli.http_client import post_for_lines
-    from meshnode.cli.output import say
     from meshnode.cli.output_files import check_outputs, write_result
 
     given = look_at(data, columns, metric)
@@ -110,8 +112,6 @@ def verify(file: Path) -> None:
 
     Exit 1, with the reason, if it does not hold.
     """
-    from meshnode.cli.output import print_line
-
     chosen = _checked(file)
     assert chosen.proof is not None, "it was made of one"
     signers = len(chosen.proof.certificate.signatures)
@@ -125,7 +125,6 @@ def verify(file: Path) -> None:
 @contextmanager
 def _live(program: str) -> Iterator[Callable[[dict[str, Any]], None]]:
     """Where the round is: in a terminal one line, written over; else a line for each phase. On stderr."""
-    from meshnode.cli.output import say
     from meshnode.core.text.terminal_escaping import visible
     from meshnode.optimisation.demos.progress import RoundProgress, describe
 
@@ -153,7 +152,6 @@ def _checked(file: Path) -> Selection:
     import msgspec
 
     from consensus.selection.agreement import Proof
-    from meshnode.errors import InvalidInput
     from meshnode.optimisation.demos import of_proof
 
     try:
@@ -171,10 +169,6 @@ def _plain(chosen: Selection) -> dict[str, Any]:
 
 
 def _print(found: dict[str, Any], as_json: bool) -> None:
-    import json
-
-    from meshnode.cli.output import print_json, print_pairs, print_table
-
     if as_json:
         print_json(found)
         return

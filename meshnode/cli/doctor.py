@@ -16,7 +16,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 import click
 
 from meshnode.cli.doctor_findings import Check
+from meshnode.cli.http_client import get
 from meshnode.cli.options import json_option, node_option
+from meshnode.cli.output import print_json, print_table
+from meshnode.errors import ConfigError, MeshError
 
 if TYPE_CHECKING:
     from meshnode.cli.doctor_keys import NodeKeys
@@ -56,7 +59,6 @@ def doctor(
     channels, as a node that joins would use them. It asks each model of the mesh for one token. Exit 1 if something
     is wrong; a hint names what only costs time.
     """
-    from meshnode.cli.output import print_json, print_table
     from meshnode.core.addresses import split_address
 
     asked = list(dict.fromkeys([*addresses, *seeds]))
@@ -93,7 +95,6 @@ def _here() -> Iterator[Check]:
     from meshnode.core.host.failed_writes import full_disk
     from meshnode.core.host.node_registry import runtime_dir
     from meshnode.core.host.user_directories import state_dir
-    from meshnode.errors import ConfigError
 
     try:
         yield Check("runtime directory", True, str(runtime_dir()))
@@ -116,7 +117,6 @@ def _local(wanted: str | None, key_file: Path | None) -> Iterator[Check]:
     from meshnode.cli.doctor_keys import check_keys, keys_of
     from meshnode.cli.doctor_models import check_models
     from meshnode.core.host.node_registry import find, running
-    from meshnode.errors import MeshError
 
     try:
         nodes = running() if wanted is None else [find(wanted)]
@@ -159,9 +159,6 @@ def _local(wanted: str | None, key_file: Path | None) -> Iterator[Check]:
 
 def _health(node: LocalNode) -> dict[str, Any] | str:
     """What a node on this machine tells of itself; a text says why it does not."""
-    from meshnode.cli.http_client import get
-    from meshnode.errors import MeshError
-
     try:
         found: dict[str, Any] = get(node, "/health", timeout_s=SILENT_S)
     except MeshError as error:
@@ -194,9 +191,6 @@ class Missing(NamedTuple):
 
 def _node(keys: NodeKeys, given: Path | None, health: dict[str, Any]) -> tuple[list[Check], list[Missing]]:
     """What is found at a node on this machine, and whom it misses."""
-    from meshnode.cli.http_client import get
-    from meshnode.errors import MeshError
-
     found = keys.node
     try:
         members = get(found, "/members?releases")
@@ -232,9 +226,6 @@ def _part(title: str, part: dict[str, Any]) -> Check:
 
 def _programs(found: LocalNode) -> Iterator[Check]:
     """Programs that some node of the mesh offers and can't build."""
-    from meshnode.cli.http_client import get
-    from meshnode.errors import MeshError
-
     try:
         programs = get(found, "/programs")
     except MeshError:

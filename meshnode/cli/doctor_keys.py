@@ -7,7 +7,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from meshnode.cli.doctor_findings import Check
+from meshnode.cli.http_client import get
 from meshnode.core.host.node_registry import LocalNode
+from meshnode.errors import ConfigError, MeshError
 
 
 @dataclass(frozen=True)
@@ -37,9 +39,7 @@ class NodeKeys:
 
 def keys_of(node: LocalNode) -> NodeKeys:
     """What a node tells of its keys, and what its file holds now."""
-    from meshnode.cli.http_client import get
     from meshnode.cli.temporary_node import seen_from_here
-    from meshnode.errors import ConfigError, MeshError
 
     try:
         accepted = get(node, "/security").get("keys", [])

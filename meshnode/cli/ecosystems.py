@@ -8,8 +8,11 @@ from typing import Any
 
 import click
 
+from meshnode.cli.http_client import get, post
 from meshnode.cli.options import json_option, node_option
+from meshnode.cli.output import print_json, print_table, say
 from meshnode.core.text.money import amount
+from meshnode.errors import InvalidInput
 
 EVERY_S = 1.0
 
@@ -60,9 +63,6 @@ def restart(role: str, where: str | None, node: str | None, as_json: bool) -> No
 
     What it was doing is done again: no call is lost.
     """
-    from meshnode.cli.http_client import post
-    from meshnode.cli.output import print_json, say
-
     done = post(node, "/ecosystems/restart", {"role": role, "node": where})
     if as_json:
         print_json(done)
@@ -72,8 +72,6 @@ def restart(role: str, where: str | None, node: str | None, as_json: bool) -> No
 
 
 def _show(name: str | None, node: str | None, *, watch: bool, as_json: bool) -> None:
-    from meshnode.cli.output import print_json
-
     pictures = _pictures(node, name, watch=watch)
     if as_json:
         for roles in pictures:
@@ -85,9 +83,6 @@ def _show(name: str | None, node: str | None, *, watch: bool, as_json: bool) -> 
 
 
 def _pictures(node: str | None, name: str | None, *, watch: bool) -> Iterator[list[dict[str, Any]]]:
-    from meshnode.cli.http_client import get
-    from meshnode.errors import InvalidInput
-
     while True:
         found = get(node, "/ecosystems")
         roles = [one for one in found if name is None or f"{one['role']}.".startswith(f"{name}.")]
@@ -101,8 +96,6 @@ def _pictures(node: str | None, name: str | None, *, watch: bool) -> Iterator[li
 
 
 def _print(roles: list[dict[str, Any]]) -> None:
-    from meshnode.cli.output import print_table, say
-
     if not roles:
         say("no ecosystem runs here; declare one: app.add(meshnode.ecosystem(…)), see docs/ecosystems.md")
         return

@@ -7,6 +7,10 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from typing import TYPE_CHECKING, Any
 
+from meshnode.cli.http_client import post_lines
+from meshnode.cli.output import say
+from meshnode.errors import MeshError
+
 if TYPE_CHECKING:
     from meshnode.cli.eval_rows import Rows
     from meshnode.core.config.node import Config
@@ -22,10 +26,8 @@ def on_a_node(
     program: str, examples: Examples, options: dict[str, Any], node: str | None, keep: bool | None, rows: Rows
 ) -> dict[str, Any]:
     """On a running node, which takes the examples as it needs them. "page": where the run is shown, if it is kept."""
-    from meshnode.cli.http_client import post_lines
     from meshnode.cli.resume_hint import telling_how_to_resume
     from meshnode.core.host.node_registry import NO_NODE, find_any
-    from meshnode.errors import MeshError
 
     try:
         target = find_any(node)
@@ -118,8 +120,6 @@ def _bar(program: str) -> AbstractContextManager[Show]:
 
 @contextmanager
 def _no_bar() -> Iterator[Show]:
-    from meshnode.cli.output import say
-
     told: str | None = None
 
     def show(progress: dict[str, Any]) -> None:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import json
 from typing import Any
 
 import click
 
+from meshnode.cli.http_client import post
 from meshnode.cli.options import TakesValues, json_option, node_option
+from meshnode.cli.output import print_json, print_table, say
 
 
 @click.command(cls=TakesValues)
@@ -19,9 +22,6 @@ def event(name: str, payload: str | None, node: str | None, as_json: bool) -> No
 
     Nodes with @app.on_event(NAME) act on it. PAYLOAD is JSON, of up to 512 bytes. Anything else is taken as text.
     """
-    from meshnode.cli.http_client import post
-    from meshnode.cli.output import print_json, say
-
     answer = post(node, "/event", {"name": name, "payload": _value(payload)})
     if as_json:
         print_json(answer)
@@ -48,11 +48,6 @@ def query(name: str, payload: str | None, timeout_s: float, node: str | None, as
     Nodes with @app.on_query(NAME) answer. Exit 1 if none does. PAYLOAD is JSON, of up to 512 bytes, and an answer
     has up to 1000. Anything else is taken as text.
     """
-    import json
-
-    from meshnode.cli.http_client import post
-    from meshnode.cli.output import print_json, print_table, say
-
     body = {"name": name, "payload": _value(payload), "timeout_s": timeout_s}
     found = post(node, "/query", body, timeout_s=timeout_s + 5.0)
     answers = found["answers"]
@@ -69,8 +64,6 @@ def query(name: str, payload: str | None, timeout_s: float, node: str | None, as
 
 
 def _value(text: str | None) -> Any:
-    import json
-
     if text is None:
         return None
     try:

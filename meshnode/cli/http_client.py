@@ -13,6 +13,7 @@ from types import TracebackType
 from typing import Any, TypeAlias
 from urllib.parse import urlsplit
 
+from meshnode.cli.output import say
 from meshnode.core.host.node_registry import LocalNode, find, find_any, running
 from meshnode.errors import MeshError, Unreachable, error_of
 
@@ -156,8 +157,6 @@ class _Connection(http.client.HTTPConnection):
 
 @cache
 def _warn_once(reason: str) -> None:
-    from meshnode.cli.output import say
-
     say(f"warning: {reason}")
 
 

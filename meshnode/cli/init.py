@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shlex
 from pathlib import Path
@@ -9,6 +10,8 @@ from pathlib import Path
 import click
 
 from meshnode.cli.options import json_option
+from meshnode.cli.output import print_json, say
+from meshnode.errors import MeshError
 
 APP = '''\
 """What the nodes run: see README.md. After a change: meshnode reload --all"""
@@ -45,9 +48,7 @@ def init(directory: Path, as_json: bool) -> None:
 
     The README beside it has the commands that run it. Files that are there are not overwritten.
     """
-    from meshnode.cli.output import print_json, say
     from meshnode.core.host.atomic_files import write_atomic
-    from meshnode.errors import MeshError
 
     files = {"app.py": APP, "dev.jsonl": "".join(map(_example, SUMS)), "README.md": README}
     if taken := [name for name in files if os.path.lexists(directory / name)]:
@@ -66,8 +67,6 @@ def init(directory: Path, as_json: bool) -> None:
 
 
 def _example(question: str) -> str:
-    import json
-
     first, sign, second = question.split()
     answer = int(first) + (int(second) if sign == "+" else -int(second))
     return json.dumps({"question": question, "answer": str(answer)}) + "\n"

@@ -16,7 +16,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from meshnode.cli.http_client import get, post
 from meshnode.cli.options import json_option, node_option
+from meshnode.cli.output import print_json, print_table, say
 
 if TYPE_CHECKING:
     from meshnode.cluster.security.keyfile import KeyFile
@@ -44,7 +46,6 @@ def keygen(out: Path, as_json: bool) -> None:
 
     The key is a file that every node of the mesh needs, and nobody else may have.
     """
-    from meshnode.cli.output import print_json, say
     from meshnode.cluster.security.keyfile import KeyFile, make_key, save_keys
 
     key = make_key()
@@ -133,9 +134,6 @@ def remove(key_id: str, path: Path, no_reload: bool, as_json: bool) -> None:
 @json_option
 def reload(node: str | None, as_json: bool) -> None:
     """Have a node read its mesh key file again."""
-    from meshnode.cli.http_client import post
-    from meshnode.cli.output import print_json, say
-
     told = post(node, "/security/reload")
     if as_json:
         print_json(told)
@@ -155,7 +153,6 @@ def _change(path: Path, content: KeyFile, *, no_reload: bool, as_json: bool) -> 
 
 def tell_nodes(path: Path) -> dict[str, Any]:
     """Let every node that runs here with this very file read it again; returns what each says, by name."""
-    from meshnode.cli.http_client import get, post
     from meshnode.cli.temporary_node import seen_from_here
     from meshnode.core.host.node_registry import running
 
@@ -168,8 +165,6 @@ def tell_nodes(path: Path) -> dict[str, Any]:
 
 
 def _print(content: KeyFile, *, as_json: bool, reloaded: list[str] | None = None) -> None:
-    from meshnode.cli.output import print_json, print_table, say
-
     rows = [{"key": key.key_id, "used": key is content.keys[0]} for key in content.keys]
     if as_json:
         print_json(rows if reloaded is None else {"keys": rows, "reloaded": reloaded})

@@ -9,7 +9,9 @@ from typing import Any
 
 import click
 
+from meshnode.cli.http_client import get, post
 from meshnode.cli.options import json_option, node_option
+from meshnode.cli.output import print_json, print_table, say
 from meshnode.core.text.money import amount, dollars
 
 _AGO = re.compile(r"(\d+(?:\.\d+)?)\s*([mhdw])")
@@ -37,9 +39,6 @@ def limit(node: str | None, as_json: bool, **given: Any) -> None:
 
     Without arguments, list the limits.
     """
-    from meshnode.cli.http_client import get, post
-    from meshnode.cli.output import print_json, print_table, say
-
     asked = {name: value for name, value in given.items() if value}
     # What is 0 is refused by the node, with the rule.
     asked |= {name: value for name, value in given.items() if value == 0 and value is not False}
@@ -81,9 +80,6 @@ def limit(node: str | None, as_json: bool, **given: Any) -> None:
 @json_option
 def spend(node: str | None, as_json: bool, by: str, since: str | None) -> None:
     """Tell what the models of the mesh have cost."""
-    from meshnode.cli.http_client import get
-    from meshnode.cli.output import print_json, print_table, say
-
     found = get(node, f"/models/spent?by={by}&since={_since(since)}")
     if as_json:
         print_json(found)

@@ -7,6 +7,8 @@ from typing import Any
 
 import click
 
+from meshnode.errors import ConfigError
+
 PATH = click.Path(path_type=Path)
 
 
@@ -47,7 +49,6 @@ def serve(host: str, port: int, key_file: Path | None, ready_file: Path | None, 
 
 def _read_key(path: Path) -> str:
     from meshnode.core.text.text_files import read_text
-    from meshnode.errors import ConfigError
 
     key = read_text(path, called="--key-file").strip()
     if not key:

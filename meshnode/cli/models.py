@@ -7,8 +7,11 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from meshnode.cli.http_client import get, post
 from meshnode.cli.limits import limit
 from meshnode.cli.options import json_option, node_option
+from meshnode.cli.output import print_json, print_table, print_text, say
+from meshnode.errors import MeshError
 
 if TYPE_CHECKING:
     from meshnode.core.host.node_registry import LocalNode
@@ -20,9 +23,6 @@ if TYPE_CHECKING:
 @click.pass_context
 def models(ctx: click.Context, node: str | None, as_json: bool) -> None:
     """List the models of the mesh, and how they do."""
-    from meshnode.cli.http_client import get
-    from meshnode.cli.output import print_json, print_table, say
-
     if ctx.invoked_subcommand is not None:
         return
     found = get(node, "/models")
@@ -44,7 +44,6 @@ def env(ctx: click.Context, node: str | None, as_json: bool) -> None:
 
     Clients of OpenAI and Anthropic ask the mesh after: eval "$(meshnode models env)"
     """
-    from meshnode.cli.output import print_json, print_text
     from meshnode.models.gateway_address import Reach
 
     found = reached(node or _of_the_group(ctx))
@@ -72,10 +71,6 @@ def reload(ctx: click.Context, node: str | None, as_json: bool) -> None:
 
     Calls under way go on.
     """
-    from meshnode.cli.http_client import post
-    from meshnode.cli.output import print_json, say
-    from meshnode.errors import MeshError
-
     found = post(node or _of_the_group(ctx), "/models/reload")
     if not isinstance(found, dict):
         raise MeshError("this node is of an earlier release, which can't read its models again: restart it")
@@ -92,7 +87,6 @@ models.add_command(limit)
 def reached(wanted: str | None) -> LocalNode:
     """The node, with the key to its models. Raises MeshError if that is not known here."""
     from meshnode.core.host.node_registry import find_any
-    from meshnode.errors import MeshError
 
     found = find_any(wanted)
     if found.model_key is None:

@@ -13,9 +13,12 @@ import click
 
 from meshnode.cli.dataset_options import columns_option, data_argument, metric_option
 from meshnode.cli.file_options import FILE
+from meshnode.cli.http_client import get
 from meshnode.cli.options import json_option, node_option, pairs_of
+from meshnode.cli.output import print_json, print_pairs, reserve_stdout
 from meshnode.cli.runs import runs_option
 from meshnode.cli.temporary_node import own_node_options
+from meshnode.errors import ConfigError, MeshError
 
 if TYPE_CHECKING:
     from meshnode.core.config.node import Config
@@ -112,10 +115,8 @@ def optimize(
     """
     from meshnode.cli.dataset_options import look_at
     from meshnode.cli.file_options import config_files, read_object
-    from meshnode.cli.output import print_json, reserve_stdout
     from meshnode.cli.output_files import check_outputs, write_result
     from meshnode.core.text.parse_values import json_or_text
-    from meshnode.errors import ConfigError
     from meshnode.evaluation.store import default_url
 
     if node is not None and (app or seed):
@@ -173,7 +174,6 @@ def _config(app: str | None, seeds: tuple[str, ...], key_file: Path | None, node
     """A node of this process' own: alone with an app, or a client of the mesh that `seeds` or a local node is in."""
     from meshnode.cli.temporary_node import own_config
     from meshnode.core.host.node_registry import NO_NODE
-    from meshnode.errors import MeshError
 
     if not app and not seeds:
         try:
@@ -186,7 +186,6 @@ def _config(app: str | None, seeds: tuple[str, ...], key_file: Path | None, node
 
 
 def _gossip_of(node: str | None) -> str:
-    from meshnode.cli.http_client import get
     from meshnode.core.host.node_registry import find_any
 
     target = find_any(node)
@@ -244,7 +243,6 @@ def _rich_bar(program: str, budget: int) -> Iterator[Show]:
 
 
 def _print(result: OptimisationResult, out: Path | None) -> None:
-    from meshnode.cli.output import print_pairs
     from meshnode.cli.runs import print_trials
     from meshnode.optimisation.results import summary
 

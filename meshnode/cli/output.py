@@ -10,6 +10,7 @@ import json
 import os
 import sys
 from collections.abc import Iterable, Mapping, Sequence
+from shutil import get_terminal_size
 from typing import Any, Literal, TextIO
 
 from meshnode.core.host.safe_stdout import Printed
@@ -124,8 +125,6 @@ def _print_rich_table(columns: Sequence[str], rows: Iterable[Sequence[str]], tit
 def _terminal_width() -> int:
     if _reserved is not None and "COLUMNS" not in os.environ:
         return os.get_terminal_size(_reserved.fileno()).columns or 80
-    from shutil import get_terminal_size  # with all that it knows of archives
-
     return get_terminal_size().columns
 
 

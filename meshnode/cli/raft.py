@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
+from meshnode.cli.http_client import post
 from meshnode.cli.options import json_option, node_option
+from meshnode.cli.output import print_json, say
+from meshnode.errors import MeshError
 
 if TYPE_CHECKING:
     from meshnode.state.wal.disaster_recovery import Standing
@@ -56,9 +60,6 @@ def remove(target: str, node: str | None, as_json: bool) -> None:
 
 
 def _change(op: str, target: str, node: str | None, as_json: bool, done: Callable[[Any], str]) -> None:
-    from meshnode.cli.http_client import post
-    from meshnode.cli.output import print_json, say
-
     after = post(node, "/raft", {"op": op, "node": target})
     print_json(after) if as_json else say(done(after))
 
@@ -81,10 +82,6 @@ def recover(data_dir: Path, yes: bool, as_json: bool) -> None:
     The state of this stopped node becomes the beginning of a new mesh. Without --yes: tell what the node has, to
     choose the one with the most, and what may be lost.
     """
-    from dataclasses import asdict
-
-    from meshnode.cli.output import print_json, say
-    from meshnode.errors import MeshError
     from meshnode.state.wal import disaster_recovery
 
     if not yes:
@@ -110,8 +107,6 @@ def forget(data_dir: Path, yes: bool, as_json: bool) -> None:
     It stays who it is, and its state is set aside. This is for the other nodes after `recover`, also for those that
     were taken for lost and came back.
     """
-    from meshnode.cli.output import print_json, say
-    from meshnode.errors import MeshError
     from meshnode.state.wal import disaster_recovery
 
     if not yes:
@@ -134,10 +129,6 @@ def repair(data_dir: Path, yes: bool, as_json: bool) -> None:
     This is for a node that votes alone. Where others vote, a node does so by itself when it starts, and learns from
     them what it lacks. Without --yes: tell what is lost.
     """
-    from dataclasses import asdict
-
-    from meshnode.cli.output import print_json, say
-    from meshnode.errors import MeshError
     from meshnode.state.wal import disaster_recovery
 
     loss = disaster_recovery.look_for_loss(data_dir)

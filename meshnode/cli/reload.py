@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import click
 
+from meshnode.cli.http_client import post
 from meshnode.cli.options import json_option, node_option
+from meshnode.cli.output import print_json, say
+from meshnode.errors import AppError
 
 
 @click.command()
@@ -17,10 +20,7 @@ def reload(everywhere: bool, node: str | None, as_json: bool) -> None:
     If the app does not load, the node goes on with what it has. Handlers run in the node itself, so they need a
     restart.
     """
-    from meshnode.cli.http_client import post
-    from meshnode.cli.output import print_json, say
     from meshnode.core.host.node_registry import find, find_any
-    from meshnode.errors import AppError
     from meshnode.workers.deploy.reload import TIMEOUT_S
 
     asked = find_any(node) if everywhere else find(node)

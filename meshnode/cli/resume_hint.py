@@ -8,15 +8,15 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
+from meshnode.cli.output import say
+from meshnode.errors import BudgetUsedUp, Unreachable
+
 _BUDGET = re.compile(r" --budget(?:-usd)?[ =]\S+")
 
 
 @contextmanager
 def telling_how_to_resume(run: Callable[[], str | None]) -> Iterator[None]:
     """Around a run that is kept; `run` gives its id, None while there is none."""
-    from meshnode.cli.output import say
-    from meshnode.errors import BudgetUsedUp, Unreachable
-
     try:
         yield
     except KeyboardInterrupt:

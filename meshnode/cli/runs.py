@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from meshnode.cli.options import json_option
+from meshnode.cli.output import print_json, print_pairs, print_table, print_text, say
 from meshnode.core.text.money import amount
 
 if TYPE_CHECKING:
@@ -35,7 +36,6 @@ def runs() -> None:
 @json_option
 def list_runs(limit: int, url: str | None, as_json: bool) -> None:
     """List runs, the newest first."""
-    from meshnode.cli.output import print_json, print_table, say
     from meshnode.evaluation.store.run_liveness import how_to_go_on, standing
 
     with _store(url) as store:
@@ -70,7 +70,6 @@ def show(run: str, rows: bool, failed: bool, worst: int | None, url: str | None,
 
     RUN is an id, or `last` for the newest, which is also shown without it.
     """
-    from meshnode.cli.output import print_json, say
     from meshnode.evaluation.store.run_liveness import how_to_go_on
 
     with _store(url) as store:
@@ -112,7 +111,6 @@ def diff(before: str, after: str, most: int, url: str | None, as_json: bool) -> 
 
     It shows the difference, whether that is more than chance, and the rows that changed.
     """
-    from meshnode.cli.output import print_json
     from meshnode.cli.run_rows import print_comparison
     from meshnode.runs import find
 
@@ -136,7 +134,6 @@ def prune(older_than: float | None, max_size: str | None, dry_run: bool, url: st
     """Delete old runs with all their rows."""
     from pydantic import ByteSize, TypeAdapter, ValidationError
 
-    from meshnode.cli.output import print_json, print_table, say
     from meshnode.evaluation.store.pruning import prune as forget
 
     if older_than is None and max_size is None:
@@ -161,8 +158,6 @@ def prune(older_than: float | None, max_size: str | None, dry_run: bool, url: st
 
 def print_trials(trials: list[dict[str, Any]]) -> None:
     """The best trials as a table, the best first."""
-    from meshnode.cli.output import print_table
-
     scored = sorted((one for one in trials if "collected" not in one), key=lambda one: (-one["score"], one["number"]))
     rows = (
         (
@@ -199,7 +194,6 @@ def _print(
     curve: list[tuple[float, float]],
     unit: str,
 ) -> None:
-    from meshnode.cli.output import print_pairs, print_table, print_text
     from meshnode.cli.plot import plot
     from meshnode.cli.run_rows import spent_in_words
     from meshnode.evaluation.store.pruning import UNASKED

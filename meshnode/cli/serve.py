@@ -2,17 +2,33 @@
 
 from __future__ import annotations
 
+import asyncio
+import gc
 import os
 import signal
 import sys
+import threading
+import time
 from typing import TYPE_CHECKING, Any
 
+import structlog
+
+from channels.errors import AddressInUse
+from meshnode.cli.output import say
+from meshnode.cli.startup_hints import doubts, instead_of_its_port, refuse_pages
+from meshnode.core.host import file_descriptors
+from meshnode.core.host.directory_lock import refuse_if_in_use
+from meshnode.core.host.node_registry import registered, running
 from meshnode.core.host.ready_file import clear_ready_file, write_ready_file
+from meshnode.core.host.safe_stdout import Printed
+from meshnode.core.logs import configure_logs
+from meshnode.core.runtime.event_loop import run
+from meshnode.errors import ConfigError, MeshError
+from meshnode.node import Node
+from meshnode.node.join_progress import tell_while_joining
 
 if TYPE_CHECKING:
-    import asyncio
-
-    from meshnode import Config, Node
+    from meshnode import Config
     from meshnode.core.logs import LogFormat
 
 #: How long threads of the app may go on once the node has stopped.
@@ -23,11 +39,6 @@ DOUBT_AFTER_S = 1.0
 
 def serve(config: Config, log_format: LogFormat) -> None:
     """Run a node with these settings; return when it has left. Raises ConfigError and what else `Node` does."""
-    from meshnode.core.host import file_descriptors
-    from meshnode.core.host.safe_stdout import Printed
-    from meshnode.core.logs import configure_logs
-    from meshnode.core.runtime.event_loop import run
-
     sys.stdout, sys.stderr = Printed(1), Printed(2)  # handlers print here, too
     configure_logs(config.log_level, form=log_format)
     file_descriptors.raise_limit()
@@ -35,15 +46,6 @@ def serve(config: Config, log_format: LogFormat) -> None:
 
 
 async def _serve(config: Config) -> None:
-    import asyncio
-
-    from channels.errors import AddressInUse
-    from meshnode import ConfigError, MeshError, Node
-    from meshnode.cli.startup_hints import instead_of_its_port, refuse_pages
-    from meshnode.core.host.directory_lock import refuse_if_in_use
-    from meshnode.core.host.node_registry import running
-    from meshnode.node.join_progress import tell_while_joining
-
     if config.data_dir is not None:
         refuse_if_in_use(config.data_dir)  # it may be the one whose file is at the same place
     if config.ready_file is not None:
@@ -80,11 +82,6 @@ async def _serve(config: Config) -> None:
 
 def _end_without_threads() -> None:
     """See that this process ends, though a thread of the app goes on: Python would wait for it for ever."""
-    import threading
-    import time
-
-    import structlog
-
     code = 0 if sys.exc_info()[0] is None else 1
 
     def end() -> None:
@@ -98,11 +95,6 @@ def _end_without_threads() -> None:
 
 
 async def _run(node: Node, told: asyncio.Event) -> None:
-    import gc
-
-    from meshnode.core.host import file_descriptors
-    from meshnode.core.host.node_registry import registered
-
     with registered(node.ready, node.token, node.model_key if node.ready["http"] else None):
         if node.config.ready_file is not None:
             write_ready_file(node.config.ready_file, node.ready)
@@ -118,8 +110,6 @@ async def _run(node: Node, told: asyncio.Event) -> None:
 
 async def _first_of(*work: Any) -> None:
     """Wait for one to end and raise what it raised; the others are cancelled, but for tasks that were tasks before."""
-    import asyncio
-
     tasks = [asyncio.ensure_future(one) for one in work]
     done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
     for task, given in zip(tasks, work, strict=True):
@@ -131,8 +121,6 @@ async def _first_of(*work: Any) -> None:
 
 def _stop_on_signals() -> asyncio.Event:
     """Set by the first SIGTERM or SIGINT; a second SIGINT ends the process at once."""
-    import asyncio
-
     told = asyncio.Event()
 
     def interrupt() -> None:
@@ -148,11 +136,6 @@ def _stop_on_signals() -> asyncio.Event:
 
 def _reload_on_hangup(node: Node) -> None:
     """SIGHUP reads the mesh key file again; a file that can't be used changes nothing."""
-    import asyncio
-
-    import structlog
-
-    from meshnode.errors import MeshError
 
     def reload() -> None:
         try:
@@ -166,8 +149,6 @@ def _reload_on_hangup(node: Node) -> None:
 def _greet(node: Node) -> None:
     if not sys.stderr.isatty():
         return  # there the log says it, one JSON object a line
-    from meshnode.cli.output import say
-
     ready = node.ready
     say(f"{ready['name']} serves. Others join with: meshnode start --seed {ready['gossip']}")
     if ready["http"]:
@@ -175,11 +156,6 @@ def _greet(node: Node) -> None:
 
 
 def _tell_doubts(node: Node) -> None:
-    import structlog
-
-    from meshnode.cli.startup_hints import doubts
-    from meshnode.core.host.node_registry import running
-
     log = structlog.get_logger("meshnode.start")
     for doubt in doubts(node.mesh.me, node.mesh_id, node.members(), running()):
         log.warning(doubt)

@@ -6,7 +6,9 @@ from typing import Any
 
 import click
 
+from meshnode.cli.http_client import get
 from meshnode.cli.options import json_option, node_option
+from meshnode.cli.output import print_json, print_pairs, print_table, say
 
 
 @click.command()
@@ -15,8 +17,6 @@ from meshnode.cli.options import json_option, node_option
 @json_option
 def members(releases: bool, node: str | None, as_json: bool) -> None:
     """List the nodes of the mesh, as one node sees them."""
-    from meshnode.cli.output import print_json, print_table, say
-
     found = _get(node, "/members?releases" if releases else "/members")
     if as_json:
         print_json(found)
@@ -53,8 +53,6 @@ def members(releases: bool, node: str | None, as_json: bool) -> None:
 @json_option
 def status(node: str | None, as_json: bool) -> None:
     """Show what a node knows: mesh, leader, log, channels."""
-    from meshnode.cli.output import print_json, print_pairs, print_table
-
     found = _get(node, "/status")
     if as_json:
         print_json(found)
@@ -77,8 +75,6 @@ def health(node: str | None, as_json: bool) -> None:
 
     Exit 1 if one of them is not well.
     """
-    from meshnode.cli.output import print_json, print_table, say
-
     found = _get(node, "/health")
     if as_json:
         print_json(found)
@@ -95,8 +91,6 @@ def health(node: str | None, as_json: bool) -> None:
 @json_option
 def programs(node: str | None, as_json: bool) -> None:
     """List the programs of the mesh, and their nodes."""
-    from meshnode.cli.output import print_json, print_table, say
-
     found = _get(node, "/programs")
     if as_json:
         print_json(found)
@@ -117,8 +111,6 @@ def programs(node: str | None, as_json: bool) -> None:
 @json_option
 def tools(node: str | None, as_json: bool) -> None:
     """List a node's tools, and their arguments."""
-    from meshnode.cli.output import print_json, print_table, say
-
     found = _get(node, "/tools")
     if as_json:
         print_json(found)
@@ -154,8 +146,6 @@ def details(component: dict[str, Any]) -> str:
 
 
 def _get(node: str | None, path: str) -> Any:
-    from meshnode.cli.http_client import get
-
     return get(node, path)
 
 

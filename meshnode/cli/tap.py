@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import time
 from typing import Any
 from urllib.parse import quote
 
 import click
 
+from meshnode.cli.http_client import get_lines
 from meshnode.cli.options import json_option, node_option
+from meshnode.cli.output import print_json, print_line, say_that_it_waits
 
 
 @click.command()
@@ -27,9 +30,6 @@ def tap(node: str | None, as_json: bool, wanted: str, count: int | None) -> None
 
     Each span is printed as it ends, and so is each change of the mesh. Ctrl-C ends it.
     """
-    from meshnode.cli.http_client import get_lines
-    from meshnode.cli.output import print_json, print_line, say_that_it_waits
-
     say_that_it_waits("operations")
     for number, line in enumerate(get_lines(node, f"/tap?filter={quote(wanted)}"), 1):
         print_json(line, on_one_line=True) if as_json else print_line(readable(line))
@@ -39,8 +39,6 @@ def tap(node: str | None, as_json: bool, wanted: str, count: int | None) -> None
 
 def readable(line: dict[str, Any]) -> str:
     """One line for people."""
-    import time
-
     if line["kind"] == "span":
         when = time.strftime("%H:%M:%S", time.localtime(line["start_ns"] / 1e9))
         more = " ".join(f"{key}={value}" for key, value in line["attributes"].items())

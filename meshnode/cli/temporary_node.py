@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import socket
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
@@ -11,8 +12,16 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
+from meshnode import Node
+from meshnode.cli.http_client import get
+from meshnode.cli.node_options import load
+from meshnode.cli.output import say
+from meshnode.core.addresses import join_address, split_address
+from meshnode.core.host.node_registry import running
+from meshnode.errors import MeshError
+from meshnode.node.join_progress import tell_while_joining
+
 if TYPE_CHECKING:
-    from meshnode import Node
     from meshnode.core.config.node import Config
     from meshnode.core.host.node_registry import LocalNode
 
@@ -55,8 +64,6 @@ def own_config(app: str | None, seeds: tuple[str, ...], key_file: Path | None) -
 
     Raises ConfigError.
     """
-    from meshnode.cli.node_options import load
-
     given: dict[str, Any] = {"role": "client" if seeds else "node", "seeds": seeds or None, "app": app}
     given |= {"port": 0, "http": False, "log_level": "warning", "key_file": key_file}
     config = load(None, **given)
@@ -70,11 +77,6 @@ def own_config(app: str | None, seeds: tuple[str, ...], key_file: Path | None) -
 @asynccontextmanager
 async def own_node(config: Config) -> AsyncIterator[Node]:
     """A node with these settings. Joining retries quietly; who waits for it is told what for."""
-    import asyncio
-
-    from meshnode import Node
-    from meshnode.cli.output import say
-    from meshnode.node.join_progress import tell_while_joining
 
     def tell(seeds: str, seconds_left: int) -> None:
         say(f"{seeds} has not let us in yet; trying for {seconds_left} s more")
@@ -93,10 +95,6 @@ async def own_node(config: Config) -> AsyncIterator[Node]:
 
 def settings_of_mesh(seeds: Sequence[str]) -> Mapping[str, Any]:
     """The settings of a node that runs here and knows one of the seeds as a member; none if there is no such node."""
-    from meshnode.cli.http_client import get
-    from meshnode.core.host.node_registry import running
-    from meshnode.errors import MeshError
-
     if not (nodes := running()):
         return {}
     places = {place for seed in seeds for place in _places_of(seed)}
@@ -112,8 +110,6 @@ def settings_of_mesh(seeds: Sequence[str]) -> Mapping[str, Any]:
 
 def _places_of(seed: str) -> set[str]:
     """As people write it, and as members tell theirs: by number."""
-    from meshnode.core.addresses import join_address, split_address
-
     host, port = split_address(seed)
     try:
         found = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import time
 from collections import Counter
 from collections.abc import Iterator
@@ -9,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
+from meshnode.cli.http_client import get_text_lines
 from meshnode.cli.options import node_option
 from meshnode.cli.output import CELL, COPIED, brief
 from meshnode.cli.status import is_past_client, load
@@ -52,10 +54,6 @@ def top(node: str | None, once: bool) -> None:
 
 def events(node: str | None) -> Iterator[dict[str, Any]]:
     """The sections of GET /events as they change. Raises Unreachable."""
-    import json
-
-    from meshnode.cli.http_client import get_text_lines
-
     for data in sse.read_data(f"{line}\n".encode() for line in get_text_lines(node, "/events")):
         yield json.loads(data)
 

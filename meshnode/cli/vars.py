@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import json
 import sys
+from datetime import datetime
 from typing import Any
 
 import click
 
+from meshnode.cli.http_client import get_lines, post
 from meshnode.cli.options import TakesValues, json_option, node_option, pairs_of
+from meshnode.cli.output import CELL, brief, print_json, print_line, print_table, print_value, say, say_that_it_waits
+from meshnode.errors import InvalidInput
 
 consistency_option = click.option(
     "--consistency",
@@ -31,8 +35,6 @@ def variables() -> None:
 @json_option
 def list_(node: str | None, as_json: bool) -> None:
     """List all variables."""
-    from meshnode.cli.output import brief, print_json, print_table, say
-
     known = _get(node, "/variables")
     if as_json:
         print_json(known)
@@ -61,8 +63,6 @@ def list_(node: str | None, as_json: bool) -> None:
 @json_option
 def get(name: str, consistency: str, node: str | None, as_json: bool) -> None:
     """Print a variable's value."""
-    from meshnode.cli.output import print_json, print_value
-
     found = _get(node, f"/variables/{_quoted(name)}?consistency={consistency}")
     print_json(found) if as_json else print_value(_shown(found["value"]))
 
@@ -75,8 +75,6 @@ def get(name: str, consistency: str, node: str | None, as_json: bool) -> None:
 @json_option
 def set_(name: str, value: str, metadata: tuple[str, ...], node: str | None, as_json: bool) -> None:
     """Change a variable's value."""
-    from meshnode.cli.output import CELL, brief, print_json, say
-
     done = _post(node, name, {"op": "set", "value": value, "metadata": _metadata(metadata)})
     if as_json:
         print_json(done)
@@ -96,8 +94,6 @@ def cas(name: str, expected: str, value: str, metadata: tuple[str, ...], node: s
 
     Exit 1 if it is not.
     """
-    from meshnode.cli.output import CELL, brief, print_json, say
-
     body = {
         "op": "cas",
         "expected": expected,
@@ -126,9 +122,6 @@ def watch(name: str, after: int | None, node: str | None, as_json: bool) -> None
     Ctrl-C ends it. With --json each line is one JSON value. Where changes had to be left out, the next one says
     which versions are missing.
     """
-    from meshnode.cli.http_client import get_lines
-    from meshnode.cli.output import print_json, print_line, say_that_it_waits
-
     say_that_it_waits(f"changes of {name}")
     query = "" if after is None else f"?after={after}"
     for change in get_lines(node, f"/variables/{_quoted(name)}/watch{query}"):
@@ -141,8 +134,6 @@ def watch(name: str, after: int | None, node: str | None, as_json: bool) -> None
 @json_option
 def history(name: str, node: str | None, as_json: bool) -> None:
     """Print the last changes of a variable, oldest first."""
-    from meshnode.cli.output import brief, print_json, print_table
-
     changes = _get(node, f"/variables/{_quoted(name)}/history")
     if as_json:
         print_json(changes)
@@ -178,7 +169,6 @@ def register(
 
     The same declaration again is no error.
     """
-    from meshnode.cli.output import print_json, say
     from meshnode.core.text.parse_values import typed_list
 
     body = {
@@ -203,9 +193,6 @@ def unregister(name: str, node: str | None, as_json: bool) -> None:
 
     If an app declares it, the next node that starts with that app registers it again, with its initial value.
     """
-    from meshnode.cli.output import print_json, say
-    from meshnode.errors import InvalidInput
-
     # To remove what isn't there is no error for programs; people have mistyped it.
     if not _get(node, f"/variables/{_quoted(name)}?consistency=linearizable")["version"]:
         raise InvalidInput(f"variable {name!r} is declared by the app and not registered; there is nothing to remove")
@@ -226,7 +213,6 @@ def copy(target: str | None, source: str | None, node: str | None, as_json: bool
     The side that is not named is where the node has them. Declarations and values are copied; histories, versions and
     the variables of sessions are not. Exit 1 if the other home refused one.
     """
-    from meshnode.cli.output import brief, print_json, print_table, say
     from meshnode.cli.vars_copy import at_node, at_url, copy
 
     if target is None and source is None:
@@ -253,8 +239,6 @@ def _get(node: str | None, path: str) -> Any:
 
 
 def _post(node: str | None, name: str, body: dict[str, Any]) -> Any:
-    from meshnode.cli.http_client import post
-
     return post(node, f"/variables/{_quoted(name)}", body, timeout_s=20.0)
 
 
@@ -279,8 +263,6 @@ def _metadata(pairs: tuple[str, ...]) -> dict[str, str]:
 
 
 def _line(change: dict[str, Any]) -> str:
-    from meshnode.cli.output import brief
-
     value = _shown(change["value"])
     if sys.stdout.isatty():  # scripts read these lines, too
         value = brief(value)
@@ -297,8 +279,6 @@ def _joined(change: dict[str, Any]) -> str:
 
 
 def _time(change: dict[str, Any]) -> str:
-    from datetime import datetime
-
     if not change["wall_ms"]:
         return ""
     return datetime.fromtimestamp(change["wall_ms"] / 1000).astimezone().isoformat(" ", "seconds")

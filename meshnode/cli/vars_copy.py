@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any, Literal, NamedTuple, TypeAlias
 
+from meshnode.cli.http_client import get, post
 from meshnode.errors import ConfigError, InvalidInput
 
 Described: TypeAlias = Mapping[str, Any]  # a variable as `Variables.describe` tells it
@@ -55,7 +56,6 @@ def at_node(node: str | None) -> Iterator[Home]:
     """Where a running node has them."""
     from urllib.parse import quote
 
-    from meshnode.cli.http_client import get, post
     from meshnode.core.host.node_registry import find_any
 
     found = find_any(node)

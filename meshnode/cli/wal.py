@@ -7,6 +7,7 @@ from pathlib import Path
 import click
 
 from meshnode.cli.options import json_option
+from meshnode.cli.output import print_json, print_line, say
 
 
 @click.group()
@@ -27,7 +28,6 @@ def inspect(context: click.Context, path: Path, first: int, as_json: bool) -> No
     """
     import msgspec
 
-    from meshnode.cli.output import print_json, print_line, say
     from meshnode.state.wal.inspection import inspect as read
 
     damaged = []

@@ -11,15 +11,13 @@ import secrets
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING
+
+from cryptography.exceptions import InvalidSignature
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
 from meshnode.core.host.atomic_files import write_atomic
 from meshnode.core.host.directory_lock import refuse_if_in_use
 from meshnode.errors import ConfigError
-
-if TYPE_CHECKING:
-    # Loaded when first used: 6 MB of a node, which a mesh without a key seldom needs.
-    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 # What lies in a data directory beside the state.
 KEY_FILE = "identity.key"
@@ -42,8 +40,6 @@ class Identity:
     @cached_property
     def key(self) -> Ed25519PrivateKey:
         """What signs."""
-        from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-
         return Ed25519PrivateKey.from_private_bytes(self.secret)
 
     def sign(self, message: bytes) -> bytes:
@@ -58,9 +54,6 @@ def node_id_of(public_key: bytes) -> str:
 
 def verify(public_key: bytes, signature: bytes, message: bytes) -> bool:
     """Whether the holder of a key signed this message."""
-    from cryptography.exceptions import InvalidSignature
-    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
-
     try:
         Ed25519PublicKey.from_public_bytes(public_key).verify(signature, message)
     except (InvalidSignature, ValueError):
@@ -133,7 +126,5 @@ def keep_mesh_id(data_dir: Path | None, mesh_id: str) -> None:
 
 
 def _identity(secret: bytes) -> Identity:
-    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-
     public_key = Ed25519PrivateKey.from_private_bytes(secret).public_key().public_bytes_raw()
     return Identity(secret, public_key, node_id_of(public_key))

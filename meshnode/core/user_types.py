@@ -17,6 +17,7 @@ from __future__ import annotations
 import dataclasses
 import enum
 import sys
+from ast import literal_eval
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from fractions import Fraction
@@ -203,8 +204,6 @@ def _make_random(held: Any) -> Random:
 
 def _numbers_of(value: Any) -> list[Any]:
     """Where a count is, and its step: only its text says so in all versions of Python."""
-    from ast import literal_eval  # large, and counts travel seldom
-
     return [literal_eval(part) for part in repr(value)[len("count(") : -1].split(", ")]
 
 

@@ -13,6 +13,7 @@ import msgspec
 
 from meshnode.core.text.redaction import hide_in_text
 from meshnode.errors import MeshError
+from meshnode.evaluation.journal import REFUSED
 from meshnode.evaluation.results import Progress
 
 KEEP_ENDED = 4
@@ -61,8 +62,6 @@ class UnderWay:
         try:
             yield note
         except BaseException as error:
-            from meshnode.evaluation.journal import REFUSED  # an idle node need not know of journals
-
             refused = isinstance(error, REFUSED) and not (one.progress and one.progress.done)
             one.state = "stopped" if isinstance(error, asyncio.CancelledError) else "failed"
             if isinstance(error, MeshError):

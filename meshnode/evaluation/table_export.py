@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import csv
+import html
 import io
 from collections.abc import Iterable
 from importlib import import_module
@@ -73,8 +75,6 @@ class CsvLines:
     """
 
     def __init__(self) -> None:
-        import csv
-
         self._names: list[str] | None = None
         self._buffer = io.StringIO()
         self._writer = csv.writer(self._buffer, lineterminator="\r\n")
@@ -95,8 +95,6 @@ class CsvLines:
 
 def html_table(title: str, rows: Iterable[Any]) -> str:
     """A small table for a notebook; users' text stays text."""
-    import html
-
     told = [columns_of(row) for row in rows]
     names = list(dict.fromkeys(name for row in told for name in row))
     head = "".join(f"<th>{html.escape(name)}</th>" for name in names)

@@ -6,6 +6,7 @@ import asyncio
 import socket
 from base64 import b64encode
 from urllib.parse import unquote, urlsplit
+from urllib.request import getproxies, proxy_bypass
 
 from meshnode.errors import Unreachable
 
@@ -14,8 +15,6 @@ _HEAD_BYTES = 16 * 1024
 
 def proxy_to(host: str) -> str | None:
     """Return the proxy for a host according to HTTPS_PROXY and NO_PROXY, in either case."""
-    from urllib.request import getproxies, proxy_bypass  # slow import that local servers do not need
-
     return None if proxy_bypass(host) else getproxies().get("https")
 
 

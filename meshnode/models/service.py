@@ -26,12 +26,18 @@ from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.tracing import Spans
 from meshnode.errors import ConfigError, MeshError, MeshTimeout, UnknownMethod, Unreachable
 from meshnode.mesh import Caller, Mesh
+from meshnode.models import discovery, python_api
 from meshnode.models.advertisements import Offer, Told, WhatIsOffered, no_such_model, packed, unpacked
+from meshnode.models.dispatch import Ways
+from meshnode.models.endpoints import Endpoint
+from meshnode.models.limits.accounts import configured_rules
 from meshnode.models.limits.budget_calendar import WhatTime
+from meshnode.models.limits.middleware import warn_without_price, with_limits
 from meshnode.models.limits.remove_limit import IsConfigured
 from meshnode.models.limits.service import Limits, Waiting
 from meshnode.models.limits.spend_checkpoint import Remains
 from meshnode.models.limits.spend_records import Spending, Spent
+from meshnode.models.model_groups import Chooser
 from meshnode.models.remote_endpoints import AskModel, HasHeard, Part, Peers, told
 from meshnode.models.request_types import Answer, Call, Origin, Usage
 from meshnode.models.retry_waiters import Refusing
@@ -39,10 +45,7 @@ from meshnode.programs.tasks.abandoned import unwanted
 from meshnode.usage import Use
 
 if TYPE_CHECKING:
-    from meshnode.models.dispatch import Ways
-    from meshnode.models.endpoints import Endpoint
     from meshnode.models.middleware.single_flight import Cache
-    from meshnode.models.model_groups import Chooser
     from meshnode.models.python_api import Messages, Said
 
 log = structlog.get_logger("meshnode.models")
@@ -105,8 +108,6 @@ class Models:
 
     @cached_property
     def _ways(self) -> Ways:
-        from meshnode.models.dispatch import Ways
-
         return Ways(self._endpoints.get, self._peers.of, lambda: self._names, self._cache, self._spans)
 
     async def ask(self, call: Call) -> Answer:
@@ -154,20 +155,14 @@ class Models:
         timeout_s, reuse: see `Call`. Raises as `ask` does, BudgetUsedUp, and for a server's refusal InvalidInput,
         Overloaded or RemoteError with what it said.
         """
-        from meshnode.models import python_api
-
         return await python_api.chat(self.ask, model, messages, **fields)
 
     def stream(self, model: str, messages: Messages, **fields: Any) -> AsyncIterator[str]:
         """The same, as the text comes. Closed or dropped early, the model stops."""
-        from meshnode.models import python_api
-
         return python_api.stream(self.ask, model, messages, **fields)
 
     async def embed(self, model: str, texts: str | Sequence[str], **fields: Any) -> list[list[float]]:
         """A vector for each text; raises as `chat` does."""
-        from meshnode.models import python_api
-
         return await python_api.embed(self.ask, model, texts, **fields)
 
     def offers(self) -> list[tuple[str, Offer]]:
@@ -220,8 +215,6 @@ class Models:
         """
         wanted = settings_of(self._config)
         if self._config.discover_models:
-            from meshnode.models import discovery  # few ask for it
-
             wanted = {**await discovery.discover(discovery.USUAL.values()), **wanted}
         before = dict(self._endpoints)
         limited = limits_of(self._config)
@@ -260,11 +253,6 @@ class Models:
         """New endpoints for all that is not offered in just this way already."""
         if not wanted:
             return {}
-        from meshnode.models.endpoints import Endpoint  # a node that offers none needs no client of model servers
-        from meshnode.models.limits.accounts import configured_rules
-        from meshnode.models.limits.middleware import warn_without_price, with_limits
-        from meshnode.models.model_groups import Chooser
-
         made: dict[str, Endpoint | Chooser] = {}
         for name, settings in wanted.items():
             endpoint: Endpoint | Chooser
@@ -286,8 +274,6 @@ class Models:
 
     def _configures(self, account: str) -> bool:
         """Whether this node's configuration limits it."""
-        from meshnode.models.limits.accounts import configured_rules
-
         scope, _, name = account.partition(" ")
         endpoint = self._endpoints.get(name) if scope == "model" else None
         return account in self._limited or (endpoint is not None and configured_rules(endpoint.settings) != NONE)

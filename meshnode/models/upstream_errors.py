@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping
+from email.utils import parsedate_to_datetime
 from time import time
 from typing import Any
 
@@ -209,8 +210,6 @@ def _number(text: str | None) -> float | None:
 
 
 def _until(date: str) -> float | None:
-    from email.utils import parsedate_to_datetime
-
     try:
         return max(0.0, parsedate_to_datetime(date).timestamp() - time())
     except (TypeError, ValueError):

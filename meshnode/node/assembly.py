@@ -23,8 +23,12 @@ from meshnode.core.tracing import Spans
 from meshnode.errors import MeshError
 from meshnode.mesh import Member, MemberChange
 from meshnode.models.advertisements import EVENT
+from meshnode.models.cache.service import LmCache
+from meshnode.models.cache.store import Store
+from meshnode.models.cache.worker_socket import Door
 from meshnode.models.gateway_address import Reach
 from meshnode.models.service import Models
+from meshnode.models.worker_socket import WorkerDoor
 from meshnode.node.components import Parts
 from meshnode.node.controllers.node_bindings import turn_cache, turn_models, turn_workers
 from meshnode.node.controllers.service import Controllers
@@ -48,7 +52,6 @@ from meshnode.workers.ecosystems.service import Ecosystems
 if TYPE_CHECKING:
     from meshnode.cluster.security.keyed_mesh import Secured
     from meshnode.core.config.node import Config
-    from meshnode.models.cache.service import LmCache
     from meshnode.programs.app import App
 
 
@@ -212,10 +215,6 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
         config = self.config
         if not config.lm_cache or config.role == "client":
             return None, {}
-        from meshnode.models.cache.service import LmCache
-        from meshnode.models.cache.store import Store
-        from meshnode.models.cache.worker_socket import Door
-
         cache = LmCache(self.mesh, Store(config.lm_cache), timeout_s=config.lm_cache_timeout_s)
         self.stack.push_async_callback(cache.close)
         door = Door(cache, timeout_s=config.lm_cache_timeout_s)
@@ -242,8 +241,6 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
         """How worker processes of this node find the way to the models."""
         if self.app is None:
             return {}
-        from meshnode.models.worker_socket import WorkerDoor
-
         door = WorkerDoor(models.ask)
         self.stack.push_async_callback(door.close)
         await door.open()

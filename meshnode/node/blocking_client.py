@@ -18,12 +18,18 @@ import structlog
 
 from meshnode.core.config.node import Config
 from meshnode.errors import AppError, Closed
+from meshnode.evaluation.scheduler.eligible_nodes import versions_of
 from meshnode.integrations.dspy_provider import offer, own_place
 from meshnode.mesh import Member
 from meshnode.models.blocking_api import BlockingModels
 from meshnode.models.gateway_address import Reach
+from meshnode.node import Node
+from meshnode.node.join_progress import tell_while_joining
+from meshnode.programs.app import check_app, load_app
 from meshnode.programs.import_guard import refuse_while_loading
+from meshnode.server.gateway.loopback_server import private_door
 from meshnode.state.blocking_api import BlockingSession, BlockingVariables
+from meshnode.workers.deploy.version_check import warn_of_others
 from meshnode.workers.ecosystems.blocking_api import BlockingEcosystems
 
 if TYPE_CHECKING:
@@ -33,7 +39,6 @@ if TYPE_CHECKING:
     from meshnode.integrations.dspy.link import Link
     from meshnode.integrations.dspy.optimizers import MeshBootstrapFewShot, MeshEvaluate, MeshRandomSearch
     from meshnode.integrations.dspy.session import DspySession
-    from meshnode.node import Node
     from meshnode.optimisation.results import OptimisationResult
     from meshnode.pipelines import Pipeline, PipelineResult
     from meshnode.programs.app import App
@@ -278,11 +283,7 @@ class BlockingMesh:
         app = self._node.app
         if app is None or program in self._told_of_version:
             return
-        from meshnode.evaluation.scheduler.eligible_nodes import versions_of
-
         if theirs := versions_of(self.members(), program):
-            from meshnode.workers.deploy.version_check import warn_of_others
-
             self._told_of_version.add(program)
             warn_of_others(app, program, theirs)
 
@@ -327,8 +328,6 @@ class BlockingMesh:
 
         By a door of its own also if the node serves HTTP: its place stays the same in the next mesh.
         """
-        from meshnode.server.gateway.loopback_server import private_door
-
         self._door, reach = private_door(self._node.models, own_place())
         self._submit(self._door.start())
         return reach
@@ -420,17 +419,12 @@ def connect(*seeds: str, app: App | str | None = None, **settings: Any) -> Block
     """
     refuse_while_loading("connect to a mesh")
     if app is not None:
-        from meshnode.programs.app import check_app, load_app  # a client without an app does without
-
         check_app(app)
         app = load_app(app) if isinstance(app, str) else app
     return BlockingMesh(Config(**{"port": 0, "role": "client", "http": False, **settings, "seeds": seeds}), app)
 
 
 async def _start(config: Config, app: App | None) -> Node:
-    from meshnode.node import Node
-    from meshnode.node.join_progress import tell_while_joining
-
     node = Node(config, app=app)
     telling = asyncio.create_task(tell_while_joining(config))
     try:

@@ -26,6 +26,7 @@ from meshnode.core.addresses import join_address, split_address
 from meshnode.errors import ConfigError, from_fault
 from meshnode.models.cache import TAG as LM_CACHE_TAG
 from meshnode.node.addresses import GOSSIP, HTTP, advertised_port, host_of, http_address
+from meshnode.server.http_server import listen
 
 if TYPE_CHECKING:
     from meshnode.cluster.security.keyed_mesh import Secured
@@ -124,8 +125,6 @@ def record_of(
 def _listen(config: Config, stack: AsyncExitStack) -> socket.socket | None:
     if not config.http:
         return None
-    from meshnode.server.http_server import listen
-
     listener = listen(config.http_bind, config.port + HTTP if config.port else 0)
     stack.callback(listener.close)
     return listener

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import structlog
 
 from consensus.machines import formats
+from meshnode.core.config.node import Config
 from meshnode.core.config.secrets import secret_values
 from meshnode.core.host import failed_writes, file_descriptors
 from meshnode.core.host.node_registry import node_token
@@ -30,6 +31,10 @@ from meshnode.core.text.redaction import register_secret
 from meshnode.core.tracing import Spans, within
 from meshnode.errors import Closed, ConfigError, InvalidInput, MeshError
 from meshnode.evaluation.active_runs import UnderWay
+from meshnode.evaluation.autosave import kept_unasked
+from meshnode.evaluation.coordinator import evaluate
+from meshnode.evaluation.options import EVALUATE, OPTIMIZE, check_asked, check_options
+from meshnode.evaluation.state_loading import state_as_json
 from meshnode.mesh import Member, MemberChange
 from meshnode.node.admission import Admission
 from meshnode.node.assembly import Assembly
@@ -42,13 +47,18 @@ from meshnode.node.facade import NodeMesh
 from meshnode.node.http_setup import server_of
 from meshnode.node.member_directory import Directory
 from meshnode.node.quorum_diagnosis import lost_quorum
+from meshnode.optimisation.optimizer import optimize
+from meshnode.optimisation.search_space import by_name, domains
+from meshnode.programs.app import check_app
+from meshnode.programs.state_validation import check_values
+from meshnode.programs.tasks.tool_calls import call_tool
 from meshnode.server.gateway.api_key import model_key
 from meshnode.server.health import state_health, write_health
 from meshnode.server.status.peer_handlers import answer_viewers
+from meshnode.workers.deploy.initial_app import load_accepted
 
 if TYPE_CHECKING:
     from meshnode.cluster.security.keyed_mesh import Secured
-    from meshnode.core.config.node import Config
     from meshnode.evaluation.results import EvaluationResult, Progress
     from meshnode.models.service import Models
     from meshnode.optimisation.demos import Demos
@@ -75,15 +85,9 @@ class Node:
         """app: also where it is, "app:app". identity: who it is, for who has read that already (`load_identity`)."""
         log_as_a_library()
         if config is None:
-            from meshnode.core.config.node import (
-                Config,  # loads pydantic, which a node that is given its settings does without
-            )
-
             config = Config()
         self.config = config
         if app is not None:
-            from meshnode.programs.app import check_app
-
             check_app(app)
         self.app = None if isinstance(app, str) else app
         self._location = app if isinstance(app, str) else config.app
@@ -143,8 +147,6 @@ class Node:
 
     async def _load_app(self, location: str) -> None:
         """It may take long, run a loop of its own, and set up logging: none of that is to reach this node."""
-        from meshnode.workers.deploy.initial_app import load_accepted
-
         try:
             self.app = await load_accepted(self.config, location)
         finally:
@@ -379,8 +381,6 @@ class Node:
 
         Raises UnknownMethod, InvalidInput (it names the argument), MeshTimeout, Unreachable, or RemoteError.
         """
-        from meshnode.programs.tasks.tool_calls import call_tool
-
         return await call_tool(self.mesh, peer, name, args, timeout_s=timeout_s)
 
     async def evaluate(
@@ -400,12 +400,6 @@ class Node:
         out of its time is a failed row; with `retry_timeouts=True` other nodes try it first. keep: keep the rows in the
         user's store, to be looked at by the page, `meshnode runs` and `meshnode.runs`; the oldest go by themselves.
         """
-        from meshnode.evaluation.autosave import kept_unasked
-        from meshnode.evaluation.coordinator import evaluate
-        from meshnode.evaluation.options import EVALUATE, check_asked, check_options
-        from meshnode.evaluation.state_loading import state_as_json
-        from meshnode.programs.state_validation import check_values
-
         if self._left.is_set():
             raise Closed("this node is leaving; ask another")
         check_asked(program, metric)
@@ -447,10 +441,6 @@ class Node:
 
         See `meshnode.optimisation.optimizer.optimize` for the options, the result and the errors.
         """
-        from meshnode.evaluation.options import OPTIMIZE, check_asked, check_options
-        from meshnode.optimisation.optimizer import optimize
-        from meshnode.optimisation.search_space import by_name, domains
-
         if self._left.is_set():
             raise Closed("this node is leaving; ask another")
         check_asked(program, options.get("metric", "exact"))

@@ -17,6 +17,7 @@ from meshnode.cluster.membership.release_info import NOT_REACHED
 from meshnode.core.tracing import Spans
 from meshnode.errors import NoLeader
 from meshnode.mesh import Member, Mesh, State
+from meshnode.node.standalone_variables import open_home
 
 if TYPE_CHECKING:
     from meshnode.state.backends.log_backed_state import LogState
@@ -36,8 +37,6 @@ class Home:
         self._mesh = mesh
         self._differing: list[str] = []
         if url is not None:
-            from meshnode.node.standalone_variables import open_home  # most nodes do without
-
             self.state = self.elsewhere = open_home(url)
             self.elsewhere.spans = spans
 

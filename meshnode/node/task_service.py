@@ -22,16 +22,17 @@ from meshnode.programs.roles import Group
 from meshnode.programs.tasks.tool_calls import ToolRouter
 from meshnode.state.notify_workers import Pushing
 from meshnode.usage import Use
+from meshnode.workers.deploy.initial_app import Awaited
 from meshnode.workers.deploy.receiver import Hosting, open_kept
 from meshnode.workers.deploy.reload import Reload, Reloaded
 from meshnode.workers.jobs import NoWorker
+from meshnode.workers.pool import Limits, ThreadPool, WorkerPool
+from meshnode.workers.process_host import ProcessHost
 from meshnode.workers.protocol import Task
 
 if TYPE_CHECKING:
     from meshnode.core.config.node import Config
     from meshnode.programs.app import App
-    from meshnode.workers.pool import WorkerPool
-    from meshnode.workers.process_host import ProcessHost
 
 log = structlog.get_logger("meshnode.work")
 
@@ -99,10 +100,6 @@ class Work:
     def _is_awaited(self) -> bool:
         if self._app is None:
             return False
-        from meshnode.workers.deploy.initial_app import (
-            Awaited,  # with all that loads apps, which a node without one never does
-        )
-
         return isinstance(self._app, Awaited)
 
     def tell_version(self, tell: Callable[[str], None]) -> None:
@@ -165,8 +162,6 @@ class Work:
         """Where workers live that follow the app when another is sent; None where none can be."""
         if self._kept is None or self._app is None or self._app.location is None:
             return None
-        from meshnode.workers.process_host import ProcessHost
-
         host = ProcessHost(self._app.location, self._environment, folder=self._folder)
         self._hosts.add(host)
         return host
@@ -273,8 +268,6 @@ class Work:
 
     async def _open_beside(self) -> WorkerPool:
         assert self._app is not None, "it has the program"
-        from meshnode.workers.pool import ThreadPool
-
         pool = ThreadPool(self._app, threads=self._config.worker_threads, on_tool_call=self._tools.route)
         await pool.start()
         if self._variables is not None:
@@ -356,8 +349,6 @@ class Work:
 
     async def _open(self) -> WorkerPool:
         assert self._app is not None
-        from meshnode.workers.pool import Limits, WorkerPool  # a client that only calls never needs it
-
         memory_mb = self._config.worker_memory_mb
         pool = WorkerPool(
             self._app,

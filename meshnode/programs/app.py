@@ -26,6 +26,7 @@ network is a name, never code.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import importlib
 import importlib.util
@@ -382,8 +383,6 @@ def _likely_meant(location: str) -> str:
 
 async def load_app_aside(location: str, folder: Path | None = None) -> App:
     """The same on a thread of its own, while the running loop goes on."""
-    import asyncio
-
     return await asyncio.wrap_future(_begin_to_load(location, folder))
 
 
@@ -394,8 +393,6 @@ def _runs_a_loop() -> bool:
 
 def _begin_to_load(location: str, folder: Path | None) -> Future[App]:
     """Load an app on a thread without a running loop, for it may run one while it is imported."""
-    import asyncio
-
     loaded: Future[App] = Future()
 
     def load() -> None:

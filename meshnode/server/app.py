@@ -28,6 +28,7 @@ from meshnode.errors import InvalidInput, MeshError, OutcomeUnknown
 from meshnode.server.access_control import Door, Guard
 from meshnode.server.health import why_not_ready
 from meshnode.server.node_protocol import Served
+from meshnode.server.prometheus import exporter
 from meshnode.server.request_body import read_body
 from meshnode.server.responses import answer, error_answer, mesh_error_answer
 from meshnode.server.routes import dashboard
@@ -158,8 +159,6 @@ class _Routes:
     async def metrics(self, _: Request) -> Response:
         """The Prometheus text format."""
         if self._metrics is None:
-            from meshnode.server.prometheus import exporter
-
             self._metrics = exporter(self._node)
         return Response(self._metrics(), media_type="text/plain; version=0.0.4; charset=utf-8")
 

@@ -20,6 +20,7 @@ from typing import Any, cast
 
 import httptools
 from uvicorn.config import Config
+from uvicorn.protocols.http.h11_impl import H11Protocol
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 from uvicorn.server import ServerState
 
@@ -128,8 +129,6 @@ class Connection(HttpToolsProtocol):
         self.data_received(head + rest)
 
     def _hand_to_h11(self, data: bytes) -> None:
-        from uvicorn.protocols.http.h11_impl import H11Protocol
-
         other = H11Protocol(self.config, self.server_state, self.app_state, self.loop)
         self.connections.discard(self)
         other.connection_made(self.transport)

@@ -9,6 +9,7 @@ from typing import Any
 from consensus.machines.variables import Change
 from meshnode.errors import NoLeader, Unreachable
 from meshnode.mesh import State
+from meshnode.state.variable_declarations import UNKNOWN_STATE
 
 PUSH_AFTER_S = 0.01
 #: How long a run waits for what its caller has written; where the mesh is in two, that may not come.
@@ -65,8 +66,6 @@ class Pushing:
             self._push_now()
 
     def _push_now(self) -> None:
-        from meshnode.state.variable_declarations import UNKNOWN_STATE  # an idle node without an app does not load it
-
         if self._due is not None:
             self._due.cancel()
         self._due = None

@@ -32,6 +32,7 @@ from consensus.machines.values import Declaration
 from consensus.machines.variables import Compare, Compared, Register, Set, Unregister, Written
 from meshnode.errors import AppError, InvalidInput, MeshError, NoLeader
 from meshnode.mesh import Consistency, State
+from meshnode.state.variable_declarations import declare
 from meshnode.state.watch import VariableChange as VariableChange  # where they have always been found, too
 from meshnode.state.watch import Watch as Watch
 from meshnode.state.watch import public
@@ -181,8 +182,6 @@ class Variables:
         Through a session, the variable is removed when the session ends. Raises InvalidInput if the declaration
         contradicts itself, or another one of that name.
         """
-        from meshnode.state.variable_declarations import declare
-
         try:
             declared = declare(name, type, initial, ge=ge, le=le, choices=choices, description=description)
         except AppError as error:

@@ -28,6 +28,7 @@ from meshnode.workers.build_failures import Unbuilt
 from meshnode.workers.health_timer import Watch
 from meshnode.workers.hosts import Host, ThreadHost
 from meshnode.workers.jobs import Job, Limits, NoWorker, digest_of
+from meshnode.workers.process_host import ProcessHost
 from meshnode.workers.protocol import (
     MAX_ATTEMPTS,
     Asked,
@@ -541,8 +542,6 @@ def _host_for(app: App, workers: int, environment: Mapping[str, str] | None) -> 
     location = app.location if workers > 0 else None
     if location is None:
         return ThreadHost(app)
-    from meshnode.workers.process_host import ProcessHost  # only where there are processes
-
     return ProcessHost(location, environment)
 
 

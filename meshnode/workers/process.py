@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import ctypes
 import os
 import signal
 import sys
@@ -191,8 +192,6 @@ def _survive_sigterm() -> None:
 def _die_with(parent: int) -> None:
     """Have the kernel kill this process when the thread that started it ends."""
     if sys.platform == "linux":
-        import ctypes
-
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     if os.getppid() != parent:  # it died before we asked
         _exit(4)

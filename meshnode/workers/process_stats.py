@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 import sys
 from functools import cache
@@ -88,6 +89,4 @@ def _read(path: str) -> tuple[bytes, Vitals | None]:
 
 @cache
 def _prctl() -> Any:
-    import ctypes  # only workers need it
-
     return ctypes.PyDLL(None).prctl  # it takes no time in which others could run

@@ -13,7 +13,7 @@ import threading
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import Any, TypeAlias
 
 from meshnode.core.text.redaction import redacted_message
 from meshnode.core.tracebacks import one_line, where
@@ -21,12 +21,10 @@ from meshnode.errors import AppError, InvalidInput, UnknownMethod
 from meshnode.programs.adapters import adapter_for
 from meshnode.programs.app import App, Keeps
 from meshnode.programs.isolation.program_copies import Built
+from meshnode.programs.referenced_globals import Reached
 from meshnode.programs.state_validation import TAKES_NONE, check_keys, variables_of
 from meshnode.workers.program_lifecycle import LifeCycle, has_life_cycle
 from meshnode.workers.threads import Interrupted
-
-if TYPE_CHECKING:
-    from meshnode.programs.referenced_globals import Reached
 
 #: A program's builder, and its app's language model's.
 _Declared: TypeAlias = tuple[Callable[[], Any] | None, Callable[[], Any] | None]
@@ -124,8 +122,6 @@ class Programs:
 
 
 def _reached_by(declared: _Declared) -> Reached:
-    from meshnode.programs.referenced_globals import Reached  # no worker process needs it
-
     return Reached(*filter(None, declared))
 
 

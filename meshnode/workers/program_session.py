@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from meshnode.core.serialization import pack
 from meshnode.errors import AppError
+from meshnode.workers.output_capture import said_in_logs
 
 if TYPE_CHECKING:
     from meshnode.models.blocking_api import BlockingModels
@@ -73,7 +74,6 @@ class ProgramSession:
         """On whose behalf this run asks models."""
         from meshnode.core.tracing import traceparent
         from meshnode.models.request_types import Origin
-        from meshnode.workers.output_capture import said_in_logs
 
         around = said_in_logs.get()
         trace = traceparent(around["trace"], around["span"]) if "span" in around else ""

@@ -14,6 +14,7 @@ import pytest
 from meshnode.cli.start import start
 from meshnode.core.config.models import ModelSettings
 from meshnode.core.config.node import Config
+from meshnode.node.controllers.routes import AdviceRoutes
 from meshnode.server.app import build
 from meshnode.server.routes.dashboard import _FILES
 from tests.docs.pages import PAGES, ROOT, Piece, anchors, blocks, code, links
@@ -77,7 +78,7 @@ async def test_the_requests_are_those_that_a_node_answers() -> None:
     named = re.findall(r"^\| `(GET|POST) (\S+)`", page.read_text(), re.MULTILINE)
     served = [
         (method, re.sub(r":\w+}", "}", route.path))
-        for route in routes_of(build(StandIn(), token="any"))
+        for route in routes_of(build(StandIn(), token="any", extra_routes=AdviceRoutes(StandIn()).routes()))
         for method in (route.methods or {"GET"}) - {"HEAD"}
         if route.path not in _FILES
     ]

@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING
 
 import structlog
 
+from meshnode.cluster.security.keyed_mesh import Secured
 from meshnode.core.node_identity import Identity
 from meshnode.errors import ConfigError
 
 if TYPE_CHECKING:
-    from meshnode.cluster.security.keyed_mesh import Secured
     from meshnode.core.config.node import Config
 
 log = structlog.get_logger("meshnode.security")
@@ -40,8 +40,6 @@ def open_security(config: Config, identity: Identity) -> Secured | None:
                 "`meshnode keygen --out mesh.key` and start every node with --mesh-key mesh.key"
             )
         return None
-    from meshnode.cluster.security.keyed_mesh import Secured  # with what encrypts: 8 MB
-
     return Secured(config.key_file, identity, config.data_dir, config.certificate_file)
 
 

@@ -14,7 +14,9 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import secrets
 import stat
+import subprocess
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -166,8 +168,6 @@ def is_running(pid: object, started: object) -> bool:
 
 
 def _process_start_by_ps(pid: int) -> str | None:
-    import subprocess
-
     answer = subprocess.run(["/bin/ps", "-o", "lstart=", "-p", str(pid)], capture_output=True, text=True, check=False)
     return answer.stdout.strip() or None
 
@@ -212,8 +212,6 @@ def read_token(path: Path, called: str) -> str:
 def node_token(path: Path | None, called: str = "token file") -> str:
     """The token a node demands: of its token file, else a new one. Raises ConfigError for one that could be guessed."""
     if path is None:
-        import secrets
-
         return secrets.token_urlsafe(32)
     token = read_token(path, called)
     if len(token) < MIN_TOKEN or not token.isascii() or not token.isprintable() or " " in token:

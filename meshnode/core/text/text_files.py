@@ -11,6 +11,7 @@ import codecs
 import os
 from pathlib import Path
 
+from meshnode.core.text.code_pages import likely_pages
 from meshnode.errors import ConfigError, MeshError
 
 MAX_BYTES = 16 * 2**20
@@ -74,8 +75,6 @@ def decode(data: bytes, where: str, *, error: type[MeshError] = ConfigError) -> 
 
 def not_unicode(file: str, data: bytes) -> str:
     """What to say of text in a code page, and the line that converts it; from which page is told by its letters."""
-    from meshnode.core.text.code_pages import likely_pages  # rarely needed, and its library is large
-
     pages = likely_pages(data)
     doubt = f" (or is it {pages[1]}?)" if len(pages) > 1 else ""
     line = f"iconv -f {pages[0].upper() if pages else 'CODEPAGE'} -t UTF-8 {file} > utf8-{Path(file).name}"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import tomllib
 from pathlib import Path
 from typing import Any
 
@@ -12,8 +13,6 @@ from meshnode.errors import ConfigError
 
 def read_toml(path: Path) -> tuple[str, dict[str, Any]]:
     """A file's text, and what stands in it. Raises ConfigError naming the file, the place and what is likely wrong."""
-    import tomllib
-
     text = read_text(path)
     try:
         return text, tomllib.loads(text)

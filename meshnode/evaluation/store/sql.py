@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 
 import msgspec
 import sqlalchemy as sa
+from sqlalchemy.dialects import postgresql, sqlite
 from sqlalchemy.engine import Connection
 from sqlalchemy.exc import IntegrityError, SQLAlchemyError
 
@@ -260,11 +261,7 @@ class SqlRuns(Runs):
     def _upsert(self, table: sa.Table) -> Any:
         # Each dialect has an `insert` of its own with ON CONFLICT; those we support spell it alike.
         if self._engine.dialect.name == "postgresql":
-            from sqlalchemy.dialects import postgresql
-
             return postgresql.insert(table)
-        from sqlalchemy.dialects import sqlite
-
         return sqlite.insert(table)
 
     def _find(self, connection: Connection, run_id: str) -> Run:

@@ -17,6 +17,7 @@ from typing import Any
 import dspy
 import structlog
 
+import meshnode
 from meshnode.errors import AppError
 
 log = structlog.get_logger("meshnode.dspy")
@@ -84,8 +85,6 @@ def _find(feature: Feature, name: str) -> Any:
         for part in path.split("."):
             found = getattr(found, part)
     except (ImportError, AttributeError):
-        import meshnode  # the front door, which knows the version
-
         raise Missing(
             f"{feature.what} needs {name.replace(':', '.')}, which DSPy {dspy.__version__} has not; "
             f"meshnode {meshnode.__version__} was made with DSPy 3.4 and 3.5: install one of these, or a newer meshnode"

@@ -24,10 +24,11 @@ from meshnode.mesh import Mesh, Request
 from meshnode.models.limits.accounts import name_of, shown
 from meshnode.models.limits.budget_calendar import Days, WhatTime, period_of
 from meshnode.models.limits.set_limit import agree
+from meshnode.models.limits.shares import Shares
 from meshnode.models.limits.spend_checkpoint import Remains
 
 if TYPE_CHECKING:
-    from meshnode.models.limits.shares import Charge, Shares
+    from meshnode.models.limits.shares import Charge
 
 log = structlog.get_logger("meshnode.models.limits")
 
@@ -231,8 +232,6 @@ class Limits:
 
     def _begun(self) -> Shares:
         """Create this node's leases, resuming from the spend checkpoint if there is one."""
-        from meshnode.models.limits.shares import Shares  # lazy: most meshes have no limits
-
         asked = self.ledger.newest(self._node_id)
         before = self._remains.before()
         if before is None or before[0] < asked[0]:

@@ -8,17 +8,14 @@ What the budget counts for calls that were cut off is also noted as spent, so th
 
 from __future__ import annotations
 
+import sqlite3
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import structlog
 
 from meshnode.models.limits.spend_database import SCOPES, Book
-
-if TYPE_CHECKING:
-    import sqlite3
 
 log = structlog.get_logger("meshnode.models.limits")
 
@@ -45,8 +42,6 @@ class Remains:
         """The last process' life, and what it spent at most, by account and period; None if that can't be relied on."""
         if not self._book.is_kept or self._book.is_empty or not (now := boot()):
             return None
-        import sqlite3
-
         try:
             database = self._book.opened()
             known = database.execute("SELECT life FROM life WHERE boot = ?", (now,)).fetchone()
@@ -85,8 +80,6 @@ class Remains:
             self._write(*((f"DELETE FROM {table} WHERE account = ?", account) for table in ("held", "noted")))  # noqa: S608 - ours
 
     def _write(self, *statements: tuple[str, *tuple[object, ...]]) -> bool:
-        import sqlite3
-
         try:
             with self._book.opened() as database:
                 for statement, *values in statements:

@@ -6,15 +6,12 @@ writing takes microseconds.
 
 from __future__ import annotations
 
+import sqlite3
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import structlog
 
 from meshnode.core.host.private_files import create_database_file
-
-if TYPE_CHECKING:
-    import sqlite3  # loaded when a book is opened: many a node has nothing to remember
 
 log = structlog.get_logger("meshnode.models.limits")
 
@@ -58,8 +55,6 @@ class Book:
 
     def opened(self) -> sqlite3.Connection:
         """The database. One that can't be read is set aside, and a new one begun. Raises sqlite3.Error."""
-        import sqlite3
-
         if self._database is None:
             try:
                 self._database = self._open()
@@ -82,8 +77,6 @@ class Book:
             self._database = None
 
     def _open(self) -> sqlite3.Connection:
-        import sqlite3
-
         if self._path is not None:
             create_database_file(self._path)
         database = sqlite3.connect(self._path or ":memory:", timeout=0.5)

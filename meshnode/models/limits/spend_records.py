@@ -6,6 +6,7 @@ Each node notes what it asked its own endpoints; `Spent` asks it for the sums, a
 from __future__ import annotations
 
 import asyncio
+import sqlite3
 import time
 from pathlib import Path
 from typing import Any, ClassVar, Literal, TypeAlias
@@ -100,8 +101,6 @@ class Spending:
 
         Raises StorageError if the database cannot be read.
         """
-        import sqlite3
-
         self.write()
         try:
             sums = {one.name: one for one in self._stored_sums(by, since, only)}
@@ -129,8 +128,6 @@ class Spending:
             self._writing.cancel()
             self._writing = None
         if self._new:
-            import sqlite3
-
             try:
                 with self.book.opened() as database:
                     database.executemany(_ADD, [(*key, *row) for key, row in self._new.items()])

@@ -13,6 +13,7 @@ from meshnode.models.model_groups import FIRST, Chooser
 from meshnode.node.controllers.concurrency_limit import Limits
 from meshnode.node.controllers.concurrency_limit import fact as of_endpoint
 from meshnode.node.controllers.model_choice import Choice, fact, spent
+from meshnode.node.controllers.model_quality import Quality
 from meshnode.node.controllers.parameters import Knob
 from meshnode.node.controllers.proposals import Value
 from meshnode.node.controllers.service import Controllers
@@ -21,7 +22,6 @@ if TYPE_CHECKING:
     from meshnode.evaluation.metrics import Metric
     from meshnode.models.endpoints import Endpoint
     from meshnode.models.service import Models
-    from meshnode.node.controllers.model_quality import Quality
 
 
 class Offered:
@@ -115,10 +115,6 @@ class Offered:
     def _examine(self, chooser: Chooser, wanted: bool) -> None:
         """Begin to ask its models examples, or stop it: that costs money."""
         if wanted:
-            from meshnode.node.controllers.model_quality import (
-                Quality,  # few need it, and it loads what reads data files
-            )
-
             quality = Quality(chooser, self._metrics)
             keeping = self._supervisor.start(f"examples of {chooser.name}", quality.keep)
             self._quality[chooser.name] = quality, keeping

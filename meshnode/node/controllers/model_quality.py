@@ -16,6 +16,7 @@ import msgspec
 import structlog
 
 from meshnode.errors import MeshError
+from meshnode.evaluation.datasets import read_examples
 from meshnode.evaluation.metrics import Metric, find, score
 from meshnode.models import python_api
 from meshnode.models.model_groups import Chooser
@@ -32,8 +33,6 @@ log = structlog.get_logger("meshnode.controllers")
 
 
 def _read(path: str) -> list[dict[str, Any]]:
-    from meshnode.evaluation.datasets import read_examples  # only nodes that compare models read any
-
     return list(islice(read_examples(path), MOST_EXAMPLES))
 
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from meshnode.core.runtime.task_supervisor import Supervisor
 from meshnode.node.controllers.cache_size import HELD, LOST, MISSED, SAVED, Cache
+from meshnode.node.controllers.model_bindings import Offered
 from meshnode.node.controllers.parameters import Knob
 from meshnode.node.controllers.proposals import Value
 from meshnode.node.controllers.service import Controllers
@@ -65,8 +66,6 @@ def turn_models(
         if offered is None:
             if not models.own:
                 return {}  # most nodes offer none, now and later
-            from meshnode.node.controllers.model_bindings import Offered
-
             offered = Offered(controllers, models, metrics, supervisor)
         return offered()
 

@@ -12,6 +12,7 @@ import resource
 import time
 from collections.abc import Callable
 from pathlib import Path
+from statistics import median
 from typing import Any, ClassVar
 
 import msgspec
@@ -135,8 +136,6 @@ def _ids(value: Any) -> list[str] | None:
 
 
 def _traffic(counts: dict[str, Any]) -> Traffic:
-    from statistics import median  # only a node that somebody looks at pays for it
-
     trips = [last for peer in (counts.get("peers") or {}).values() if (last := _latest(peer))]
     plain = ("sent", "received", "bytes_sent", "bytes_received", "queued", "in_flight")
     return Traffic(

@@ -8,6 +8,7 @@ lacks. Where none do, nobody has what is lost, and only a person can accept that
 from __future__ import annotations
 
 import os
+import shutil
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -113,8 +114,6 @@ def repair(directory: Path, mesh_id: str, node_id: str, *, life: int | None = No
     try:
         building = directory / f"{LOG}.new"
         for left in (building, directory / REPAIRED):  # by a crash
-            import shutil
-
             shutil.rmtree(left, ignore_errors=True)
         hard_state = frames.HardState(now.term, None, now.life if life is None else life)
         write_log(building, (mesh_id, node_id), stored.snapshot.index, stored.entries, hard_state)

@@ -19,6 +19,7 @@ import fcntl
 import hashlib
 import os
 import re
+import shutil
 import stat
 import time
 from collections.abc import Collection, Sequence
@@ -228,8 +229,6 @@ class KeptApps:
         return state
 
     def _remove(self, folder: str) -> None:
-        import shutil
-
         shutil.rmtree(self.root / folder, ignore_errors=True)
         self._listing_of(folder).unlink(missing_ok=True)
 

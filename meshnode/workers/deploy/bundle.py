@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import re
+import unicodedata
 from collections.abc import Iterable, Sequence
 
 import msgspec
@@ -36,8 +37,6 @@ def file_of(path: str, data: bytes, *, executable: bool = False) -> File:
 
 def check(files: Sequence[File]) -> None:
     """Raise TooLarge if this is too much, InvalidInput for a path that could leave the folder or meet another one."""
-    import unicodedata
-
     if not files:
         raise InvalidInput("there is no file to send")
     if len(files) > MAX_FILES:
@@ -82,8 +81,6 @@ def _prefixes(path: str) -> list[str]:
 
 
 def _refusal(path: str) -> str:
-    import unicodedata
-
     try:
         length = len(path.encode())
     except UnicodeEncodeError:

@@ -20,22 +20,24 @@ from meshnode.core.task_context import tool_depth
 from meshnode.core.tracing import HEADER, Spans, traceparent, within
 from meshnode.errors import InvalidInput, MeshError, RemoteError
 from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
+from meshnode.evaluation.single_call import run_program
 from meshnode.mesh import Caller, Member, Mesh, State
 from meshnode.programs.roles import Group, Role
 from meshnode.programs.tasks.tool_calls import call_tool, once_known
 from meshnode.state.notify_workers import Pushing
 from meshnode.usage import Tally
+from meshnode.workers.ecosystems.calls import Calls
 from meshnode.workers.ecosystems.messages import AskRole, LookAtRoles, RestartRole, RoleReply, RunRole
+from meshnode.workers.ecosystems.role_processes import Hosting
+from meshnode.workers.jobs import Limits
+from meshnode.workers.pool import WorkerPool
 from meshnode.workers.program_session import ASK_ROLE
 from meshnode.workers.protocol import Task
 
 if TYPE_CHECKING:
     from meshnode.core.config.node import Config
     from meshnode.programs.app import App
-    from meshnode.workers.ecosystems.calls import Calls
-    from meshnode.workers.ecosystems.role_processes import Hosting
     from meshnode.workers.hosts import Host
-    from meshnode.workers.pool import WorkerPool
 
 #: Answers `node.call(peer, name, inputs)`: (inputs, context) -> outputs.
 Handler: TypeAlias = Callable[[Any, Any], Awaitable[Any]]
@@ -107,14 +109,10 @@ class Ecosystems:
 
     @cached_property
     def _hosting(self) -> Hosting:
-        from meshnode.workers.ecosystems.role_processes import Hosting
-
         return Hosting(self._pool)
 
     @cached_property
     def _calls(self) -> Calls:
-        from meshnode.workers.ecosystems.calls import Calls
-
         return Calls(self._mesh, self._runners, self._spans)
 
     # For people.
@@ -124,8 +122,6 @@ class Ecosystems:
 
         Raises RemoteError with what its coordinator raised, MeshTimeout, UnknownMethod, Unreachable.
         """
-        from meshnode.evaluation.single_call import run_program  # only where calls begin
-
         with within(self._spans, f"call {name}"):
             return await run_program(self._mesh, name, inputs, timeout_s=timeout_s)
 
@@ -254,9 +250,6 @@ class Ecosystems:
             await self._hosting.close()
 
     def _pool(self, role: Role, on_ended: Callable[[str], None]) -> WorkerPool:
-        from meshnode.workers.jobs import Limits
-        from meshnode.workers.pool import WorkerPool  # a node without ecosystems, or a client, never needs it
-
         assert self._app is not None, "it declares the role"
         memory_mb = self._config.worker_memory_mb
         pool = WorkerPool(

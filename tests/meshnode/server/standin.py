@@ -12,6 +12,7 @@ from meshnode.core.tracing import Spans
 from meshnode.errors import ConfigError, UnknownMethod, Unreachable
 from meshnode.mesh import Member
 from meshnode.models.limits.spend_records import Spending
+from meshnode.node.controllers.routes import AdviceRoutes
 from meshnode.optimisation.demos.select import Recent
 from meshnode.server.app import build
 from meshnode.server.http_server import HttpServer, listen
@@ -221,6 +222,6 @@ class StandIn:
 
 
 async def serve(node: StandIn) -> HttpServer:
-    server = HttpServer(build(node, token=TOKEN), listen("127.0.0.1", 0))
+    server = HttpServer(build(node, token=TOKEN, extra_routes=AdviceRoutes(node).routes()), listen("127.0.0.1", 0))
     await server.start()
     return server
