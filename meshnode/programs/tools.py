@@ -46,9 +46,9 @@ class Tool:
         return self.function(*args, **options)
 
     def check(self, args: Any) -> dict[str, Any]:
-        """The arguments as the signature wants them; raises InvalidInput naming the argument and the rule."""
+        """Validate the arguments and convert them to the signature's types. Raises InvalidInput."""
         if not isinstance(args, Mapping):
-            raise InvalidInput(f"tool {self.name!r}: its arguments are a mapping by name, not a {type(args).__name__}")
+            raise InvalidInput(f"tool {self.name!r}: arguments must be a mapping by name, not a {type(args).__name__}")
         try:
             checked = msgspec.convert(dict(args), self._arguments)
         except UNDECODABLE as error:
@@ -56,7 +56,7 @@ class Tool:
         return {name: getattr(checked, name) for name in self._arguments.__struct_fields__}
 
     def listing(self) -> dict[str, Any]:
-        """As `meshnode tools` lists it and as language models take it: name, description, parameters."""
+        """Return the name, description and parameters, for `meshnode tools` and language models."""
         return {"name": self.name, "description": self.description, "parameters": self.schema}
 
 
@@ -79,7 +79,7 @@ def _arguments_of(name: str, function: Callable[..., Any], text: str) -> type[ms
         arguments = msgspec.defstruct(name, fields, kw_only=True, forbid_unknown_fields=True)
         msgspec.json.schema(arguments)
     except NameError as error:
-        raise AppError(f"tool {name!r}: an annotation is not known where it is declared ({error})") from None
+        raise AppError(f"tool {name!r}: cannot resolve an annotation ({error})") from None
     except (TypeError, ValueError) as error:
         raise AppError(f"tool {name!r}: {error}; use builtins, dataclasses or no annotation") from None
     return arguments
@@ -106,6 +106,6 @@ def _schema_of(arguments: type[msgspec.Struct]) -> dict[str, Any]:
 
 
 def _by_field(message: str) -> str:
-    """ "Expected `int`, got `str` - at `$.limit`" to "limit: Expected `int`, got `str`"."""
+    """Move the field path from the end of a msgspec error message to the front."""
     what, at, where = message.rpartition(" - at `$.")
     return f"{where.rstrip('`')}: {what}" if at else message

@@ -1,21 +1,21 @@
-"""Where user code runs: worker processes that a node starts, feeds, watches and replaces.
+"""Worker processes that run user code, and the pool that supervises them.
 
-    protocol     Task, and the messages between pool and worker
-    assignment   decides, pure: which task goes to which worker, who is tried again, who runs alone
-    pool         performs it: sends tasks, answers, drains
-    staff        keeps workers alive and of one version: starts, watches, replaces, reloads them
-    overdue      frees workers that something in them blocks
-    hosts        where workers live: processes over a local ZeroMQ socket, or threads of this process
-    runner       inside a worker: runs programs, metrics and tools in threads and on a loop
-    process      `python -m meshnode.workers.process`, the worker process
+    protocol             Task, and the messages between pool and worker
+    assignment           pure scheduling: placement, retries, isolation of crash suspects
+    pool                 sends tasks, returns results, drains
+    supervisor           starts, monitors, replaces and reloads workers
+    timeout_enforcement  interrupts or kills blocked workers
+    hosts, process_host  workers as threads, or as processes behind a local ZeroMQ socket
+    runner               runs programs, metrics and tools inside a worker
+    process              the entry point of a worker process
 
-A task's way:
+The path of a task:
 
     pool.run -> assignment -> Run (packed per tick) -> ipc -> runner -> thread -> program -> metric -> Done -> pool.run
 
-Workers hold no state. When one dies its tasks go to another; a task that was there at a crash runs alone from then on,
-so one that kills its worker takes no other with it, and after `MAX_ATTEMPTS` it fails with WorkerCrashed.
+Workers are stateless. When one crashes, its tasks are retried in isolation, so the culprit cannot take other tasks down
+again. After `MAX_ATTEMPTS` it fails with WorkerCrashed.
 
-What is not promised: that a task runs once only (one that was lost half-way runs again), and that a child process dies
-with its worker which left its process group and cleared its environment, too.
+A task may therefore run more than once. A child process that both leaves its process group and clears its environment
+can outlive its worker.
 """

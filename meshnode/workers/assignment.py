@@ -1,20 +1,18 @@
-"""Decides which job goes to which worker. It sends nothing, waits for nothing and knows no clock.
+"""Assigns jobs to workers. Pure logic: no I/O and no clock.
 
-    add -> waiting -> given to a worker -> freed
-              ^             |
-              +-- lost -----+     its worker died: it is a suspect from then on
+    add -> waiting -> assigned -> freed
+              ^          |
+              +-- lost --+     its worker died: the job is now a suspect
 
-A worker of many slots is given a few jobs ahead, which it starts by itself, in the order given, whenever one of those
-it runs ends: the way to the pool and back then costs no slot any time. Of a worker with few slots the next end may be
-far away, so it gets none ahead, lest a job wait there while another worker is free.
+A worker with many slots prefetches a few jobs (`ahead`), so no slot idles during the round trip to the pool. One with
+few slots does not, because a job could wait there while another worker is free.
 
-Who killed a worker can't be told when it ran several jobs, so each of them is a suspect: a suspect runs alone in its
-worker, and one that loses `MAX_ATTEMPTS` workers is given up. `forgiven` losses make no suspect yet: where workers are
-ended by others, too, many jobs need not wait for each other. So a job that kills its worker fails by itself and takes
-no other with it. At most half of the workers (one, if there is one) run suspects while ordinary jobs wait.
+When a worker crashes, every job it was running becomes a suspect. A suspect runs alone, and fails after `MAX_ATTEMPTS`
+crashes. The first `forgiven` crashes make no suspects, for pools whose workers are also killed externally. While
+ordinary jobs wait, at most half of the workers (at least one) run suspects.
 
-Invariants: a job is in exactly one of `waiting`, `suspects`, or one worker's `held` or `ahead`; a worker that holds a
-suspect holds nothing else; one that has a job ahead has no free slot.
+Invariants: a job is in exactly one of `waiting`, `suspects`, or one worker's `held` or `ahead`; a worker that runs a
+suspect runs nothing else; a worker with prefetched jobs has no free slot.
 """
 
 from __future__ import annotations
@@ -29,9 +27,9 @@ SLOTS_FOR_ONE_AHEAD = 4
 
 @dataclass(slots=True)
 class Seat:
-    """One worker that can be given jobs. `open`: it takes new ones. `reserved`: it empties itself for a suspect.
+    """The slots of one worker.
 
-    held: what it runs. ahead: what it will run next, in this order.
+    held: running jobs. ahead: prefetched jobs, in order. open: accepts jobs. reserved: set aside for a suspect.
     """
 
     name: str
@@ -43,12 +41,12 @@ class Seat:
 
     @property
     def free(self) -> int:
-        """How many ordinary jobs it takes now."""
+        """The number of slots available to ordinary jobs."""
         return self.slots - len(self.held) if self.open and not self.reserved else 0
 
     @property
     def room_ahead(self) -> int:
-        """How many it takes beyond those it can run at once."""
+        """The number of additional jobs the worker can prefetch."""
         return self.slots // SLOTS_FOR_ONE_AHEAD - len(self.ahead) if self.open and not self.reserved else 0
 
 
@@ -65,7 +63,7 @@ class Assignment:
 
     @property
     def slots(self) -> int:
-        """How many jobs the open workers run at once."""
+        """The total slots of all open workers."""
         return sum(seat.slots for seat in self.seats.values() if seat.open)
 
     @property
@@ -79,21 +77,21 @@ class Assignment:
         return sum(len(seat.held) for seat in self.seats.values())
 
     def add(self, job: int) -> None:
-        """A new job."""
+        """Queue a new job."""
         self.waiting[job] = None
 
     def seat(self, name: str, slots: int) -> None:
-        """A worker is ready."""
+        """Register a ready worker."""
         self.seats[name] = Seat(name, slots)
 
     def close(self, name: str) -> None:
-        """Give this worker no more jobs; it keeps what it holds."""
+        """Stop assigning new jobs to a worker."""
         seat = self.seats.get(name)
         if seat is not None:
             seat.open = False
 
     def take_back(self, name: str) -> None:
-        """A worker will not begin what it was given ahead: let that wait again, before all that came later."""
+        """Move a worker's prefetched jobs back to the front of the queue."""
         seat = self.seats.get(name)
         while seat is not None and seat.ahead:
             job, _ = seat.ahead.popitem()
@@ -102,9 +100,9 @@ class Assignment:
             self.waiting.move_to_end(job, last=False)
 
     def unseat(self, name: str, innocent: frozenset[int] | None = None) -> list[int]:
-        """A worker is gone. Its jobs wait again, those it had not begun as if nothing were; returns those given up.
+        """Remove a worker, requeue its jobs, and return those that have no attempts left.
 
-        `innocent`: those of its jobs that are known not to be the cause; None: nothing is known, all are suspects.
+        Its running jobs become suspects unless they are in `innocent`.
         """
         self.take_back(name)
         seat = self.seats.pop(name, None)
@@ -128,7 +126,7 @@ class Assignment:
         return self.suspects if self._losses.get(job, 0) > self._forgiven else self.waiting
 
     def free(self, job: int) -> int | None:
-        """A job is over, wherever it is; returns the one that its worker begins in its place."""
+        """Remove a finished job and return the prefetched job that takes its slot."""
         self.waiting.pop(job, None)
         self.suspects.pop(job, None)
         suspected = self._losses.pop(job, 0) > self._forgiven
@@ -150,16 +148,16 @@ class Assignment:
         return seat.name if seat is not None else None
 
     def held_by(self, name: str) -> frozenset[int]:
-        """What a worker runs."""
+        """Return the jobs running on a worker."""
         seat = self.seats.get(name)
         return frozenset(seat.held) if seat is not None else frozenset()
 
     def losses(self, job: int) -> int:
-        """How many workers this job has lost."""
+        """Return how many workers crashed while running this job."""
         return self._losses.get(job, 0)
 
     def runs(self, job: int) -> bool:
-        """Whether it has a slot, as far as is known."""
+        """Whether the job is known to hold a slot."""
         seat = self._holders.get(job)
         return seat is not None and job in seat.held
 

@@ -1,4 +1,4 @@
-"""The programs that can't be built on a host, each with why."""
+"""Tracks the programs that fail to build on this host."""
 
 from __future__ import annotations
 
@@ -10,17 +10,14 @@ log = structlog.get_logger("meshnode.workers")
 
 
 class Unbuilt(dict[str, str]):
-    """Programs whose builder failed last, and with what.
-
-    `is_logged`: others than the one who asks may want to know. Whoever asks gets the error anyway.
-    """
+    """Build errors by program name. `is_logged`: also log them; the caller gets the error either way."""
 
     is_logged = True
 
     def note(self, task: Task, why: str) -> None:
-        """A program was not built for this task."""
+        """Record that the task's program failed to build."""
         if task.state is not None:
-            return  # what is wrong may be the state that was sent
+            return  # the caller's state may be at fault
         if self.is_logged and task.program not in self:
             log.warning(f"{task.program!r} can't be built here, so only other nodes can run it", error=why)
         self[task.program] = why

@@ -1,10 +1,9 @@
-"""Which version of the user's code a process has loaded: a digest over the sources of all that it imported.
+"""Computes the version of the loaded user code: a digest of its source files.
 
-Of installed packages that these import, the release counts; the standard library and we ourselves do not. An editable
-install is the user's code. The same files and releases give the same version on every host, wherever they lie there.
+The digest includes the versions of imported packages, except the standard library and meshnode. Editable installs count
+as user code. It does not depend on the host or on file locations.
 
-A file that was written while we loaded may have been read before or after: then the version is one that no other
-process has, so that whoever compares loads anew.
+If a file changed during loading, the loaded content is unknown, so the version is made unique to force a reload.
 """
 
 from __future__ import annotations
@@ -28,9 +27,9 @@ _CHARACTERS = 12
 
 
 def loaded_version(since: float, modules: Mapping[str, ModuleType] | None = None) -> str:
-    """Of these modules, by default of all that are imported now; empty if nothing of it is the user's.
+    """Return the version of `modules` (default: all imported), or "" if none is user code.
 
-    since: when loading began, as `time.time()`.
+    since: the `time.time()` at which loading began.
     """
     now = time.time()
     digests, imported = [], set[str]()
@@ -58,7 +57,7 @@ def _library() -> frozenset[Path]:
 
 
 def _imported_by(path: Path) -> set[str]:
-    """The packages that a module names in its imports, wherever they stand: it may carry them out later."""
+    """Return the packages that a source file imports, including lazy imports."""
     try:
         tree = ast.parse(path.read_bytes())
     except (OSError, SyntaxError, ValueError):  # it was changed since it was loaded
@@ -71,7 +70,7 @@ def _imported_by(path: Path) -> set[str]:
 
 
 def _release_of(package: str) -> str:
-    from importlib import metadata  # 1.2 MB of each worker, which does without where an app imports nothing installed
+    from importlib import metadata  # lazy import: saves 1.2 MB per worker
 
     try:
         return metadata.version(package)
@@ -87,7 +86,7 @@ def source_of(module: ModuleType | None) -> Path | None:
 
 def _digest(path: Path, since: float, now: float) -> str:
     try:
-        unsure = since <= path.stat().st_mtime <= now  # a later time is a clock's error
+        unsure = since <= path.stat().st_mtime <= now  # a future mtime is clock skew
         return hashlib.sha256(path.read_bytes()).hexdigest() + (f" {os.getpid()} {now}" if unsure else "")
     except OSError:  # it was moved or removed since
         return "gone"

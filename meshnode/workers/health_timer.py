@@ -1,4 +1,4 @@
-"""When a pool looks after its workers: often while they have work or load the app, else once a second."""
+"""Schedules worker health checks: frequent while workers are busy or loading, otherwise once a second."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ CALM_S = 1.0
 
 
 class Look(Protocol):
-    """What is done at each look."""
+    """The callback for each health check."""
 
     def __call__(self, now: float, paused_s: float, *, calm: bool) -> None:
-        """paused_s: how long this process itself was held up since the last look; that is nobody's silence."""
+        """Run a check. paused_s: how long this process stalled, which must not count against workers."""
         ...
 
 
 class Watch:
-    """Looks again and again until it is closed. `is_calm()`: nothing is under way."""
+    """Runs health checks until closed, less often while the pool is idle."""
 
     def __init__(self, look: Look, is_calm: Callable[[], bool]) -> None:
         self._loop = asyncio.get_running_loop()
@@ -32,13 +32,13 @@ class Watch:
         self._timer = self._soon()
 
     def hurry(self) -> None:
-        """Something is under way again."""
+        """Switch to the short interval."""
         if self._calm:
             self._timer.cancel()
             self._timer = self._soon()
 
     def close(self) -> None:
-        """Look no more."""
+        """Stop the timer."""
         self._timer.cancel()
 
     def _soon(self) -> asyncio.TimerHandle:

@@ -1,7 +1,7 @@
-"""The seam between pool and workers, and the host that keeps workers in threads of this process.
+"""The interface between pool and workers, and its thread-based implementation.
 
-`ThreadHost` serves apps that no other process can load (made in a notebook) and clients. It offers what processes do,
-but for what threads can't: a run that hangs is abandoned, not killed, and a crash is the whole process's.
+`ThreadHost` serves clients and apps that no other process can load, such as a notebook's. It can only abandon a hung
+run, and a crash takes down the whole process.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ Exited: TypeAlias = Callable[[str, str], None]  # (worker, how it ended), on the
 
 
 class Worker(Protocol):
-    """One worker as the pool holds it."""
+    """The pool's handle to a worker."""
 
     name: str
 
@@ -33,19 +33,19 @@ class Worker(Protocol):
         ...
 
     def send(self, message: ToWorker) -> None:
-        """Send; never blocks. All messages of one tick travel together, in order."""
+        """Queue a message without blocking. Messages of one tick are batched in order."""
         ...
 
     def disturb(self) -> None:
-        """Have it end what blocks its loop, if the time of that is over. It may not be able to."""
+        """Try to interrupt a timed-out job that blocks the worker's event loop."""
         ...
 
     def kill(self) -> None:
-        """End it now, with all it started; `exited` follows."""
+        """Kill the worker and its descendants; `exited` follows."""
         ...
 
     def vitals(self) -> Vitals | None:
-        """What the kernel knows of it."""
+        """Return the worker's process statistics."""
         ...
 
 
@@ -53,7 +53,7 @@ class Host(Protocol):
     """Makes workers. Each sends `Ready` or `Failed` first."""
 
     def open(self, received: Received, exited: Exited) -> None:
-        """Use these from now on; called once, on the pool's loop."""
+        """Register the pool's callbacks. Called once, on the pool's loop."""
         ...
 
     def launch(self, name: str, threads: int) -> Worker:
@@ -73,7 +73,7 @@ class ThreadHost:
         self._workers: dict[str, ThreadWorker] = {}
 
     def open(self, received: Received, exited: Exited) -> None:
-        """Take the pool's ends."""
+        """Register the pool's callbacks."""
         self._received = received
         self._exited = exited
 
@@ -83,7 +83,7 @@ class ThreadHost:
         return worker
 
     def close(self) -> None:
-        """Leave all threads."""
+        """Abandon all worker threads."""
         for worker in list(self._workers.values()):
             worker.kill()
 
@@ -121,17 +121,17 @@ class ThreadWorker:
             self._pool_loop.call_soon(self._flush)
 
     def disturb(self) -> None:
-        """Nothing: only a process's first thread can be reached by a signal."""
+        """Do nothing: signals reach only the main thread."""
 
     def kill(self) -> None:
-        """Leave the thread to itself: it ends when what it runs does; nothing is heard of it any more."""
+        """Abandon the thread and ignore its further messages. It exits when its work does."""
         if not self._ended:
             self._ended = True
             self._loop.call_soon_threadsafe(self._loop.stop)
             self._pool_loop.call_soon(self._exited, self.name, "left")
 
     def vitals(self) -> Vitals | None:
-        """Nothing: the kernel knows it as a part of this process."""
+        """Return None: a thread has no process statistics."""
         return None
 
     def _flush(self) -> None:

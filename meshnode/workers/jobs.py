@@ -1,4 +1,4 @@
-"""One piece of work as the pool holds it, and what may be asked of a pool at most."""
+"""The job records and limits of a worker pool."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from meshnode.workers.protocol import Run, RunTool, Task
 
 
 class NoWorker(WorkerCrashed):
-    """No worker of this node stays alive: the node's trouble, whatever the task."""
+    """All workers of this node keep crashing, regardless of the task."""
 
 
 class Limits(msgspec.Struct, frozen=True, kw_only=True):
-    """queue: how many tasks may wait; None: as many as there are slots, at least 8. Times are seconds.
+    """The limits of a worker pool.
 
-    memory_limit_bytes: resident memory of one worker process, without what it forked; None: no limit.
-    forgiven: how many deaths of its worker a task may see before it is suspected, and runs alone.
-    liveness_s: how long a worker may be silent without computing. start_timeout_s: how long loading the app may take.
+    queue: maximum waiting tasks; defaults to the slot count, at least 8. memory_limit_bytes: RSS per worker, excluding
+    children. forgiven: crashes before a task is isolated. liveness_s: how long a worker may be unresponsive without
+    using CPU. start_timeout_s: the timeout for loading the app.
     """
 
     queue: int | None = None
@@ -34,9 +34,9 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
 
 @dataclass(slots=True, eq=False)
 class Job:
-    """A task, or a call of a tool; `worker` is set for the latter, which is not assigned but sent.
+    """A task or a tool call. Tool calls bypass assignment and have `worker` set.
 
-    `number` is the pool's own. `sent_at`: when a worker began it, on the loop's clock, about; 0 while it waits.
+    sent_at: the approximate start time on the loop's clock, or 0 while queued.
     """
 
     number: int
@@ -48,17 +48,17 @@ class Job:
 
     @property
     def mark(self) -> str:
-        """By which the mesh knows what this run of a program asks; empty for a tool."""
+        """The tag on this run's model requests; empty for a tool."""
         return self.message.task.mark if isinstance(self.message, Run) else ""
 
     @property
     def name(self) -> str:
-        """What errors call it."""
+        """The job's name in error messages."""
         message = self.message
         return f"program {message.task.program!r}" if isinstance(message, Run) else f"tool {message.name!r}"
 
     def end(self, outcome: TaskReply | MeshError) -> bool:
-        """Tell whoever waits; False if nobody does any more."""
+        """Resolve the job's future. Return False if it was already done."""
         if self.future.done():
             return False
         if isinstance(outcome, MeshError):
@@ -69,5 +69,5 @@ class Job:
 
 
 def digest_of(task: Task) -> bytes:
-    """The same for tasks that do the same, whoever asks for them."""
+    """Return a digest of a task's program, state and inputs."""
     return hashlib.sha256(b"\0".join((task.program.encode(), task.state or b"", task.inputs))).digest()

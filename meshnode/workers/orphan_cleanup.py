@@ -1,9 +1,8 @@
-"""Kills what the workers of a node leave that died without closing them.
+"""Kills the descendants of workers when their node dies.
 
-A worker asks the kernel to die with the node (PR_SET_PDEATHSIG), but what it has forked does not inherit that. So the
-node holds a pipe to a small shell that is told each worker's process group; when the node dies, however it dies, the
-pipe ends and the shell kills every group it knows, then has Python look for what had left them (`descendants`). It is a
-group leader itself, so no Ctrl-C reaches it, and it ignores a SIGTERM that is sent to the node's whole cgroup.
+Workers die with the node (PR_SET_PDEATHSIG), but their children do not. So the node writes each worker's process group
+to a small shell. When the pipe closes, the shell kills those groups and runs `process_tree` for processes that left
+them. The shell has its own group, out of reach of Ctrl-C, and ignores a SIGTERM sent to the node's cgroup.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ exec "$0" -I "$1" "$2"
 
 
 class Guardian:
-    """One shell for all workers of one pool, whose marks begin with `mark`; without a shell it guards nothing."""
+    """The cleanup shell for workers whose marks start with `mark`. Does nothing if there is no shell."""
 
     def __init__(self, mark: str) -> None:
         self._shell: subprocess.Popen[bytes] | None = None
@@ -48,11 +47,11 @@ class Guardian:
         self._tell(f"+ {group}\n")
 
     def remove(self, group: int) -> None:
-        """This group is gone."""
+        """Stop tracking a process group."""
         self._tell(f"- {group}\n")
 
     def close(self) -> None:
-        """End; there is nothing left to guard."""
+        """Stop the shell without killing anything."""
         self._tell(".\n")
         if self._shell is not None and self._shell.stdin is not None:
             with contextlib.suppress(OSError):

@@ -1,7 +1,7 @@
-"""What user code prints and logs in a worker process: it reaches the node's own output, and costs no run.
+"""Forwards what user code prints and logs to the node's output, without ever failing a run.
 
-What is logged looks as the node's own log does, with the node's name, and the trace of the run it was logged in. The
-library for that is loaded when it is first needed: most workers log nothing.
+Records use the node's log format and carry its name and the run's trace. The logging library is imported lazily,
+because most workers log nothing.
 """
 
 from __future__ import annotations
@@ -17,25 +17,25 @@ from meshnode.core.host.worker_log_config import told_by_node
 
 _STDERR = 2
 
-#: What each record says of the run it was logged in.
+#: Fields of the current run that are added to each log record.
 said_in_logs: ContextVar[Mapping[str, str]] = ContextVar("said_in_logs", default=MappingProxyType({}))
 
 
 class Output:
-    """What this worker process writes. `set_up` comes before the app is loaded, `restore` after it."""
+    """A worker's output configuration. Call `set_up` before loading the app and `restore` after."""
 
     def __init__(self) -> None:
         self._log = told_by_node()
 
     def set_up(self) -> None:
-        """Print and log as told."""
+        """Redirect output and apply the node's log settings."""
         sys.stdout = Printed(_STDERR)
         sys.stderr = Printed(_STDERR)
         if self._log is not None:
             logging.basicConfig(level=self._log.level.upper(), handlers=[_First(self._configure)])
 
     def restore(self) -> None:
-        """The app has set up logging of its own, perhaps: see `meshnode.core.logs.restore_logs`."""
+        """Reapply the log settings if the app changed them; see `meshnode.core.logs.restore_logs`."""
         handlers = logging.getLogger().handlers
         if self._log is not None and ("structlog" in sys.modules or [type(one) for one in handlers] != [_First]):
             self._configure()
@@ -50,14 +50,14 @@ class Output:
 
 
 class _First(logging.Handler):
-    """Takes the first record, and with it sets up what takes all others."""
+    """A handler that configures logging on the first record."""
 
     def __init__(self, configure: Callable[[], None]) -> None:
         super().__init__()
         self._configure = configure
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Hand it on."""
+        """Configure logging, then forward the record."""
         root = logging.getLogger()
         if self in root.handlers:  # else another thread has come first
             root.removeHandler(self)

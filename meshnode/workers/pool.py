@@ -1,7 +1,6 @@
-"""The worker pool of a node: tasks go in, results come out, whatever happens to the workers between.
+"""A node's worker pool: runs tasks and survives worker failures.
 
-`Assignment` decides who runs what, `Staff` keeps the workers alive; the pool sends, times, and answers. Everything here
-runs on the node's loop and never calls user code.
+`Assignment` schedules and `WorkerSupervisor` keeps workers alive. This runs on the node's loop and calls no user code.
 """
 
 from __future__ import annotations
@@ -51,7 +50,7 @@ from meshnode.workers.supervisor import Member, Staff
 from meshnode.workers.timeout_enforcement import Overdue
 from meshnode.workers.tool_calls import OnToolCall, ToolCalls
 
-OVERDUE_S = 2.0  # past its time, before a worker that does not speak is disturbed, and again before it is killed
+OVERDUE_S = 2.0  # grace period before interrupting an unresponsive worker, and again before killing it
 MAX_TOOL_CALLS = 256
 MAX_LETHAL = 1024
 MAX_TIMEOUT_S = 7 * 86400.0
@@ -59,13 +58,12 @@ _COUNTED = "done raised timed_out declined cancelled refused crashes retried tas
 
 
 class WorkerPool:
-    """`workers` workers with `threads` slots each. `async with` starts and closes it.
+    """A pool of `workers` workers with `threads` slots each. `async with` starts and closes it.
 
-    They are processes if the app can be loaded again by its location and `workers` is above 0, else threads of this
-    process; `host` puts them elsewhere. `on_tool_call` routes the tools that programs call; by default they are this
-    app's own. `on_crash_loop(why)` is told when a worker is given up, `on_change()` when `slots` or `taken` change.
-    `on_ended(why)` is told when a worker is gone; given that, the pool starts none by itself, but by `reload`.
-    `environment`: variables that worker processes have beside this one's.
+    Workers are processes if the app is importable and `workers` > 0, otherwise threads; `host` overrides this.
+    `on_tool_call` routes tool calls (default: this app's tools). `on_crash_loop(why)` fires when a worker keeps
+    crashing, and `on_change()` when `slots` or `taken` change. `on_ended(why)` fires on a worker's exit and disables
+    automatic restarts. `environment` adds variables for worker processes.
     """
 
     def __init__(
@@ -100,7 +98,7 @@ class WorkerPool:
         self._overdue = Overdue(self._jobs, self._assignment, self._staff, self._time_limits)
         self._variables: Variables | None = None
         self.unbuilt = Unbuilt()
-        self._lethal: dict[bytes, str] = {}  # tasks that were given up here, and what was said of them; the newest last
+        self._lethal: dict[bytes, str] = {}  # errors of tasks that kept crashing workers, newest last
         self._numbers = 0
         self._mark = f"{uuid4().hex[:12]}-"
         self._state = "not started"
@@ -108,9 +106,9 @@ class WorkerPool:
         self._watch: Watch | None = None
         self._run_s = 0.0
         self._counts = dict.fromkeys(_COUNTED.split(), 0)
-        self.models = Tally()  # what programs asked of models
+        self.models = Tally()  # model usage of programs
 
-    # Life.
+    # Lifecycle.
 
     async def start(self) -> None:
         """Start the workers and wait until all are ready; raises AppError if the app does not load in one."""
@@ -128,9 +126,9 @@ class WorkerPool:
         self._watch = Watch(self._look, lambda: not self._jobs and self._staff.is_settled)
 
     async def reload(self) -> None:
-        """Load the app anew in new workers; once all are ready they take over and the old ones end with their work.
+        """Reload the app in new workers, which take over once all are ready. The old ones drain.
 
-        Raises AppError if the app does not load; then everything stays as it was.
+        Raises AppError, and changes nothing, if the app does not load.
         """
         if self._state != "serving":
             raise Closed(f"the worker pool is {self._state}")
@@ -140,19 +138,19 @@ class WorkerPool:
         self._assign()
 
     async def resize(self, workers: int) -> None:
-        """Have so many workers from now on; no task is lost by it: who is too many ends when its work does."""
+        """Set the number of workers. Surplus workers finish their tasks first."""
         if self._state != "serving":
             raise Closed(f"the worker pool is {self._state}")
         await self._staff.resize(max(1, workers))
         self._on_change()
 
     def end_workers(self, why: str) -> None:
-        """End all workers now; what they had is run again by the next ones, as if nothing were."""
+        """Kill all workers. Their tasks are retried without becoming suspects."""
         for member in list(self._staff.members.values()):
             self._staff.kill(member, why, self._assignment.held_by(member.name))
 
     async def drain(self, timeout_s: float) -> bool:
-        """Refuse new tasks, let those that are here end; True if none is left after at most `timeout_s`."""
+        """Reject new tasks and return whether the remaining ones finish within `timeout_s`."""
         if self._state == "serving":
             self._state = "draining"
         try:
@@ -165,7 +163,7 @@ class WorkerPool:
         return True
 
     async def close(self) -> None:
-        """End all workers; what runs or waits fails with Closed. Safe to call twice."""
+        """Stop all workers and fail pending jobs with Closed. Idempotent."""
         started = self._state not in ("closed", "not started")
         self._state = "closed"
         if not started:
@@ -198,7 +196,7 @@ class WorkerPool:
         if not 0 < task.timeout_s <= MAX_TIMEOUT_S:  # also refuses nan
             raise InvalidInput(f"timeout_s must be above 0 and at most {MAX_TIMEOUT_S:g} s, not {task.timeout_s}")
         if why := self._lethal.get(digest_of(task)) if task.attempt > 1 else None:
-            raise WorkerCrashed(why)  # who asks again means another node
+            raise WorkerCrashed(why)  # the retry belongs on another node
         if self._assignment.queued >= (max(8, self.slots) if self._queue is None else self._queue):
             wait_s = self._waiting_time()
             raise self._refusal(f"{self._assignment.queued} tasks wait for a worker already", wait_s)
@@ -245,17 +243,17 @@ class WorkerPool:
 
     @property
     def slots(self) -> int:
-        """How many tasks run at once; those of a worker that is being replaced count, until it is given up."""
+        """The task capacity, including workers that are being restarted."""
         return self._staff.places * self._threads
 
     @property
     def taken(self) -> int:
-        """How many of the slots can't be had now: what runs and waits, and those of workers on their way."""
+        """The number of unavailable slots: running and queued tasks, plus the slots of starting workers."""
         return self.busy + max(0, self.slots - self._assignment.slots)
 
     @property
     def trouble(self) -> str:
-        """Why no task is run at present, and none may be soon; empty while all is well, or a worker on its way."""
+        """The reason the pool cannot run tasks; empty if it is healthy or a worker is starting."""
         return self._staff.trouble
 
     @property
@@ -273,19 +271,18 @@ class WorkerPool:
 
     @property
     def version(self) -> str:
-        """Of the app that the workers have loaded; empty where it is not known."""
+        """The app version that the workers have loaded; empty if unknown."""
         return " and ".join(self.versions)
 
     @property
     def versions(self) -> list[str]:
-        """One, but for the moment in which new workers take over."""
+        """The loaded app versions; more than one only during a reload."""
         return self._staff.versions
 
     def statistics(self) -> dict[str, Any]:
-        """Counters since the start, and each worker as it is.
+        """Return cumulative counters and each worker's status.
 
-        `given_up` says, for each worker that does not stay alive, why; `tasks_given_up` counts tasks. `unbuilt`:
-        programs that can't be built here, each with why.
+        `given_up` lists the errors of crash-looping workers, and `unbuilt` the build errors by program.
         """
         return {
             "slots": self.slots,
@@ -314,7 +311,7 @@ class WorkerPool:
         }
 
     def version_of(self, worker: str) -> str:
-        """Of the app that this worker has loaded; empty if it is not known, or no longer there."""
+        """Return a worker's app version; empty if unknown."""
         member = self._staff.members.get(worker)
         return member.version if member is not None else ""
 
@@ -347,7 +344,7 @@ class WorkerPool:
         if holder is None:
             self._forget(job.number)
         else:
-            holder.worker.send(Cancel(job.number))  # it keeps its slot until the worker says that it is over
+            holder.worker.send(Cancel(job.number))  # the slot stays taken until the worker confirms
 
     def _forget(self, number: int) -> None:
         if (job := self._jobs.pop(number, None)) is not None:
@@ -375,12 +372,12 @@ class WorkerPool:
 
     def _broken(self) -> NoWorker:
         why = self._staff.gave_up[0]
-        return NoWorker(f"no worker of this node stays alive (the last one {why}); mend the app and reload it")
+        return NoWorker(f"no worker of this node stays alive (the last one {why}); fix the app and reload it")
 
     async def _own_tool(self, name: str, args: dict[str, Any], task: Task) -> Any:
         return await self.call_tool(name, args, timeout_s=task.timeout_s)
 
-    # What workers say.
+    # Messages from workers.
 
     def _received(self, name: str, messages: list[FromWorker]) -> None:
         member = self._staff.members.get(name)
@@ -427,11 +424,11 @@ class WorkerPool:
                 self._staff.came_loose(member, message.job)
         holder = self._staff.members.get(self._assignment.holder(job.number) or "")
         if holder is not None and holder is not member:
-            # Its first worker had answered before it died; the second one works in vain.
+            # The first worker replied before it died, so the retry is redundant.
             holder.worker.send(Cancel(job.number))
         self._forget(message.job)
         if not is_awaited:
-            self._on_change()  # who asked has gone, and looked at the slots before this one was free
+            self._on_change()  # the caller left before this slot was freed
 
     def _declined(self, message: Declined) -> None:
         job = self._jobs.get(message.job)
@@ -459,10 +456,10 @@ class WorkerPool:
             member.worker.send(self._variables)
         self._staff.ready(member, message)
 
-    # What happens to workers (`staff.Employer`).
+    # Supervisor callbacks.
 
     def on_serving(self, member: Member) -> None:
-        """It has loaded the app: what it offers is what this pool can run."""
+        """Adopt a ready worker's programs and tools, and start assigning jobs to it."""
         loaded = member.ready.result()
         self._programs, self._tools = frozenset(loaded.programs), frozenset(loaded.tools)
         self.ecosystems = {group.name: group for group in loaded.ecosystems}
@@ -471,23 +468,23 @@ class WorkerPool:
         self._on_change()
 
     def work_of(self, member: Member) -> int:
-        """How many jobs it runs."""
+        """Return the number of jobs running on a worker."""
         seat = self._assignment.seats.get(member.name)
         return len(seat.held) if seat is not None else 0
 
     def may_leave(self, member: Member) -> bool:
-        """Whether it holds nothing but what is stuck."""
+        """Whether a worker has only stuck jobs left."""
         seat = self._assignment.seats.get(member.name)
         held = {job.number for job in self._jobs.values() if job.worker == member.name}
         return (held | seat.held if seat is not None else held) <= member.stuck
 
     def on_retiring(self, member: Member) -> None:
-        """It takes no more work."""
+        """Stop assigning jobs to a worker."""
         self._assignment.close(member.name)
         self._on_change()
 
     def on_left(self, member: Member, why: str) -> bool:
-        """Its jobs go to others, or are given up; True if it had any."""
+        """Retry or fail the jobs of an exited worker. Return whether it had any."""
         self._assignment.take_back(member.name)
         seat = self._assignment.seats.get(member.name)
         held = tuple(seat.held) if seat is not None else ()
@@ -509,7 +506,7 @@ class WorkerPool:
             job.end(WorkerCrashed(f"{job.name}: its worker {why}"))
             self._forget(job.number)
         for number in held:
-            self._calls.cancel(number)  # the run begins anew elsewhere
+            self._calls.cancel(number)  # the run restarts elsewhere
         if not member.retiring:
             self._counts["crashes"] += 1
             self._counts["tasks_given_up"] += len(given_up)
@@ -519,7 +516,7 @@ class WorkerPool:
         return bool(held)
 
     def on_crash_loop(self, why: str) -> None:
-        """One worker less; without any, whatever waits fails."""
+        """Report a crash loop, and fail all jobs if no worker is left."""
         if self._crash_loop_seam is not None:
             self._crash_loop_seam(why)
         if self._staff.broken:

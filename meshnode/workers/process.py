@@ -1,7 +1,7 @@
-"""A worker process: `python -m meshnode.workers.process ENDPOINT NAME PARENT-PID`, started by the pool only.
+"""A worker process: `python -m meshnode.workers.process ENDPOINT NAME PARENT-PID`, started only by the pool.
 
-It says Hello, is told what to load, loads it outside of any event loop (modules may run their own), and then runs
-jobs until it is told to stop, is killed, or its node dies. It imports as little as it can: it is started often.
+It sends Hello, loads the app outside any event loop (modules may run their own), and runs jobs until it is stopped or
+its node dies. Imports are minimal to keep startup fast.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ _PR_SET_PDEATHSIG = 1  # prctl(2)
 def main(arguments: list[str]) -> NoReturn:
     """Run until stopped."""
     endpoint, name, parent = arguments[0], arguments[1], int(arguments[2])
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is the node's to act on
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the node handles Ctrl-C
     _survive_sigterm()
     _die_with(parent)
     _die_first()
@@ -84,7 +84,7 @@ def main(arguments: list[str]) -> NoReturn:
         if error.__cause__ is not None:
             sys.stderr.write(user_traceback(error.__cause__))
         socket.send(encode([Failed(hide_in_text(text))]))
-        socket.poll(FAREWELL_MS)  # the pool kills us once it has read that; our end must not be noticed first
+        socket.poll(FAREWELL_MS)  # wait to be killed, so the pool sees the error before the exit
         _exit(3)
     output.restore()
     loop = asyncio.new_event_loop()
@@ -93,20 +93,18 @@ def main(arguments: list[str]) -> NoReturn:
     runner = Runner(app, begin.name, begin.threads, link.send, loop)
     link.send(Ready(sorted(app.offered), sorted(app.tools), loaded_version(since), list(app.ecosystems.values())))
     link.open(runner, more, parent)
-    signal.signal(
-        signal.SIGURG, lambda *_: runner.unblock()
-    )  # a signal that disturbs nobody who is not prepared for it
+    signal.signal(signal.SIGURG, lambda *_: runner.unblock())  # SIGURG is ignored by default, so it is safe to send
     while not (link.stopped or loop.is_closed()):
         # Programs may stop this loop, or raise SystemExit in a task of their own, which ends it as well.
         with contextlib.suppress(BaseException):
             loop.run_forever()
     socket.close()
-    context.term()  # what was said last is delivered
+    context.term()  # flushes pending messages
     _exit(0)
 
 
 class _Link:
-    """The socket to the pool; what is sent in one tick travels as one frame."""
+    """The socket to the pool. Messages of one tick are batched into one frame."""
 
     def __init__(self, socket: zmq.Socket[bytes], loop: asyncio.AbstractEventLoop) -> None:
         self._socket = socket
@@ -193,12 +191,12 @@ def _die_with(parent: int) -> None:
     """Have the kernel kill this process when the thread that started it ends."""
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-    if os.getppid() != parent:  # it died before we asked
+    if os.getppid() != parent:  # the parent died before the prctl call
         _exit(4)
 
 
 def _die_first() -> None:
-    """Be the kernel's choice when memory runs out, before the node."""
+    """Make the OOM killer prefer this worker to the node."""
     with contextlib.suppress(OSError), open("/proc/self/oom_score_adj", "w") as file:
         file.write("500")
 

@@ -1,8 +1,7 @@
-"""Workers as processes: started, spoken to over one local ZeroMQ socket, and killed with all they have forked.
+"""Runs workers as processes, connected over one local ZeroMQ socket.
 
-One ROUTER on an ipc endpoint in a directory that only this user can enter; each worker is a DEALER whose routing id is
-its name. Should that directory be gone (somebody cleaned the temporary folder) there is a new one for the next worker;
-those that are connected need none. What a worker prints, on stdout too, goes to this process's stderr.
+The host binds a ROUTER in a private directory; each worker is a DEALER with its name as routing id. If the directory is
+deleted, a new one is bound for the next worker. Worker stdout and stderr go to this process's stderr.
 """
 
 from __future__ import annotations
@@ -42,9 +41,9 @@ _STDERR = 2
 
 
 class ProcessHost:
-    """Starts workers that load the app at `location`; `environment`: variables beside this process's own.
+    """Starts worker processes that load the app at `location`.
 
-    folder: where the workers that are started from now on look for the app, and work; None: where this process does.
+    environment: extra variables. folder: the app and working directory of new workers; defaults to this process's.
     """
 
     def __init__(
@@ -57,7 +56,7 @@ class ProcessHost:
         self._out: dict[str, list[ToWorker]] = {}
 
     def open(self, received: Received, exited: Exited) -> None:
-        """Bind the socket. Raises ConfigError if there is no place for it."""
+        """Bind the socket. Raises ConfigError if no directory is usable."""
         self._received = received
         self._exited = exited
         self._loop = asyncio.get_running_loop()
@@ -89,11 +88,11 @@ class ProcessHost:
         return worker
 
     def folders(self) -> set[Path]:
-        """Those that workers which live were started in."""
+        """Return the folders that live workers run from."""
         return {worker.folder for worker in self._workers.values() if worker.folder is not None}
 
     def close(self) -> None:
-        """Kill what is left and give the socket back."""
+        """Kill the remaining workers and close the socket."""
         for worker in list(self._workers.values()):
             worker.kill()
             worker.reap()
@@ -112,10 +111,10 @@ class ProcessHost:
         self._out.setdefault(name, []).append(message)
 
     def gone(self, worker: ProcessWorker) -> None:
-        """A process has ended and was reaped."""
+        """Clean up after a reaped worker and notify the pool."""
         if self._workers.pop(worker.name, None) is not None:
             self._guardian.remove(worker.pid)
-            # Aside: there may be thousands of processes to look at.
+            # In a thread: there may be thousands of processes to scan.
             self._sweeper.submit(process_tree.end_marked, self._mark_of(worker.name))
             self._exited(worker.name, worker.how)
 
@@ -131,7 +130,7 @@ class ProcessHost:
         self._endpoint = endpoint
 
     def _mark_of(self, name: str) -> str:
-        return f"{self._mark}-{name}."  # the end of it: worker-1 is not worker-10
+        return f"{self._mark}-{name}."  # the dot keeps worker-1 from matching worker-10
 
     def _flush(self) -> None:
         out, self._out = self._out, {}
@@ -150,7 +149,7 @@ class ProcessHost:
         try:
             messages: list[FromWorker] = decode_from_worker(parts[0])
         except (*UNDECODABLE, IndexError) as error:
-            # User code can reach the socket of its own worker; it can do no more than spoil its own words.
+            # User code can write to its worker's socket, but can corrupt only that worker's messages.
             log.warning("a worker sent garbage", worker=name, error=str(error))
             return
         if messages and isinstance(messages[0], Hello):
@@ -196,23 +195,23 @@ class ProcessWorker:
         self._host.send(self.name, message)
 
     def disturb(self) -> None:
-        """SIGURG, which does nothing in a process that is not prepared for it."""
+        """Send SIGURG, which is ignored unless a handler is installed."""
         if not self.how:
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 os.kill(self.pid, signal.SIGURG)
 
     def kill(self) -> None:
-        """SIGKILL to its whole process group."""
+        """Send SIGKILL to the worker's process group."""
         if not self.how:
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 os.killpg(self.pid, signal.SIGKILL)
 
     def vitals(self) -> Vitals | None:
-        """As in /proc."""
+        """Read the worker's statistics from /proc."""
         return read_vitals(self.pid)
 
     def reap(self) -> None:
-        """It has ended: kill what it forked while its number still is its own, then let it go."""
+        """Kill the exited worker's process group before its pid can be reused, then reap it."""
         if self.how:
             return
         self.kill()
@@ -230,7 +229,7 @@ class ProcessWorker:
 
 
 def _import_path(folder: Path | None) -> list[str]:
-    """This process's, for an app that lies elsewhere without the places where this process found its own."""
+    """Return a worker's sys.path. For a pushed app, omit the directories of other versions."""
     path = [entry for entry in sys.path if entry]
     if folder is None:
         return path

@@ -1,4 +1,4 @@
-"""What the kernel knows of a process: whether it is stopped, how much it computes, how much memory it holds."""
+"""Reads process state, CPU time and memory use from the kernel."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ class Vitals(NamedTuple):
 
 
 def read_vitals(pid: int) -> Vitals | None:
-    """From /proc/PID/stat, proc_pid_stat(5); None where there is no such file."""
+    """Parse /proc/PID/stat (proc_pid_stat(5)), or return None if it does not exist."""
     return _read(f"/proc/{pid}/stat")[1]
 
 
 def read_jobs(pid: int) -> dict[int, int]:
-    """How much the threads of a process have computed that were named by `name_thread`: ticks by their job's number."""
+    """Return CPU ticks by job number, for the threads named by `name_thread`."""
     ticks = {}
     try:
         threads = os.listdir(f"/proc/{pid}/task")
@@ -41,10 +41,7 @@ def read_jobs(pid: int) -> dict[int, int]:
 
 
 def free_bytes() -> int | None:
-    """How much memory processes can still take here: of the machine, and of this process's control group (cgroup v2).
-
-    None where the kernel does not say.
-    """
+    """Return the memory available to both the machine and this cgroup (v2), or None if unknown."""
     machine = _figures("/proc/meminfo").get("MemAvailable:")
     free = [] if machine is None else [machine << 10]
     try:
@@ -52,7 +49,7 @@ def free_bytes() -> int | None:
             group = next((line[3:].strip() for line in file if line.startswith("0::")), "/")
         folder = f"/sys/fs/cgroup{group.rstrip('/')}"
         with open(f"{folder}/memory.max") as most, open(f"{folder}/memory.current") as taken:
-            # What is kept of files goes when it is needed. "max" is no limit, and no number.
+            # Inactive page cache is reclaimable. "max" (no limit) raises ValueError.
             free.append(int(most.read()) - int(taken.read()) + _figures(f"{folder}/memory.stat")["inactive_file"])
     except (OSError, ValueError, KeyError):
         pass
@@ -60,13 +57,13 @@ def free_bytes() -> int | None:
 
 
 def name_thread(job: int) -> None:
-    """Let the kernel know what this thread runs: it tells that of a process that can't say anything any more."""
+    """Name this thread after its job, so the job can be identified even if the process hangs."""
     if sys.platform == "linux":
         _prctl()(_PR_SET_NAME, b"%s%d" % (_JOB, job))
 
 
 def _figures(path: str) -> dict[str, int]:
-    """A file whose lines are a name and a number."""
+    """Parse a file of "name number" lines."""
     try:
         with open(path) as file:
             return {words[0]: int(words[1]) for line in file if len(words := line.split()) > 1}
@@ -89,4 +86,4 @@ def _read(path: str) -> tuple[bytes, Vitals | None]:
 
 @cache
 def _prctl() -> Any:
-    return ctypes.PyDLL(None).prctl  # it takes no time in which others could run
+    return ctypes.PyDLL(None).prctl  # too fast to be worth releasing the GIL

@@ -1,9 +1,7 @@
-"""Finds and ends what a worker has started, wherever it went: a browser in a session of its own, a daemon.
+"""Kills a worker's descendants that left its process group, such as browsers and daemons.
 
-Killing a worker's process group reaches all that stayed in it. What left it still has the environment it was started
-with, and there the pool put a mark for each worker. (Jenkins finds what a build left behind in the same way.) Who both
-left and cleared its environment is not found. Run as a script, this does it for a whole pool whose node is dead; so it
-imports nothing but the standard library.
+They are found by a marker in their environment, as in Jenkins; a process that clears its environment escapes. This also
+runs as a script after the node dies, so it imports only the standard library.
 """
 
 from __future__ import annotations
@@ -13,8 +11,8 @@ import os
 import signal
 import sys
 
-VARIABLE = "_MESHNODE_WORKER"  # with MESHNODE_ before it, it would be a setting
-_PASSES = 10  # what is killed may have started more meanwhile
+VARIABLE = "_MESHNODE_WORKER"  # a MESHNODE_ prefix would be parsed as a setting
+_PASSES = 10  # processes may fork during a pass
 
 
 def end_marked(mark: str) -> int:

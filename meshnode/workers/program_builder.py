@@ -1,8 +1,7 @@
-"""Builds an app's programs, each once per state, and calls them as they want to be called.
+"""Builds an app's programs, once per state, and adapts their call signatures.
 
-Each call has a copy of the program as it was built: what one caller's call leaves in it never reaches the next's.
-
-A state is a JSON object; what a program must offer to take one stands in `meshnode.programs.app`.
+Each call gets a fresh copy, so no data leaks between callers. See `meshnode.programs.app` for how programs take a
+state.
 """
 
 from __future__ import annotations
@@ -26,17 +25,16 @@ from meshnode.programs.state_validation import TAKES_NONE, check_keys, variables
 from meshnode.workers.program_lifecycle import LifeCycle, has_life_cycle
 from meshnode.workers.threads import Interrupted
 
-#: A program's builder, and its app's language model's.
+#: The builders of a program and of its app's language model.
 _Declared: TypeAlias = tuple[Callable[[], Any] | None, Callable[[], Any] | None]
 
-MAX_STATES = 64  # built programs kept; one with a state not seen for longest goes first
+MAX_STATES = 64  # size of the LRU cache of built programs
 
 
 class Program:
-    """A built program. `call(inputs, session)` returns the prediction, or an awaitable of it if `is_async`.
+    """A built, thread-safe program. `call(inputs, session)` returns the prediction, or an awaitable if `is_async`.
 
-    Several threads may call it at once. variables: those its state sets, over the session's; own_call: how its function
-    is made one that takes a session, and is given to each call.
+    variables: overrides from its state. own_call: adapts the function to `(inputs, session)`.
     """
 
     __slots__ = ("call", "is_async", "name", "variables")
@@ -58,19 +56,19 @@ class Program:
 
 
 class Programs:
-    """The programs of one worker, made when first asked for, and made anew once they are declared anew."""
+    """A worker's program cache: builds on first use and rebuilds after a redeclaration."""
 
     def __init__(self, app: App) -> None:
         self._app = app
         self._built: OrderedDict[tuple[str, bytes | None], Program] = OrderedDict()
-        self._declared: dict[str, _Declared] = {}  # as it was when what is kept of that name was built
-        self._reached: dict[str, Reached] = {}  # in a notebook: what the builders meant then
+        self._declared: dict[str, _Declared] = {}  # the builders of the cached programs
+        self._reached: dict[str, Reached] = {}  # notebooks only: the globals used at build time
         self._building: dict[tuple[str, bytes | None], threading.Lock] = {}
-        self._modules: dict[str, Any] = {}  # as built, for programs that give copies of themselves their states
+        self._modules: dict[str, Any] = {}  # base instances of programs with `with_state`
         self._lock = threading.Lock()
 
     def built(self, name: str, state: bytes | None) -> Program | None:
-        """The program, if it is there already; never blocks for long."""
+        """Return the cached program, or None."""
         with self._lock:
             if name in self._declared and not self._is_as_declared(name):
                 self._forget(name)
@@ -80,9 +78,9 @@ class Programs:
             return program
 
     def build(self, name: str, state: bytes | None) -> Program:
-        """The program, built now if it is not there; others that want the same one wait.
+        """Return the program, building it once even under concurrent calls.
 
-        Raises UnknownMethod, AppError if the builder raises or returns no program, InvalidInput for a bad state.
+        Raises UnknownMethod, AppError if the builder fails, or InvalidInput for a bad state.
         """
         key = name, state
         with self._lock:
@@ -180,7 +178,7 @@ def _adapt_module(made: Any, app: App, name: str) -> Any:
     if (adapter := adapter_for(made)) is not None:
         return adapter.adapt(made, app, name)
     if app.keeps.get(name) == "caller":
-        raise AppError('keeps="caller" is for a dspy.Module, whose caller has one, too; take "nothing" or "worker"')
+        raise AppError('keeps="caller" is for a dspy.Module only; use "nothing" or "worker"')
     return made
 
 
@@ -210,7 +208,7 @@ def _give_state(made: Any, values: Mapping[str, Any]) -> Mapping[str, Any] | Non
 def _takes_state(made: Any) -> bool:
     try:
         parameters = inspect.signature(made.forward if has_life_cycle(made) or not callable(made) else made).parameters
-    except (TypeError, ValueError, AttributeError):  # a builtin that doesn't tell, or no program at all
+    except (TypeError, ValueError, AttributeError):  # a builtin without a signature, or not callable
         return False
     state = parameters.get("state")
     return state is not None and state.kind is not inspect.Parameter.POSITIONAL_ONLY
@@ -219,7 +217,7 @@ def _takes_state(made: Any) -> bool:
 def _each_as_built(
     function: Callable[..., Any], *, state: Mapping[str, Any] | None, home: str, keeps: Keeps
 ) -> Callable[[Any, Any], Any]:
-    """Calls that each have the function, and what it holds, to themselves, unless it is to keep that."""
+    """Wrap a function so that each call gets its own copy, unless `keeps` is "worker"."""
     function = function if state is None else partial(function, state=state)
     if keeps == "worker":
         return _adapt_call(function)
@@ -235,10 +233,10 @@ def _adapt_call(function: Callable[..., Any]) -> Callable[[Any, Any], Any]:
 
 
 def _way_to_call(function: Callable[..., Any]) -> Callable[[Callable[..., Any], Any, Any], Any]:
-    """With or without the session, as the signature, looked at once, allows."""
+    """Return an invoker that passes the session only if the signature accepts it."""
     try:
         parameters = inspect.signature(function).parameters
-    except (TypeError, ValueError):  # a builtin that doesn't tell
+    except (TypeError, ValueError):  # a builtin without a signature
         return lambda function, inputs, _session: function(inputs)
     kinds = [parameter.kind for parameter in parameters.values()]
     by_place = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)

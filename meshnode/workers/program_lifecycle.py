@@ -27,7 +27,7 @@ from meshnode.programs.isolation.program_copies import Built
 from meshnode.state.variable_declarations import variables_here
 from meshnode.workers.program_session import ProgramSession
 
-#: Prepared copies of one program; that which was used longest ago goes first.
+#: Size of the LRU cache of initialized copies, per program.
 MAX_PREPARED = 8
 _MISSING = object()
 
@@ -38,7 +38,7 @@ def has_life_cycle(made: Any) -> bool:
 
 
 class Reads(Mapping[str, Any]):
-    """Variables, and which of them were looked at."""
+    """A view of the variables that records which ones are read."""
 
     def __init__(self, values: Mapping[str, Any]) -> None:
         self._values = values
@@ -60,9 +60,9 @@ class Reads(Mapping[str, Any]):
 
 
 class LifeCycle:
-    """Prepares copies of a program as sessions ask for them. Threads may share one.
+    """Initializes copies of a program on demand. Thread-safe.
 
-    adapt: makes `(inputs, session)` of a copy's `forward`, with or without the session, as it takes it.
+    adapt: wraps a copy's `forward` as `(inputs, session)`.
     """
 
     def __init__(
@@ -78,7 +78,7 @@ class LifeCycle:
             raise AppError("its init is async and its forward is not; make both async, or both plain")
 
     def call(self, inputs: Any, session: ProgramSession) -> Any:
-        """The prediction of a plain program."""
+        """Run a synchronous program."""
         with self._turn:
             forward = self._find(session)
             if forward is None:
@@ -88,7 +88,7 @@ class LifeCycle:
         return forward(inputs, session)
 
     async def acall(self, inputs: Any, session: ProgramSession) -> Any:
-        """The prediction of an async program; a plain `init` runs in a thread."""
+        """Run an async program; a synchronous `init` runs in a thread."""
         async with self._async_turn:
             forward = self._find(session)
             if forward is None:
@@ -130,5 +130,5 @@ def _same(one: Any, other: Any) -> bool:
 
 
 def _init(program: Any, session: ProgramSession) -> None:
-    variables_here.set(session.variables)  # for what reads them by their declarations
+    variables_here.set(session.variables)  # for code that reads variables through their declarations
     program.init(session)

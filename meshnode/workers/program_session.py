@@ -1,5 +1,4 @@
-"""What a program is given as `session`: the caller, the variables, the tools of the session's owner, and, if it is a
-role of an ecosystem, the others."""
+"""The `session` argument of a program: its caller, variables, tools, models and sibling roles."""
 
 from __future__ import annotations
 
@@ -19,15 +18,14 @@ if TYPE_CHECKING:
 #: (name, arguments) -> the tool's value, or an awaitable of it in an async program
 CallTool = Callable[[str, dict[str, Any]], Any]
 
-ASK_ROLE = "ask role"  # among calls of tools the one that is none; no tool can have this name
+ASK_ROLE = "ask role"  # pseudo-tool for role calls; not a valid tool name
 
 
 class ProgramSession:
-    """One run's surroundings. It holds nothing that outlives the run.
+    """The context of one program run.
 
-    program: its name. id: of the session that it was asked for in, or, if it is a role of an ecosystem, of the call
-    that it is a part of; else "". caller: the node that asked. attempt: 1 for the first try. variables: all values as
-    they were when the run began, read-only. tools: call them as functions.
+    id: the session or ecosystem call, or "". caller: the requesting node. attempt: starts at 1. variables: a read-only
+    snapshot from the start of the run. tools: callable as functions.
     """
 
     __slots__ = ("_mark", "_roles", "attempt", "caller", "id", "program", "run", "tools", "variables")
@@ -56,8 +54,8 @@ class ProgramSession:
     @property
     def roles(self) -> Roles:
         """The other roles of its ecosystem: `session.roles.cache(question="Why?")`, awaited in an async program."""
-        if "/" not in self.id:  # a call's has one, a session's has none
-            raise AppError(f"program {self.program!r} runs by itself; only a role of an ecosystem has others to ask")
+        if "/" not in self.id:  # only ecosystem call ids contain a slash
+            raise AppError(f"program {self.program!r} runs by itself; only a role of an ecosystem can call other roles")
         if self._roles is None:
             self._roles = Roles(self.tools)
         return self._roles
@@ -65,13 +63,13 @@ class ProgramSession:
     @property
     def models(self) -> BlockingModels:
         """The models of the mesh: `session.models.chat("small", "Why?").text`, awaited in an async program."""
-        from meshnode.models.worker_client import models_of  # only for programs that ask by it
+        from meshnode.models.worker_client import models_of  # lazy: not every program uses models
 
         return models_of(self.origin)
 
     @property
     def origin(self) -> Origin:
-        """On whose behalf this run asks models."""
+        """The origin to which this run's model requests are attributed."""
         from meshnode.core.tracing import traceparent
         from meshnode.models.request_types import Origin
 
@@ -98,15 +96,15 @@ class Tools:
         return lambda **args: self._call(name, args)
 
     def call(self, name: str, args: Mapping[str, Any]) -> Any | Awaitable[Any]:
-        """Call a tool by a name that is no Python name, or with arguments at hand as a mapping."""
+        """Call a tool by name with a mapping of arguments."""
         return self._call(name, dict(args))
 
 
 class Roles:
-    """Each role as a function: inputs by name to its outputs, wherever in the mesh it runs.
+    """Exposes each role as a function from keyword inputs to outputs.
 
-    A role without which the call can go on, and that is down or fails, gives an empty dict; `skipped` then says why, by
-    its name. Any other raises what it raised, as RemoteError, or MeshTimeout if it is not to be had in time.
+    A failed optional role returns an empty dict, with the reason in `skipped`. A required role raises RemoteError, or
+    MeshTimeout if it stays unavailable.
     """
 
     def __init__(self, tools: Tools) -> None:
@@ -120,7 +118,7 @@ class Roles:
         return lambda **inputs: self.call(name, inputs)
 
     def call(self, name: str, inputs: Mapping[str, Any]) -> Any:
-        """Ask a role by its name, with its inputs at hand as a mapping."""
+        """Call a role by name with a mapping of inputs."""
         packed = pack(dict(inputs), name=f"{name}'s inputs")
         nth, self._asked[name, packed] = self._asked[name, packed], self._asked[name, packed] + 1
         said = self._tools.call(ASK_ROLE, {"role": name, "inputs": packed, "nth": nth})

@@ -1,8 +1,7 @@
-"""What a pool is asked, what it answers, and the messages between pool and worker.
+"""Tasks, and the messages between pool and worker.
 
-Messages travel as a MessagePack array of all that one loop tick had to say, each an array that starts with its kind.
-Pool and worker are of one version, so nothing here is kept compatible. `job` is the pool's number for one task or one
-tool call; `call` is the worker's number for a tool call it makes.
+Each frame is a MessagePack array of one loop tick's messages. Both ends run the same release, so the format may change
+freely. `job` is the pool's id for a task or tool call; `call` is the worker's id for a tool call it makes.
 """
 
 from __future__ import annotations
@@ -24,14 +23,11 @@ MAX_ATTEMPTS = 3
 class Task(msgspec.Struct, array_like=True, frozen=True, kw_only=True):
     """One run of a program.
 
-    program: its name in the app. state: the program's state as JSON, None for as built. inputs: a mapping, packed by
-    `meshnode.core.serialization`. metric: the name of a metric to score with, if any. example: what the metric compares
-    with, packed; None: the inputs. timeout_s: how long the program may run, from its start in the worker.
-    attempt: 1 for the first try anywhere. id: the caller's own, for logs.
-    caller, session: who asks, and in which session; told to the program. variables: what is registered in that session,
-    packed; newer than what the node pushed. depth: how many tool calls led here. trace: what its log lines say of the
-    operation. accounted: whether the result is to tell what the program did. mark: the pool's own, for what the run
-    asks of models (`meshnode.programs.tasks.abandoned`).
+    state: JSON, or None for the program as built. inputs: a packed mapping. example: the packed reference for `metric`;
+    defaults to the inputs. timeout_s: measured from the start in the worker. attempt: counted mesh-wide from 1. id: the
+    caller's id, for logs. variables: packed session variables, which override pushed ones. depth: tool call nesting.
+    trace: log context. accounted: report usage and steps. mark: tags the run's model requests
+    (`meshnode.programs.tasks.abandoned`).
     """
 
     program: str
@@ -75,7 +71,7 @@ class Run(msgspec.Struct, array_like=True, frozen=True, tag=2):
 
 
 class RunTool(msgspec.Struct, array_like=True, frozen=True, tag=3):
-    """Call one of the app's tools with packed arguments, a mapping. depth: how many such calls led here, with it."""
+    """Call a tool with packed arguments. depth: tool call nesting, including this call."""
 
     job: int
     name: str
@@ -85,13 +81,13 @@ class RunTool(msgspec.Struct, array_like=True, frozen=True, tag=3):
 
 
 class Cancel(msgspec.Struct, array_like=True, frozen=True, tag=4):
-    """Nobody waits for this job any more."""
+    """Cancel a job."""
 
     job: int
 
 
 class Ping(msgspec.Struct, array_like=True, frozen=True, tag=5):
-    """Are you there?"""
+    """Liveness probe."""
 
 
 class Variables(msgspec.Struct, array_like=True, frozen=True, tag=6):
@@ -123,7 +119,7 @@ class Hello(msgspec.Struct, array_like=True, frozen=True, tag=20):
 
 
 class Ready(msgspec.Struct, array_like=True, frozen=True, tag=21):
-    """The app is loaded; this is what it declares, and what tells its version from others, if that is known."""
+    """The app is loaded. Carries its declarations and its version, if known."""
 
     programs: list[str]
     tools: list[str]
@@ -138,7 +134,7 @@ class Failed(msgspec.Struct, array_like=True, frozen=True, tag=22):
 
 
 class Done(msgspec.Struct, array_like=True, frozen=True, tag=23):
-    """A job came to its end and holds its slot no longer. For a tool the prediction is the tool's value."""
+    """A job finished and freed its slot. For a tool, the prediction is its return value."""
 
     job: int
     result: TaskReply
@@ -161,7 +157,7 @@ class TimedOut(msgspec.Struct, array_like=True, frozen=True, tag=25):
 
 
 class Built(msgspec.Struct, array_like=True, frozen=True, tag=30):
-    """The program that a job waited for is built: from now on its time is that of the run."""
+    """A job's program is built, so its run timeout starts now."""
 
     job: int
 
@@ -173,7 +169,7 @@ class Stuck(msgspec.Struct, array_like=True, frozen=True, tag=26):
 
 
 class Pong(msgspec.Struct, array_like=True, frozen=True, tag=27):
-    """I am."""
+    """Response to `Ping`."""
 
 
 class ToolCall(msgspec.Struct, array_like=True, frozen=True, tag=28):
@@ -186,7 +182,7 @@ class ToolCall(msgspec.Struct, array_like=True, frozen=True, tag=28):
 
 
 class Asked(msgspec.Struct, array_like=True, frozen=True, tag=29):
-    """What programs asked of models since this was told last."""
+    """Model usage since the last report."""
 
     uses: list[Use]
 
@@ -200,7 +196,7 @@ decode_from_worker = msgspec.msgpack.Decoder(list[FromWorker]).decode
 
 
 def encode(messages: Sequence[ToWorker | FromWorker]) -> bytes:
-    """All of one tick. One that can't be encoded as it is keeps none of the others: see `_sendable`."""
+    """Encode a batch of messages. An unencodable message does not block the others."""
     try:
         return _encode(messages)
     except Exception:
@@ -208,7 +204,7 @@ def encode(messages: Sequence[ToWorker | FromWorker]) -> bytes:
 
 
 def _sendable(message: ToWorker | FromWorker) -> ToWorker | FromWorker | None:
-    """The message with text that UTF-8 can carry; else what ends its job; None for what nobody waits for."""
+    """Repair a message's invalid Unicode. If that fails, return an error result for its job, or None to drop it."""
     try:
         readable = with_readable_text(message)
         _encode(readable)

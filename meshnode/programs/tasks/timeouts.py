@@ -1,6 +1,6 @@
-"""How long a program may be built and may run, and what is said of one that took longer.
+"""Build and run timeouts of programs, and their errors.
 
-An app declares both for each program; who asks for a run also says how long it may take, and the shorter time counts.
+An app declares both per program. The caller also sets a run timeout, and the shorter one applies.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ LONGEST_S = 7 * 86400.0
 
 
 class Declared(msgspec.Struct, frozen=True):
-    """What an app says of one program. timeout_s: None leaves it to the caller; build_timeout_s: None is 120 s."""
+    """A program's declared timeouts. By default the caller sets `timeout_s`, and `build_timeout_s` is 120 s."""
 
     timeout_s: float | None = None
     build_timeout_s: float | None = None
 
     def check(self, program: str) -> None:
-        """Raise AppError for what is no time."""
+        """Raise AppError if a timeout is invalid."""
         for name, value in (("timeout_s", self.timeout_s), ("build_timeout_s", self.build_timeout_s)):
             if value is not None and not (isinstance(value, int | float) and 0 < value <= LONGEST_S):
                 raise AppError(f"program {program!r}: {name} is a number of seconds, at most a week, not {value!r}")
@@ -30,17 +30,17 @@ UNDECLARED = Declared()
 
 
 def run_s(given_s: float, declared: Declared) -> float:
-    """How long one run may take of a program that is built. given_s: what the caller allows."""
+    """Return the effective run timeout; `given_s` is the caller's."""
     return given_s if declared.timeout_s is None else min(given_s, declared.timeout_s)
 
 
 def build_s(given_s: float, declared: Declared) -> float:
-    """How long its first run may wait for the program to be built."""
+    """Return the effective build timeout."""
     return declared.build_timeout_s or max(given_s, BUILD_TIMEOUT_S)
 
 
 def ran_late(program: str, given_s: float, declared: Declared) -> MeshTimeout:
-    """What is said when a run took longer; names the setting."""
+    """Return the error for a run timeout, naming the setting that applied."""
     seconds = run_s(given_s, declared)
     own = f"its timeout_s in @app.program({program!r})"
     setting = own if seconds == declared.timeout_s else "the task_timeout_s it was given"
@@ -48,6 +48,6 @@ def ran_late(program: str, given_s: float, declared: Declared) -> MeshTimeout:
 
 
 def built_late(program: str, given_s: float, declared: Declared) -> AppError:
-    """What is said when building took longer: no other example would fare better, so it is no timeout."""
-    setting = f"give it more by build_timeout_s in @app.program({program!r}), or see what its builder waits for"
+    """Return the error for a build timeout: an AppError, because every other example would fail too."""
+    setting = f"raise build_timeout_s in @app.program({program!r}), or check what blocks its builder"
     return AppError(f"program {program!r} was not built within {build_s(given_s, declared):g} s; {setting}")

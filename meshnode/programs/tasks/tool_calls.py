@@ -1,9 +1,8 @@
-"""Tools across the mesh: a program calls a tool, the node that asked for its run answers.
+"""Routes a program's tool calls to the node that requested the run.
 
     program -> worker -> pool (`on_tool_call`) -> ToolRouter.route -> mesh -> the owner's ToolRouter -> its pool -> tool
 
-The owner of a session is who asked for the run, so a caller's tools work wherever its programs run; a run that this
-node asked for itself uses this node's own. Arguments and values are users' values, packed; the owner checks arguments.
+That node owns the session, so its tools work wherever its programs run. The owner validates the arguments.
 """
 
 from __future__ import annotations
@@ -19,13 +18,13 @@ from meshnode.core.task_context import one_deeper, tool_depth
 from meshnode.errors import InvalidInput, Unreachable
 from meshnode.mesh import Caller, Mesh, Request
 
-#: how a node runs one of its own tools: (name, arguments, timeout_s=…) -> its value
+#: Runs a local tool: (name, arguments, timeout_s=…) -> result
 CallOwn: TypeAlias = Callable[..., Awaitable[Any]]
 
 T = TypeVar("T")
 
-INTRODUCED_S = 10.0  # how long who asked may stay unknown here
-ANSWER_S = 2.0  # for the way there and back, beyond what the tool itself may take
+INTRODUCED_S = 10.0  # how long to wait for gossip to announce an unknown caller
+ANSWER_S = 2.0  # round-trip allowance on top of the tool's timeout
 
 
 class ToolReply(msgspec.Struct, array_like=True, frozen=True):
@@ -35,12 +34,9 @@ class ToolReply(msgspec.Struct, array_like=True, frozen=True):
 
 
 class CallTool(Request[ToolReply], array_like=True, frozen=True):
-    """Call a tool of the peer's app. args: a mapping, packed. timeout_s: how long the tool may run.
+    """Request to call a peer's tool. args: a packed mapping. depth: tool call nesting, including this call.
 
-    depth: how many calls of tools led to it, with this one.
-
-    Refused with UnknownMethod, InvalidInput naming the argument, MeshTimeout, Overloaded, WorkerCrashed, or the tool's
-    own exception as RemoteError.
+    Fails with UnknownMethod, InvalidInput, MeshTimeout, Overloaded, WorkerCrashed, or RemoteError if the tool raises.
     """
 
     command: ClassVar[str] = "mesh.tool"
@@ -53,14 +49,14 @@ class CallTool(Request[ToolReply], array_like=True, frozen=True):
 
 
 async def call_tool(mesh: Mesh, peer: str, name: str, args: Mapping[str, Any], *, timeout_s: float) -> Any:
-    """Call a tool of a peer's app, by the peer's name or id; raises what `CallTool` says."""
+    """Call a tool on a peer, given by name or id. See `CallTool` for errors."""
     message = CallTool(name, pack(dict(args), name=f"{name}'s arguments"), timeout_s, one_deeper(name))
     reply = await mesh.request(peer, message, timeout_s=timeout_s + ANSWER_S)
     return unpack(reply.value)
 
 
 async def once_known(mesh: Mesh, node_id: str, ask: Callable[[], Awaitable[T]]) -> T:
-    """Ask who has asked this node; one that has just joined may do so before gossip has told who it is."""
+    """Call back a node, retrying once if it joined so recently that gossip had not announced it."""
     try:
         return await ask()
     except Unreachable:
@@ -70,7 +66,7 @@ async def once_known(mesh: Mesh, node_id: str, ask: Callable[[], Awaitable[T]]) 
 
 
 async def _gets_known(mesh: Mesh, node_id: str) -> bool:
-    changes = mesh.watch()  # before the look: no change is missed
+    changes = mesh.watch()  # subscribe first, so no change is missed
     if any(member.node_id == node_id for member in mesh.members()):
         return False
     try:
@@ -83,21 +79,21 @@ async def _gets_known(mesh: Mesh, node_id: str) -> bool:
 
 
 class Run(Protocol):
-    """What the router wants to know of the run that calls a tool."""
+    """The program run that makes a tool call."""
 
     @property
     def caller(self) -> str:
-        """Node id of who asked for it; empty for this node."""
+        """The id of the requesting node; empty for this node."""
         ...
 
     @property
     def timeout_s(self) -> float:
-        """How long it may take as a whole."""
+        """The timeout of the whole run."""
         ...
 
 
 class ToolRouter:
-    """One per node. `route` is what its pool calls, `answer` what its peers do."""
+    """Routes the local pool's tool calls and serves those of peers."""
 
     def __init__(self, mesh: Mesh, call_own: CallOwn) -> None:
         self._mesh = mesh
@@ -117,7 +113,7 @@ class ToolRouter:
         args = unpack(message.args)
         if not isinstance(args, Mapping):
             raise InvalidInput(
-                f"tool {message.name!r}: its arguments are a mapping by name, not a {type(args).__name__}"
+                f"tool {message.name!r}: arguments must be a mapping by name, not a {type(args).__name__}"
             )
         tool_depth.set(message.depth - 1)
         value = await self._call_own(message.name, args, timeout_s=message.timeout_s)

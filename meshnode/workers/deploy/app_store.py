@@ -1,14 +1,13 @@
-"""The apps that a host was sent, on its disk. What a method has returned from survives a crash.
+"""On-disk store of pushed apps. Changes are durable once a method returns.
 
-    DIR/lock                  held by the node that uses it
-    DIR/state.json            which one runs, and the one before: replaced whole, by rename
-    DIR/000007-9f2c31d0a4be/  an app's folder, its files as they came
-    DIR/000007-9f2c31d0a4be.json    what came, to tell later what a host has already
+    DIR/lock                      held by the running node
+    DIR/state.json                the current and previous app; replaced atomically
+    DIR/000007-9f2c31d0a4be/      an app's files
+    DIR/000007-9f2c31d0a4be.json  its manifest, for incremental pushes
 
-A folder is written and checked before `state.json` names it, and never changed by us afterwards. Programs may write
-there: what they add stays with that folder.
+A folder is written and verified before `state.json` refers to it. Only programs modify it afterwards.
 
-DIR may also hold files of the user. A folder is deleted only if its manifest hashes to the digest in its name, so the
+DIR may also hold the user's files. A folder is deleted only if its manifest hashes to the digest in its name, so the
 manifest is written first and deleted last.
 """
 
@@ -40,7 +39,7 @@ _ENTRY = re.compile(r"([0-9]{6,})-([0-9a-f]{12})(\.json)?")
 
 
 class Changes(msgspec.Struct, array_like=True, frozen=True):
-    """What is different in a new folder, each a list of paths."""
+    """The paths that differ between two deployments."""
 
     added: list[str] = []
     changed: list[str] = []
@@ -48,7 +47,7 @@ class Changes(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Arrived(msgspec.Struct, frozen=True):
-    """One app that was sent: the folder's name, who sent it (a node's name), and when, in seconds since 1970."""
+    """A received app. sender: a node name. at: Unix time."""
 
     folder: str
     digest: str
@@ -57,14 +56,14 @@ class Arrived(msgspec.Struct, frozen=True):
 
 
 class State(msgspec.Struct, frozen=True):
-    """Which app runs, and which did before it: other files, or None."""
+    """The current deployment and the rollback target."""
 
     current: Arrived | None = None
     previous: Arrived | None = None
 
 
 class KeptApps:
-    """The apps below one directory, which is made if it is not there. All of it blocks. Raises ConfigError."""
+    """The apps stored in one directory, created if missing. All methods block. Raises ConfigError."""
 
     def __init__(self, root: Path) -> None:
         self.root = root.absolute()
@@ -75,10 +74,10 @@ class KeptApps:
                 raise ConfigError(f"{root}: others may write there, and so run code as you; chmod go-w {root}")
             self.state = self._read_state()
         except OSError as error:
-            raise ConfigError(f"{root}: apps can't be kept there: {error.strerror}") from None
+            raise ConfigError(f"{root}: cannot store apps there: {error.strerror}") from None
 
     def hold(self) -> None:
-        """Keep other nodes out, and remove what a node left that died half-way. Raises ConfigError."""
+        """Lock the directory and remove incomplete pushes. Raises ConfigError."""
         held = open(self.root / LOCK, "ab", opener=private_opener)  # noqa: SIM115 - held until `release`
         try:
             fcntl.flock(held, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -89,17 +88,17 @@ class KeptApps:
         self.tidy()
 
     def release(self) -> None:
-        """Let another node have it."""
+        """Unlock the directory."""
         if self._held is not None:
             self._held.close()
 
     @property
     def folder(self) -> Path | None:
-        """Where the app lies that runs; None: none was sent yet."""
+        """The current app's folder, or None before the first push."""
         return self.root / self.state.current.folder if self.state.current is not None else None
 
     def files(self) -> list[File]:
-        """What the current folder has of the files that came, as they are now."""
+        """Return the current app's files that are unmodified since the push."""
         current = self.state.current
         if current is None:
             return []
@@ -111,10 +110,9 @@ class KeptApps:
         return found
 
     def write(self, files: Sequence[File], sender: str) -> tuple[Arrived, Changes]:
-        """Write a new folder beside the others; nothing uses it yet.
+        """Write a new app folder without activating it.
 
-        Raises InvalidInput or TooLarge for what must not come, and MeshError if the disk does not take it; nothing is
-        left then.
+        Raises InvalidInput or TooLarge for invalid files and MeshError on a disk error, leaving nothing behind.
         """
         check(files)
         before = self._came(self.state.current)
@@ -137,13 +135,13 @@ class KeptApps:
         return arrived, _changes(before, {one.path: one for one in files})
 
     def changes_to(self, other: Arrived) -> Changes:
-        """What is different in another folder that is kept."""
+        """Compare the current app with another stored one."""
         return _changes(self._came(self.state.current), self._came(other))
 
     def switch(self, arrived: Arrived) -> None:
-        """It is the one that runs, from now on and after a restart. Raises MeshError if the disk does not take that.
+        """Make an app the current one, durably. Raises MeshError on a disk error.
 
-        Where the same files came again, the one before stays the one to go back to.
+        Pushing identical files leaves the rollback target unchanged.
         """
         is_same = self.state.current is not None and self.state.current.digest == arrived.digest
         state = State(arrived, self.state.previous if is_same else self.state.current)
@@ -178,12 +176,12 @@ class KeptApps:
         if data is None and before is not None and before.digest == one.digest and self.state.current is not None:
             data = self._bytes_of(self.state.current.folder, before)
         if data is None:
-            raise InvalidInput(f"{one.path!r} did not come, and this host has it no more; push again")
+            raise InvalidInput(f"{one.path!r} was not sent and is no longer on this host; push again")
         if len(data) != one.size or hashlib.sha256(data).digest() != one.digest:
-            raise InvalidInput(f"{one.path!r} is not what its digest says; push again")
+            raise InvalidInput(f"{one.path!r} does not match its digest; push again")
         path = folder / one.path
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        # All in this folder was made by us just now, so no link leads out of it; and none is followed.
+        # The folder was just created, so it contains no symlinks that could escape it.
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW
         with open(os.open(path, flags, 0o700 if one.executable else 0o600), "wb") as file:
             file.write(data)
@@ -191,7 +189,7 @@ class KeptApps:
             os.fsync(file.fileno())
 
     def _bytes_of(self, folder: str, one: File) -> bytes | None:
-        """A file's contents, if they are what came: a program may have changed it."""
+        """Return a file's content, or None if it has changed since the push."""
         with contextlib.suppress(OSError):
             path = self.root / folder / one.path
             if path.stat().st_size == one.size:
@@ -200,7 +198,7 @@ class KeptApps:
         return None
 
     def _came(self, arrived: Arrived | None) -> dict[str, File]:
-        """The files that came with it, by path."""
+        """Return a deployment's manifest entries by path."""
         return {one.path: one for one in self._manifest(arrived.folder)} if arrived is not None else {}
 
     def _manifest(self, folder: str) -> list[File]:
@@ -225,7 +223,7 @@ class KeptApps:
         if not (self.root / state.current.folder).is_dir():
             raise ConfigError(f"{self.root / state.current.folder} is gone; remove {path}, and push the app again")
         if state.previous is not None and state.current.digest == state.previous.digest:
-            return State(state.current)  # equal files are no way back, though older nodes stored them as one
+            return State(state.current)  # older releases stored an identical app as the rollback target
         return state
 
     def _remove(self, folder: str) -> None:

@@ -1,4 +1,4 @@
-"""The files of an app on their way: what a path may be, and how much there may be. Both ends check it."""
+"""The files of a pushed app, with the path rules and size limits that both ends enforce."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ MAX_BYTES = 32 * 2**20
 MAX_PATH_BYTES = 1_000
 MAX_NAME_BYTES = 255
 
-#: Names that some systems take for devices, with any ending.
+#: Reserved device names on Windows, with any extension.
 _DEVICE = re.compile(r"(con|prn|aux|nul|conin\$|conout\$|com[\d¹²³]|lpt[\d¹²³])(\..*)?", re.IGNORECASE)
 
 
@@ -31,29 +31,29 @@ class File(msgspec.Struct, array_like=True, frozen=True):
 
 
 def file_of(path: str, data: bytes, *, executable: bool = False) -> File:
-    """A file with its contents."""
+    """Build a file entry from its content."""
     return File(path, len(data), hashlib.sha256(data).digest(), executable, data)
 
 
 def check(files: Sequence[File]) -> None:
-    """Raise TooLarge if this is too much, InvalidInput for a path that could leave the folder or meet another one."""
+    """Raise TooLarge if the files exceed the limits, or InvalidInput for an unsafe or conflicting path."""
     if not files:
         raise InvalidInput("there is no file to send")
     if len(files) > MAX_FILES:
-        raise TooLarge(f"an app has at most {MAX_FILES:,} files; name what hosts do without in .meshnodeignore")
+        raise TooLarge(f"an app may have at most {MAX_FILES:,} files; exclude some in .meshnodeignore")
     if sum(max(0, one.size) for one in files) > MAX_BYTES:
-        raise TooLarge(f"an app has at most {MAX_BYTES >> 20} MiB; name what hosts do without in .meshnodeignore")
+        raise TooLarge(f"an app may have at most {MAX_BYTES >> 20} MiB; exclude files in .meshnodeignore")
     spellings: dict[str, str] = {}
     taken = set()
     for one in files:
         check_path(one.path)
         if one.path in taken:
-            raise InvalidInput(f"{one.path!r} comes twice")
+            raise InvalidInput(f"{one.path!r} is listed twice")
         taken.add(one.path)
         for part in _prefixes(one.path):
             known = spellings.setdefault(unicodedata.normalize("NFC", part).casefold(), part)
             if known != part:
-                raise InvalidInput(f"{known!r} and {part!r} are one name on some hosts; rename one")
+                raise InvalidInput(f"{known!r} and {part!r} collide on some file systems; rename one")
     for one in files:
         if folder := next((part for part in _prefixes(one.path) if part != one.path and part in taken), None):
             raise InvalidInput(f"{folder!r} can't be a file and hold {one.path!r}")
@@ -63,19 +63,17 @@ def check_path(path: str) -> None:
     """Raise InvalidInput unless the path stays in its folder, on any system."""
     why = _refusal(path)
     if why:
-        raise InvalidInput(
-            f"{path[:200]!r} is no path that can be sent: {why}; rename it, or name it in .meshnodeignore"
-        )
+        raise InvalidInput(f"cannot send the path {path[:200]!r}: {why}; rename it, or add it to .meshnodeignore")
 
 
 def digest_of(files: Iterable[File]) -> str:
-    """What tells one set of files from another: 12 hex digits."""
+    """Return a digest of a set of files, as 12 hex digits."""
     told = sorted((one.path, one.digest.hex(), one.executable) for one in files)
     return hashlib.sha256(msgspec.json.encode(told)).hexdigest()[:12]
 
 
 def _prefixes(path: str) -> list[str]:
-    """The folders above it, the outermost first, and the path itself."""
+    """Return a path's ancestors, outermost first, followed by the path itself."""
     parts = path.split("/")
     return ["/".join(parts[:count]) for count in range(1, len(parts) + 1)]
 
@@ -86,20 +84,20 @@ def _refusal(path: str) -> str:
     except UnicodeEncodeError:
         return "it is not UTF-8"
     if not 0 < length <= MAX_PATH_BYTES:
-        return f"it has 1 to {MAX_PATH_BYTES:,} bytes"
+        return f"it must be 1 to {MAX_PATH_BYTES:,} bytes long"
     if path.startswith("/"):
-        return "it begins at the root"
+        return "it is absolute"
     if any(unicodedata.category(letter) == "Cc" for letter in path):
         return "it has a control character"
     if "\\" in path or ":" in path:
         return "'\\' and ':' mean something else on some hosts"
     for part in path.split("/"):
         if part in ("", ".", ".."):
-            return f"{part!r} is no name"
+            return f"{part!r} is not a valid name"
         if len(part.encode()) > MAX_NAME_BYTES:
-            return f"a name has at most {MAX_NAME_BYTES} bytes"
+            return f"a name may have at most {MAX_NAME_BYTES} bytes"
         if part[-1] in ". ":
-            return "a name that ends with a dot or a blank loses it on some hosts"
+            return "some hosts strip a trailing dot or space"
         if _DEVICE.fullmatch(part):
             return f"{part!r} is a device on some hosts"
     return ""

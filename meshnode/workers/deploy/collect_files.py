@@ -1,9 +1,8 @@
-"""Reads an app's folder for `meshnode app push`, and leaves at home what nobody wants sent.
+"""Collects an app's files for `meshnode app push`.
 
-What counts, the first that says anything: `.meshnodeignore` in the folder (as .gitignore, "!name" sends it all the
-same), our own list below, and `.gitignore` as git reads it, also those further up in the repository.
-A link to an excluded file is excluded, too. A file that holds a secret is sent only if `.meshnodeignore` has "!"
-followed by its exact path.
+The first matching rule set wins: `.meshnodeignore` (gitignore syntax), the default list below, then the repository's
+`.gitignore` files. A link to an excluded file is excluded too. A file that holds a secret is sent only if
+`.meshnodeignore` has "!" followed by its exact path.
 """
 
 from __future__ import annotations
@@ -42,7 +41,7 @@ id_ecdsa*
 .ssh
 .aws
 """
-#: Those, the state of tools, and files that each host generates.
+#: Excluded by default: secrets, tool state and generated files.
 AT_HOME = f"""{SENSITIVE_NAMES}
 .git
 .hg/
@@ -69,10 +68,10 @@ _MARKS = ("pyvenv.cfg", "identity.key")
 
 
 def gather(folder: Path, secrets: ConfiguredSecrets | None = None) -> tuple[list[File], list[str]]:
-    """The folder's files, sorted, and what stays at home (folders end with "/").
+    """Return the files to send, sorted, and the excluded paths (folders end with "/").
 
-    secrets: those of the nodes on this host; the ones in the environment and the folder's TOML files are added to it.
-    Raises InvalidInput, and TooLarge as soon as there is too much, before any of it is read.
+    secrets: those of this host's nodes; secrets in the environment and the folder's TOML files are added. Raises
+    InvalidInput, or TooLarge before reading any content.
     """
     if not folder.is_dir():
         raise InvalidInput(f"{folder}: there is no such folder")
@@ -86,10 +85,7 @@ def gather(folder: Path, secrets: ConfiguredSecrets | None = None) -> tuple[list
         if len(found) > MAX_FILES or size > MAX_BYTES:
             largest = max(found, key=lambda one: one[2].st_size)
             more = f"{MAX_FILES:,} files" if len(found) > MAX_FILES else f"{MAX_BYTES >> 20} MiB"
-            raise TooLarge(
-                f"{folder} has more than {more}, the largest is {largest[0]!r}; "
-                f"name what hosts do without in {OWN_FILE}"
-            )
+            raise TooLarge(f"{folder} has more than {more}, the largest is {largest[0]!r}; exclude files in {OWN_FILE}")
     detector = _detector(root, [path for path, _, _ in found], rules.left_out, secrets or ConfiguredSecrets())
     files, withheld = [], []
     for path, real, about in found:
@@ -115,7 +111,7 @@ def _detector(root: Path, included: list[str], excluded: list[str], secrets: Con
 
 
 class _Rules:
-    """What stays at home, by the files that say so."""
+    """The ignore rules of an app folder."""
 
     def __init__(self, root: Path) -> None:
         self.left_out: list[str] = []
@@ -126,7 +122,7 @@ class _Rules:
         self._top = next((above for above in (root, *root.parents) if (above / ".git").exists()), root)
 
     def stays(self, path: str) -> bool:
-        """Whether this one does; folders end with "/"."""
+        """Return whether a path is excluded, and record it if so. Folders end with "/"."""
         if excluded := self._excludes(path):
             self.left_out.append(path)
         return excluded
@@ -168,7 +164,7 @@ def _spec_of(file: Path) -> GitIgnoreSpec | None:
 
 
 def _walk(root: Path, below: str, rules: _Rules) -> Iterator[tuple[str, Path, os.stat_result]]:
-    """Every file that goes, in order: its path within the root, where it is, and what it is."""
+    """Yield the relative path, real path and stat result of each included file, in order."""
     with os.scandir(root / below) as entries:
         for entry in sorted(entries, key=lambda one: one.name):
             path = below + entry.name
@@ -182,8 +178,8 @@ def _walk(root: Path, below: str, rules: _Rules) -> Iterator[tuple[str, Path, os
                     real = real.resolve()
                     if not real.is_relative_to(root) or not real.is_file():
                         raise InvalidInput(
-                            f"{path!r} is a link to {str(real)!r}, which is no file of this folder; "
-                            f"name it in {OWN_FILE}, or copy what it leads to"
+                            f"{path!r} is a link to {str(real)!r}, which is not a file in this folder; "
+                            f"add it to {OWN_FILE}, or copy its target"
                         )
                     if rules.excludes_target(real) and not rules.is_forced(path):
                         rules.left_out.append(path)
@@ -197,5 +193,5 @@ def _read(path: str, real: Path, about: os.stat_result) -> File:
     with real.open("rb") as file:
         data = file.read(about.st_size + 1)
     if len(data) > about.st_size:
-        raise InvalidInput(f"{path!r} grows while it is read; name it in {OWN_FILE}, or stop what writes it")
+        raise InvalidInput(f"{path!r} grew while being read; add it to {OWN_FILE}, or stop the process writing it")
     return file_of(path, data, executable=bool(about.st_mode & stat.S_IXUSR))

@@ -1,4 +1,4 @@
-"""The app of a node: the one that it was sent last, if it accepts apps, or one that is still to come."""
+"""Selects the app that a node loads at startup."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ log = structlog.get_logger("meshnode.shipping")
 
 
 class Awaited(App):
-    """Stands for an app that is still to come to this host."""
+    """Placeholder for an app that has not been pushed yet."""
 
     def __init__(self, location: str) -> None:
         super().__init__()
@@ -25,9 +25,9 @@ class Awaited(App):
 
 
 async def load_accepted(config: Config, location: str) -> App:
-    """The app that a node runs: the one that it was sent last, if it accepts apps, else its own.
+    """Load the last pushed app if the node accepts pushes, otherwise the local app.
 
-    Raises ConfigError, and AppError if it does not load. One that accepts apps waits for another then.
+    Raises ConfigError or AppError. A node that accepts pushes gets a placeholder instead of AppError.
     """
     kept = open_kept(config)
     if kept is None:

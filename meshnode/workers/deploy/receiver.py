@@ -1,8 +1,8 @@
-"""A host's side of a push: it takes an app only if it was started to, and runs it only if it loads.
+"""Receives pushed apps, if enabled, and activates them only if they load.
 
-    write beside -> new workers load it -> state.json names it -> old workers end with their work -> tidy up
+    write a new folder -> new workers load it -> update state.json -> old workers drain -> prune
 
-A node that dies between two steps has the app it had. One that is asked while it takes another refuses.
+A crash before the update leaves the old app active. Concurrent pushes are rejected.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ log = structlog.get_logger("meshnode.shipping")
 
 
 class Held(msgspec.Struct, array_like=True, frozen=True):
-    """What a host says of itself. digests: by path, of the files that need not be sent again. previous: can go back."""
+    """A host's deployment status. digests: its unmodified files by path. previous: the rollback target."""
 
     accepts: bool
     digests: dict[str, bytes] = {}
@@ -40,17 +40,17 @@ class Held(msgspec.Struct, array_like=True, frozen=True):
 
 
 class AskHeld(Request[Held], array_like=True, frozen=True):
-    """Does this host accept apps, and what has it?"""
+    """Request for a host's deployment status."""
 
     command: ClassVar[str] = "mesh.app.held"
     channel: ClassVar[ChannelName] = "coordination"
     reply: ClassVar[type[Held]] = Held
 
-    files: bool = False  # whether to tell the digests
+    files: bool = False  # include file digests
 
 
 class Taken(msgspec.Struct, array_like=True, frozen=True):
-    """A host runs what it was sent. version: of the app as its workers have loaded it."""
+    """The result of a push or rollback, with the app version that the workers loaded."""
 
     version: str
     programs: list[str]
@@ -58,17 +58,17 @@ class Taken(msgspec.Struct, array_like=True, frozen=True):
 
 
 class TakeApp(Request[Taken], array_like=True, frozen=True):
-    """Run this app from now on. Refused with InvalidInput, TooLarge, AppError if it does not load, Overloaded."""
+    """Request to deploy an app. Fails with InvalidInput, TooLarge, Overloaded, or AppError if it does not load."""
 
     command: ClassVar[str] = "mesh.app.take"
-    channel: ClassVar[ChannelName] = "inference"  # which carries bulk
+    channel: ClassVar[ChannelName] = "inference"  # the channel for large messages
     reply: ClassVar[type[Taken]] = Taken
 
     files: list[File]
 
 
 class GoBack(Request[Taken], array_like=True, frozen=True):
-    """Run the app that ran before the present one."""
+    """Request to roll back to the previous app."""
 
     command: ClassVar[str] = "mesh.app.back"
     channel: ClassVar[ChannelName] = "coordination"
@@ -76,25 +76,25 @@ class GoBack(Request[Taken], array_like=True, frozen=True):
 
 
 def open_kept(config: Config) -> KeptApps | None:
-    """Where this node keeps apps that it is sent; None: it accepts none. Raises ConfigError if it must not."""
+    """Open the app store, or return None if pushes are disabled. Raises ConfigError."""
     if config.accept_apps is None:
         return None
     if config.key_file is None or config.insecure:
         raise ConfigError(
-            "accept_apps: only in a mesh with a key, else anybody could run code here; see `meshnode keygen`"
+            "accept_apps: requires a mesh with a key, or anyone could run code here; see `meshnode keygen`"
         )
     if config.app is None or config.app.startswith("/") or ".." in config.app:
-        raise ConfigError(
-            'accept_apps: say which app to load from what is sent: app = "app:app", as seen from its folder'
-        )
+        raise ConfigError('accept_apps: set which app to load, relative to the pushed folder: app = "app:app"')
     if config.role != "node" or config.workers < 1:
         raise ConfigError("accept_apps: this node runs no programs; it needs the role node, and workers")
     return KeptApps(config.accept_apps)
 
 
 class Hosting:
-    """One node's answers. load(folder): have new workers load the app from there, and the old ones retire. in_use():
-    the folders that workers still run from."""
+    """Handles deployment requests.
+
+    load(folder): reloads the workers from that folder. in_use(): the folders that workers still run from.
+    """
 
     def __init__(
         self,
@@ -110,7 +110,7 @@ class Hosting:
         self._taking: asyncio.Task[Taken] | None = None
 
     def serve(self) -> None:
-        """Answer from now on. Raises ConfigError if another node uses the same directory."""
+        """Register the handlers. Raises ConfigError if another node uses the same directory."""
         if self._kept is not None:
             self._kept.hold()
         self._mesh.serve(AskHeld, self._tell)
@@ -150,11 +150,11 @@ class Hosting:
         if self._kept is None:
             raise InvalidInput(NOT_ACCEPTING)
         if self._taking is not None:
-            raise Overloaded("this host takes another app just now", retry_after_s=5.0)
+            raise Overloaded("this host is already deploying another app", retry_after_s=5.0)
         return self._kept
 
     async def _alone(self, work: Any) -> Taken:
-        """Carry it through, also when who asked goes away: an app arrives whole, or not at all."""
+        """Run a deployment to completion, even if the caller disconnects."""
         self._taking = asyncio.get_running_loop().create_task(work)
         self._taking.add_done_callback(self._done)
         return await asyncio.shield(self._taking)
@@ -162,7 +162,7 @@ class Hosting:
     def _done(self, taking: asyncio.Task[Taken]) -> None:
         self._taking = None
         if not taking.cancelled() and (error := taking.exception()) is not None:
-            log.warning("an app was not taken", error=str(error))
+            log.warning("app deployment failed", error=str(error))
 
     async def _run(self, kept: KeptApps, arrived: Arrived, changes: Changes) -> Taken:
         before = kept.folder
@@ -175,11 +175,11 @@ class Hosting:
                 raise
         finally:
             await asyncio.to_thread(kept.tidy, self._in_use())
-        log.info("an app was taken", sender=arrived.sender, version=reloaded.version, folder=arrived.folder)
+        log.info("app deployed", sender=arrived.sender, version=reloaded.version, folder=arrived.folder)
         return Taken(reloaded.version, reloaded.programs, changes)
 
     async def close(self) -> None:
-        """Stop what is under way; the host then has what it had."""
+        """Cancel any deployment in progress and unlock the store."""
         if self._taking is not None:
             self._taking.cancel()
             await asyncio.wait([self._taking])

@@ -1,8 +1,7 @@
-"""Loads the app anew on nodes that run, once its files were changed; no task is lost, and none is interrupted.
+"""Reloads the app on running nodes without losing or interrupting tasks.
 
-Each node starts new workers, and only when all of them have loaded the app do they take the place of the old ones,
-which end with their work. If the app does not load, everything stays as it was. What a node runs in its own process
-(handlers, listeners, variables' declarations) stays what it was until the node is restarted.
+New workers take over once all have loaded the app, and the old ones drain. If loading fails, nothing changes. Code in
+the node's own process (handlers, listeners, variable declarations) changes only on restart.
 """
 
 from __future__ import annotations
@@ -16,18 +15,18 @@ from channels.transport import ChannelName
 from meshnode.errors import MeshError
 from meshnode.mesh import Member, Mesh, Request
 
-TIMEOUT_S = 200.0  # loading may take a minute, and is begun anew if the files change meanwhile
+TIMEOUT_S = 200.0  # loading may take a minute, and restarts if the files change meanwhile
 
 
 class Reloaded(msgspec.Struct, array_like=True, frozen=True):
-    """What a node's workers run now. version: of the app's sources; empty if it is not known."""
+    """The app version (empty if unknown) and programs after a reload."""
 
     version: str
     programs: list[str]
 
 
 class Reload(Request[Reloaded], array_like=True, frozen=True):
-    """Load the app anew. Refused with AppError if it does not load, InvalidInput where there is none to load."""
+    """Request to reload the app. Fails with AppError if it does not load, or InvalidInput if there is none."""
 
     command: ClassVar[str] = "mesh.reload"
     channel: ClassVar[ChannelName] = "coordination"
@@ -35,12 +34,12 @@ class Reload(Request[Reloaded], array_like=True, frozen=True):
 
 
 async def reload(mesh: Mesh) -> dict[str, Any]:
-    """Have this node load its app anew; returns {"node", "version", "programs"}. Raises what `Reload` says."""
+    """Reload this node's app and return {"node", "version", "programs"}. See `Reload` for errors."""
     return await _reload(mesh, mesh.me)
 
 
 async def reload_all(mesh: Mesh) -> list[dict[str, Any]]:
-    """The same on every node of the mesh that offers programs, at once; one that can't has an "error" instead."""
+    """Reload all nodes that offer programs, concurrently. The entry of a failed node has an "error"."""
     members = [member for member in mesh.members() if member.state == "alive" and member.programs]
     return await asyncio.gather(*(_reload_or_tell(mesh, member) for member in members))
 

@@ -1,4 +1,4 @@
-"""Sends an app to other hosts, and tells of each what became of it."""
+"""Pushes an app to other hosts and reports the result for each."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ from meshnode.workers.deploy.receiver import NOT_ACCEPTING, AskHeld, GoBack, Hel
 from meshnode.workers.deploy.reload import TIMEOUT_S
 
 ASK_S = 10.0
-AT_ONCE_BYTES = 64 * 2**20  # on their way to all hosts together
+AT_ONCE_BYTES = 64 * 2**20  # in flight across all hosts
 
 #: One host's answer: {"host", "version", "programs", "added", "changed", "removed"}, or {"host", "error"}.
 Told = dict[str, Any]
 
 
 async def push(mesh: Mesh, files: Sequence[File], to: Sequence[str], tags: Mapping[str, str]) -> list[Told]:
-    """Have hosts run this app from now on, and return what each says, sorted by name.
+    """Deploy an app and return each host's result, sorted by name.
 
-    to: names or ids; none: all that accept apps. tags: only hosts that have these. Raises InvalidInput or TooLarge for
-    files that no host would take, and InvalidInput if there is no host.
+    to: names or ids; empty means all hosts that accept apps. tags: required host tags. Raises InvalidInput or TooLarge
+    for invalid files, and InvalidInput if no host matches.
     """
     check(files)
     at_once = asyncio.Semaphore(max(1, AT_ONCE_BYTES // max(1, sum(one.size for one in files))))
@@ -42,12 +42,12 @@ async def push(mesh: Mesh, files: Sequence[File], to: Sequence[str], tags: Mappi
 
 
 async def go_back(mesh: Mesh, to: Sequence[str], tags: Mapping[str, str]) -> list[Told]:
-    """Have hosts run the app again that ran before the present one; as `push`."""
+    """Roll hosts back to their previous app. Arguments and results are as for `push`."""
     return await _each(mesh, to, tags, lambda member, _: mesh.request(member.node_id, GoBack(), timeout_s=TIMEOUT_S))
 
 
 async def held_by_all(mesh: Mesh, members: Sequence[Member]) -> list[Told]:
-    """{"host", "version", "sender", "at", "can_go_back"} of each of these members that accepts apps."""
+    """Return the deployment status of each member that accepts apps."""
     hosts = await _ask_all(mesh, [one for one in members if one.state == "alive"], files=False)
     return [
         {
@@ -74,7 +74,7 @@ async def _each(
     if not to:
         hosts = [(member, held) for member, held in hosts if isinstance(held, Held) and held.accepts]
     if not hosts:
-        raise InvalidInput("no host that fits accepts apps; start hosts with --accept-apps DIR to allow it")
+        raise InvalidInput("no matching host accepts apps; start hosts with --accept-apps DIR to allow it")
 
     async def told(member: Member, held: Held | MeshError) -> Told:
         try:
@@ -92,13 +92,13 @@ async def _each(
 
 
 async def _ask_all(mesh: Mesh, members: Sequence[Member], *, files: bool) -> list[tuple[Member, Held | MeshError]]:
-    """What each says, or why it doesn't."""
+    """Fetch each member's deployment status, or the error that prevented it."""
 
     async def ask(member: Member) -> Held | MeshError:
         try:
             return await mesh.request(member.node_id, AskHeld(files), timeout_s=ASK_S)
         except UnknownMethod:
-            return InvalidInput("this host's release takes no apps; upgrade it")
+            return InvalidInput("this host's release does not support app push; upgrade it")
         except MeshError as error:
             return error
 

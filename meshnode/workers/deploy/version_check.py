@@ -1,8 +1,7 @@
-"""Whether the nodes run the same version of an app as this process has loaded; who changed only the own is told.
+"""Warns when nodes run a different app version than this process.
 
-A node's version (`workers.version`) is of all that its workers have imported. This process has imported more, so here
-the imports are followed from the app's module on. Where that comes to another version, a process that only loads the
-app has the last word: an import may be hidden, or made later.
+A node's version (`code_version`) covers everything its workers import. This process imports more, so it follows the
+imports from the app module. Imports can be dynamic, so a mismatch is confirmed in a subprocess that loads only the app.
 """
 
 from __future__ import annotations
@@ -29,10 +28,7 @@ _TELL = "import sys; from meshnode.workers.deploy.version_check import tell; tel
 
 
 def warn_of_others(app: App, program: str, theirs: Mapping[str, Sequence[str]]) -> None:
-    """Log which nodes have this program from another version. theirs: the nodes' names by version.
-
-    It is said soon, and before this process ends; nobody waits for it.
-    """
+    """Warn, from a background thread, about nodes with another version. theirs: node names by version."""
     location = app.location
     if not theirs or location is None or not theirs.keys() - _versions(_imported_from(location), location):
         return
@@ -58,13 +54,13 @@ def warn_of_others(app: App, program: str, theirs: Mapping[str, Sequence[str]]) 
 
 
 def tell(location: str) -> None:
-    """In a process of its own: print the versions that a node could have loaded there."""
+    """Load the app and print its possible versions. Runs in a subprocess."""
     load_app(location)
     sys.stdout.write(f"\nversions {' '.join(_versions(dict(sys.modules), location))}\n")
 
 
 def _versions(modules: dict[str, ModuleType], location: str) -> set[str]:
-    """Of the same files, as they are now, whether the app is told by its module or by its file."""
+    """Return the app's versions when loaded by module name and by file path."""
     root = _root_of(location)
     if root not in modules:
         return set()
@@ -80,7 +76,7 @@ def _root_of(location: str) -> str:
 
 
 def _imported_from(location: str) -> dict[str, ModuleType]:
-    """The user's modules that the app's imports, and those that these do."""
+    """Return the user modules that the app imports, transitively."""
     root = _root_of(location)
     waiting = {root}
     found: dict[str, ModuleType] = {}

@@ -1,1 +1,1 @@
-"""Roles that work together on one call, each supervised by itself."""
+"""Ecosystems: separately supervised roles that cooperate on one call."""

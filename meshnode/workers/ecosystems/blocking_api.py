@@ -1,4 +1,4 @@
-"""Ecosystems for blocking code: each method waits for the loop of the node, on a thread of its own."""
+"""Blocking API for ecosystems."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from meshnode.workers.ecosystems.service import Ecosystems
 
 
 class BlockingEcosystems:
-    """As `meshnode.workers.ecosystems.service.Ecosystems`; safe to use from many threads."""
+    """Thread-safe blocking wrapper of `meshnode.workers.ecosystems.service.Ecosystems`."""
 
     def __init__(self, run: Runner, ecosystems: Ecosystems) -> None:
         self._run = run
@@ -21,9 +21,9 @@ class BlockingEcosystems:
         return self._run(self._ecosystems.call(name, inputs, timeout_s=timeout_s))
 
     def look(self) -> list[dict[str, Any]]:
-        """How each role does on each living node."""
+        """Return the status of each role on each live node."""
         return self._run(self._ecosystems.look())
 
     def restart(self, path: str, *, node: str | None = None) -> dict[str, list[str]]:
-        """Start a role, or a whole ecosystem, anew; by node, which roles."""
+        """Restart a role or an ecosystem, and return the restarted roles by node."""
         return self._run(self._ecosystems.restart(path, node=node))

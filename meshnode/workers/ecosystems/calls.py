@@ -1,19 +1,14 @@
-"""What becomes of a call to an ecosystem. The node that was asked keeps it until it is answered.
+"""Executes ecosystem calls. The node that receives a call owns all of its state.
 
-    RunTask -> Calls.answer -> the coordinator, on a node that has room ---- asks for a role ---+
-                    ^                                                                           |
-                    +--- Calls.ask: the role, on a node that has room; its answer is kept <-----+
+The owner runs the coordinator, and each role the coordinator calls, on a node with capacity. Failure handling:
 
-Nothing of a call is anywhere else, so whatever ends meanwhile, it goes on:
+    a role's process dies   the pool retries its tasks in the next process
+    a role's node dies      the owner retries on another node
+    the coordinator dies    it restarts and gets the cached results of its earlier role calls
+    the owner dies          the caller retries on another node
 
-    a role's process ends       what it had runs again in the next one; that is the pool's care
-    its node ends               another node is given the same
-    the coordinator is among    it begins anew, and finds the answers that its first life was given: no role is asked
-    them                        twice for them
-    the node that keeps it      whoever asked this node asks another, as an evaluation does with its examples
-
-A role that is needed and down everywhere is waited for, as long as the call has time. One that is not needed is passed
-over at once, whatever is wrong with it, and the coordinator and the log are told why.
+A call waits for an unavailable required role until its deadline. A failing optional role is skipped immediately, and
+the reason goes to the coordinator and the log.
 """
 
 from __future__ import annotations
@@ -55,19 +50,19 @@ from meshnode.workers.ecosystems.placement import Places
 from meshnode.workers.ecosystems.role_states import State, read_state, state_of
 from meshnode.workers.ecosystems.statistics import cost_of
 
-MAX_PARTS = 1000  # of one call: roles that ask each other without end
-MAX_WATCHED = 64  # calls that monitors are told of at once; more are left out
+MAX_PARTS = 1000  # role runs per call; stops infinite recursion
+MAX_WATCHED = 64  # concurrent monitor notifications; further ones are dropped
 FIRST_PAUSE_S = 0.05
 LONGEST_PAUSE_S = 1.0
 SAY_AGAIN_S = 10.0
-WAY_S = 5.0  # to a node and back, beside the run itself
+WAY_S = 5.0  # round-trip allowance on top of the run's timeout
 
 log = structlog.get_logger("meshnode.ecosystems")
 
 
 @dataclass(slots=True)
 class Told:
-    """One run of a role within a call, for who looks at it later. seconds: None while it runs."""
+    """The record of one role run within a call. `seconds` is None while it runs."""
 
     role: str
     inputs: bytes
@@ -82,8 +77,7 @@ class Told:
 
 @dataclass(slots=True, eq=False)
 class _Call:
-    """parts: by number, the ecosystem whose roles it may ask, and their states. begun: what was asked, by whom, and how
-    often before."""
+    """An active call. parts: the ecosystem and state of each role run. begun: role calls, for deduplication."""
 
     task: RunTask
     caller: str
@@ -95,7 +89,7 @@ class _Call:
 
 
 class Calls:
-    """The calls that this node keeps. runners: the living members that run an ecosystem, by its name."""
+    """The calls that this node owns. runners(name): the live members that run an ecosystem."""
 
     def __init__(self, mesh: Mesh, runners: Callable[[str], Iterable[Member]], spans: Spans | None) -> None:
         self._mesh = mesh
@@ -107,13 +101,13 @@ class Calls:
         self._none_left = asyncio.Event()
         self._places: dict[str, tuple[Role, Places]] = {}
         self._watched: set[asyncio.Task[None]] = set()
-        self._said: dict[str, float] = {}  # when it was, that the log was told of calls without a role
-        self.skipped: dict[str, int] = {}  # by a role's path: calls that went on without it
+        self._said: dict[str, float] = {}  # time of the last skip warning, by role
+        self.skipped: dict[str, int] = {}  # skip counts by role path
 
     async def answer(self, group: Group, task: RunTask, caller: str) -> TaskReply:
-        """Run a whole call; raises what `RunTask` says."""
+        """Run an ecosystem call. See `RunTask` for errors."""
         if self._leaving:
-            raise Closed("this node is leaving; ask another")
+            raise Closed("this node is leaving; use another node")
         loop = asyncio.get_running_loop()
         began = loop.time()
         call = _Call(task, caller, began + task.timeout_s)
@@ -138,11 +132,11 @@ class Calls:
         return TaskReply(reply.prediction, reply.score, reply.error, seconds, reply.worker, reply.version, account)
 
     async def ask(self, message: AskRole, __: Caller) -> RoleReply:
-        """A part of a call asks another role; what was asked before is not asked again."""
+        """Handle a call from one role to another, reusing the result if it is a replay."""
         call_id, _, number = message.part.rpartition(".")
         call = self._calls.get(call_id)
         if call is None:
-            raise Closed("the call that this was a part of is over")
+            raise Closed("the enclosing ecosystem call has ended")
         group, state = call.parts[int(number)]
         role = group.role(message.role)
         if role is None:
@@ -152,12 +146,12 @@ class Calls:
         asked = call.begun.get(key)
         if asked is None:
             asked = asyncio.get_running_loop().create_task(self._ask(call, group, state, role, message.inputs))
-            asked.add_done_callback(_look_at)  # nobody may wait any more
+            asked.add_done_callback(_look_at)  # it may never be awaited
             call.begun[key] = asked
         return await asyncio.shield(asked)
 
     async def drain(self, timeout_s: float) -> None:
-        """Keep no new calls, and wait for those that are kept."""
+        """Reject new calls and wait for active ones."""
         self._leaving = True
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
@@ -166,7 +160,7 @@ class Calls:
                     await self._none_left.wait()
 
     async def close(self) -> None:
-        """Tell monitors no more."""
+        """Cancel pending monitor notifications."""
         for watched in self._watched:
             watched.cancel()
         await asyncio.gather(*self._watched, return_exceptions=True)
@@ -186,23 +180,23 @@ class Calls:
             return RoleReply(b"", f"{type(error).__name__}: {error}")
 
     def _skip(self, path: str, error: MeshError) -> None:
-        """Count it, and say so now and then."""
+        """Count a skipped role and log a rate-limited warning."""
         skipped = self.skipped[path] = self.skipped.get(path, 0) + 1
         now = asyncio.get_running_loop().time()
         if now - self._said.get(path, -math.inf) > SAY_AGAIN_S:
             self._said[path] = now
-            log.warning("calls go on without a role", role=path, so_far=skipped, error=str(error))
+            log.warning("skipping an optional role", role=path, so_far=skipped, error=str(error))
 
     async def _run(
         self, call: _Call, group: Group, state: State, name: str, inputs: bytes, *, outermost: bool = False
     ) -> tuple[TaskReply, Told]:
-        """Run a role, or the coordinator of the ecosystem that it is."""
+        """Run a role, or its coordinator if the role is a nested ecosystem."""
         role = group.role(name)
-        assert role is not None, "asked for by name, or a coordinator, which every ecosystem has"
+        assert role is not None, "the name was validated, and every ecosystem has a coordinator"
         if role.group is not None:
             return await self._run(call, role.group, state_of(state, role), COORDINATOR, inputs, outermost=outermost)
         if len(call.parts) >= MAX_PARTS:
-            raise InvalidInput(f"ecosystem {group.name!r}: one call asked {MAX_PARTS} times for roles, and was ended")
+            raise InvalidInput(f"ecosystem {group.name!r}: call aborted after calling roles {MAX_PARTS} times")
         loop = asyncio.get_running_loop()
         told = Told(f"{group.name}.{name}", inputs, loop.time())
         call.parts.append((group, state))
@@ -233,13 +227,13 @@ class Calls:
         return reply, told
 
     async def _placed(self, group: Group, role: Role, message: RunRole, ends: float) -> tuple[TaskReply, str]:
-        """What came of it, and at which node; tries all that have the role, and waits for one if it is needed."""
+        """Run a role with failover, waiting for a node if it is required. Return the reply and the node id."""
         loop = asyncio.get_running_loop()
         places = self._places_of(message.role, role)
         key = _key_of(role, message.inputs)
         ends = min(ends, loop.time() + message.timeout_s)
         tried: set[str] = set()
-        lacking = True  # all that were tried lack what it needs
+        lacking = True  # every node tried so far lacks a prerequisite
         pause_s, said_s = FIRST_PAUSE_S, math.inf
         while True:
             places.see(self._runners(group.name))
@@ -251,7 +245,7 @@ class Calls:
                     raise reason
                 wait_s = min(said_s, pause_s)
                 if now + wait_s >= ends:
-                    raise MeshTimeout(f"{message.role} was not to be had in time; the last reason: {reason}")
+                    raise MeshTimeout(f"timed out waiting for {message.role}; last error: {reason}")
                 await asyncio.sleep(wait_s)
                 tried.clear()
                 lacking, pause_s, said_s = True, backoff_delay(pause_s, LONGEST_PAUSE_S), math.inf
@@ -291,7 +285,7 @@ class Calls:
         if monitor is None or (reply is None and failure is None):  # cancelled: nobody waits
             return
         if len(self._watched) >= MAX_WATCHED:
-            self._skip(f"{group.name}.{MONITOR}", Overloaded("it does not keep up"))
+            self._skip(f"{group.name}.{MONITOR}", Overloaded("the monitor cannot keep up"))
             return
         error = str(failure) if failure is not None else ""
         if reply is not None and reply.error is not None:
@@ -323,12 +317,12 @@ def _described(told: Told, node: str, now: float) -> dict[str, Any]:
         "node": node,
         "seconds": told.seconds if is_over else now - told.began,
         "usd": told.usd,
-        "error": told.error if is_over else "the call was over before it was done",
+        "error": told.error if is_over else "the call ended before this role finished",
     }
 
 
 def _key_of(role: Role, inputs: bytes) -> bytes:
-    """What decides which node is asked; empty: nothing."""
+    """Return the routing key for sticky placement, or b"" for none."""
     if not role.by:
         return b""
     values = unpack(inputs)
@@ -340,7 +334,7 @@ def _wanted(role: Role) -> str:
 
 
 def _account_of(told: Iterable[Told]) -> Account:
-    """Of a whole call: the models that its roles asked, and each role as a step, followed by its own steps."""
+    """Merge the model usage and steps of all role runs in a call."""
     models, steps = Tally(), []
     left_out = 0
     for one in told:

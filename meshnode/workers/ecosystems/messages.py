@@ -1,4 +1,4 @@
-"""What nodes say to each other about ecosystems."""
+"""Wire messages for ecosystems."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from meshnode.mesh import Request
 
 
 class RunRole(Request[TaskReply], array_like=True, frozen=True):
-    """Run a role that the peer has, once.
+    """Request to run a role once.
 
-    role: its path, "inference.cache". part: which part of which call this is, for what it asks others. inputs: packed.
-    caller: who asked the ecosystem. The rest is as in `RunTask`; refused as that is, and with Unreachable while the
-    role is down there: `retry_after_s` then says when it is tried again.
+    role: a path such as "inference.cache". part: identifies this run within its call. caller: the ecosystem's caller.
+    Other fields and errors are as in `RunTask`. Fails with Unreachable while the role is down; `retry_after_s` is the
+    time until it restarts.
     """
 
     command: ClassVar[str] = "mesh.ecosystem.run"
@@ -33,17 +33,16 @@ class RunRole(Request[TaskReply], array_like=True, frozen=True):
 
 
 class RoleReply(msgspec.Struct, array_like=True, frozen=True):
-    """What a role gave, packed; empty if the call goes on without it, and then `skipped` says why."""
+    """A role's packed outputs, or the reason it was skipped."""
 
     outputs: bytes
     skipped: str = ""
 
 
 class AskRole(Request[RoleReply], array_like=True, frozen=True):
-    """A part of a call asks another role, at the node that keeps the call.
+    """Request from one role to call another, sent to the call's owner. Fails with the role's error.
 
-    role: its name in the same ecosystem. nth: how often the same part has asked the same before; so one that was begun
-    again gets the answers that are there already. Raises what the role raised.
+    nth: the number of identical earlier calls from this part, so that a restarted part gets the cached results.
     """
 
     command: ClassVar[str] = "mesh.ecosystem.ask"
@@ -56,14 +55,14 @@ class AskRole(Request[RoleReply], array_like=True, frozen=True):
 
 
 class LookAtRoles(Request[list[dict[str, Any]]], array_like=True, frozen=True):
-    """How the roles do that the peer has; see `meshnode.workers.ecosystems.role_processes`."""
+    """Request for the status of a peer's roles."""
 
     command: ClassVar[str] = "mesh.ecosystem.look"
     reply: ClassVar[Any] = list[dict[str, Any]]
 
 
 class RestartRole(Request[list[str]], array_like=True, frozen=True):
-    """Start a role anew at the peer, or a whole ecosystem, by its path; answers which roles that were."""
+    """Request to restart a role or an ecosystem by path. Returns the restarted roles."""
 
     command: ClassVar[str] = "mesh.ecosystem.restart"
     reply: ClassVar[Any] = list[str]

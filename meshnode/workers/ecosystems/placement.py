@@ -1,7 +1,6 @@
-"""Which node runs a role this time: one that has it and room for it, or the one that had the same question before.
+"""Chooses the node for a role run, by load or by routing key.
 
-Pure: time and chance come in as arguments. What is known of a node is kept as evaluations keep it (`Capacity`): load,
-how long it takes, and how long it is left alone after a failure.
+Pure logic: the time and the RNG are arguments. Load, latency and cooldown are tracked as for evaluations.
 """
 
 from __future__ import annotations
@@ -20,16 +19,16 @@ MOMENT_S = 0.05
 
 
 class Places:
-    """The nodes that have one role, as far as this node has tried them."""
+    """Load balancer over the nodes that run one role."""
 
     def __init__(self, role: Role, rng: random.Random) -> None:
         self._role = role
         self._rng = rng
         self._nodes: dict[str, Capacity] = {}
-        self.reason: MeshError | None = None  # why a node did not take a call, the last time that one did not
+        self.reason: MeshError | None = None  # the most recent rejection
 
     def see(self, members: Iterable[Member]) -> None:
-        """Those that run this ecosystem, and carry the role's tags."""
+        """Update the candidates to the members that have the role's tags."""
         fit = [one for one in members if all(one.tags.get(key) == value for key, value in self._role.tags.items())]
         for gone in self._nodes.keys() - {member.node_id for member in fit}:
             del self._nodes[gone]
@@ -38,10 +37,9 @@ class Places:
             node.see(self._role.parallel or member.slots or 1, member.busy, ready=member.state == "alive")
 
     def choose(self, now: float, tried: Iterable[str], key: bytes) -> str | None:
-        """A node that was not tried yet and does not rest; None: wait.
+        """Return an untried node that is not in cooldown, or None.
 
-        key: calls of one key go to one node while it lives (rendezvous hashing, Thaler and Ravishankar 1998); empty:
-        any will do.
+        Calls with the same non-empty key go to the same node (rendezvous hashing, Thaler and Ravishankar 1998).
         """
         tick = int(now / TICK_S)
         able = [node for name, node in self._nodes.items() if name not in tried and node.usable(tick)]
@@ -51,22 +49,22 @@ class Places:
         return None if chosen is None else chosen.name
 
     def all_in(self, tried: set[str]) -> bool:
-        """Whether there is one, and none beside these."""
+        """Whether there are candidates and all of them were tried."""
         return bool(self._nodes) and self._nodes.keys() <= tried
 
     def began(self, name: str) -> None:
-        """It was given a call."""
+        """Record that a call was sent to a node."""
         if node := self._nodes.get(name):
             node.held += 1
 
     def ended(self, name: str, seconds: float) -> None:
-        """It ran the call to an end."""
+        """Record that a node finished a call."""
         if node := self._nodes.get(name):
             node.held = max(0, node.held - 1)
             node.answered(seconds)
 
     def refused(self, name: str, now: float, why: MeshError) -> None:
-        """It did not take the call, or is gone: leave it alone for as long as it says, or a moment."""
+        """Record a rejection or an unreachable node, and start its cooldown."""
         self.reason = why
         if node := self._nodes.get(name):
             node.held = max(0, node.held - 1)

@@ -1,9 +1,8 @@
-"""The roles of one node: a process for each, kept as the supervisor decides.
+"""Runs one process per role, as directed by the supervisor.
 
-    Supervisor -> Start, Stop -> a pool of one worker, which runs one program -> Started, Ended -> Supervisor
+    supervisor -> Start, Stop -> a pool with one worker -> Started, Ended -> supervisor
 
-A pool outlives its worker: what it had is run again by the next one, alone if that dies, too, and is given up after the
-third; so a call that kills its role takes no other with it.
+A pool outlives its worker. Tasks are retried after one crash, isolated after the second and failed after the third.
 """
 
 from __future__ import annotations
@@ -31,23 +30,25 @@ from meshnode.workers.protocol import Task
 if TYPE_CHECKING:
     from meshnode.workers.pool import WorkerPool
 
-DOWN_S = 0.2  # until it is worth asking again for a role that is on its way
+DOWN_S = 0.2  # retry delay while a role is starting
 
 log = structlog.get_logger("meshnode.ecosystems")
 
 
 class MakePool(Protocol):
-    """Makes the pool of one role; `on_ended(why)` is told when its worker is gone, and nobody else starts another."""
+    """Factory for a role's pool. The pool calls `on_ended(why)` instead of restarting its worker."""
 
     def __call__(self, role: Role, on_ended: Callable[[str], None]) -> WorkerPool:
-        """Not started yet."""
+        """Return a pool that is not started yet."""
         ...
 
 
 @dataclass(slots=True, eq=False)
 class _Seat:
-    """One role here. pool: None until it came up for the first time. task: what starts it now. lost: why what that has
-    started is gone already."""
+    """A local role.
+
+    pool: None until first started. task: the start in progress. lost: the reason for an exit during that start.
+    """
 
     role: Role
     supervisor: Supervisor
@@ -58,7 +59,7 @@ class _Seat:
 
 
 class Hosting:
-    """Starts the roles of ecosystems that this node's tags fit, and runs them when asked."""
+    """Hosts the roles that match this node's tags."""
 
     def __init__(self, make_pool: MakePool) -> None:
         self._make_pool = make_pool
@@ -70,7 +71,7 @@ class Hosting:
         self._closed = False
 
     async def follow(self, group: Group, me: Member) -> None:
-        """Supervise an ecosystem from now on; one that was declared anew replaces what it was."""
+        """Start supervising an ecosystem, replacing any earlier declaration."""
         if self._groups.get(group.name) == group or self._closed:
             return
         self._groups[group.name] = group
@@ -88,13 +89,13 @@ class Hosting:
         return frozenset(self._groups)
 
     async def drop(self, name: str) -> None:
-        """The app has it no more."""
+        """Stop an ecosystem that the app no longer declares."""
         del self._groups[name]
         if name in self._supervisors:
             await self._shut(name)
 
     async def _shut(self, name: str) -> None:
-        """End an ecosystem's roles; what they run is taken up elsewhere."""
+        """Stop an ecosystem's roles; their tasks are retried elsewhere."""
         supervisor = self._supervisors.pop(name)
         if timer := self._timers.pop(supervisor, None):
             timer.cancel()
@@ -107,12 +108,12 @@ class Hosting:
                 await seat.pool.close()
 
     async def close(self) -> None:
-        """End all."""
+        """Stop all roles."""
         self._closed = True
         await asyncio.gather(*(self._shut(name) for name in list(self._supervisors)))
 
     async def drain(self, timeout_s: float) -> None:
-        """Take nothing more, and wait for what runs."""
+        """Reject new tasks and wait for running ones."""
         pools = [seat.pool for seat in self._seats.values() if seat.pool is not None]
         await asyncio.gather(*(pool.drain(timeout_s) for pool in pools))
 
@@ -124,7 +125,7 @@ class Hosting:
                 seat.pool.set_variables(values)
 
     async def run(self, message: RunRole, keeper: str, trace: dict[str, str] | None) -> TaskReply:
-        """Run a role once for the node that keeps its call; raises what `RunRole` says."""
+        """Run a role once for the call's owner. See `RunRole` for errors."""
         seat = self._seats.get(message.role)
         if seat is None:
             raise UnknownMethod(
@@ -159,12 +160,12 @@ class Hosting:
         return result
 
     def version_of(self, role: str, worker: str) -> str:
-        """Of the app that this worker has loaded."""
+        """Return the app version that a worker has loaded."""
         pool = self._seats[role].pool if role in self._seats else None
         return pool.version_of(worker) if pool is not None else ""
 
     def restart(self, path: str) -> list[str]:
-        """Have a role, or all of an ecosystem, end and start anew now. Raises InvalidInput if there is none."""
+        """Restart a role or an ecosystem. Raises InvalidInput for an unknown path."""
         found = [role for role in self._seats if f"{role}.".startswith(f"{path}.")]
         if not found:
             raise InvalidInput(f"this node has no role or ecosystem {path!r}; its roles: {', '.join(self._seats)}")
@@ -172,7 +173,7 @@ class Hosting:
         return found
 
     def follow_version(self, version: str) -> None:
-        """Load the app anew for each role that has another version; old processes end with what they run."""
+        """Reload each role that runs a different app version; old processes drain."""
         for path, seat in self._seats.items():
             if version and seat.pool is not None and seat.task is None and seat.pool.version not in ("", version):
                 seat.task = asyncio.get_running_loop().create_task(self._reload(path, seat, seat.pool))
@@ -181,7 +182,7 @@ class Hosting:
         try:
             await pool.reload()
         except MeshError as error:
-            log.warning("a role goes on with the app as it was", role=path, error=str(error))
+            log.warning("role reload failed; keeping the previous version", role=path, error=str(error))
         finally:
             seat.task = None
             if why := seat.lost:  # meanwhile
@@ -189,7 +190,7 @@ class Hosting:
                 self._step(seat.supervisor, Ended(path, why))
 
     def describe(self) -> list[dict[str, Any]]:
-        """Each role as it is here, in plain values. Times are seconds, of the latest runs."""
+        """Return the status of each local role as plain values."""
         return [self._described(path, seat) for path, seat in self._seats.items()]
 
     def _described(self, path: str, seat: _Seat) -> dict[str, Any]:
@@ -223,7 +224,7 @@ class Hosting:
                     if seat.task is not None:
                         seat.task.cancel()
                     if seat.pool is not None:
-                        seat.pool.end_workers("was asked to")
+                        seat.pool.end_workers("was stopped on request")
         if timer := self._timers.pop(supervisor, None):
             timer.cancel()
         if supervisor.due < math.inf:
@@ -242,7 +243,7 @@ class Hosting:
                 await seat.pool.reload()
             event = Ended(path, seat.lost) if seat.lost else Started(path)
         except MeshError as error:
-            log.warning("a role does not start", role=path, error=str(error))
+            log.warning("role failed to start", role=path, error=str(error))
             event = Ended(path, str(error))
         finally:
             seat.task, seat.lost = None, ""
@@ -257,7 +258,7 @@ class Hosting:
 
 
 def _fitting(group: Group, me: Member) -> Group:
-    """Without the roles that this node's tags do not fit."""
+    """Return the ecosystem with only the roles that match this node's tags."""
     fit = [role for role in group.roles if all(me.tags.get(key) == value for key, value in role.tags.items())]
     return replace(
         group,

@@ -1,8 +1,8 @@
-"""The state of an ecosystem, by which an optimiser improves it: that of each role, under its name.
+"""The optimisable state of an ecosystem, keyed by role name.
 
     {"processor": {"instructions": "Be brief."}, "variables": {"warmth": 0.3}}
 
-What stands under "variables" holds for all roles; a role's own stand over them.
+Top-level "variables" apply to all roles; a role's own variables override them.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ VARIABLES = "variables"
 
 
 def read_state(state: bytes | None, group: Group) -> State:
-    """The state as values. Raises InvalidInput naming what is no role."""
+    """Parse an ecosystem's state. Raises InvalidInput if it is malformed or names an unknown role."""
     if state is None:
         return {}
     try:
@@ -28,17 +28,17 @@ def read_state(state: bytes | None, group: Group) -> State:
         raise InvalidInput(f"ecosystem {group.name!r}: its state is not JSON ({error})") from None
     names = [role.name for role in group.roles]
     if not isinstance(values, dict) or not all(isinstance(value, dict) for value in values.values()):
-        raise InvalidInput(f"ecosystem {group.name!r}: its state is an object that holds one for each role")
+        raise InvalidInput(f"ecosystem {group.name!r}: its state must map role names to objects")
     if unknown := values.keys() - {VARIABLES, *names}:
         raise InvalidInput(
-            f"ecosystem {group.name!r}: its state holds {', '.join(sorted(unknown))}, which is no role; "
-            f"there is: {', '.join(names)}, and {VARIABLES!r} for all of them"
+            f"ecosystem {group.name!r}: its state has unknown roles: {', '.join(sorted(unknown))}; "
+            f"valid keys: {', '.join(names)}, and {VARIABLES!r} for all roles"
         )
     return values
 
 
 def state_of(state: State, role: Role) -> State:
-    """What one role is given of it; empty: it runs as it was built."""
+    """Return one role's part of the state; empty means it runs as built."""
     own = dict(state.get(role.name, {}))
     if variables := {**state.get(VARIABLES, {}), **own.get(VARIABLES, {})}:
         own[VARIABLES] = variables

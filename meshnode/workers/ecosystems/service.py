@@ -1,7 +1,7 @@
-"""The ecosystems of one node: those it runs, the calls that it keeps, and how all of them do in the whole mesh.
+"""A node's ecosystem service: hosts roles, owns calls and reports status.
 
-To the mesh an ecosystem is one more program that a node offers: evaluations, pipelines and callers choose the node, and
-choose another if it is lost. What that node does with the task is told in `meshnode.workers.ecosystems.calls`.
+To the mesh an ecosystem is an ordinary program, so callers choose a node and fail over as usual. See
+`meshnode.workers.ecosystems.calls` for how a call runs.
 """
 
 from __future__ import annotations
@@ -44,11 +44,11 @@ Handler: TypeAlias = Callable[[Any, Any], Awaitable[Any]]
 
 
 class Work(Protocol):
-    """This node's other workers, and what they have loaded."""
+    """The node's task service, as needed by ecosystems."""
 
     @property
     def ecosystems(self) -> Mapping[str, Group]:
-        """What the app declares, by name, as it is now."""
+        """The ecosystems that the app currently declares, by name."""
         ...
 
     @property
@@ -57,24 +57,24 @@ class Work(Protocol):
         ...
 
     def run(self, message: RunTask, caller: Caller) -> Awaitable[TaskReply]:
-        """Run the task of a program that is no ecosystem."""
+        """Run a task of an ordinary program."""
         ...
 
     def new_host(self) -> Host | None:
-        """Where further workers live that load the same app; None: wherever a pool has them by itself."""
+        """Return a worker host for the same app, or None for the pool's default."""
         ...
 
 
 log = structlog.get_logger("meshnode.ecosystems")
 
 LOOK_S = 3.0
-QUEUE = 1024  # runs that may wait for a role; what comes beyond goes to another node
+QUEUE = 1024  # queued runs per role; overflow goes to another node
 
 
 class Ecosystems:
-    """`node.ecosystems`.
+    """The API behind `node.ecosystems`.
 
-    environment: of worker processes, beside this one's. serve(name, handler): answers calls of that name.
+    environment: extra variables for worker processes. serve(name, handler): registers a call handler.
     """
 
     def __init__(
@@ -97,15 +97,15 @@ class Ecosystems:
         self._serve = serve
         self._served: set[str] = set()
         self._following: asyncio.Task[None] | None = None
-        self.models = Tally()  # what roles asked of models
-        self._pushing: Pushing | None = None  # the variables to the roles
+        self.models = Tally()  # model usage of roles
+        self._pushing: Pushing | None = None  # pushes variables to the roles
         mesh.serve(RunTask, self.run)
         mesh.serve(RunRole, self._run_role)
         mesh.serve(AskRole, lambda message, caller: self._calls.ask(message, caller))
         mesh.serve(LookAtRoles, lambda _, __: self.describe())
         mesh.serve(RestartRole, lambda message, _: self._hosting.restart(message.path))
 
-    # Both are loaded with the first app that is there: a node without one never has a role.
+    # Imported lazily: a node without an app has no roles.
 
     @cached_property
     def _hosting(self) -> Hosting:
@@ -115,7 +115,7 @@ class Ecosystems:
     def _calls(self) -> Calls:
         return Calls(self._mesh, self._runners, self._spans)
 
-    # For people.
+    # Public API.
 
     async def call(self, name: str, inputs: Mapping[str, Any], *, timeout_s: float = 120.0) -> Any:
         """Call an ecosystem, or any other program, once, and return its outputs.
@@ -126,7 +126,7 @@ class Ecosystems:
             return await run_program(self._mesh, name, inputs, timeout_s=timeout_s)
 
     async def look(self) -> list[dict[str, Any]]:
-        """How each role does on each living node; those that do not answer in time are left out."""
+        """Return the status of each role on each live node that responds in time."""
         living = [one for one in self._mesh.members() if one.state == "alive" and one.role == "node"]
         asked = (self._mesh.request(one.node_id, LookAtRoles(), timeout_s=LOOK_S) for one in living)
         answers = await asyncio.gather(*asked, return_exceptions=True)
@@ -139,9 +139,9 @@ class Ecosystems:
         return sorted(found, key=lambda one: (one["role"].partition(".")[0], one["node"]))
 
     async def restart(self, path: str, *, node: str | None = None) -> dict[str, list[str]]:
-        """Start a role ("inference.cache") or a whole ecosystem anew, on one node or on all; by node, which roles.
+        """Restart a role ("inference.cache") or an ecosystem on one or all nodes. Return the restarted roles by node.
 
-        Calls that they have are run again. Raises InvalidInput if nobody has it.
+        Calls in flight are retried. Raises InvalidInput if no node has the path.
         """
         living = [one for one in self._mesh.members() if one.state == "alive" and one.role == "node"]
         if node is not None and not any(node in (one.name, one.node_id) for one in living):
@@ -159,20 +159,20 @@ class Ecosystems:
         return found
 
     def describe(self) -> list[dict[str, Any]]:
-        """Each role that this node runs, in plain values. skipped: calls kept here that went on without it."""
+        """Return the status of each local role. skipped: how many of this node's calls skipped it."""
         if self._app is None:
             return []
         return [{**one, "skipped": self._calls.skipped.get(one["role"], 0)} for one in self._hosting.describe()]
 
     def health(self) -> dict[str, Any]:
-        """Degraded while a role that is needed rests, for it ended too often."""
+        """Report degraded health while a required role is in cooldown after repeated crashes."""
         down = {one["role"]: one["trouble"] for one in self.describe() if one["needed"] and one["state"] == "resting"}
         return {"status": "degraded" if down else "ok", "resting": down}
 
     # For the node.
 
     async def run(self, task: RunTask, caller: Caller) -> TaskReply:
-        """Answer a task: of an ecosystem here, of any other program as ever."""
+        """Run an ecosystem task, or delegate any other task to the task service."""
         group = self._work.ecosystems.get(task.program)
         if group is None:
             return await self._work.run(task, caller)
@@ -186,7 +186,7 @@ class Ecosystems:
         async def answer(inputs: Any, context: Any) -> Any:
             if not isinstance(inputs, Mapping):
                 raise InvalidInput(
-                    f"ecosystem {name!r}: its inputs are a mapping by name, not a {type(inputs).__name__}"
+                    f"ecosystem {name!r}: inputs must be a mapping by name, not a {type(inputs).__name__}"
                 )
             left_s = context.deadline - asyncio.get_running_loop().time()
             task = RunTask(name, pack(dict(inputs)), timeout_s=left_s, depth=tool_depth.get())
@@ -198,9 +198,9 @@ class Ecosystems:
         return answer
 
     async def start(self, state: State, read: Callable[[], Mapping[str, Any]]) -> None:
-        """Begin to start the roles of this node; calls wait for those that they need.
+        """Start the local roles in the background; calls wait for the roles they need.
 
-        read: gives the mesh's variables, which roles are told, now and after each change.
+        read: returns the shared variables, which are pushed to roles now and on each change.
         """
         if self._app is None:
             return
@@ -208,7 +208,7 @@ class Ecosystems:
         await self._follow_app("")
 
     def follow_version(self, version: str) -> None:
-        """The node's workers have loaded this version of the app: have its ecosystems, and let all roles load it."""
+        """Update ecosystems and roles to the app version that the node's workers have loaded."""
         if self._pushing is not None:
             self._following = asyncio.get_running_loop().create_task(self._follow_app(version, self._following))
 
@@ -230,7 +230,7 @@ class Ecosystems:
         self._hosting.follow_version(version)
 
     async def drain(self, timeout_s: float) -> None:
-        """Let what runs here come to its end: calls first, which need the roles."""
+        """Drain calls first, then the roles they depend on."""
         if self._app is None:
             return
         loop = asyncio.get_running_loop()
@@ -289,7 +289,7 @@ class Ecosystems:
         return replace(result, version=self._hosting.version_of(message.role, result.worker))
 
     async def _asked(self, name: str, args: dict[str, Any], task: Task) -> Any:
-        """A role here calls a tool, or asks another role: at the node that keeps its call."""
+        """Route a local role's tool call to the caller, or its role call to the call's owner."""
         if name != ASK_ROLE:
             owner = task.caller or self._mesh.me.node_id
             return await once_known(
@@ -305,5 +305,5 @@ class Ecosystems:
 
 
 def _context(task: Task) -> Mapping[str, str] | None:
-    """Of the span that a run belongs to."""
+    """Return the trace context of a task."""
     return {HEADER: traceparent(task.trace["trace"], task.trace["span"])} if task.trace else None

@@ -1,4 +1,4 @@
-"""How one role does on one node: its runs, how long they take, and what the models cost that they ask."""
+"""Run counts, latency and model cost of one role on one node."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from typing import Any
 from meshnode.account import Account
 from meshnode.models.limits import prices
 
-SAMPLES = 256  # latest runs, for how long they take
+SAMPLES = 256  # recent runs used for latency percentiles
 
 
 class Figures:
-    """Since the role was first started here; a restart forgets nothing."""
+    """A role's cumulative statistics, preserved across its restarts."""
 
     def __init__(self) -> None:
         self.calls = 0
@@ -22,7 +22,7 @@ class Figures:
         self._latest: deque[float] = deque(maxlen=SAMPLES)
 
     def ended(self, seconds: float, account: Account | None, *, failed: bool) -> None:
-        """One run came to an end, good or bad."""
+        """Record a completed run."""
         self.calls += 1
         self.failed += failed
         self.total_s += seconds
@@ -30,12 +30,12 @@ class Figures:
         self._latest.append(seconds)
 
     def lost(self) -> None:
-        """One run came to none."""
+        """Record a run that produced no result."""
         self.calls += 1
         self.failed += 1
 
     def describe(self) -> dict[str, Any]:
-        """As plain values; p50_s and p95_s of the latest runs, None before the first."""
+        """Return the statistics as plain values. Percentiles are None before the first run."""
         ordered = sorted(self._latest)
         return {
             "calls": self.calls,
@@ -48,5 +48,5 @@ class Figures:
 
 
 def cost_of(account: Account | None) -> float:
-    """Dollars, as far as they are known."""
+    """Return the known model cost in US dollars."""
     return sum(prices.cost_of(use) or 0.0 for use in (account.uses if account is not None else []))

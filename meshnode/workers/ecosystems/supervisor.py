@@ -1,31 +1,22 @@
-"""Decides which roles run, pure: what happened and when goes in, what is to be done comes out.
+"""The supervision tree of an ecosystem, as a pure state machine: events in, effects out.
 
-An ecosystem is a tree: its roles are leaves, and an ecosystem that is a role is a branch. Each branch supervises what
-stands directly below it, as a supervisor of Erlang/OTP does (`supervisor`, Reference Manual, "Supervision Principles"):
+Roles are leaves and nested ecosystems are branches. Each branch supervises its children as in Erlang/OTP (`supervisor`,
+Reference Manual, "Supervision Principles"):
 
-    one_for_one    a role that ends is started again; no other is touched
-    rest_for_one   so are those declared after it: they are ended first, the last one first, then started in order
-    one_for_all    so are all
+    one_for_one    restart only the role that exited
+    rest_for_one   also restart those declared after it: stop in reverse order, then start in order
+    one_for_all    restart all roles
 
-If more than `restarts` are needed within `within_s` seconds, starting again does not help: the branch ends all of its
-roles, the last one first, and has ended itself; then its own parent decides by the parent's rules. The topmost has no
-parent: it rests, for a time that doubles, and begins anew.
+After more than `restarts` restarts in `within_s` seconds, a branch stops its roles in reverse order and escalates to
+its parent. The root restarts after an exponential cooldown (the state "resting").
 
-    sample, one_for_one, restarts=2:
-    0.0  Ended(cache)   -> Start(cache)              the first time at once
-    1.0  Ended(cache)   -> nothing, due at 1.1       then after a pause that doubles
-    1.1  None           -> Start(cache)
-    2.0  Ended(cache)   -> Stop(monitor), ...        three within the time: all end, in reverse order
+Unlike in Erlang, repeated restarts back off exponentially, one_for_one starts roles concurrently, and an optional role
+never takes others down: it cools down alone, and later roles do not wait for it.
 
-Where this is not Erlang's: it pauses before it starts a role again; with one_for_one, where no role depends on another,
-all start at the same time; and a role that is not needed never takes others down: it rests alone when it has ended too
-often, and those behind it do not wait for it.
+Call `step(now, event)` on each event, and with None at the start and at `due`.
 
-    loop = Supervisor(tree); perform(loop.step(now, None))
-    on any event: perform(loop.step(now, event)); call again with None at loop.due
-
-Invariants: a role has at most one process, so Start comes only after Ended, and never twice without it; nothing starts
-in a branch while something in it is to be stopped; every role that is not at rest is started at last.
+Invariants: a role has at most one process; nothing starts in a branch with a pending stop; every role that is not in
+cooldown is eventually started.
 """
 
 from __future__ import annotations
@@ -49,14 +40,14 @@ State: TypeAlias = Literal["down", "starting", "up", "stopping"]
 
 @dataclass(frozen=True, slots=True)
 class Started:
-    """A role takes work."""
+    """Event: a role is ready."""
 
     role: str
 
 
 @dataclass(frozen=True, slots=True)
 class Ended:
-    """A role's process is gone, or did not come up; whoever wanted it."""
+    """Event: a role's process exited, was stopped or failed to start."""
 
     role: str
     why: str
@@ -64,7 +55,7 @@ class Ended:
 
 @dataclass(frozen=True, slots=True)
 class Again:
-    """A person wants a role, or an ecosystem, to be tried again now, whatever was before."""
+    """Event: an operator requested an immediate restart."""
 
     role: str
 
@@ -78,7 +69,7 @@ class Start:
 
 @dataclass(frozen=True, slots=True)
 class Stop:
-    """End a role that runs or starts; `Ended` follows."""
+    """Stop a running or starting role; `Ended` follows."""
 
     role: str
 
@@ -89,17 +80,17 @@ Effect: TypeAlias = Start | Stop
 
 @dataclass(slots=True, eq=False, kw_only=True)
 class _Child:
-    """What roles and branches have in common. `due`: not started before; on the clock of `step`.
+    """State shared by roles and branches.
 
-    ends: when it ended though it is not needed, within the time that counts. rests: how often in a row it had to rest.
-    trouble: why it ended last; empty once it is up.
+    due: earliest start time. ends: recent exit times, if optional. rests: consecutive cooldowns. trouble: the last exit
+    reason; empty once up.
     """
 
     path: str
     needed: bool
     parent: _Branch | None
     due: float = -math.inf
-    doomed: bool = False  # it is to be ended, and started again afterwards
+    doomed: bool = False  # marked for stop and restart
     resting: bool = False
     rests: int = 0
     restarts: int = 0
@@ -124,9 +115,9 @@ class _Leaf(_Child):
 class _Branch(_Child):
     group: Group
     children: list[_Leaf | _Branch] = field(default_factory=list)
-    losses: deque[float] = field(default_factory=deque)  # when needed ones below it ended, within the same time
+    losses: deque[float] = field(default_factory=deque)  # recent exit times of required children
     begun: bool = False
-    failed: str = ""  # why it ends all of its roles
+    failed: str = ""  # why the branch is shutting down
 
     @property
     def is_down(self) -> bool:
@@ -139,7 +130,7 @@ class _Branch(_Child):
 
 @dataclass(frozen=True, slots=True)
 class Standing:
-    """How a role does. `due_s`: so long until it is started again; 0 if it is up, or on its way."""
+    """A role's status. due_s: the time until its restart, or 0 if it is up or starting."""
 
     state: Literal["up", "starting", "stopping", "waiting", "resting"]
     restarts: int
@@ -148,7 +139,7 @@ class Standing:
 
 
 class Supervisor:
-    """Of one ecosystem on one node. Roles are named by their paths: "inference.cache"."""
+    """Supervises one ecosystem on one node. Roles are identified by path: "inference.cache"."""
 
     def __init__(self, group: Group) -> None:
         self._leaves: dict[str, _Leaf] = {}
@@ -157,12 +148,12 @@ class Supervisor:
 
     @property
     def due(self) -> float:
-        """When to call `step` though nothing has happened; infinite: never."""
+        """The time of the next timer `step`, or infinity."""
         waiting = [child.due for child in self._all() if child.due > self._now]
         return min(waiting, default=math.inf)
 
     def step(self, now: float, event: Event | None) -> list[Effect]:
-        """Take in what happened, and return what is to be done, in this order."""
+        """Apply an event and return the effects to perform, in order."""
         self._now = now
         match event:
             case Started(role):
@@ -179,7 +170,7 @@ class Supervisor:
         return list(self._bring(self._root))
 
     def standing(self, role: str) -> Standing:
-        """How one role does, by its path."""
+        """Return the status of a role by path."""
         leaf = self._leaves[role]
         held = [one for one in (leaf, *_above(leaf)) if one.due > self._now]
         due_s = max((one.due - self._now for one in held), default=0.0)
@@ -189,7 +180,7 @@ class Supervisor:
         trouble = leaf.trouble or next((one.trouble for one in held if one.trouble), "")
         return Standing(state, leaf.restarts, trouble, max(0.0, due_s))
 
-    # -- what happened ------------------------------------------------------------------------------------------------
+    # Events.
 
     def _ended(self, leaf: _Leaf, why: str) -> None:
         was_wanted = leaf.state in ("starting", "up") and not self._is_ending(leaf)
@@ -199,11 +190,11 @@ class Supervisor:
             self._count(leaf, why)
 
     def _is_ending(self, child: _Leaf | _Branch) -> bool:
-        """Whether it is to be ended, by itself or with what it belongs to."""
+        """Whether the child or an ancestor is being stopped."""
         return child.doomed or any(branch.doomed or branch.failed for branch in _above(child))
 
     def _count(self, child: _Leaf | _Branch, why: str) -> None:
-        """A child ended by itself: its branch starts it again, or gives up."""
+        """Handle an unexpected exit: schedule a restart or escalate."""
         branch = child.parent
         if branch is None:
             self._rest(child)
@@ -229,7 +220,7 @@ class Supervisor:
 
     @staticmethod
     def _bound_to(child: _Leaf | _Branch, branch: _Branch) -> list[_Leaf | _Branch]:
-        """Those that are started again with it."""
+        """Return the siblings that restart together with a child."""
         match branch.group.strategy:
             case "one_for_one":
                 return []
@@ -239,7 +230,7 @@ class Supervisor:
                 return [other for other in branch.children if other is not child]
 
     def _rest(self, child: _Leaf | _Branch) -> None:
-        # It has run well for long since its last rest: that one is forgiven.
+        # Reset the backoff after a long stable period.
         child.rests = 0 if self._now - child.due > LONGEST_REST_S else child.rests
         child.due = self._now + _doubled(FIRST_REST_S, child.rests, LONGEST_REST_S)
         child.rests += 1
@@ -258,17 +249,17 @@ class Supervisor:
                 child.doomed = not child.is_down
                 child.restarts += 1
 
-    # -- what is to be done -------------------------------------------------------------------------------------------
+    # Effects.
 
     def _settle(self) -> None:
-        """Branches that have given up, and ended all of their roles, have ended themselves."""
+        """Escalate failed branches whose roles have all stopped."""
         while ended := next((one for one in self._branches() if one.failed and one.is_down), None):
             why, ended.failed, ended.begun = ended.failed, "", False
             if not self._is_ending(ended):
                 self._count(ended, why)
 
     def _bring(self, branch: _Branch) -> Iterator[Effect]:
-        """Bring a branch nearer to how it should be: first end what is to end, then start what is due."""
+        """Reconcile a branch: perform pending stops, then start the roles that are due."""
         for child in reversed(branch.children):
             if child.doomed or branch.failed:
                 if not child.is_down:
@@ -285,7 +276,7 @@ class Supervisor:
                 child.state, child.resting = "starting", False
                 yield Start(child.path)
             if branch.group.strategy != "one_for_one" and not child.is_up and not child.resting:
-                return  # those behind it count on it
+                return  # later roles depend on it
 
     def _end(self, child: _Leaf | _Branch) -> Iterator[Effect]:
         if isinstance(child, _Leaf):
@@ -318,7 +309,7 @@ class Supervisor:
         yield from self._branches()
 
     def _branches(self) -> Iterator[_Branch]:
-        """The root first."""
+        """Yield all branches, root first."""
         waiting = deque([self._root])
         while waiting:
             branch = waiting.popleft()
@@ -327,7 +318,7 @@ class Supervisor:
 
 
 def _above(child: _Leaf | _Branch) -> Iterator[_Branch]:
-    """Its parent, the parent's parent, and so on."""
+    """Yield a child's ancestors, nearest first."""
     branch = child.parent
     while branch is not None:
         yield branch
@@ -335,5 +326,5 @@ def _above(child: _Leaf | _Branch) -> Iterator[_Branch]:
 
 
 def _doubled(first_s: float, times: int, longest_s: float) -> float:
-    """Nothing below no doubling at all."""
+    """Return a capped exponential backoff, or 0 if `times` is negative."""
     return 0.0 if times < 0 else backoff_delay(first_s, longest_s, doublings=times)
