@@ -22,20 +22,27 @@ from meshnode.core.host.unix_socket import framed, read_frame
 from meshnode.errors import Closed, MeshError, Unreachable, error_of
 from meshnode.models.blocking_api import BlockingModels
 from meshnode.models.request_types import Answer, Call, Origin, Usage
-from meshnode.models.worker_socket import DOOR_VARIABLE, FRAME_BYTES, Answered, Asked, encode
+from meshnode.models.worker_socket import (
+    FRAME_BYTES,
+    SOCKET_VARIABLE,
+    CacheRequest,
+    WorkerRequest,
+    WorkerResponse,
+    encode,
+)
 
 T = TypeVar("T")
 _making = threading.Lock()
-_decode = msgspec.msgpack.Decoder(Answered).decode
+_decode = msgspec.msgpack.Decoder(WorkerResponse).decode
 
 
-class Line:
+class _Connection:
     """The connection to the node, from the first call on. All of it runs on one loop."""
 
     def __init__(self, path: str) -> None:
         self._path = path
         self._numbers = count(1)
-        self._waiting: dict[int, asyncio.Queue[Answered]] = {}
+        self._waiting: dict[int, asyncio.Queue[WorkerResponse]] = {}
         self._writer: asyncio.StreamWriter | None = None
         self._connecting = asyncio.Lock()
         self._reading: asyncio.Task[None] | None = None
@@ -45,7 +52,7 @@ class Line:
         writer = await self._connected()
         number = next(self._numbers)
         answered = self._waiting[number] = asyncio.Queue()
-        writer.write(framed(encode(Asked(number, call))))
+        writer.write(framed(encode(WorkerRequest(number, call))))
         chunks = _Chunks(answered, lambda: self._give_up(number))
         try:
             first = await chunks.next()
@@ -61,9 +68,23 @@ class Line:
         chunks.first, chunks.usage = part.body, part.usage
         return Answer(part.status, chunks=chunks, headers=part.headers, endpoint=first.endpoint)
 
+    async def cache_request(self, request: CacheRequest) -> bytes | None:
+        """Send a cache request; for a lookup, return the value or None. Raises Unreachable or ConnectionError."""
+        writer = await self._connected()
+        await writer.drain()  # before writing, so that requests to a hung node do not pile up
+        number = next(self._numbers)
+        writer.write(framed(encode(WorkerRequest(number, cache=request))))
+        if not request.is_lookup:
+            return None
+        self._waiting[number] = asyncio.Queue()
+        try:
+            return (await self._waiting[number].get()).cached
+        finally:
+            del self._waiting[number]
+
     def _give_up(self, number: int) -> None:
         if self._waiting.pop(number, None) is not None and self._writer is not None:
-            self._writer.write(framed(encode(Asked(number))))
+            self._writer.write(framed(encode(WorkerRequest(number))))
 
     async def _connected(self) -> asyncio.StreamWriter:
         async with self._connecting:
@@ -82,21 +103,23 @@ class Line:
                 if (queue := self._waiting.get(answered.id)) is not None:
                     queue.put_nowait(answered)
         except (asyncio.IncompleteReadError, ConnectionError, *UNDECODABLE):
+            if self._writer is not None:
+                self._writer.close()
             self._writer = None
             for number, queue in self._waiting.items():
-                queue.put_nowait(Answered(number, None, "", Closed.code, "this worker's node has gone"))
+                queue.put_nowait(WorkerResponse(number, None, "", Closed.code, "this worker's node has gone"))
 
 
 class _Chunks:
     """The parts of one answer that are still to come."""
 
-    def __init__(self, answered: asyncio.Queue[Answered], give_up: Callable[[], None]) -> None:
+    def __init__(self, answered: asyncio.Queue[WorkerResponse], give_up: Callable[[], None]) -> None:
         self._answered = answered
         self._give_up = give_up
         self.first = b""
         self.usage: Usage | None = None
 
-    async def next(self) -> Answered | None:
+    async def next(self) -> WorkerResponse | None:
         """The next part; None: that was all. Raises what the node says."""
         answered = await self._answered.get()
         if answered.part is not None:
@@ -124,22 +147,30 @@ class _Chunks:
         self._give_up()
 
 
-class _Process:
+class WorkerClient:
     """The one connection of a worker process, and the thread whose loop it lives on."""
 
     def __init__(self, path: str) -> None:
         self._loop = asyncio.new_event_loop()
         threading.Thread(target=self._loop.run_forever, name="meshnode models", daemon=True).start()
-        self._line = Line(path)
+        self._connection = _Connection(path)
 
     def submit(self, work: Coroutine[Any, Any, T]) -> Future[T]:
         """Run it there."""
         return asyncio.run_coroutine_threadsafe(work, self._loop)
 
+    def cache_request(self, request: CacheRequest, timeout_s: float) -> bytes | None:
+        """Send a cache request and block for its result. Raises Unreachable or OSError, including TimeoutError."""
+        future = self.submit(self._connection.cache_request(request))
+        try:
+            return future.result(timeout_s)
+        finally:
+            future.cancel()
+
     async def ask(self, origin: Origin, call: Call) -> Answer:
         """Ask the node, and count it for `meshnode.usage`."""
         try:
-            answer = await self._line.ask(msgspec.structs.replace(call, origin=origin))
+            answer = await self._connection.ask(msgspec.structs.replace(call, origin=origin))
         except MeshError as error:
             usage.count(call.model, error=str(error))
             raise
@@ -163,15 +194,20 @@ def _count(model: str, error: BaseException | None, told: Usage | None) -> None:
 
 
 @cache
-def _process_of(path: str) -> _Process:
-    return _Process(path)
+def _client(path: str, _pid: int) -> WorkerClient:
+    return WorkerClient(path)
+
+
+def client_for(path: str) -> WorkerClient:
+    """Return this process's client for a worker socket. A forked child gets its own, since it inherits no threads."""
+    with _making:
+        return _client(path, os.getpid())
 
 
 def models_of(origin: Origin) -> BlockingModels:
     """The mesh's models as this process reaches them. Raises Unreachable outside of a node's worker."""
-    path = os.environ.get(DOOR_VARIABLE)
+    path = os.environ.get(SOCKET_VARIABLE)
     if path is None:
         raise Unreachable("this process is no worker of a node; use node.models or mesh.models")
-    with _making:
-        process = _process_of(path)
-    return BlockingModels(partial(process.ask, origin), process.submit)
+    client = client_for(path)
+    return BlockingModels(partial(client.ask, origin), client.submit)

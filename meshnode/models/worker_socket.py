@@ -1,38 +1,59 @@
-"""A node's worker processes ask the mesh's models here, by a socket of their own (`meshnode.core.host.unix_socket`).
+"""The Unix socket on which a node serves model and cache requests from its worker processes.
 
-It costs a call less than HTTP does, and a program needs no key. Each worker has one connection for all its calls. A
-frame is MessagePack:
-
-    to the node     Asked(id, call); without a call: nobody waits for that answer any more
-    to the worker   Answered(id, part): the parts of an answer, the last of them without one, or with an error
+It is cheaper than HTTP and needs no API key. It is separate from the pool's socket because programs make requests in
+the middle of a task, from any thread. Each worker multiplexes its requests over one connection, as MessagePack frames:
+`WorkerRequest` to the node, `WorkerResponse` to the worker.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
+from typing import TYPE_CHECKING
 
 import msgspec
 
 from meshnode.core.host.unix_socket import LocalDoor, framed, read_frame
 from meshnode.errors import MeshError
+from meshnode.models.cache import KEY_BYTES, WAIT_VARIABLE
 from meshnode.models.remote_endpoints import Part, told
 from meshnode.models.request_types import Backend, Call
 
-#: Tells worker processes where the door is; no setting of a node.
-DOOR_VARIABLE = "_MESHNODE_MODELS_DOOR"
+if TYPE_CHECKING:
+    from meshnode.models.cache.service import LmCache
+
+#: Internal environment variable that passes the socket's path to worker processes.
+SOCKET_VARIABLE = "_MESHNODE_WORKER_SOCKET"
 FRAME_BYTES = 80 * 1024 * 1024
+CACHE_SLACK_S = 0.5  # allowance for the socket round trip, on top of the mesh's cache timeout
 
 
-class Asked(msgspec.Struct, array_like=True, frozen=True):
-    """A call, or None: the end of its caller's patience."""
+class CacheRequest(msgspec.Struct, array_like=True, frozen=True):
+    """Stores `value`, or looks up `key` if there is no value. hits: the worker's local hits since its last request."""
+
+    key: bytes = b""
+    value: bytes = b""
+    hits: int = 0
+
+    @property
+    def is_lookup(self) -> bool:
+        """Whether this is a lookup; other cache requests get no response."""
+        return len(self.key) == KEY_BYTES and not self.value
+
+
+class WorkerRequest(msgspec.Struct, array_like=True, frozen=True):
+    """A model call or a cache request. With neither, it cancels the request that has this id."""
 
     id: int
     call: Call | None = None
+    cache: CacheRequest | None = None
 
 
-class Answered(msgspec.Struct, array_like=True, frozen=True):
-    """A part of an answer; None: that was all, or `code` (as `meshnode.errors` has it) says why there is no more."""
+class WorkerResponse(msgspec.Struct, array_like=True, frozen=True):
+    """One part of a model response, or the `cached` value of a lookup (None for a miss).
+
+    A model response ends with a frame that has no part; on failure it carries a `code` from `meshnode.errors`.
+    """
 
     id: int
     part: Part | None = None
@@ -40,55 +61,80 @@ class Answered(msgspec.Struct, array_like=True, frozen=True):
     code: str = ""
     message: str = ""
     retry_after_s: float = 0.0
+    cached: bytes | None = None
 
 
 encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(Asked).decode
+_decode = msgspec.msgpack.Decoder(WorkerRequest).decode
 
 
-class WorkerDoor:
-    """Open from `open` to `close`. `environment`: what tells worker processes of it."""
+class WorkerSocket:
+    """Serves worker processes between `open` and `close`. cache: None if this node holds no cache shard."""
 
-    def __init__(self, ask: Backend) -> None:
-        self._ask = ask
-        self._door = LocalDoor(self._talk)
-        self.open, self.close = self._door.open, self._door.close
+    def __init__(self, backend: Backend, cache: LmCache | None, *, cache_timeout_s: float) -> None:
+        self._backend = backend
+        self._cache = cache
+        self._cache_timeout_s = cache_timeout_s
+        self._server = LocalDoor(self._serve)
+        self.open, self.close = self._server.open, self._server.close
 
     @property
     def environment(self) -> Mapping[str, str]:
-        """Variables for the environment of worker processes."""
-        return {DOOR_VARIABLE: self._door.path}
+        """The environment variables that worker processes need to connect."""
+        variables = {SOCKET_VARIABLE: self._server.path}
+        if self._cache is not None:
+            variables[WAIT_VARIABLE] = f"{self._cache_timeout_s + CACHE_SLACK_S:g}"
+        return variables
 
-    async def _talk(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        answering: dict[int, asyncio.Task[None]] = {}
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        in_flight: dict[int, asyncio.Task[None]] = {}
         try:
             while True:
-                asked = _decode(await read_frame(reader, FRAME_BYTES))
-                if asked.call is not None and asked.id not in answering:
-                    task = asyncio.get_running_loop().create_task(self._answer(asked.id, asked.call, writer))
-                    answering[asked.id] = task
-                    task.add_done_callback(lambda _, number=asked.id: answering.pop(number, None))  # type: ignore[misc]
-                elif (cancelled := answering.get(asked.id)) is not None:
-                    cancelled.cancel()
+                request = _decode(await read_frame(reader, FRAME_BYTES))
+                if request.id in in_flight:
+                    in_flight[request.id].cancel()
+                elif (task := self._dispatch(request, writer)) is not None:
+                    in_flight[request.id] = task
+                    task.add_done_callback(lambda _, key=request.id: in_flight.pop(key, None))  # type: ignore[misc]
         finally:
-            tasks = list(answering.values())
+            tasks = list(in_flight.values())
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _answer(self, number: int, call: Call, writer: asyncio.StreamWriter) -> None:
-        last = Answered(number)
+    def _dispatch(self, request: WorkerRequest, writer: asyncio.StreamWriter) -> asyncio.Task[None] | None:
+        """Handle a request, and return the task that will respond if it needs a response."""
+        if request.call is not None:
+            return asyncio.create_task(self._call_model(request.id, request.call, writer))
+        if request.cache is None or self._cache is None:
+            return None
+        if request.cache.hits > 0:
+            self._cache.count("hits_worker", request.cache.hits)
+        if request.cache.is_lookup:
+            return asyncio.create_task(_look_up(self._cache, request.id, request.cache.key, writer))
+        if request.cache.value:
+            self._cache.put(request.cache.key, request.cache.value)
+        return None
+
+    async def _call_model(self, request_id: int, call: Call, writer: asyncio.StreamWriter) -> None:
+        last = WorkerResponse(request_id)
         try:
-            answer = await self._ask(call)
-            parts = told(answer)
+            response = await self._backend(call)
+            parts = told(response)
             try:
                 async for part in parts:
-                    writer.write(framed(encode(Answered(number, part, answer.endpoint))))
+                    writer.write(framed(encode(WorkerResponse(request_id, part, response.endpoint))))
                     await writer.drain()
             finally:
                 await parts.aclose()
         except ConnectionError:
-            return  # the worker went
+            return  # the worker disconnected
         except MeshError as error:
-            last = Answered(number, None, "", error.code, str(error), error.retry_after_s)
+            last = WorkerResponse(request_id, None, "", error.code, str(error), error.retry_after_s)
         writer.write(framed(encode(last)))
+
+
+async def _look_up(cache: LmCache, request_id: int, key: bytes, writer: asyncio.StreamWriter) -> None:
+    value = await cache.get(key)
+    if not writer.is_closing():
+        writer.write(framed(encode(WorkerResponse(request_id, cached=value))))

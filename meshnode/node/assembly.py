@@ -25,10 +25,9 @@ from meshnode.mesh import Member, MemberChange
 from meshnode.models.advertisements import EVENT
 from meshnode.models.cache.service import LmCache
 from meshnode.models.cache.store import Store
-from meshnode.models.cache.worker_socket import Door
 from meshnode.models.gateway_address import Reach
 from meshnode.models.service import Models
-from meshnode.models.worker_socket import WorkerDoor
+from meshnode.models.worker_socket import WorkerSocket
 from meshnode.node.components import Parts
 from meshnode.node.controllers.node_bindings import turn_cache, turn_models, turn_workers
 from meshnode.node.controllers.service import Controllers
@@ -103,10 +102,10 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
         )
         demos.serve()
         controllers = None if config.role == "client" else Controllers(self.mesh, config.controllers, config.data_dir)
-        lm_cache, environment = await self._lm_cache()
+        lm_cache = self._lm_cache()
         models = await self._models(membership, lm_cache)
         work.price_by(models.price)
-        environment = {**environment, **await self._worker_door(models)}
+        environment = await self._worker_socket(models, lm_cache)
         if bound.http is not None and self.model_key is not None:
             environment = {**environment, **Reach.at(bound.http, self.model_key).environment}
         ecosystems = Ecosystems(
@@ -210,17 +209,14 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
         replication.serve()
         return replication
 
-    async def _lm_cache(self) -> tuple[LmCache | None, Mapping[str, str]]:
-        """This node's part of the cache, if it holds one, and how its worker processes find the door to it."""
+    def _lm_cache(self) -> LmCache | None:
+        """Create this node's cache shard, if it holds one."""
         config = self.config
         if not config.lm_cache or config.role == "client":
-            return None, {}
+            return None
         cache = LmCache(self.mesh, Store(config.lm_cache), timeout_s=config.lm_cache_timeout_s)
         self.stack.push_async_callback(cache.close)
-        door = Door(cache, timeout_s=config.lm_cache_timeout_s)
-        self.stack.push_async_callback(door.close)
-        await door.open()
-        return cache, door.environment
+        return cache
 
     async def _models(self, membership: Membership, cache: LmCache | None) -> Models:
         events, node_id = membership.events, self.identity.node_id
@@ -237,14 +233,14 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
         await models.reload()
         return models
 
-    async def _worker_door(self, models: Models) -> Mapping[str, str]:
-        """How worker processes of this node find the way to the models."""
-        if self.app is None:
+    async def _worker_socket(self, models: Models, cache: LmCache | None) -> Mapping[str, str]:
+        """Open the worker socket, and return the environment variables that workers need to connect."""
+        if self.app is None and cache is None:
             return {}
-        door = WorkerDoor(models.ask)
-        self.stack.push_async_callback(door.close)
-        await door.open()
-        return door.environment
+        server = WorkerSocket(models.ask, cache, cache_timeout_s=self.config.lm_cache_timeout_s)
+        self.stack.push_async_callback(server.close)
+        await server.open()
+        return server.environment
 
     async def _start(self, parts: Parts, environment: Mapping[str, str]) -> None:
         self.stack.push_async_callback(parts.work.close)

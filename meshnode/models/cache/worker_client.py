@@ -1,117 +1,63 @@
-"""A worker's side of its node's door: blocking, from any thread, and never an error.
-
-As many connections as questions are under way at once, for those of many threads must not wait for each other.
-"""
+"""Blocking, thread-safe access to the node's cache from a worker process. Any failure counts as a miss."""
 
 from __future__ import annotations
 
 import math
 import os
-import socket
 import threading
 import time
 
-from meshnode.core.host.unix_socket import LENGTH
-from meshnode.models.cache import DOOR_VARIABLE, ENTRY_BYTES, WAIT_VARIABLE
-from meshnode.models.cache.worker_socket import Ask, encode
+from meshnode.errors import Unreachable
+from meshnode.models.cache import ENTRY_BYTES, WAIT_VARIABLE
+from meshnode.models.worker_client import client_for
+from meshnode.models.worker_socket import SOCKET_VARIABLE, CacheRequest
 
-PAUSE_S = 1.0  # after a failure: a node that hangs delays few questions
-TELL_HITS_S = 1.0
-_HITS_ONLY = b""
+COOLDOWN_S = 1.0  # after a failure, so that a hung node delays only a few requests
+HIT_REPORT_INTERVAL_S = 1.0
 
 
-class Asking:
-    """Asks the node whose door is at `path`; each question ends within `wait_s`."""
+class WorkerCache:
+    """The cache of the node whose worker socket is at `path`. Each request returns within `timeout_s`."""
 
-    def __init__(self, path: str, wait_s: float) -> None:
+    def __init__(self, path: str, timeout_s: float) -> None:
         self._path = path
-        self._wait_s = wait_s
-        self._idle: list[socket.socket] = []
+        self._timeout_s = timeout_s
         self._lock = threading.Lock()
         self._hits = 0
-        self._told_at = -math.inf
-        self._paused_until = -math.inf
+        self._reported_at = -math.inf
+        self._cooldown_until = -math.inf
 
     def get(self, key: bytes) -> bytes | None:
-        """The value under a key of 32 bytes; None for a miss, whatever the reason."""
-        found = self._exchange(Ask(key, b"", self._take_hits()), answered=True)
-        return found or None
+        """Return the value for a 32-byte key, or None for a miss."""
+        return self._request(key)
 
     def put(self, key: bytes, value: bytes) -> None:
-        """Share a value."""
-        self._exchange(Ask(key, value, self._take_hits()), answered=False)
+        """Share a value with the mesh, unless it is too large."""
+        if len(value) <= ENTRY_BYTES:  # an oversized frame would close the connection that model calls also use
+            self._request(key, value)
 
     def hit(self) -> None:
-        """This process found a value itself; the node is told now and then."""
+        """Count a hit in this process's own cache. Hits are reported to the node in batches."""
         with self._lock:
             self._hits += 1
-            due = time.monotonic() - self._told_at >= TELL_HITS_S
+            due = time.monotonic() - self._reported_at >= HIT_REPORT_INTERVAL_S
         if due:
-            self._exchange(Ask(_HITS_ONLY, b"", self._take_hits()), answered=False)
+            self._request()
 
-    def close(self) -> None:
-        """Hang up; what is asked later connects anew."""
-        with self._lock:
-            idle, self._idle = self._idle, []
-        for line in idle:
-            line.close()
-
-    def _take_hits(self) -> int:
+    def _request(self, key: bytes = b"", value: bytes = b"") -> bytes | None:
+        if time.monotonic() < self._cooldown_until:
+            return None
         with self._lock:
             hits, self._hits = self._hits, 0
-            self._told_at = time.monotonic()
-        return hits
-
-    def _exchange(self, ask: Ask, *, answered: bool) -> bytes:
-        if time.monotonic() < self._paused_until:
-            return b""
-        frame = encode(ask)
-        line = None
+            self._reported_at = time.monotonic()
         try:
-            line = self._line()
-            line.sendall(len(frame).to_bytes(LENGTH, "big") + frame)
-            found = _read_frame(line) if answered else b""
-        except OSError:
-            self._paused_until = time.monotonic() + PAUSE_S
-            if line is not None:
-                line.close()
-            return b""
-        with self._lock:
-            self._idle.append(line)
-        return found
-
-    def _line(self) -> socket.socket:
-        with self._lock:
-            if self._idle:
-                return self._idle.pop()
-        line = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-        try:
-            line.settimeout(self._wait_s)
-            line.connect(self._path)
-        except OSError:
-            line.close()
-            raise
-        return line
+            return client_for(self._path).cache_request(CacheRequest(key, value, hits), self._timeout_s)
+        except (OSError, Unreachable):
+            self._cooldown_until = time.monotonic() + COOLDOWN_S
+            return None
 
 
-def from_environment() -> Asking | None:
-    """What a worker process asks with; None if its node shares no cache."""
-    path = os.environ.get(DOOR_VARIABLE)
-    return Asking(path, float(os.environ.get(WAIT_VARIABLE, "1"))) if path else None
-
-
-def _read_frame(line: socket.socket) -> bytes:
-    length = int.from_bytes(_read(line, LENGTH), "big")
-    if length > ENTRY_BYTES:
-        raise ConnectionAbortedError("no door says that much")
-    return _read(line, length)
-
-
-def _read(line: socket.socket, length: int) -> bytes:
-    parts = bytearray()
-    while len(parts) < length:
-        part = line.recv(length - len(parts))
-        if not part:
-            raise ConnectionResetError("the node hung up")
-        parts += part
-    return bytes(parts)
+def from_environment() -> WorkerCache | None:
+    """Return the cache of this worker's node, or None if the node shares no cache."""
+    path, timeout_s = os.environ.get(SOCKET_VARIABLE), os.environ.get(WAIT_VARIABLE)
+    return WorkerCache(path, float(timeout_s)) if path and timeout_s else None

@@ -19,7 +19,8 @@ from meshnode.integrations.dspy import cache
 from meshnode.integrations.dspy.cache import MeshCache, Refused, decode, encode
 from meshnode.integrations.dspy.cache_setup import share_in_worker
 from meshnode.integrations.dspy.worker import adapt
-from meshnode.models.cache import DOOR_VARIABLE
+from meshnode.models.cache import WAIT_VARIABLE
+from meshnode.models.worker_socket import SOCKET_VARIABLE
 from tests.e2e.conftest import Cluster
 from tests.meshnode.integrations.dspy import app as programs
 from tests.meshnode.integrations.dspy.conftest import a_model, told_by
@@ -108,7 +109,7 @@ def test_only_what_is_cached_is_shared(mesh: meshnode.BlockingMesh, model: Model
 def test_it_is_off_unless_it_is_turned_on(
     mesh: meshnode.BlockingMesh, in_memory: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.delenv(DOOR_VARIABLE, raising=False)
+    monkeypatch.delenv(SOCKET_VARIABLE, raising=False)
     before = dspy.cache
     adapt(programs.qa(), programs.app)
     assert dspy.cache is before
@@ -119,7 +120,8 @@ def test_it_is_off_unless_it_is_turned_on(
         assert dspy.cache.own is before, "twice is once"
         mesh.share_cache().close()
     assert dspy.cache is before
-    monkeypatch.setenv(DOOR_VARIABLE, "/nowhere")
+    monkeypatch.setenv(SOCKET_VARIABLE, "/nowhere")
+    monkeypatch.setenv(WAIT_VARIABLE, "1")
     for _ in range(2):
         share_in_worker()
     assert isinstance(dspy.cache, MeshCache)

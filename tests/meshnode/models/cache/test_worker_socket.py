@@ -7,16 +7,21 @@ import hashlib
 import os
 import socket
 import stat
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
 
-from meshnode.models.cache import DOOR_VARIABLE, ENTRY_BYTES, WAIT_VARIABLE
+from meshnode.models.cache import ENTRY_BYTES, WAIT_VARIABLE
 from meshnode.models.cache.service import LmCache
-from meshnode.models.cache.worker_client import Asking, from_environment
-from meshnode.models.cache.worker_socket import Door
+from meshnode.models.cache.worker_client import WorkerCache, from_environment
+from meshnode.models.request_types import Answer, Call
+from meshnode.models.worker_socket import SOCKET_VARIABLE, WorkerSocket
 from tests.meshnode.models.cache.test_service import Net
+
+
+async def no_model(call: Call) -> Answer:
+    raise AssertionError(f"a cache request reached the model {call.model}")
 
 
 def key(name: object) -> bytes:
@@ -29,21 +34,19 @@ async def cache() -> LmCache:
 
 
 @pytest.fixture
-async def door(cache: LmCache) -> AsyncIterator[Door]:
-    door = Door(cache, timeout_s=30.0)
-    await door.open()
-    yield door
-    await door.close()
+async def server(cache: LmCache) -> AsyncIterator[WorkerSocket]:
+    server = WorkerSocket(no_model, cache, cache_timeout_s=30.0)
+    await server.open()
+    yield server
+    await server.close()
 
 
 @pytest.fixture
-def worker(door: Door) -> Iterator[Asking]:
-    asking = Asking(door.environment[DOOR_VARIABLE], 30.0)
-    yield asking
-    asking.close()
+def worker(server: WorkerSocket) -> WorkerCache:
+    return WorkerCache(server.environment[SOCKET_VARIABLE], 30.0)
 
 
-async def test_threads_of_a_worker_put_and_get_through_the_door(worker: Asking, cache: LmCache) -> None:
+async def test_threads_of_a_worker_put_and_get_through_the_socket(worker: WorkerCache, cache: LmCache) -> None:
     def use(number: int) -> bytes | None:
         worker.put(key(number), b"v%d" % number)
         worker.hit()
@@ -56,20 +59,22 @@ async def test_threads_of_a_worker_put_and_get_through_the_door(worker: Asking, 
     assert (counts["puts"], counts["hits_node"], counts["misses"], counts["hits_worker"]) == (20, 20, 1, 20)
 
 
-async def test_only_this_user_reaches_the_door(door: Door) -> None:
-    path = door.environment[DOOR_VARIABLE]
+async def test_only_this_user_reaches_the_socket(server: WorkerSocket) -> None:
+    path = server.environment[SOCKET_VARIABLE]
     modes = [stat.S_IMODE(os.stat(name).st_mode) for name in (os.path.dirname(path), path)]
     assert modes == [0o700, 0o600]
 
 
-async def test_largest_value_passes_and_a_larger_frame_ends_only_its_own_line(door: Door, worker: Asking) -> None:
+async def test_largest_value_passes_and_a_larger_frame_ends_only_its_own_line(
+    server: WorkerSocket, worker: WorkerCache
+) -> None:
     await asyncio.to_thread(worker.put, key("a"), bytes(ENTRY_BYTES))
     assert await asyncio.to_thread(worker.get, key("a")) == bytes(ENTRY_BYTES)
 
     def spoil(data: bytes) -> bytes:
         with socket.socket(socket.AF_UNIX) as line:
             line.settimeout(30.0)
-            line.connect(door.environment[DOOR_VARIABLE])
+            line.connect(server.environment[SOCKET_VARIABLE])
             line.sendall(data)
             return line.recv(1)
 
@@ -78,26 +83,27 @@ async def test_largest_value_passes_and_a_larger_frame_ends_only_its_own_line(do
     assert await asyncio.to_thread(worker.get, key("a")) == bytes(ENTRY_BYTES)
 
 
-async def test_a_node_that_is_gone_is_a_miss(door: Door, worker: Asking) -> None:
+async def test_a_node_that_is_gone_is_a_miss(server: WorkerSocket, worker: WorkerCache) -> None:
     await asyncio.to_thread(worker.put, key("a"), b"v")
-    assert await asyncio.to_thread(worker.get, key("a")) == b"v"  # so the line is taken up before the door closes
-    await door.close()
+    assert await asyncio.to_thread(worker.get, key("a")) == b"v"  # so the line is taken up before the server closes
+    await server.close()
     assert await asyncio.to_thread(worker.get, key("a")) is None
     await asyncio.to_thread(worker.put, key("a"), b"v")
 
 
 async def test_a_node_that_hangs_is_a_miss(tmp_path: Path) -> None:
     with socket.socket(socket.AF_UNIX) as deaf:
-        deaf.bind(str(tmp_path / "door"))
+        deaf.bind(str(tmp_path / "server"))
         deaf.listen()
-        worker = Asking(str(tmp_path / "door"), 0.05)
+        worker = WorkerCache(str(tmp_path / "server"), 0.05)
         assert await asyncio.to_thread(worker.get, key("a")) is None
 
 
-def test_a_worker_without_a_door_asks_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delenv(DOOR_VARIABLE, raising=False)
+def test_a_worker_without_a_socket_asks_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv(SOCKET_VARIABLE, raising=False)
     assert from_environment() is None
-    monkeypatch.setenv(DOOR_VARIABLE, os.devnull)
+    monkeypatch.setenv(SOCKET_VARIABLE, os.devnull)
+    assert from_environment() is None, "the node serves models, but has no cache"
     monkeypatch.setenv(WAIT_VARIABLE, "0.5")
     found = from_environment()
     assert found is not None
