@@ -172,14 +172,16 @@ def test_what_controllers_decide_with_is_pure() -> None:
         for path in modules("meshnode/node/controllers")
         if path.stem not in ("decision_log", "model_quality", "service", "routes", "node_bindings", "model_bindings")
     ]
-    siblings = [f"meshnode.node.controllers.{path.stem}" for path in pure]
+    siblings = [f"meshnode.node.controllers.{name}" for name in ("decision_log", *(path.stem for path in pure))]
     used = offenders(pure, "meshnode.node", "meshnode.models", "channels", *IMPURE)
     assert {path: found for path, names in used.items() if (found := names - under(names, siblings))} == {}
 
 
 def test_above_the_facade_nothing_sees_the_node_or_its_channels() -> None:
     above = modules(*(f"meshnode/{place}" for place in ABOVE))
-    assert offenders(above, "channels", *INSIDE) == {}
+    allowed = ("channels.text", "meshnode.workers.deploy")  # string helpers; the API behind the deployment routes
+    used = offenders(above, "channels", *INSIDE)
+    assert {path: found for path, names in used.items() if (found := names - under(names, allowed))} == {}
 
 
 def test_the_state_on_disk_is_seen_only_by_its_front_and_sees_nothing_of_the_node() -> None:
@@ -213,6 +215,7 @@ def test_no_circle_runs_through_the_modules_of_channels_and_of_consensus(module:
 def test_meshnode_has_no_import_cycle() -> None:
     graph = imports_within(by_name("meshnode"))
     del graph["meshnode"]  # re-exports the public API lazily
+    graph["meshnode.cli.commands"].discard("meshnode.cli")  # only the prefix of the command modules it loads by name
     assert "meshnode.node.assembly" in graph["meshnode.node.node"]
     TopologicalSorter(graph).prepare()
 

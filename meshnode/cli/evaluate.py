@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from math import fsum
 from pathlib import Path
+from statistics import fmean, stdev
 from typing import TYPE_CHECKING, Any, Literal
 
 import click
@@ -12,7 +13,9 @@ import click
 from meshnode.cli.dataset_options import columns_option, data_argument, metric_option
 from meshnode.cli.file_options import FILE
 from meshnode.cli.options import json_option, node_option
+from meshnode.cli.output import print_json, print_json_object, print_line, print_pairs, print_table, reserve_stdout, say
 from meshnode.cli.temporary_node import own_node_options
+from meshnode.errors import InvalidInput
 
 if TYPE_CHECKING:
     from meshnode.cli.eval_rows import Rows
@@ -104,10 +107,8 @@ def evaluate(
     from meshnode.cli.eval_rows import Rows
     from meshnode.cli.eval_run import in_this_process, on_a_node
     from meshnode.cli.file_options import config_files, read_object
-    from meshnode.cli.output import print_line, reserve_stdout, say
     from meshnode.cli.output_files import check_outputs
     from meshnode.cli.temporary_node import own_config
-    from meshnode.errors import InvalidInput
     from meshnode.evaluation.options import EvaluationOptions
 
     mode = _distributed(distributed)
@@ -164,8 +165,6 @@ def _tell(result: dict[str, Any], rows: Rows, *, as_json: bool, hide: tuple[str,
     if not as_json:
         _print(result, rows.worst(), rows.predicted)
         return
-    from meshnode.cli.output import print_json, print_json_object
-
     told = {name: value for name, value in result.items() if name not in ("page", *hide)}
     if rows.count:
         print_json_object(told, "results", rows.all())
@@ -175,10 +174,6 @@ def _tell(result: dict[str, Any], rows: Rows, *, as_json: bool, hide: tuple[str,
 
 def _tell_all(results: list[dict[str, Any]], *, as_json: bool) -> None:
     """The mean of several evaluations, and how far they lie apart."""
-    from statistics import fmean, stdev  # slow to load, and seldom needed
-
-    from meshnode.cli.output import print_json, print_pairs
-
     scores = [result["score"] for result in results]
     mean, spread = round(fmean(scores), 2), round(stdev(scores), 2)
     told = {"score": mean, "spread": spread, "least": min(scores), "most": max(scores)}
@@ -189,7 +184,6 @@ def _tell_all(results: list[dict[str, Any]], *, as_json: bool) -> None:
 
 
 def _print(result: dict[str, Any], worst: list[KeptRow], predicted: list[str]) -> None:
-    from meshnode.cli.output import print_line, print_pairs, print_table
     from meshnode.cli.run_rows import print_rows, spent_in_words
 
     examples = result["examples"]
@@ -223,7 +217,6 @@ def _print(result: dict[str, Any], worst: list[KeptRow], predicted: list[str]) -
 
 
 def _tell_of_kinds(worst: list[KeptRow]) -> None:
-    from meshnode.cli.output import say
     from meshnode.evaluation.metric_precheck import kind_apart
 
     pairs = ((row.example, row.prediction) for row in worst if row.error is None)

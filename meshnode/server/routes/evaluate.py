@@ -25,6 +25,7 @@ from meshnode.core.text.json_text import to_json as to_state
 from meshnode.errors import InvalidInput, MeshError, TooLarge, Unreachable
 from meshnode.evaluation.options import EvaluationOptions
 from meshnode.evaluation.results import Row, row_with_its_run
+from meshnode.evaluation.store import default_url
 from meshnode.server.node_protocol import Served
 from meshnode.server.responses import status_of, to_json
 
@@ -231,8 +232,6 @@ def _preferences(scope: Scope) -> frozenset[str]:
 
 def _store() -> str:
     # Imported when first asked for: an idle node should stay small.
-    from meshnode.evaluation.store import default_url
-
     return default_url()
 
 
