@@ -1,17 +1,15 @@
-"""Membership: who is in the mesh, by gossip.
+"""Gossip membership.
 
-    swim          the core, and how the protocol works; start reading there
-    beliefs       claims: what is believed, refuted, passed on       probing     who answers
-    members       the table, and which claim wins                    suspicion   how long a suspect may refute
-    broadcasts    what goes into the next datagram                   health      doubt in oneself
-    messages      what travels                                       effects     what the core asks to be done
-    settings      profiles                                           authority   the seam for signatures
-    service       the core on sockets and the event loop: `Membership`
-    joining       the first contact                                  events      users' events and queries
-    datagrams     UDP, and the seam for sealing                      streams     the same over TCP
-    peers_file    known peers, for a restart
+    swim              the protocol core; start here    service         runs the core on sockets and the event loop
+    member_view       applies and refutes claims       member_table    known members and claim precedence
+    failure_detector  probes                           suspicion       suspicion timeouts
+    broadcast_queue   updates waiting to be gossiped   local_health    Lifeguard's local health multiplier
+    messages          wire messages                    effects         actions requested by the core
+    settings          timing profiles                  claim_authority interface for signing claims
+    join              the join handshake               user_events     user events and queries
+    udp_transport     UDP and the datagram envelope    tcp_transport   the same over TCP
+    peers_file        peers persisted for a restart    channel_peers   registers members with the channels
 
-docs/membership.md says what to expect of it, with all figures. An idle node holds few data links: Raft's, one to whom
-it follows, and a few of late exchanges. They are made when there is something to say and closed after a minute without
-use.
+See docs/membership.md for guarantees and measurements. An idle node holds few data connections: those of Raft, one to
+the replica it follows, and a few from recent state exchanges. They open on demand and close after a minute idle.
 """

@@ -1,24 +1,23 @@
-"""What this node still has to pass on, and what goes into the next datagram.
+"""Queues gossip updates and selects those that go into the next datagram.
 
-Each update is sent a bounded number of times; those sent least often go first, the newest among them before older
-ones (SWIM §4.1). Hearing one again counts as sending it: who still passes it on is told so that others do, too, which
-saves two fifths of all messages. Three queues share a datagram so that none starves another: users' events have a
-reserved quarter (or what one of them takes), load an eighth, while they have something to say; what membership leaves
-is theirs too.
+Each update is sent a bounded number of times, least-sent first and then newest first (SWIM §4.1). Receiving a duplicate
+counts as a transmission, since it shows that others are spreading the update; this saves 40% of messages. Three queues
+share a datagram without starvation: a quarter (or the size of one event) is reserved for pending user events and an
+eighth for load reports. Both also get any space that membership updates leave unused.
 """
 
 from __future__ import annotations
 
 from collections.abc import Hashable
 
-ITEM_BYTES = 3  # what MessagePack adds to one update of up to 64 KiB
-_MISFITS = 4  # how many updates too big for the room left are passed over before a tier is given up
+ITEM_BYTES = 3  # MessagePack overhead for an update of up to 64 KiB
+_MISFITS = 4  # oversized updates to skip before moving to the next tier
 
 
 class Queue:
-    """Updates by how often they were sent. A newer one under the same key replaces the older.
+    """Updates grouped by transmission count. A new update replaces an older one with the same key.
 
-    Invariant: `_tier_of[key] == t` exactly if `key in _tiers[t]`. Each key in `_key_of` is one of them.
+    Invariant: `_tier_of[key] == t` if and only if `key in _tiers[t]`. Every key in `_key_of` is queued.
     """
 
     def __init__(self) -> None:
@@ -30,27 +29,27 @@ class Queue:
         return len(self._tier_of)
 
     def put(self, key: Hashable, update: bytes, *, sent: int = 0) -> None:
-        """Send this update from now on, in place of what was queued under the key, as if `sent` times already."""
+        """Queue an update with a transmission count of `sent`, replacing any with the same key."""
         self.drop(key)
         self._key_of[update] = key
         self._place(key, update, sent)
 
     def drop(self, key: Hashable) -> None:
-        """Send nothing under this key any more."""
+        """Remove the update with this key."""
         tier = self._tier_of.pop(key, None)
         if tier is not None:
             update = self._tiers[tier].pop(key)
-            if self._key_of.get(update) == key:  # the same may be queued under two keys
+            if self._key_of.get(update) == key:  # one update may be queued under two keys
                 del self._key_of[update]
 
     def heard(self, update: bytes, limit: int) -> None:
-        """Somebody else passes it on, too."""
+        """Count a duplicate received from a peer as one transmission."""
         key = self._key_of.get(update)
         if key is not None:
             self._count(key, self._tier_of[key], limit)
 
     def _count(self, key: Hashable, tier: int, limit: int) -> None:
-        """It was sent once more; after `limit` times no longer."""
+        """Count one transmission, and drop the update after `limit` of them."""
         if tier + 1 >= limit:
             self.drop(key)
         else:
@@ -63,14 +62,14 @@ class Queue:
         self._tier_of[key] = tier
 
     def next_bytes(self) -> int:
-        """What the update that goes first takes in a datagram; 0 if there is none."""
+        """Return the encoded size of the next update, or 0 if the queue is empty."""
         for updates in self._tiers:
             if updates:
                 return len(updates[next(reversed(updates))]) + ITEM_BYTES
         return 0
 
     def take(self, room: int, limit: int, into: list[bytes]) -> int:
-        """Append to `into` what fits in `room` bytes; each update is given out `limit` times. Returns the room left."""
+        """Append updates that fit in `room` bytes to `into` and return the space left. Each is sent `limit` times."""
         if not self._tier_of:
             return room
         moves: list[tuple[Hashable, int]] = []
@@ -88,14 +87,14 @@ class Queue:
                 moves.append((key, tier))
             if room < 2 * ITEM_BYTES:
                 break
-        # Moved only now: an update must not get into the same datagram twice.
+        # Change tiers last, so that no update enters the same datagram twice.
         for key, tier in moves:
             self._count(key, tier, limit)
         return room
 
 
 class Broadcasts:
-    """The three queues, and how they share a datagram."""
+    """The membership, load and user event queues, which share each datagram."""
 
     def __init__(self) -> None:
         self.membership = Queue()
@@ -107,19 +106,19 @@ class Broadcasts:
 
     @property
     def are_urgent(self) -> bool:
-        """Whether anything but loads waits."""
+        """Whether anything other than load reports is queued."""
         return len(self.membership) > 0 or len(self.shouts) > 0
 
     def take(self, room: int, limit: int, *first: bytes) -> list[bytes]:
-        """Updates for one datagram with `room` bytes left: `first`, which must go, then what is queued."""
+        """Select updates for `room` bytes of a datagram: always `first`, then queued updates."""
         chosen = list(first)
         for update in first:
             room -= len(update) + ITEM_BYTES
         for_load = room // 8 if len(self.load) else 0
-        # A quarter, or as much as one event takes: one of half a kilobyte must get through, too.
+        # Reserve a quarter, or the size of the next event, so that a 512-byte event still fits.
         for_shouts = min(room - for_load, max(room // 4, self.shouts.next_bytes())) if len(self.shouts) else 0
         left = self.membership.take(room - for_shouts - for_load, limit, chosen)
         left = self.shouts.take(left + for_shouts, limit, chosen)
-        # Load is repeated less: the next one comes soon.
+        # Load reports are soon superseded, so they get fewer retransmissions.
         self.load.take(left + for_load, max(2, limit // 3), chosen)
         return chosen

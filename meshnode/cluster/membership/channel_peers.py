@@ -1,4 +1,4 @@
-"""Which members the channels were told of: each that lives, and anew when it is reached or proves itself otherwise."""
+"""Registers live members with the channels, and again when their addresses or credentials change."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from meshnode.mesh import Member
 
 class _Introduced(NamedTuple):
     member: Member
-    key: bytes  # of its channels; a new one at each start
-    proof: tuple[bytes, bytes]  # what shows that it belongs: its admission and its certificate
+    key: bytes  # channel key, regenerated at each start
+    proof: tuple[bytes, bytes]  # admission tag and certificate
 
 
 class Introductions:
-    """Calls `introduce(member)` and `forget(member)`, each once a time."""
+    """Calls `introduce(member)` or `forget(member)` once per change."""
 
     def __init__(self, introduce: Callable[[Member], None], forget: Callable[[Member], None]) -> None:
         self._introduce = introduce
@@ -24,20 +24,20 @@ class Introductions:
         self._introduced: dict[str, _Introduced] = {}
 
     def is_new(self, member: Member, record: Record | None) -> bool:
-        """Whether it was not introduced yet, or by other addresses or another key."""
+        """Return whether the member is unregistered, or its addresses or key have changed."""
         known = self._introduced.get(member.node_id)
         return known is None or (known.member.channels, known.key) != (member.channels, _key_of(record))
 
     def take(self, member: Member, record: Record | None) -> None:
-        """A member lives: it can be reached."""
-        # By another proof who was shut out, for the key that had proved it is gone, may be let in again.
+        """Register a live member if it is new or has changed."""
+        # New credentials may readmit a member that was disconnected when its mesh key was removed.
         proof = (record.admission, record.certificate) if record is not None else (b"", b"")
         if self.is_new(member, record) or self._introduced[member.node_id].proof != proof:
             self._introduced[member.node_id] = _Introduced(member, _key_of(record), proof)
             self._introduce(member)
 
     def part(self, node_id: str) -> None:
-        """A member is gone."""
+        """Unregister a member."""
         known = self._introduced.pop(node_id, None)
         if known is not None:
             self._forget(known.member)

@@ -1,8 +1,7 @@
-"""Who may say what: the seam at which claims are signed and checked.
+"""The interface for signing and verifying membership claims.
 
-The core asks it to sign what it says and to check what it hears, after the cheap tests (seen before, outranked) and
-before it believes or passes on anything. `Unsigned` trusts all: a mesh in which whoever can reach a port belongs. Where
-the mesh has a key, `meshnode.cluster.security.claim_signing` stands here.
+The core verifies a claim after the cheap checks (duplicate, superseded) and before applying or forwarding it.
+`Unsigned` trusts anyone who can reach the port. A mesh with a key uses `meshnode.cluster.security.claim_signing`.
 """
 
 from __future__ import annotations
@@ -24,16 +23,16 @@ class Authority(Protocol):
         ...
 
     def sign(self, claim: C) -> C:
-        """The claim with this node's signature."""
+        """Return the claim signed by this node."""
         ...
 
     def genuine(self, claim: Claim) -> bool:
-        """Whether the one who may make this claim made it: its subject, or for Suspect and Dead the accuser."""
+        """Return whether the claim is from its rightful author: the subject, or the accuser for Suspect and Dead."""
         ...
 
 
 class Unsigned:
-    """No signatures: every claim counts."""
+    """The authority of a mesh without a key, which uses no signatures."""
 
     @property
     def revoked(self) -> Mapping[str, Revoked]:
@@ -41,9 +40,9 @@ class Unsigned:
         return {}
 
     def sign(self, claim: C) -> C:
-        """The claim as it is."""
+        """Return the claim unchanged."""
         return claim
 
     def genuine(self, claim: Claim) -> bool:
-        """Always, but for what only a certificate authority could say: there is none."""
+        """Accept every claim except revocations, which require a certificate authority."""
         return not isinstance(claim, Revoked)

@@ -1,4 +1,4 @@
-"""What the core asks to be done. The service and the simulator perform these in the order given."""
+"""Actions requested by the SWIM core. The service and the simulator perform them in order."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ class Send(msgspec.Struct, frozen=True):
 
 
 class SendReliable(msgspec.Struct, frozen=True):
-    """Ask a peer over the coordination channel and hand its answer to the core.
+    """Send a request over the coordination channel and pass the response, if any, to the core.
 
-    An Exchange's answer goes to `finish_exchange`, a Ping's Ack to `step`; no answer, nothing.
+    The response to an Exchange goes to `finish_exchange`, and the Ack of a Ping to `step`.
     """
 
     peer: str
@@ -29,25 +29,25 @@ class SendReliable(msgspec.Struct, frozen=True):
 
 
 class Changed(msgspec.Struct, frozen=True):
-    """What is believed of a member changed."""
+    """A member's state or metadata changed."""
 
     change: MemberChange
 
 
 class Forgotten(msgspec.Struct, frozen=True):
-    """A member was dead or gone for so long that it is not kept any more."""
+    """A dead or departed member was removed after its retention period."""
 
     node_id: str
 
 
 class Heard(msgspec.Struct, frozen=True):
-    """A user's event or query reached this node; each one once."""
+    """A user event or query arrived for the first time."""
 
     shout: Shout
 
 
 class Answered(msgspec.Struct, frozen=True):
-    """A member answered the query with this number. payload: None if it has no answer."""
+    """A member responded to query `number`. `payload` is None if it has no result."""
 
     number: int
     node_id: str
@@ -55,7 +55,7 @@ class Answered(msgspec.Struct, frozen=True):
 
 
 class Duplicated(msgspec.Struct, frozen=True):
-    """Another process runs with this node's identity, and it was first: this node must stop."""
+    """An older process is using this node's identity, so this node must stop."""
 
     holder: Holder
 

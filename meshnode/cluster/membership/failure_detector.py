@@ -1,16 +1,16 @@
-"""Who answers: the failure detector (SWIM §3.1 and §4.3, Lifeguard §IV).
+"""The failure detector (SWIM §3.1 and §4.3, Lifeguard §IV).
 
-    every probe interval, the next member in a shuffled order:
-      Ping ──────────────> target            answered: all is well
-      no Ack in probe_timeout:
-        PingRequest ─────> 3 others ──Ping──> target      "perhaps only our link is bad"
-        Ping over the coordination channel ─> target      "perhaps only datagrams are blocked"
-      no Ack by the end of the interval: accuse; in a large mesh only after a few more such probes (see `suspicion`)
+    every probe interval, for the next member in shuffled order:
+      Ping ──────────────> target                         an Ack ends the probe
+      no Ack within probe_timeout:
+        PingRequest ─────> 3 others ──Ping──> target      in case only our link is down
+        Ping over the coordination channel ─> target      in case only UDP is blocked
+      no Ack by the end of the interval: suspect it; a large mesh probes again first (see `suspicion`)
 
-A node doubts itself, too: each unanswered probe whose helpers did not even send a nack stretches its own timeouts.
-Whoever hears of a suspicion pings the suspect at once and tells it (buddy system): it can refute sooner, or another
-accuser is found sooner. The dead are pinged now and then, with what is said of them: a member that lives refutes, and
-so partitions heal. Who leaves pings a few with its goodbye: their answers show that it was heard.
+A failed probe whose helpers sent no nack suggests a local fault and lengthens this node's timeouts. Members that learn
+of a suspicion send it to the suspect in a ping (buddy system), which speeds up refutation or confirmation. Dead members
+are periodically pinged with their Dead claim; a live one refutes it, which heals partitions. A leaving node pings a few
+members with its Left claim and uses their acks as confirmation.
 """
 
 from __future__ import annotations
@@ -42,9 +42,9 @@ from meshnode.cluster.membership.timers import Timer, Timers
 from meshnode.core.backoff import backoff_delay
 
 ROOM = DATAGRAM_BYTES - SEAL_BYTES - HEAD_BYTES
-_RELAYS_MAX = 512  # pings on behalf of others under way; beyond that requests are not answered
-_DOUBTED_MAX = 8  # probes under way; beyond that no hint leads to another
-_LATE_MAX = 64  # probes given up whose answers are still waited for
+_RELAYS_MAX = 512  # indirect pings in flight; further requests are ignored
+_DOUBTED_MAX = 8  # external failure hints are ignored while this many probes are in flight
+_LATE_MAX = 64  # timed-out probes tracked for late acks
 
 
 class _Probe(msgspec.Struct):
@@ -53,7 +53,7 @@ class _Probe(msgspec.Struct):
     began: int
     timers: tuple[Timer, ...]
     alone: bool
-    doubts: int  # how many probes before it were not answered
+    doubts: int  # consecutive failed probes before this one
     helpers: int = 0
     nacks: int = 0
 
@@ -65,7 +65,7 @@ class _Relay(msgspec.Struct, frozen=True):
 
 
 class Prober:
-    """Probes under way, by sequence number; appends what to send to `out`."""
+    """Tracks in-flight probes by sequence number and appends outgoing messages to `out`."""
 
     def __init__(
         self,
@@ -85,21 +85,21 @@ class Prober:
         self._sequence = rng.getrandbits(32)
         self._order: list[Known] = []
         self._probes: dict[int, _Probe] = {}
-        self._probed: dict[str, int] = {}  # who is probed, by which number
-        self._given_up: dict[int, int] = {}  # since when answers to these were waited for
+        self._probed: dict[str, int] = {}  # node id -> sequence number
+        self._given_up: dict[int, int] = {}  # sequence number -> start tick of a timed-out probe
         self._relays: dict[int, _Relay] = {}
         self._retries: dict[str, tuple[int, int]] = {}  # node id: earliest tick of the next retry, current back-off
         self._retried: dict[int, Known] = {}
         self._identified: dict[int, tuple[Holder, bool]] = {}
         self._parting: dict[int, str] = {}
-        self.told: set[str] = set()  # who answered this node's goodbye
+        self.told: set[str] = set()  # members that acknowledged this node's leave
         beliefs.suspected = self._on_suspected
         beliefs.twin = lambda record: self.identify(Holder(record.name, record.address, record.started), joining=False)
 
     def probe_next(self) -> int:
-        """Probe the next member; returns in how many ticks the next call is due."""
+        """Probe the next member and return the ticks until the next probe."""
         live = self._beliefs.table.live
-        # In a small mesh each member has few who could notice its death: they look more often, up to three times.
+        # A small mesh has few observers per member, so probe up to three times as often.
         pace = max(1, min(3, 12 // max(1, live)))
         due = max(1, self._settings.probe_interval_ticks // pace) * self._health.multiplier
         while live:
@@ -112,7 +112,7 @@ class Prober:
         return due
 
     def probe(self, target: Known, *, alone: bool = False, doubts: int = 0) -> None:
-        """Probe one member now, unless that is under way. `alone`: without the help of others."""
+        """Probe a member unless a probe is already in flight. `alone` disables indirect probes."""
         node_id = target.record.node_id
         if node_id in self._probed:
             return
@@ -125,12 +125,12 @@ class Prober:
         self._probes[sequence] = _Probe(target, target.incarnation, self._timers.now, tuple(timers), alone, doubts)
 
     def doubt(self, target: Known) -> None:
-        """Something outside hints that a member is gone: probe it. Where many seem to be, the fault is here."""
+        """Probe a member after an external failure hint, unless many open probes suggest a local fault."""
         if len(self._probes) < _DOUBTED_MAX:
             self.probe(target)
 
     def retry_dead(self) -> None:
-        """Ping one member that counts as dead, if any is due: perhaps it or the network came back."""
+        """Ping one dead member whose backoff has expired, in case it or the network has recovered."""
         now = self._timers.now
         dead = [known for known in self._beliefs.table if known.state == "dead"]
         if len(self._retries) > len(dead):
@@ -148,7 +148,7 @@ class Prober:
         self._timers.after(self._settings.probe_interval_ticks, self._retried.pop, sequence, None)
 
     def identify(self, holder: Holder, *, joining: bool) -> None:
-        """Find out whether another process answers by this node's identity. Who joins yields; else the younger."""
+        """Check whether another process uses this identity. The joining process stops, or else the newer one."""
         self._sequence += 1
         me = self._beliefs.me
         self._identified[self._sequence] = (holder, joining)
@@ -157,16 +157,16 @@ class Prober:
         self._out.append(Send(holder.address, ping))
 
     def part(self, target: Known) -> None:
-        """Tell a member that this node left. Our record goes along: who had never heard of us learns both."""
+        """Notify a member that this node has left. Include our record, in case the member does not know us."""
         me, node_id = self._beliefs.me, target.record.node_id
         fits = len(me.alive) + len(me.claim) + 2 * ITEM_BYTES <= ROOM
         told = (me.alive, me.claim) if fits else (me.claim,)
         self._parting[self._send_ping(target.record.address, node_id, told)] = node_id
 
     def on_request(self, request: PingRequest, source: str) -> None:
-        """Ping a member for somebody else."""
+        """Ping a member on behalf of another node."""
         target = self._beliefs.table.get(request.target)
-        # Only to an address we know: nobody shall make us send to a third party.
+        # Use only known addresses, so that a request cannot direct traffic to a third party.
         if len(self._relays) >= _RELAYS_MAX or target is None or target.position < 0:
             return
         sequence = self._ping(target)
@@ -175,12 +175,12 @@ class Prober:
         self._timers.after(self._settings.probe_interval_ticks, self._relays.pop, sequence, None)
 
     def on_ack(self, ack: Ack) -> None:
-        """Somebody answered: a probe of ours, one for somebody else, one to the dead, a goodbye, or a twin."""
+        """Handle the ack of a probe, indirect probe, dead-member retry, leave or identity check."""
         probe = self._probes.get(ack.sequence)
         if probe is not None and probe.target.record.node_id == ack.source:
             self._end(ack.sequence, probe)
             self._health.better()
-            if not probe.helpers:  # else it may be they who were answered
+            if not probe.helpers:  # otherwise the ack may have been relayed
                 self._health.took(ack.source, self._timers.now - probe.began)
             return
         began = self._given_up.pop(ack.sequence, None)
@@ -197,7 +197,7 @@ class Prober:
             return
         retried = self._retried.get(ack.sequence)
         if retried is not None and retried.record.node_id == ack.source:
-            # What either side missed of the other comes at once, not at the next random exchange.
+            # Resynchronize now instead of waiting for the next random exchange.
             if retried.state == "alive":
                 self._out.append(SendReliable(ack.source, self.offer()))
             return
@@ -214,20 +214,20 @@ class Prober:
             self._out.append(Send(holder.address, Twin(me.name, me.address, me.started)))
 
     def on_nack(self, nack: Nack) -> None:
-        """A helper lives, even if the target doesn't answer it either."""
+        """Record that a helper is reachable, although the target did not respond to it."""
         probe = self._probes.get(nack.sequence)
         if probe is not None:
             probe.nacks += 1
 
     def on_stranger(self, sequence: int, source: str) -> None:
-        """Somebody else answers at a member's address: the process we knew there is gone."""
+        """Suspect the probed member, because a different node responded at its address."""
         probe = self._probes.get(sequence)
         if probe is not None and probe.target.record.address == source:
             self._end(sequence, probe)
             self._beliefs.accuse(probe.target, probe.incarnation)
 
     def offer(self) -> Exchange:
-        """The first half of a state exchange: what we have, in digests."""
+        """Build the request that opens a state exchange, containing our table digests."""
         beliefs, me = self._beliefs, self._beliefs.me
         return Exchange(me.alive, me.load, beliefs.table.digests(), revocations_digest=beliefs.revocations_digest())
 
@@ -246,7 +246,7 @@ class Prober:
     def _on_suspected(self, known: Known) -> None:
         live = self._beliefs.table.live
         if self._rng.random() * live * self._health.multiplier < self._settings.buddies:
-            self.probe(known, alone=True)  # who suspects it has asked others
+            self.probe(known, alone=True)  # the first accuser already tried indirect probes
 
     def _ask_others(self, sequence: int) -> None:
         probe = self._probes[sequence]
@@ -255,7 +255,7 @@ class Prober:
         probe.helpers = len(helpers)
         request = PingRequest(sequence, target.node_id, target.address, me.record.node_id)
         self._out.extend(Send(helper.record.address, request, helper.record.node_id) for helper in helpers)
-        # It may take a new link. Where all are slow that would not be up in time, and make them slower.
+        # This may open a connection. In an overloaded mesh it would be too late and only add load.
         slowness = self._health.slowness
         if slowness == 1 or self._rng.random() * slowness < 1:
             self._out.append(SendReliable(target.node_id, Ping(sequence, target.node_id, me.record.node_id, me.load)))
@@ -266,8 +266,8 @@ class Prober:
         self._given_up[sequence] = probe.began
         if len(self._given_up) > _LATE_MAX:
             del self._given_up[next(iter(self._given_up))]
-        # A helper that did not even nack is a sign that our own messages don't get through.
-        if not probe.alone and not probe.doubts:  # what is lost on the way to one and the same member counts once
+        # A missing nack suggests that our own messages are being lost.
+        if not probe.alone and not probe.doubts:  # repeated failures of one member count once
             self._health.worse(max(0, probe.helpers - probe.nacks) if probe.helpers else 1)
         doubts = probe.doubts
         most = doubts_before_all_are_told(self._settings, self._beliefs.table.live + 1)

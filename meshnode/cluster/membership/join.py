@@ -1,14 +1,14 @@
-"""The first contact: from a seed's address to its record and the mesh's id.
+"""The join handshake, which obtains a seed's record and the mesh id.
 
-    joiner                                   member (any)
+    joiner                                   any member
       JoinRequest, padded  ───────────────>
-                           <───────────────  JoinAnswer: mesh id, its own record, who holds the joiner's identity
-                                             or JoinRefusal: another mesh, revoked, or "I am still joining myself"
-      PushPull over the coordination channel: everything else
+                           <───────────────  JoinAnswer: mesh id, its record, any holder of the joiner's identity
+                                             or JoinRefusal: wrong mesh, revoked, or the seed is still joining
+      PushPull over the coordination channel: the full state
 
-The answer is never longer than the request and the member keeps no state, so a forged source gains nothing. All
-addresses of all seeds are asked at once; what answers first is taken. If nothing lets us in, the round is repeated
-with back-off until the time is up; the error then names every seed and why.
+The member is stateless and its response is never larger than the request, so spoofing gives no amplification. All seed
+addresses are tried concurrently and the first response wins. Failed rounds are retried with backoff until the timeout;
+the error then gives the reason for each seed.
 """
 
 from __future__ import annotations
@@ -42,14 +42,14 @@ from meshnode.core.backoff import backoff_delay
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.errors import ConfigError, JoinError, MeshError, Unreachable
 
-_ANSWER_S = 0.6  # how long one request waits for its answer
+_ANSWER_S = 0.6  # timeout of one join request
 _RESEND_S = 0.2
-_ENTER_S = 5.0  # how long the state exchange with a seed may take before the next seed is tried
+_ENTER_S = 5.0  # state exchange timeout before trying the next seed
 _BACKOFF_S, _BACKOFF_MAX_S = 0.1, 2.0
 
 
 class Refused(Exception):
-    """A seed said no. `final`: asking again can't help. `joiner`: the seed's node id, if it is still joining itself."""
+    """A join through one seed failed. `final`: retrying cannot help. `joiner`: the seed's id, if it is joining too."""
 
     def __init__(self, reason: str, *, final: bool, joiner: str = "") -> None:
         super().__init__(reason)
@@ -62,10 +62,7 @@ class Itself(Exception):
 
 
 class Joining(msgspec.Struct):
-    """Asks seeds. `seal` makes a datagram of a request, `enter(answer)` does the rest once a member answered.
-
-    `enter` raises Refused if it can't be done with that member.
-    """
+    """Contacts seeds. `seal` encodes a request as a datagram; `enter(answer)` completes the join or raises Refused."""
 
     carrier: Carrier
     seal: Callable[[JoinRequest], bytes]
@@ -74,17 +71,17 @@ class Joining(msgspec.Struct):
     name: str
     mesh_id: str | None
     has_key: bool = False  # whether this node has a mesh key
-    expect: int | None = None  # how many nodes begin a new mesh together; None: the first seed begins it
-    hopeless: bool = False  # set when asking again can't help
+    expect: int | None = None  # nodes that bootstrap a new mesh together; None: the first seed creates it
+    hopeless: bool = False  # set when retrying cannot help
     _waiting: dict[bytes, asyncio.Future[JoinAnswer | JoinRefusal]] = {}
-    _silent: dict[SocketAddress, Refused] = {}  # why they are, as far as that is known
+    _silent: dict[SocketAddress, Refused] = {}  # cached diagnoses of unresponsive seeds
 
     async def join(self, seeds: Sequence[str], timeout_s: float) -> bool:
-        """Get in through any seed. False if there is nobody to join: we are to found the mesh ourselves.
+        """Join through any seed. Return False if this node should create the mesh instead.
 
-        That is so if every seed is ourselves, or if we are the first seed and no other is in a mesh yet; so one list
-        of seeds can be given to all nodes. Where `expect` nodes begin together it is so for the one with the smallest
-        id, once all of them are there and none is in a mesh. Raises JoinError.
+        It should if every seed is its own address, or if it is the first seed and no other is in a mesh yet, so all
+        nodes can share one seed list. With `expect`, the node with the smallest id creates the mesh once that many are
+        up and none is in a mesh. Raises JoinError.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
@@ -100,12 +97,12 @@ class Joining(msgspec.Struct):
             self.hopeless = all(isinstance(reason, Refused) and reason.final for reason in others)
             if self.hopeless or loop.time() + backoff >= deadline:
                 told = "; ".join(f"{seed}: {reasons[seed]}" for seed in seeds)
-                raise JoinError(f"no seed let us in ({told}){self._missing(reasons)}")
+                raise JoinError(f"cannot join through any seed ({told}){self._missing(reasons)}")
             await asyncio.sleep(backoff)
             backoff = backoff_delay(backoff, _BACKOFF_MAX_S)
 
     def _is_ours(self, seeds: Sequence[str], reasons: dict[str, Exception], rounds: int) -> bool:
-        """Whether the mesh is ours to found, by what the seeds said in the last round."""
+        """Return whether this node should create the mesh, given the last round of responses."""
         if self.expect is not None:
             joiners = self._joiners(reasons)
             return len(joiners) >= self.expect and min(joiners) == self.node_id
@@ -118,16 +115,16 @@ class Joining(msgspec.Struct):
     def _missing(self, reasons: dict[str, Exception]) -> str:
         if self.expect is None:
             return ""
-        return f"; {len(self._joiners(reasons))} of the {self.expect} nodes expected are there, start the others"
+        return f"; {len(self._joiners(reasons))} of the {self.expect} expected nodes are running, start the others"
 
     def answered(self, answer: JoinAnswer | JoinRefusal) -> None:
-        """A join answer came in; one that nobody waits for is ignored."""
+        """Deliver a join response to its pending request, if any."""
         waiting = self._waiting.get(answer.nonce)
         if waiting is not None and not waiting.done():
             waiting.set_result(answer)
 
     def is_own(self, request: JoinRequest) -> bool:
-        """Whether this request is one of ours that came back: the seed's address is our own."""
+        """Return whether this node sent the request, which means the seed address is its own."""
         waiting = self._waiting.get(request.nonce)
         if waiting is not None and not waiting.done():
             waiting.set_exception(Itself("this node's own address"))
@@ -153,21 +150,21 @@ class Joining(msgspec.Struct):
         return False
 
     async def _get_in(self, seed: str, answer: JoinAnswer, deadline: float) -> None:
-        """Enter by a member that answered at `seed`. Raises Refused, MeshError."""
+        """Complete the join through the member at `seed`. Raises Refused or MeshError."""
         try:
             async with asyncio.timeout_at(min(deadline, asyncio.get_running_loop().time() + _ENTER_S)):
                 await self.enter(answer)
         except (Unreachable, TimeoutError) as error:
             if (elsewhere := await self._told_elsewhere(seed, answer)) is not None:
-                told = f"it answers, but not at {elsewhere}, where it tells others to reach it"
+                told = f"the seed responds, but not at its advertised address {elsewhere}"
                 raise Refused(f"{told}; start it with --advertise HOST", final=False) from None
             if isinstance(error, MeshError):
                 raise
-            raise Refused("it answers, its coordination channel doesn't", final=False) from None
+            raise Refused("the seed responds to gossip, but not on its coordination channel", final=False) from None
 
     async def _told_elsewhere(self, seed: str, answer: JoinAnswer) -> str | None:
-        """The address that a member gives itself, if that is another host's than the one it answered at."""
-        said = decode_update(answer.alive)  # which `enter` could read
+        """Return the member's advertised address if its host differs from the seed's."""
+        said = decode_update(answer.alive)  # already validated by `enter`
         assert isinstance(said, Alive)
         hosts = []
         for address in (seed, said.record.address):
@@ -185,11 +182,11 @@ class Joining(msgspec.Struct):
         except ConfigError as error:
             raise Refused(str(error), final=True) from None
         except TimeoutError:
-            raise Refused("resolving the name took too long", final=False) from None
+            raise Refused("name resolution timed out", final=False) from None
         except OSError as error:
             raise Refused(f"the name can't be resolved ({error.strerror})", final=False) from None
         asked = [asyncio.ensure_future(self._ask_address(address, deadline)) for address in addresses]
-        failure: Exception = Refused("it has no address", final=False)
+        failure: Exception = Refused("the name resolves to no address", final=False)
         try:
             for answer in asyncio.as_completed(asked):
                 try:
@@ -213,7 +210,7 @@ class Joining(msgspec.Struct):
         return said
 
     async def _request(self, address: SocketAddress, deadline: float) -> JoinAnswer | JoinRefusal | None:
-        """What is answered at an address; None: nothing. Raises Itself."""
+        """Send a join request and return the response, or None on timeout. Raises Itself."""
         loop = asyncio.get_running_loop()
         request = JoinRequest(os.urandom(16), self.node_id, self.name, self.mesh_id or "")
         bare = len(self.seal(request))
@@ -224,7 +221,7 @@ class Joining(msgspec.Struct):
         until = min(deadline, loop.time() + _ANSWER_S)
         try:
             while not answer.done() and loop.time() < until:
-                self.carrier.send_to(address, self.seal(request))  # sealed anew: the same bytes would be a replay
+                self.carrier.send_to(address, self.seal(request))  # re-encrypt to pass replay protection
                 await asyncio.wait([answer], timeout=min(_RESEND_S, until - loop.time()))
             return answer.result() if answer.done() else None
         finally:
@@ -233,28 +230,28 @@ class Joining(msgspec.Struct):
                 answer.cancel()
 
     async def _why_silent(self, address: SocketAddress, deadline: float) -> Refused:
-        """What keeps a seed from answering, as far as can be told: a mesh with a key is silent to who has another."""
+        """Diagnose an unresponsive seed. A mesh with a key ignores nodes that use a different key."""
         if (known := self._silent.get(address)) is not None:
             return known
         host, port = str(address[0]), int(address[1])
-        # Where a node has a base port, this channel has the second one above it.
+        # With a fixed base port, the coordination channel is at base + 2.
         wants, here = await asyncio.gather(
             mechanism_at(host, port + COORDINATION.port_offset), mechanism_at(host, port)
         )
         seed = address_of(address)
         if here and (owner := await self._owner_of_channel(address, deadline)) is not None:
-            told = f"that is the port of a channel of {owner[0]}; join it with --seed {owner[1]}"
+            told = f"that is a channel port of {owner[0]}; join it with --seed {owner[1]}"
         elif wants == "CURVE" and not self.has_key:
-            told = f"the node at {seed} is of a mesh with a key; start this one with --mesh-key and a copy of that key"
+            told = f"the node at {seed} uses a mesh key; start this one with --mesh-key and a copy of that key"
         elif wants == "NULL" and self.has_key:
-            told = f"the node at {seed} is of a mesh without a key; start this one without, or that one with this key"
+            told = f"the node at {seed} runs without a key; start both nodes with the same key, or both without"
         else:
             return Refused(f"no answer from {seed}; {self._what_to_look_at(wants, address)}", final=False)
         self._silent[address] = Refused(told, final=True)
         return self._silent[address]
 
     async def _owner_of_channel(self, address: SocketAddress, deadline: float) -> tuple[str, str] | None:
-        """Name and gossip address of the node whose channel has this port, if it answers at its base port."""
+        """Return the name and gossip address of the node that uses this port for a channel, if it responds."""
         host, port, *more = address
         bases = [(host, port - spec.port_offset, *more) for spec in CHANNELS if port > spec.port_offset]
         answers = await asyncio.gather(*(self._request(base, deadline) for base in bases), return_exceptions=True)
@@ -268,16 +265,16 @@ class Joining(msgspec.Struct):
 
     def _what_to_look_at(self, wants: str, address: SocketAddress) -> str:
         if not self.has_key:
-            return "does a node run there? If its mesh has a key, start this one with --mesh-key and a copy of it"
+            return "is a node running there? If its mesh has a key, start this one with --mesh-key and a copy of it"
         if wants == "CURVE":
-            return "a node runs there: has it the same mesh key, and do both clocks agree?"
-        # A node that was started without --bind hears only its own machine.
+            return "a node is running there: does it have the same mesh key, and do both clocks agree?"
+        # Without --bind a node listens on loopback only.
         bound = "" if _is_loopback(address) else " with --bind 0.0.0.0"
-        return f"does a node with the same mesh key run there{bound}, and do both clocks agree?"
+        return f"is a node with the same mesh key running there{bound}, and do both clocks agree?"
 
 
 def answer_join(request: JoinRequest, swim: Swim, mesh_id: str | None) -> JoinAnswer | JoinRefusal:
-    """A member's answer to who asks to join; `mesh_id` is None while it is in no mesh itself."""
+    """Build the response to a join request. `mesh_id` is None while this node is still joining."""
     me = swim.me
     if swim.is_revoked(request.node_id):
         reason = "the mesh's certificate authority has revoked this node; certify a new data directory to join again"
@@ -294,28 +291,28 @@ def answer_join(request: JoinRequest, swim: Swim, mesh_id: str | None) -> JoinAn
 
 
 def read_answer(answer: JoinAnswer, mesh_id: str | None) -> Record:
-    """The answering member's record. Raises Refused if it is malformed or the member is of another mesh."""
+    """Return the responder's record. Raises Refused if it is malformed or from another mesh."""
     try:
         said = decode_update(answer.alive)
     except UNDECODABLE as error:
-        raise Refused(f"its answer is malformed ({error}); run one version of meshnode", final=True) from None
+        raise Refused(f"malformed response ({error}); use the same meshnode version", final=True) from None
     if not isinstance(said, Alive):
-        raise Refused("its answer is malformed; run one version of meshnode", final=True)
+        raise Refused("malformed response; use the same meshnode version", final=True)
     if mesh_id is not None and answer.mesh_id != mesh_id:
         raise Refused(other_mesh(answer.mesh_id, mesh_id), final=True)
     return said.record
 
 
 def _reachable(answer: JoinAnswer, asked: Sequence[SocketAddress]) -> JoinAnswer:
-    """The answer, if the member tells others an address they can use. Raises Refused."""
+    """Return the response if the member's advertised address is usable. Raises Refused otherwise."""
     try:
         said = decode_update(answer.alive)
         host = split_address(said.record.address)[0] if isinstance(said, Alive) else ""
         leads_back = ipaddress.ip_address(host).is_loopback
     except (msgspec.MsgspecError, ConfigError, ValueError):
-        return answer  # a name, or nonsense: who reads the answer judges that
+        return answer  # a host name, or malformed data that `read_answer` rejects
     if leads_back and not any(_is_loopback(address) for address in asked):
-        told = f"it tells others to reach it at {host}, which leads to themselves; start it with --advertise HOST"
+        told = f"the seed advertises the loopback address {host}; start it with --advertise HOST"
         raise Refused(told, final=True)
     return answer
 
@@ -326,13 +323,13 @@ def _is_loopback(address: SocketAddress) -> bool:
 
 
 def other_mesh(theirs: str | None, ours: str) -> str:
-    """What to say when mesh ids differ."""
+    """Format the error message for a mesh id mismatch."""
     return f"it belongs to mesh {theirs}, this node to mesh {ours}; use another seed, or another data directory"
 
 
 def duplicate(node_id: str, holder: Holder) -> str:
-    """What to say when an identity is in use."""
+    """Format the error message for a duplicate identity."""
     return (
-        f"identity {node_id} already runs as {holder.name!r} at {holder.address}; was a data directory copied? "
-        "To make this a node of its own, start it with an empty data directory"
+        f"identity {node_id} already runs as {holder.name!r} at {holder.address}; was a data directory "
+        "copied? To run a separate node, start it with an empty data directory"
     )

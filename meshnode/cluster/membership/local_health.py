@@ -1,30 +1,28 @@
-"""How far this node trusts what it sees of others (Lifeguard §IV-A: local health multiplier).
+"""The local health multiplier (Lifeguard §IV-A).
 
-A node that is short of CPU or network sees everyone else fail. Signs of that (an own probe without answer, nacks that
-should have come and didn't, having to refute) raise a score that stretches its own probes; each answered probe
-lowers it.
+To a node short of CPU or bandwidth, everyone else appears to fail. Failed probes, missing nacks and refutations
+therefore raise a score that lengthens its probe timeouts. Each successful probe lowers the score.
 
-Where many nodes share too few cores, all answer late, and each is suspected in turn. All hear of it, refute and pass
-that on: work that makes them later still, without end. So where several members answer late, probes wait longer; and a
-node whose probes wait longer gossips less often.
+When many nodes share too few cores, late acks cause suspicions, and gossiping and refuting those adds more load. To
+break this loop, timeouts also grow when several members respond late, and gossip slows down with them.
 """
 
 from __future__ import annotations
 
 from collections import deque
 
-#: Of the latest answers, so many count.
+#: Number of recent round trips considered.
 _LATEST = 24
-#: What so many members need, all are given: one or two slow ones are no reason to wait longer for the others.
+#: Timeouts grow only when at least this many members are slow.
 _SEVERAL = 3
-#: A probe waits for so many times as long as they took.
+#: Probe timeout as a multiple of the slow members' round-trip time.
 _PATIENCE = 4
-#: A node that only doubts itself gossips so much less often: after a cut it is to learn of the others soon.
+#: Maximum gossip slowdown due to the local score alone, so that a node recovers quickly after a partition.
 _PAUSE_MAX = 4
 
 
 class Health:
-    """0 is healthy. Invariant: 0 <= score < max(1, limit). `interval`: the ticks between two probes."""
+    """Local health score; 0 is healthy. Invariant: 0 <= score < max(1, limit). `interval`: ticks between probes."""
 
     __slots__ = ("_interval", "_limit", "_needed", "_took", "score")
 
@@ -37,25 +35,25 @@ class Health:
 
     @property
     def multiplier(self) -> int:
-        """What probe intervals and timeouts are multiplied by."""
+        """The multiplier for probe intervals and timeouts."""
         return max(self.score + 1, self._needed)
 
     @property
     def slowness(self) -> int:
-        """By what of this the others are the cause: several of them answer late."""
+        """The multiplier due to slow peers alone."""
         return self._needed
 
     @property
     def gossip_pause(self) -> int:
-        """What the pauses between rounds of gossip are multiplied by."""
+        """The multiplier for the gossip interval."""
         return max(self._needed, min(self.score + 1, _PAUSE_MAX))
 
     def better(self) -> None:
-        """A probe was answered."""
+        """Record a successful probe."""
         self.score = max(0, self.score - 1)
 
     def took(self, member: str, ticks: int) -> None:
-        """A member took so long to answer, be it in time or not."""
+        """Record a member's round-trip time, even if the ack was late."""
         self._took.append((member, ticks))
         longest: dict[str, int] = {}
         for one, took in self._took:
@@ -66,5 +64,5 @@ class Health:
         self._needed = max(1, min(self._limit, -(-_PATIENCE * needed // self._interval)))
 
     def worse(self, signs: int = 1) -> None:
-        """This many signs that the fault is here."""
+        """Raise the score by `signs` indications of a local fault."""
         self.score = min(self._limit - 1, self.score + signs)

@@ -1,8 +1,7 @@
-"""Whom a node knows, and which of two claims about a member wins.
+"""The member table and the precedence of claims.
 
-The winner is the same whatever the order in which claims arrive: `supersedes` is a total order of (incarnation,
-state), and taking in a claim keeps the greater one. So all members that heard the same claims believe the same
-(tests check that merging is commutative, associative and idempotent).
+`supersedes` is a total order on (incarnation, state) and merging keeps the greater claim. Merging is thus commutative,
+associative and idempotent: members that received the same claims agree, regardless of order.
 """
 
 from __future__ import annotations
@@ -19,14 +18,14 @@ from meshnode.mesh import Member, MemberState
 
 BUCKETS = 64
 _DIGEST_BYTES = 8
-_NO_PROGRAMS: frozenset[str] = frozenset()  # one for all: an empty one takes more than a name
+_NO_PROGRAMS: frozenset[str] = frozenset()  # shared to save memory
 
 
 def supersedes(incarnation: int, state: MemberState, known_incarnation: int, known_state: MemberState) -> bool:
-    """Whether a claim about a member outranks what is known of it (SWIM §4.2).
+    """Return whether a claim overrides a member's known state (SWIM §4.2).
 
-    An incarnation is the member's own word: only a greater one turns suspicion or death back into life. At the same
-    incarnation the worse news wins, and what the member said of its own leaving is the last word.
+    Only the member raises its incarnation, and only a higher one revives it. At equal incarnations the order is alive <
+    suspect < dead < left.
     """
     match state, known_state:
         case ("alive", _) | ("suspect", "suspect" | "dead" | "left") | ("dead", "dead" | "left") | ("left", "left"):
@@ -36,10 +35,10 @@ def supersedes(incarnation: int, state: MemberState, known_incarnation: int, kno
 
 
 class Known:
-    """What is known of one member. `since` is the tick at which it entered its state.
+    """One entry of the member table. `since` is the tick at which the member entered its state.
 
-    `incarnation` is the claim's and may run ahead of the record's, if the claim was heard first. `alive` and `claim`
-    are the bytes that were heard (`claim` is empty while alive).
+    `incarnation` comes from the claim and can exceed the record's if the claim arrived first. `alive` and `claim` are
+    the bytes as received; `claim` is empty while the member is alive.
     """
 
     __slots__ = ("alive", "claim", "incarnation", "load", "position", "record", "since", "state")
@@ -57,7 +56,7 @@ class Known:
         self.position = -1
 
     def member(self) -> Member:
-        """The public view."""
+        """Return the public view of this entry."""
         record = self.record
         about = read_about(record.tags.get(TAG, ""))
         return Member(
@@ -81,11 +80,11 @@ class Known:
 
 
 class Table:
-    """All members known, this node included; choices among the others take constant time.
+    """All known members, including this node, with constant-time random selection.
 
-    Invariant: `_live` holds exactly those other members that are alive or suspect, each at its `position`.
-    Invariant: each bucket of `_digests` is the XOR of its members' digests, so equal tables have equal digests.
-    Invariant: `_buckets[b]` holds exactly the members that fall into bucket b.
+    Invariant: `_live` holds exactly the other members that are alive or suspect, each at its `position`. Each bucket of
+    `_digests` is the XOR of its members' digests, so equal tables have equal digests. `_buckets[b]` holds exactly the
+    members of bucket b.
     """
 
     def __init__(self, me: Known) -> None:
@@ -103,7 +102,7 @@ class Table:
         return iter(self._by_id.values())
 
     def get(self, node_id: str) -> Known | None:
-        """What is known of a member; None if nothing is."""
+        """Return a member's entry, or None if it is unknown."""
         return self._by_id.get(node_id)
 
     @property
@@ -116,14 +115,14 @@ class Table:
         return {known.record.node_id for known in self._live}
 
     def add(self, known: Known) -> None:
-        """Take in a member heard of for the first time."""
+        """Add a new member."""
         self._by_id[known.record.node_id] = known
         self._buckets[bucket_of(known.record.node_id)].append(known)
         self._toggle_digest(known)
         self._place(known)
 
     def change(self, known: Known, state: MemberState, incarnation: int, claim: bytes, since: int) -> None:
-        """Set what is believed of a known member."""
+        """Update the state of a known member."""
         self._toggle_digest(known)
         known.state = state
         known.incarnation = incarnation
@@ -140,7 +139,7 @@ class Table:
         self._unplace(known)
 
     def sample(self, rng: random.Random, count: int, *, without: str = "") -> list[Known]:
-        """Up to `count` different other members that are alive or suspect, at random; never the one named."""
+        """Pick up to `count` distinct alive or suspect peers at random, excluding `without`."""
         live = self._live
         if len(live) <= 2 * count + 1:
             few = [known for known in live if known.record.node_id != without]
@@ -165,7 +164,7 @@ class Table:
         return b"".join(digest.to_bytes(_DIGEST_BYTES, "big") for digest in self._digests)
 
     def differing(self, digests: bytes) -> frozenset[int]:
-        """The buckets in which a table with these digests differs from this one. Raises ValueError on nonsense."""
+        """Return the buckets whose digests differ from ours. Raises ValueError if the length is wrong."""
         if len(digests) != BUCKETS * _DIGEST_BYTES:
             raise ValueError(f"{len(digests)} bytes of digests, not {BUCKETS * _DIGEST_BYTES}")
         theirs = (digests[at : at + _DIGEST_BYTES] for at in range(0, len(digests), _DIGEST_BYTES))
@@ -194,19 +193,19 @@ class Table:
         known.position = -1
 
     def _toggle_digest(self, known: Known) -> None:
-        # Twice is nothing: the same call takes a member's digest out and puts it in.
+        # XOR is its own inverse, so the same call adds and removes a digest.
         bucket, digest = digest_of(known.record.node_id, known.incarnation, known.state)
         self._digests[bucket] ^= digest
 
 
 def digest_of(node_id: str, incarnation: int, state: MemberState) -> tuple[int, int]:
-    """The bucket a member falls into, and the digest of what is believed of it; every node computes the same."""
+    """Return a member's bucket and state digest, which are the same on every node."""
     said = hashlib.blake2b(f"{node_id} {incarnation} {state}".encode(), digest_size=_DIGEST_BYTES).digest()
     return bucket_of(node_id), int.from_bytes(said, "big")
 
 
 @lru_cache(maxsize=2048)
 def bucket_of(node_id: str) -> int:
-    """Which bucket a member falls into."""
+    """Return the bucket index of a member."""
     # A sum of characters spreads hexadecimal ids well enough, and names in simulations too.
     return sum(node_id.encode()) % BUCKETS

@@ -1,7 +1,7 @@
-"""What a node believes of the members: takes in claims, refutes those about itself, remembers what to pass on.
+"""A node's view of the membership: applies claims, refutes those about itself and queues them for gossip.
 
-The half of SWIM that decides. It is handed bytes that somebody said; it changes the table, queues what is new for the
-others and appends effects to `out`. The other half, `probing`, finds out who answers and calls `accuse`.
+It takes encoded updates, changes the member table and appends effects to `out`. `failure_detector` calls `accuse` when
+a member stops responding.
 """
 
 from __future__ import annotations
@@ -42,16 +42,16 @@ from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.mesh import MemberChange, MemberState
 
 _STATE: dict[type, MemberState] = {Suspect: "suspect", Dead: "dead", Left: "left", Revoked: "left"}
-_MEMBERS_MAX = 20_000  # beyond that nobody new is taken in: somebody invents members
-_HEARD_MAX = 4096  # users' events remembered, so as to hear each once
-_SHOUTS_MAX = 1024  # users' events queued; beyond that the newest is refused
+_MEMBERS_MAX = 20_000  # bounds memory if a peer fabricates members
+_HEARD_MAX = 4096  # user events remembered for deduplication
+_SHOUTS_MAX = 1024  # queued user events; further ones are rejected
 
 
 class Beliefs:
-    """The table of members and the suspicions among them.
+    """The member table and the active suspicions.
 
-    `suspected` is called when another member's suspicion is first heard, `twin` when another life of this node's
-    identity speaks. `addressed` turns true when anything that is claimed of this node is heard.
+    `suspected` is called when a peer first reports a suspicion, and `twin` when a record arrives from another process
+    with this identity. `addressed` is set when any claim about this node arrives.
     """
 
     def __init__(
@@ -72,8 +72,8 @@ class Beliefs:
         self.twin: Callable[[Record], None] = lambda _: None
         self.addressed = False
         self.leaving = False
-        self.changes = 0  # of what is believed of anybody
-        self.refuted = 0  # rumours that this node is suspect or dead
+        self.changes = 0  # count of member changes
+        self.refuted = 0  # count of refuted Suspect and Dead claims
         self.refused = 0  # claims dropped: malformed, too large, or not genuine
         claim = authority.sign(Alive(me))
         self.me = Known(claim.record, encode(claim), "alive", claim.record.incarnation, b"", 0)
@@ -82,17 +82,17 @@ class Beliefs:
 
     @property
     def retransmissions(self) -> int:
-        """How often each update is passed on.
+        """The number of times each update is sent.
 
-        A node misses one with probability exp(-copies * (1 - loss)). memberlist's multiplier * digits leaves a fifth
-        of all updates incomplete in a mesh of 9 at 25 % loss, until state is exchanged; these two more, one in 1000.
+        A node misses an update with probability exp(-copies * (1 - loss)). With 9 nodes and 25% loss, memberlist's
+        multiplier * digits leaves 1 update in 5 incomplete until a state exchange; digits + 2 leaves 1 in 1000.
         """
         return self._settings.retransmit_multiplier * (2 + len(str(self.table.live + 1)))
 
     def learn(self, update: bytes, *, sent: int = 0) -> None:
-        """Take in a claim, load or event as it was heard; what was seen before or is outranked changes nothing.
+        """Apply an encoded claim, load report or event, ignoring duplicate and superseded ones.
 
-        News of a record is passed on as if it had been `sent` so often already.
+        A new record is queued for gossip with a transmission count of `sent`.
         """
         if update in self._seen:
             self.broadcasts.membership.heard(update, self.retransmissions)
@@ -118,7 +118,7 @@ class Beliefs:
                 self._on_news(update, said)
 
     def hear_load(self, node_id: str, load: LoadNow) -> None:
-        """Take in a member's load; an older one changes nothing."""
+        """Apply a member's load report unless it is stale."""
         known = self.table.get(node_id)
         if known is None or known is self.me or load[0] <= known.load[0]:
             return
@@ -128,29 +128,29 @@ class Beliefs:
             self._tell(known, known.state)
 
     def accuse(self, known: Known, incarnation: int, doubted: int = 0) -> None:
-        """This node finds that a member did not answer at that incarnation; it has `doubted` it for so many ticks."""
+        """Suspect a member at this incarnation. `doubted` is the ticks already spent probing it again."""
         if known.state in ("alive", "suspect"):
             claim = self._authority.sign(Suspect(known.record.node_id, incarnation, self.me.record.node_id))
             self._on_news(encode(claim), claim, doubted)
 
     def sign(self, claim: C) -> C:
-        """A claim of this node, signed."""
+        """Sign a claim made by this node."""
         return self._authority.sign(claim)
 
     def declare(self, record: Record, *, above: int) -> None:
-        """Say of this node what `record` says, at an incarnation above the one given."""
+        """Announce `record` as this node's record, at an incarnation greater than `above`."""
         claim = self._authority.sign(Alive(msgspec.structs.replace(record, incarnation=above + 1)))
         self.me.record, self.me.alive = claim.record, encode(claim)
         self._believe(self.me, "alive", claim.record.incarnation, b"")
 
     def leave(self) -> None:
-        """Say that this node goes; from now on it refutes nothing."""
+        """Announce that this node is leaving, and stop refuting claims."""
         self.leaving = True
         claim = self._authority.sign(Left(self.me.record.node_id, self.me.incarnation))
         self._believe(self.me, "left", claim.incarnation, encode(claim))
 
     def set_load(self, slots: int, busy: int) -> None:
-        """Say how busy this node is: on every probe at once, to all others at a limited rate."""
+        """Update this node's load. Probes carry it immediately; gossip is rate limited."""
         version, *before = self.me.load
         if before == [slots, busy]:
             return
@@ -162,17 +162,17 @@ class Beliefs:
         self._timers.after(max(1, self._load_due - self._timers.now), self._send_load)
 
     def shout(self, shout: Shout) -> bool:
-        """Pass on a user's event of this node; False if too many are queued."""
+        """Broadcast a local user event. Return False if the queue is full."""
         if len(self.broadcasts.shouts) >= _SHOUTS_MAX:
             return False
         self._on_shout(encode(shout), shout)
         if shout.asks and not self.leaving:
-            # Not all know who has just joined, and older releases answer nobody else than whom they know.
+            # Resend our record: we may have just joined, and older releases respond only to known members.
             self.broadcasts.membership.put(self.me.record.node_id, self.me.alive)
         return True
 
     def entry(self, known: Known) -> Entry:
-        """A member as a state exchange carries it."""
+        """Convert a member to a state exchange entry."""
         age_s = int((self._timers.now - known.since) * self._settings.tick_s) if known.claim else 0
         return Entry(known.alive, known.claim, age_s, known.load)
 
@@ -198,8 +198,8 @@ class Beliefs:
         return [Entry(placeholder, encode(claim), 0, NO_LOAD) for claim in self._authority.revoked.values()]
 
     def merge(self, entry: Entry) -> None:
-        """Take in a member from a state exchange."""
-        # Others exchange state as well: what was learned so need hardly be gossiped. A joiner learns of everybody.
+        """Merge one entry of a state exchange."""
+        # Peers exchange state too, so gossip these entries only briefly. A joiner receives the whole table.
         sent = max(0, self.retransmissions - 2)
         try:
             alive = decode_update(entry.alive)
@@ -221,20 +221,20 @@ class Beliefs:
         self.learn(entry.alive, sent=sent)
         self.hear_load(claim.node_id, entry.load)
         if isinstance(claim, Dead) and known is not None and known is not self.me:
-            # Old news may be wrong news: after a partition both sides think the other dead. Suspecting gives the
-            # member a chance to refute (as memberlist does); gossip, which is fresh, is believed at once.
+            # Exchanged state may be stale: after a partition each side considers the other dead. Downgrade to a
+            # suspicion so the member can refute, as memberlist does. Gossip is recent and applies directly.
             if supersedes(claim.incarnation, "dead", known.incarnation, known.state):
                 self.accuse(known, claim.incarnation)
             return
         self.learn(entry.claim)
 
     def reap(self) -> None:
-        """Forget those who are dead or gone for long enough."""
+        """Remove dead and departed members whose retention period has expired."""
         for known in [known for known in self.table if self._is_stale(known.record, known.state, known.since)]:
             if known.incarnation == REVOKED:
-                continue  # who comes later must hear of it, too
+                continue  # later joiners must learn of the revocation
             self.table.remove(known)
-            self._seen.clear()  # what is forgotten may be news again
+            self._seen.clear()  # updates about a removed member are no longer duplicates
             self._out.append(Forgotten(known.record.node_id))
 
     def _admits(self, known: Known | None, alive: bytes) -> bool:
@@ -245,14 +245,14 @@ class Beliefs:
         return kept is not None and self._timers.now - since > kept
 
     def _meet(self, entry: Entry, alive: Alive, claim: News) -> None:
-        # Heard of for the first time, and already doubted: no one is told that it lives.
+        # An unknown member arrives with a claim against it: add it without first reporting it as alive.
         state = _STATE[type(claim)]
         since = self._timers.now - round(entry.age_s / self._settings.tick_s)
         revoked = isinstance(claim, Revoked)
         if self._is_stale(alive.record, state, since) and not revoked:
             return
         genuine = self._authority.genuine
-        # A revoked member's record counts for nothing any more, so it needs no proof to be listed as gone.
+        # A revoked member's record grants nothing, so it is listed as left without verification.
         if not (self._admits(None, entry.alive) and genuine(claim) and (revoked or genuine(alive))):
             self.refused += 1
             return
@@ -277,7 +277,7 @@ class Beliefs:
         if not self._admits(known, update) or not self._authority.genuine(claim):
             self.refused += 1
             if revocation := self.revocation(record.node_id):
-                # It still speaks, so there may be someone who has not heard that it is out.
+                # Its record still circulates, so some members may have missed the revocation.
                 self.broadcasts.membership.put(record.node_id, revocation)
             return
         self._remember(update)
@@ -291,7 +291,7 @@ class Beliefs:
         if supersedes(record.incarnation, "alive", known.incarnation, known.state):
             self._believe(known, "alive", record.incarnation, b"")
         else:
-            # News of it outran its record: the state stays, the newer record is passed on beside it.
+            # A claim arrived before this record: keep the state, and gossip the record separately.
             self.broadcasts.membership.put((record.node_id, "record"), update)
 
     def _on_news(self, update: bytes, claim: News, doubted: int = 0) -> None:
@@ -354,7 +354,7 @@ class Beliefs:
         claim = self._authority.sign(Dead(node_id, suspicion.incarnation, self.me.record.node_id))
         update = encode(claim)
         self._on_news(update, claim)
-        # If it lives after all, it should hear so from the one who buries it.
+        # Notify the member directly, so that it can refute if it is alive.
         self._out.append(Send(known.record.address, Gossip(self.me.record.node_id, [update]), node_id))
 
     def _on_accused(self, claim: News) -> None:
@@ -365,7 +365,7 @@ class Beliefs:
             self.refused += 1
             return
         if isinstance(claim, Revoked):
-            self.leaving = True  # nothing to refute: it is the authority's to say
+            self.leaving = True  # a revocation cannot be refuted
             self._out.append(Expelled())
             return
         self._health.worse()
@@ -373,7 +373,7 @@ class Beliefs:
         self.declare(self.me.record, above=claim.incarnation)
 
     def _on_own(self, other: Record) -> None:
-        # Another life of this identity: an earlier one whose record still goes round, or a second process.
+        # A record with our identity may come from a previous run or from a duplicate process.
         self.addressed = True
         if other.started == self.me.record.started or other.incarnation <= self.me.incarnation or self.leaving:
             return
@@ -396,7 +396,7 @@ class Beliefs:
 
     def _send_load(self) -> None:
         self._load_waits = False
-        # All members' loads together take the same share of each node's traffic at any size of the mesh.
+        # Scale the interval so that load reports take a constant share of traffic at any mesh size.
         every = self._settings.load_interval_ticks * max(1, self.table.live // 25)
         self._load_due = self._timers.now + every
         version, slots, busy = self.me.load

@@ -1,24 +1,24 @@
-"""What members tell each other: claims about members, and the datagrams that carry them.
+"""Membership wire messages: claims about members and the datagrams that carry them.
 
-A claim is a statement about one member, encoded once by whoever makes it and passed on as the same bytes, so that a
-signature in it stays valid and a copy that was seen before is known by its bytes alone.
+A claim is encoded once by its author and forwarded byte for byte, so its signature stays valid and duplicates are
+recognized without decoding.
 
-    Alive(record)          the subject itself: "this is me", at an incarnation of its own choosing
-    Suspect, Dead          an accuser: "it did not answer at incarnation i"; a higher Alive refutes it
-    Left                   the subject itself: "I go"
-    Load                   the subject itself: slots and busy, by a version of its own
-    Revoked                the mesh's certificate authority: "it is out", for good
+    Alive(record)          from the member: its record, at an incarnation it chooses
+    Suspect, Dead          from an accuser: no response at incarnation i; a higher Alive refutes it
+    Left                   from the member: it has left
+    Load                   from the member: total and busy slots, versioned separately
+    Revoked                from the certificate authority: permanent removal
 
-Datagrams (array-like MessagePack, the first item is the tag):
+Datagrams are MessagePack arrays whose first item is the tag:
 
     Ping(sequence) -> Ack             direct probe
-    PingRequest -> Ack or Nack        "probe it for me"; the nack says that the asked one lives (Lifeguard §IV-A)
-    Gossip                            nothing but claims
-    Stranger                          answer to a ping meant for somebody else: the process you know is gone
-    Twin                              "somebody else runs with your identity"; who started later stops
-    JoinRequest -> JoinAnswer | JoinRefusal     small and stateless; the full state comes by PushPull
+    PingRequest -> Ack or Nack        indirect probe; a nack shows that the helper is alive (Lifeguard §IV-A)
+    Gossip                            claims only
+    WrongTarget                       response to a ping addressed to another node
+    IdentityConflict                  two processes share an identity; the newer one stops
+    JoinRequest -> JoinAnswer | JoinRefusal     small and stateless; PushPull transfers the full state
 
-Every datagram that a probe sends anyway carries claims in `updates`, as many as fit (SWIM §4.1).
+Probe datagrams piggyback as many claims as fit in `updates` (SWIM §4.1).
 """
 
 from __future__ import annotations
@@ -33,9 +33,9 @@ from meshnode.cluster.membership.release_info import without_about
 from meshnode.errors import TooLarge
 from meshnode.mesh import Request, Role
 
-DATAGRAM_BYTES = 1400  # below the smallest path MTU in common use, with IPv6 and UDP headers and a tunnel's
-SEAL_BYTES = 64  # what the envelope may take of it: mesh tag, nonce, authentication tag
-HEAD_BYTES = 160  # what a datagram's own fields may take of it; the rest is for claims
+DATAGRAM_BYTES = 1400  # fits common path MTUs with IPv6, UDP and tunnel headers
+SEAL_BYTES = 64  # reserved for the envelope: mesh tag, nonce, authentication tag
+HEAD_BYTES = 160  # reserved for message fields; the rest is for claims
 METADATA_BYTES = 512  # tags and programs of one member, encoded
 RECORD_BYTES = 1100  # a whole record: it must fit one datagram
 
@@ -46,10 +46,10 @@ Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0)]
 
 
 class Record(msgspec.Struct, array_like=True, frozen=True):
-    """How to reach a member and what it can do, as it says itself.
+    """The addresses and capabilities that a member announces.
 
-    started: when its process began, Unix microseconds; tells two lives of one identity apart. incarnation: begins at
-    `started`, so that a later life outranks what was said of an earlier one; only the member raises it.
+    `started` is the process start time in Unix microseconds and distinguishes runs of one identity. `incarnation`
+    begins at `started`, so a restart supersedes claims about earlier runs. Only the member raises it.
     """
 
     node_id: NodeId
@@ -65,18 +65,18 @@ class Record(msgspec.Struct, array_like=True, frozen=True):
     key: bytes = b""  # the CURVE key that the channels authenticate the member by
     identity: bytes = b""  # the Ed25519 key whose hash is the node id; checks `signature`
     admission: bytes = b""  # proves that the subject holds a key of the mesh
-    certificate: bytes = b""  # where a mesh has a certificate authority
+    certificate: bytes = b""  # set if the mesh has a certificate authority
     signature: bytes = b""
 
 
 class Alive(msgspec.Struct, array_like=True, frozen=True, tag=1):
-    """The member itself: here I am."""
+    """A member's announcement that it is alive."""
 
     record: Record
 
 
 class Suspect(msgspec.Struct, array_like=True, frozen=True, tag=2):
-    """An accuser: it does not answer. `identity` is the accuser's key, whose hash is its node id."""
+    """A claim that a member is unresponsive. `identity` is the accuser's key, whose hash is its node id."""
 
     node_id: NodeId
     incarnation: Count
@@ -86,7 +86,7 @@ class Suspect(msgspec.Struct, array_like=True, frozen=True, tag=2):
 
 
 class Dead(msgspec.Struct, array_like=True, frozen=True, tag=3):
-    """An accuser: it was suspected for long enough and did not refute. `identity` as in Suspect."""
+    """A claim that a suspicion expired without refutation. `identity` is the accuser's key."""
 
     node_id: NodeId
     incarnation: Count
@@ -96,7 +96,7 @@ class Dead(msgspec.Struct, array_like=True, frozen=True, tag=3):
 
 
 class Left(msgspec.Struct, array_like=True, frozen=True, tag=4):
-    """The member itself: I go. `identity` is its key."""
+    """A member's announcement that it has left. `identity` is its key."""
 
     node_id: NodeId
     incarnation: Count
@@ -105,7 +105,7 @@ class Left(msgspec.Struct, array_like=True, frozen=True, tag=4):
 
 
 class Load(msgspec.Struct, array_like=True, frozen=True, tag=5):
-    """The member itself: of `slots` tasks it can run at once, `busy` are taken. `version` begins at its `started`."""
+    """A member's load report: `busy` of its `slots` task slots are in use. `version` begins at `Record.started`."""
 
     node_id: NodeId
     version: Count
@@ -114,13 +114,13 @@ class Load(msgspec.Struct, array_like=True, frozen=True, tag=5):
 
 
 class Shout(msgspec.Struct, array_like=True, frozen=True, tag=6):
-    """A user's event, or with `asks` a query that every member may answer to `origin`.
+    """A user event or, if `asks` is set, a query whose responses go to `origin`.
 
-    counts: who has no answer is to say so; otherwise it stays silent.
+    If `counts` is set, members without a result send an empty response instead of none.
     """
 
     origin: NodeId
-    number: Count  # the origin's own count; with `origin` it names the event
+    number: Count  # per-origin sequence number; (origin, number) identifies the event
     name: Name
     payload: bytes
     asks: bool = False
@@ -128,7 +128,7 @@ class Shout(msgspec.Struct, array_like=True, frozen=True, tag=6):
 
 
 class Revoked(msgspec.Struct, array_like=True, frozen=True, tag=7):
-    """The certificate authority: this node belongs no more. Outranks whatever is said of it, now and later."""
+    """A revocation by the certificate authority. It permanently supersedes all other claims about the node."""
 
     node_id: NodeId
     incarnation: Count  # REVOKED
@@ -146,7 +146,7 @@ NO_LOAD: LoadNow = (0, 0, 0)
 
 
 class Ping(msgspec.Struct, array_like=True, frozen=True, tag=11):
-    """Are you there? `target` is who the sender takes the receiver for."""
+    """A direct probe. `target` is the node id that the sender expects at the address."""
 
     sequence: Count
     target: NodeId
@@ -156,7 +156,7 @@ class Ping(msgspec.Struct, array_like=True, frozen=True, tag=11):
 
 
 class Ack(msgspec.Struct, array_like=True, frozen=True, tag=12):
-    """I am here. `started` tells which life of the identity answers."""
+    """The response to a ping. `started` identifies the responding process."""
 
     sequence: Count
     source: NodeId
@@ -166,7 +166,7 @@ class Ack(msgspec.Struct, array_like=True, frozen=True, tag=12):
 
 
 class PingRequest(msgspec.Struct, array_like=True, frozen=True, tag=13):
-    """Ping `target` at `address` for me."""
+    """A request to ping `target` at `address` on the sender's behalf."""
 
     sequence: Count
     target: NodeId
@@ -176,21 +176,21 @@ class PingRequest(msgspec.Struct, array_like=True, frozen=True, tag=13):
 
 
 class Nack(msgspec.Struct, array_like=True, frozen=True, tag=14):
-    """The target of your ping request has not answered me yet; I live."""
+    """A helper's report that the target of a PingRequest has not responded yet."""
 
     sequence: Count
     source: NodeId
 
 
 class Gossip(msgspec.Struct, array_like=True, frozen=True, tag=15):
-    """Nothing but claims."""
+    """A datagram that carries only updates."""
 
     source: NodeId
     updates: list[bytes]
 
 
 class Stranger(msgspec.Struct, array_like=True, frozen=True, tag=16):
-    """You pinged somebody else at my address."""
+    """The response to a ping that was addressed to a different node id."""
 
     sequence: Count
     source: NodeId
@@ -198,7 +198,7 @@ class Stranger(msgspec.Struct, array_like=True, frozen=True, tag=16):
 
 
 class Twin(msgspec.Struct, array_like=True, frozen=True, tag=17):
-    """This process runs with your identity, too: find out which of you started first."""
+    """A notice that another process uses the receiver's identity. The receiver checks which started first."""
 
     name: Name
     address: Address
@@ -206,7 +206,7 @@ class Twin(msgspec.Struct, array_like=True, frozen=True, tag=17):
 
 
 class Answer(msgspec.Struct, array_like=True, frozen=True, tag=18):
-    """A member's answer to a query (`Shout` with `asks`), or that it has none."""
+    """A member's response to a user query. `has_none` marks a response without a result."""
 
     number: Count
     source: NodeId
@@ -215,9 +215,9 @@ class Answer(msgspec.Struct, array_like=True, frozen=True, tag=18):
 
 
 class JoinRequest(msgspec.Struct, array_like=True, frozen=True, tag=21):
-    """Let me in. `mesh_id` is empty for who has been in no mesh.
+    """A request to join. `mesh_id` is empty if the sender has never been in a mesh.
 
-    Padded so that no answer is longer than its request: a forged source address gains an attacker nothing.
+    Padding keeps the request at least as large as the response, which prevents amplification attacks.
     """
 
     nonce: bytes
@@ -228,7 +228,7 @@ class JoinRequest(msgspec.Struct, array_like=True, frozen=True, tag=21):
 
 
 class Holder(msgspec.Struct, array_like=True, frozen=True):
-    """Who the answering member believes to run with an identity."""
+    """The process that is believed to be using an identity."""
 
     name: Name
     address: Address
@@ -236,9 +236,9 @@ class Holder(msgspec.Struct, array_like=True, frozen=True):
 
 
 class JoinAnswer(msgspec.Struct, array_like=True, frozen=True, tag=22):
-    """Come in: this is the mesh, and this is me. `holder` has your identity already, as far as I know.
+    """An accepted join: the mesh id, the responder's record and any current `holder` of the joiner's identity.
 
-    `clock_ms`: Unix time where the answer was made, so that who asks can compare clocks; 0: not told.
+    `clock_ms` is the responder's Unix time, for detecting clock skew; 0 if not reported.
     """
 
     nonce: bytes
@@ -249,7 +249,7 @@ class JoinAnswer(msgspec.Struct, array_like=True, frozen=True, tag=22):
 
 
 class JoinRefusal(msgspec.Struct, array_like=True, frozen=True, tag=23):
-    """No, and why. `retry`: ask again, I am still joining myself. `node_id` is the answering member's."""
+    """A rejected join. `retry` is set if the responder, `node_id`, is still joining itself."""
 
     nonce: bytes
     node_id: NodeId
@@ -263,7 +263,7 @@ Datagram: TypeAlias = Message | Joining
 
 
 class Entry(msgspec.Struct, array_like=True, frozen=True):
-    """One member in a state exchange: its own record, what is claimed of it (empty: nothing worse), for how long."""
+    """One member in a state exchange: its record, any claim against it, the claim's age, and its load."""
 
     alive: bytes
     claim: bytes
@@ -272,12 +272,12 @@ class Entry(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Exchange(msgspec.Struct, array_like=True, frozen=True):
-    """One half of a state exchange (anti-entropy).
+    """A request or response of a state exchange (anti-entropy).
 
-    source: the sender's own Alive. load: its own, so that who just joined can choose by it. digests: one 8-byte digest
-    per bucket of members, empty if none are to be compared. entries: members the sender thinks the receiver lacks.
-    wanted: buckets whose entries the sender asks for. revocations_digest: of the sender's revocation list; None if it
-    is not to be compared, and from older releases.
+    source: the sender's Alive. load: the sender's load, so that a new member can route by it. digests: 8 bytes per
+    bucket; empty to skip the comparison. entries: members that the receiver appears to lack. wanted: buckets that the
+    sender requests. revocations_digest: digest of the sender's revocation list; None to skip the comparison, and from
+    older releases.
     """
 
     source: bytes
@@ -289,7 +289,7 @@ class Exchange(msgspec.Struct, array_like=True, frozen=True):
 
 
 class PushPull(Request[Exchange], array_like=True, frozen=True):
-    """Compare what we know; on the coordination channel."""
+    """A state exchange request on the coordination channel."""
 
     command: ClassVar[str] = "mesh.membership.push_pull"
     channel: ClassVar[ChannelName] = "coordination"
@@ -315,27 +315,27 @@ _decode_datagram: Callable[[bytes], Datagram] = msgspec.msgpack.Decoder(Datagram
 
 
 def encode(message: Message | Joining | Update) -> bytes:
-    """MessagePack of any message or claim."""
+    """Encode a message or claim as MessagePack."""
     return _encode(message)
 
 
 def decode_update(raw: bytes) -> Update:
-    """A claim, load or shout from its bytes. Raises msgspec.MsgspecError on anything else."""
+    """Decode a claim, load report or user event. Raises msgspec.MsgspecError if invalid."""
     return _decode_update(raw)
 
 
 def decode_datagram(raw: bytes) -> Datagram:
-    """A datagram's content from its bytes. Raises msgspec.MsgspecError on anything else."""
+    """Decode a datagram body. Raises msgspec.MsgspecError if invalid."""
     return _decode_datagram(raw)
 
 
 def metadata_bytes(tags: Mapping[str, str], programs: Sequence[str]) -> int:
-    """How much of METADATA_BYTES tags and programs take."""
+    """Return the encoded size of tags and programs, which counts against METADATA_BYTES."""
     return len(_encode((without_about(tags), programs)))
 
 
 def check_size(record: Record) -> None:
-    """Raises TooLarge, naming the cap, for a record that gossip can't carry."""
+    """Raise TooLarge if a record exceeds the gossip size limits."""
     took = metadata_bytes(record.tags, record.programs)
     if took > METADATA_BYTES:
         raise TooLarge(

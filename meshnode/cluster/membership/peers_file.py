@@ -1,7 +1,7 @@
-"""The members a node knew, kept on disk: after a restart it finds its mesh even if every seed is gone.
+"""Persists known members, so that a restarted node finds its mesh even if every seed is gone.
 
-One JSON object: {"mesh_id": …, "peers": [{"name", "address", "alive"}]}, where `alive` is the member's own record as
-it was heard, in hexadecimal. It holds no secret. A file that is damaged is as good as none.
+The file is one JSON object, {"mesh_id": …, "peers": [{"name", "address", "alive"}]}, where `alive` is the member's
+encoded record in hexadecimal. It contains no secrets. A corrupt file is ignored.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from meshnode.core.host.atomic_files import write_atomic
 
 log = structlog.get_logger("meshnode.membership")
 
-_KEPT = 256  # peers kept; any one of them leads to the others
+_KEPT = 256  # any one reachable peer is enough to rejoin
 
 
 class KeptPeer(msgspec.Struct, frozen=True):
-    """A member as it was known."""
+    """A member as stored in the peers file."""
 
     name: str
     address: str
@@ -34,19 +34,19 @@ class _File(msgspec.Struct, frozen=True):
 
 
 def load_peers(path: Path, mesh_id: str) -> list[KeptPeer]:
-    """The peers kept of this mesh; none if there is no file, or it is damaged or of another mesh."""
+    """Load the stored peers. Return none if the file is missing, corrupt or from another mesh."""
     try:
         kept = msgspec.json.decode(path.read_bytes(), type=_File)
     except FileNotFoundError:
         return []
     except (OSError, *UNDECODABLE) as error:
-        log.warning("known peers can't be read; going on without", path=str(path), error=str(error))
+        log.warning("cannot read the peers file; ignoring it", path=str(path), error=str(error))
         return []
     return kept.peers if kept.mesh_id == mesh_id else []
 
 
 def save_peers(path: Path, mesh_id: str, peers: list[KeptPeer]) -> None:
-    """Keep these instead of those kept before."""
+    """Replace the stored peers."""
     try:
         write_atomic(path, msgspec.json.encode(_File(mesh_id, peers[:_KEPT])), durable=False)
     except OSError as error:

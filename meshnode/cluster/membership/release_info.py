@@ -1,9 +1,8 @@
-"""What a node tells of its software: its release, what it understands of the shared state, which app it runs, where it
-keeps shared variables, and how many tasks it ran at once when it joined.
+"""A node's advertised release, state format, app version, state backend and initial slot count.
 
-It travels among the record's tags, as one text: "0.2.0 3 5be0c1d2a9f4  8". A record is signed whole, and a node of the
-first release drops fields that it doesn't know before it checks the signature: there, this is a tag like any other, and
-a node without it is of that release. The text grows at its end; what a node can't read of it counts as not told.
+These are sent as one tag of the record, such as "0.2.0 3 5be0c1d2a9f4  8". New record fields would break signatures,
+because the first release drops unknown fields before verifying. A node without the tag runs that release. New values
+are appended, and unparsable ones are treated as absent.
 """
 
 from __future__ import annotations
@@ -16,17 +15,18 @@ import msgspec
 from consensus.machines.formats import FIRST
 
 TAG = "meshnode.release"
-_SILENT = "0.1.0"  # the release that tells nothing
+_SILENT = "0.1.0"  # the release that sends no tag
 _LONGEST = 64
 _DIRECT_LINKS = "d"
-NOT_REACHED = "?"  # a home that is not the mesh, and of which this node does not know more yet
+NOT_REACHED = "?"  # an external state backend that this node has not reached yet
 
 
 class About(msgspec.Struct, frozen=True):
-    """`format`: the newest of the replicated machine that it understands. app: a digest; empty: it runs none.
+    """The parsed release tag.
 
-    home: as in `meshnode.mesh.Member`. slots: they count until the load is heard. That changes all the time, so it is
-    gossiped only, and where hundreds join at once many miss some; a record reaches all.
+    format: the newest supported state machine format. app: the app's digest, if any. home: see `meshnode.mesh.Member`.
+    slots: used until a load report arrives; those can be missed when hundreds of nodes join together, whereas records
+    reach everyone.
     """
 
     release: str = _SILENT
@@ -37,7 +37,7 @@ class About(msgspec.Struct, frozen=True):
     direct_links: bool = False
 
     def within(self, tags: Mapping[str, str]) -> dict[str, str]:
-        """These tags, and this among them."""
+        """Return `tags` with the release tag added."""
         text = f"{self.release} {self.format} {self.app} {self.home} {self.slots or ''}"
         if self.direct_links:
             text += f" {_DIRECT_LINKS}"
@@ -46,7 +46,7 @@ class About(msgspec.Struct, frozen=True):
 
 @lru_cache(maxsize=1024)
 def read_about(text: str) -> About:
-    """What stands in the tag; empty: it has none."""
+    """Parse a release tag. An empty string gives the defaults."""
     release, *rest = text.split(" ") if 0 < len(text) <= _LONGEST and text.isprintable() else [""]
     known = rest[0] if rest else ""
     understood = int(known) if known.isascii() and known.isdecimal() else FIRST
@@ -56,5 +56,5 @@ def read_about(text: str) -> About:
 
 
 def without_about(tags: Mapping[str, str]) -> Mapping[str, str]:
-    """The tags that a person gave the node."""
+    """Return only the user-defined tags."""
     return {name: value for name, value in tags.items() if name != TAG} if TAG in tags else tags

@@ -1,8 +1,7 @@
-"""The core of `swim` at work: on a UDP socket, on the event loop, and on the coordination channel.
+"""Runs the SWIM core on a gossip socket, the event loop and the coordination channel.
 
-It ticks the core, hands it what arrives, carries out its effects, and gets into a mesh. It decides nothing about
-members. What it needs of the node comes in as arguments: a bound socket, the node's own record, a way to ask a peer
-over the coordination channel, and whom to tell when a peer comes or goes.
+The service ticks the core, passes it incoming messages, performs its effects and joins the mesh. All decisions about
+members are made by the core. The node injects a bound socket, its record, a request function and callbacks.
 """
 
 from __future__ import annotations
@@ -70,28 +69,29 @@ from meshnode.mesh import Caller, Member, MemberChange, R, Request
 log = structlog.get_logger("meshnode.membership")
 
 _EXCHANGE_S = 10.0
-_PEERS_S = 5.0  # how long a node without seeds tries the peers it knew before it goes on alone
+_PEERS_S = 5.0  # how long a node without seeds tries its stored peers before continuing alone
 _KEEP_PEERS_S = 10.0
-_ASKING_MAX = 64  # questions over the coordination channel under way at once
+_ASKING_MAX = 64  # concurrent requests on the coordination channel
 
 
 class Ask(Protocol):
-    """How to ask a peer; `Dispatch.request` is one."""
+    """A function that sends a request to a peer, such as `Dispatch.request`."""
 
     def __call__(self, peer: str, message: Request[R], *, timeout_s: float) -> Awaitable[R]:
-        """Ask and await the reply. Raises MeshError."""
+        """Send a request and await the response. Raises MeshError."""
         ...
 
 
 class Membership:
     """This node's membership of a mesh.
 
-    bound: a bound socket (`datagrams.open_socket`), closed by `close`; a TCP one for networks that block UDP.
-    record: what this node says of itself. mesh_id: the mesh it was in before, if any. introduce(member): a peer can
-    be reached at these addresses from now on; forget(member): it is gone. changed(change): every change, this node's
-    own first appearance too; forgotten(node_id): gone for so long that it is not listed any more. fail(error):
-    membership can't go on; the node should stop. peers_file: where known peers are kept for a restart. Raises TooLarge
-    if the record is above the caps.
+    bound: a socket from `udp_transport.open_socket` (TCP where UDP is blocked), closed by `close`. record: this node's
+    record. mesh_id: the mesh it previously joined, if any. peers_file: where known peers are persisted. Raises TooLarge
+    if the record exceeds the size limits.
+
+    Callbacks: introduce(member) when a peer becomes reachable or changes address; forget(member) when it dies or
+    leaves; changed(change) on every change, including this node's first appearance; forgotten(node_id) when a member is
+    removed from the table; fail(error) on a fatal error, after which the node should stop.
     """
 
     def __init__(
@@ -125,7 +125,7 @@ class Membership:
         self._driver: Driver[Effect] = Driver(
             self, self._perform, tick_s=settings.tick_s, failed=fail, rest=self._swim.rest
         )
-        self._ticks: Ticks | None = None  # before the start no time passes
+        self._ticks: Ticks | None = None  # None until started
         stream = bound.type == socket.SOCK_STREAM
         self._carrier: Carrier = (Streams if stream else Datagrams)(bound, self._on_datagram)
         self._peers_file = peers_file
@@ -133,30 +133,30 @@ class Membership:
         self._kept: list[KeptPeer] = []
         self.events = Events(self._present, self._run)
         self._joining: Joining | None = None
-        self._joined = mesh_id is not None  # who was in a mesh before is of it, and may let others in again
+        self._joined = mesh_id is not None  # a returning member may accept joins immediately
         self._duplicate: asyncio.Future[Holder] | None = None
         self._asking: set[asyncio.Task[None]] = set()
         self._introductions = Introductions(introduce, forget)
         self._round_trips = RoundTrips(settings.probe_interval_ticks * settings.tick_s)
         self._parted: asyncio.Event | None = None
-        self._source = ""  # where the datagram that is being taken in came from
+        self._source = ""  # source address of the datagram being processed
         self._closed = False
 
     async def start(self) -> None:
-        """Begin to receive and to tick. The node appears as its own first member."""
+        """Start receiving and ticking, and publish this node as the first member."""
         await self._carrier.open()
         self._ticks = Ticks(self._settings.tick_s, self._now())
         self._driver.start()
         self._publish(MemberChange(self.me, None))
 
     async def join(self, seeds: Sequence[str], timeout_s: float = 30.0, *, expect: int | None = None) -> bool:
-        """Get into a mesh through any of the seeds ("host:port" of gossip), or found one if there are none.
+        """Join through any seed (gossip "host:port"), or create a mesh if there are none. Return True if created.
 
-        `expect`: so many nodes, each with the others among its seeds, begin a new mesh together: one of them founds it
-        once all are there. True if this node founded the mesh.
+        With `expect`, that many nodes that list each other as seeds bootstrap together: one creates the mesh once all
+        are up.
 
-        Tried again with back-off until the time is up; peers kept from before a restart are tried, too. Raises
-        JoinError naming each seed and why it didn't let us in: no answer, another mesh, an identity that is in use.
+        Seeds and stored peers are retried with backoff until the timeout. Raises JoinError with the reason for each
+        seed, such as no response, a different mesh or a duplicate identity.
         """
         if self.me.slots:
             self._say(slots=self.me.slots)
@@ -174,8 +174,8 @@ class Membership:
             except JoinError:
                 if seeds or joining.hopeless:
                     raise
-                # Known peers are all away. This node is of the mesh already: it goes on, and looks for them.
-                log.warning("no known peer answers; going on alone", mesh=self.mesh_id, peers=len(kept))
+                # This node is already a member, so it continues and keeps retrying its peers.
+                log.warning("no known peer responds; continuing alone", mesh=self.mesh_id, peers=len(kept))
             finally:
                 self._joining = None
         founded = not entered and self.mesh_id is None
@@ -183,11 +183,11 @@ class Membership:
             self.mesh_id = self.mesh_id or uuid.uuid4().hex
             self._expect(kept)
         self._joined = True
-        log.info("joined", mesh=self.mesh_id, members=self._swim.statistics()["live"])  # with this one
+        log.info("joined", mesh=self.mesh_id, members=self._swim.statistics()["live"])  # includes this node
         return founded
 
     async def leave(self, timeout_s: float = 5.0) -> None:
-        """Say goodbye and wait until it was heard, or passed on often enough, or until the time is up."""
+        """Announce the leave and wait until it is acknowledged, fully gossiped or timed out."""
         if self._closed or not self._joined:
             return
         self._parted = asyncio.Event()
@@ -197,10 +197,10 @@ class Membership:
                 async with asyncio.timeout(timeout_s):
                     await self._parted.wait()
             except TimeoutError:
-                log.info("left before everybody could be told", timeout_s=timeout_s)
+                log.info("timed out announcing the leave to peers", timeout_s=timeout_s)
 
     async def close(self) -> None:
-        """Stop ticking and close the socket, without goodbye. Safe to call twice."""
+        """Stop ticking and close the socket without announcing a leave. Idempotent."""
         if self._closed:
             return
         self._closed = True
@@ -226,7 +226,7 @@ class Membership:
         return self._swim.members()
 
     def record(self, node_id: str) -> Record | None:
-        """What a member last said of itself; None if it isn't known."""
+        """Return a member's latest record, or None if it is unknown."""
         return self._swim.record(node_id)
 
     def round_trips(self) -> Mapping[str, float]:
@@ -234,38 +234,38 @@ class Membership:
         return self._round_trips.seconds
 
     def statistics(self) -> dict[str, Any]:
-        """The core's sizes, and the socket's counters: sent, received, dropped by reason."""
+        """Return the core's statistics and the transport's sent, received and dropped counters."""
         return {**self._swim.statistics(), **self._carrier.counters}
 
     def set_load(self, slots: int, busy: int) -> None:
-        """Say how many tasks this node can run and how many run; call it as often as they change."""
+        """Report this node's total and busy task slots. Safe to call on every change."""
         self._run(self._present().set_load(slots, busy))
 
     def set_tags(self, tags: Mapping[str, str]) -> None:
-        """Replace this node's tags and tell everybody. Raises TooLarge."""
+        """Replace and gossip this node's tags. Raises TooLarge."""
         said = read_about(self._swim.me.tags.get(TAG, ""))
         self._describe(tags=said.within(tags))
 
     def set_programs(self, programs: Iterable[str]) -> None:
-        """Replace the programs this node offers and tell everybody. Raises TooLarge."""
+        """Replace and gossip the programs this node offers. Raises TooLarge."""
         self._describe(programs=tuple(sorted(programs)))
 
     def set_app(self, version: str) -> None:
-        """Tell everybody which version of the app this node has."""
+        """Gossip this node's app version."""
         self._say(app=version)
 
     def set_home(self, home: str) -> None:
-        """Tell everybody where this node keeps shared variables, as `Member.home` has it."""
+        """Gossip this node's state backend, in the format of `Member.home`."""
         self._say(home=home)
 
     def _say(self, **about: str | int) -> None:
         tags = self._swim.me.tags
         said = msgspec.structs.replace(read_about(tags.get(TAG, "")), **about)
-        with suppress(TooLarge):  # a record without room for it does without: the node works all the same
+        with suppress(TooLarge):  # optional information, omitted if the record is full
             self._describe(tags=said.within(tags))
 
     def move(self, host: str) -> None:
-        """Say that this node is reached at another host from now on, at the same ports. Raises TooLarge."""
+        """Advertise a new host with the same ports. Raises TooLarge."""
         me = self._swim.me
 
         def moved(address: str) -> str:
@@ -275,25 +275,25 @@ class Membership:
         self._describe(address=moved(me.address), channels=channels)
 
     def knock(self, node_id: str) -> None:
-        """Tell a member who we are, before we connect to it."""
+        """Send our record to a member before connecting to it."""
         self._run(self._swim.knock(node_id))
 
     def sign_anew(self) -> None:
-        """Tell everybody our record as it would be signed now: with another mesh key, say."""
+        """Re-sign and gossip our record, for example after a key rotation."""
         self._run(self._present().describe())
 
     def tell(self, update: bytes) -> None:
-        """Take in an encoded claim that a person handed over, and pass it on."""
+        """Apply and gossip an encoded claim supplied by an operator."""
         self._run(self._present().hear(update))
 
     def doubt(self, node_id: str) -> None:
-        """Probe a member now, because something else hints that it is gone."""
+        """Probe a member immediately after an external hint that it has failed."""
         self._run(self._present().doubt(node_id))
 
     def answer_push_pull(self, message: PushPull, caller: Caller) -> Exchange:
-        """Answer a peer's half of a state exchange. Raises JoinError for another mesh, InvalidInput for nonsense."""
+        """Respond to a state exchange. Raises JoinError for another mesh, InvalidInput if malformed."""
         if not self._joined:
-            raise Unreachable("this node is still joining; ask again", retry_after_s=1.0)
+            raise Unreachable("this node is still joining; retry shortly", retry_after_s=1.0)
         if message.mesh_id != self.mesh_id:
             raise JoinError(other_mesh(self.mesh_id, message.mesh_id))
         try:
@@ -306,16 +306,16 @@ class Membership:
         self._run(effects)
         return answer
 
-    def answer_reach(self, message: Reach, caller: Caller) -> Ack:  # noqa: ARG002 - a responder's shape
+    def answer_reach(self, message: Reach, caller: Caller) -> Ack:  # noqa: ARG002 - responder signature
         """Answer a ping that came over the coordination channel."""
         return self._swim.reached(message.ping)
 
     def responders(self) -> dict[type[Request[Any]], Callable[[Any, Caller], Any]]:
-        """What this node answers on the coordination channel, to be served by dispatch."""
+        """Return the request handlers for the coordination channel."""
         return {PushPull: self.answer_push_pull, Reach: self.answer_reach}
 
     def tick(self) -> list[Effect]:
-        """Called by the driver once something is due: all time that went by."""
+        """Advance the core by the elapsed time. The driver calls this when a timer is due."""
         swim, ticks = self._swim, self._ticks
         effects = swim.tick(ticks.passed(self._now(), swim.rest())) if ticks is not None else []
         self._look_whether_parted()
@@ -337,7 +337,7 @@ class Membership:
 
     def _keep_peers(self, path: Path) -> None:
         me = self._swim.me.node_id
-        # The living first: the file has room for some.
+        # Live members first, because the list is truncated.
         members = sorted(self._swim.members(), key=lambda member: member.state)
         kept = [
             KeptPeer(member.name, member.address, self._swim.alive(member.node_id).hex())
@@ -348,10 +348,10 @@ class Membership:
             self._kept = kept
             save_peers(path, self.mesh_id, kept)
 
-    # What the core asks to be done.
+    # Effects.
 
     def _present(self) -> Swim:
-        """The core, for whatever may set a timer: it has rested, and hears first of the time that went by."""
+        """Return the core advanced to the current time. Use this before any call that may set a timer."""
         if not self._closed and (due := self.tick()):
             self._driver.run(due)
         return self._swim
@@ -367,7 +367,7 @@ class Membership:
             case Send():
                 if isinstance(effect.message, Ping):
                     self._round_trips.sent(effect.message.sequence, effect.message.target, self._now())
-                # A ping is for whoever is at the address: one that runs there now in place of the other says so.
+                # Do not bind a ping to a node id, so that a different node at that address can respond.
                 self._send(effect.address, effect.message, "" if isinstance(effect.message, Ping) else effect.peer)
             case SendReliable():
                 self._ask(effect.peer, effect.message)
@@ -418,8 +418,8 @@ class Membership:
             ack = await self._request(peer, Reach(message), timeout_s=timeout_s)
             self._run(self._present().step(ack, ""))
         except MeshError as error:
-            # No answer is an answer: the probe fails, and an exchange is repeated with somebody else.
-            log.debug("no answer", peer=peer, asked=type(message).__name__, error=str(error))
+            # No retry needed: the probe times out, and the next exchange picks another peer.
+            log.debug("membership request failed", peer=peer, asked=type(message).__name__, error=str(error))
 
     async def _exchange(self, peer: str, half: Exchange, mesh_id: str) -> None:
         answer = await self._request(peer, PushPull(mesh_id, half), timeout_s=_EXCHANGE_S)
@@ -432,7 +432,7 @@ class Membership:
             return
         error = JoinError(duplicate(self._swim.me.node_id, holder))
         log.error("stopping", error=str(error))
-        self._joined = False  # a goodbye would be taken for the other's, an answer to a join as well
+        self._joined = False  # a leave or join response would be attributed to the other process
         self._fail(error)
 
     @staticmethod
@@ -443,7 +443,7 @@ class Membership:
         check_size(msgspec.structs.replace(self._swim.me, **changes))
         self._run(self._present().describe(**changes))
 
-    # What arrives.
+    # Incoming datagrams.
 
     def _on_datagram(self, datagram: bytes, source: str) -> None:
         try:
@@ -472,7 +472,7 @@ class Membership:
                 self._source = ""
                 self._look_whether_parted()
 
-    # Joining, from both sides.
+    # Sending and handling join requests.
 
     def _seal_join(self, message: JoinRequest | JoinAnswer | JoinRefusal, address: str = "") -> bytes:
         return self._envelope.seal(encode(message), None, address=address)
@@ -504,7 +504,7 @@ class Membership:
     async def _check_holder(self, holder: Holder) -> None:
         me = self._swim.me
         if holder.address == me.address or holder.started == me.started:
-            return  # our own earlier life at our own address, or ourselves
+            return  # this process, or a previous run at the same address
         self._duplicate = asyncio.get_running_loop().create_future()
         try:
             patience_s = self._settings.probe_timeout_ticks * self._settings.tick_s

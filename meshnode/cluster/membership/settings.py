@@ -1,6 +1,6 @@
-"""Gossip's sizes and times, in ticks, and the profiles they come in.
+"""Gossip sizes and timings, grouped into profiles.
 
-The starting point is memberlist's LAN, WAN and local configuration. Where a figure differs, its line says why.
+They are based on memberlist's LAN, WAN and local configurations. Comments explain each deviation.
 """
 
 from __future__ import annotations
@@ -12,21 +12,21 @@ from msgspec.structs import replace
 
 from meshnode.mesh import MemberState, Role
 
-CLIENTS_LESS = 12  # by so much a client is forgotten sooner than a node
+CLIENTS_LESS = 12  # clients are retained for this many times less than nodes
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
-    """One profile. A tick lasts `tick_s` seconds; everything that ends in `_ticks` is counted in them.
+    """A gossip profile. Fields ending in `_ticks` count ticks of `tick_s` seconds.
 
-    probe_*: one member is probed each interval; an answer is awaited for the timeout, then `indirect_probes` others
-    are asked, until the interval ends. suspicion_*: see `suspicion`. buddies: how many members, on average, ping a
-    suspect when they hear of it, and tell it so (0: nobody, plain SWIM). health_max: how far an unhealthy node
-    stretches its probes (Lifeguard); 0: never. gossip_*: what is new goes to `gossip_fanout` members each interval,
-    each update `retransmit_multiplier * (2 + digits of N)` times: with memberlist's 4 * digits, a fifth of all updates
-    misses a node of 9 at 25 % loss, until states are exchanged. push_pull_*: state exchange with one random
-    member; the pause doubles from min to interval while nothing new comes of it. retry_*: pings to the dead, in
-    case they came back; doubled up to the maximum. dead_kept_*, left_kept_*: after that a member is forgotten.
-    load_*: how often a node may gossip its load.
+    probe_*       one probe per interval; after the timeout, `indirect_probes` peers try until the interval ends
+    suspicion_*   see `suspicion`
+    buddies       average number of members that notify a suspect by ping; 0 is plain SWIM
+    health_max    maximum local health multiplier (Lifeguard); 0 disables it
+    gossip_*      updates go to `gossip_fanout` members per interval; see `MemberView.retransmissions`
+    push_pull_*   state exchange with a random member; backs off from min to interval while nothing changes
+    retry_*       pings to dead members, with exponential backoff
+    *_kept_*      retention of dead and departed members
+    load_*        minimum interval between load reports
     """
 
     tick_s: float
@@ -49,10 +49,10 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     load_interval_ticks: int
 
     def kept_ticks(self, state: MemberState, role: Role) -> int | None:
-        """How long a member in this state is remembered; None: while it is in it.
+        """Return how long a member in this state is retained, or None for no limit.
 
-        Each command that joins is a client, so thousands may come and go in a day: all who join would hear of them, and
-        check what they signed. After minutes no news of a client is on its way that this would have to outrank.
+        Clients are removed sooner. Every CLI command that joins is one, so there may be thousands a day, and each
+        joiner would have to verify them all. After a few minutes no stale claim about a client is still circulating.
         """
         kept = {"dead": self.dead_kept_ticks, "left": self.left_kept_ticks}.get(state)
         return kept if kept is None or role == "node" else kept // CLIENTS_LESS
@@ -87,11 +87,11 @@ WAN = replace(
     left_kept_ticks=14_400,
     load_interval_ticks=8,
 )
-#: One machine, and tests: four times as fast as LAN. memberlist's local profile probes as seldom as its LAN profile.
+#: For one machine and for tests: four times as fast as LAN. memberlist's local profile keeps the LAN probe rate.
 LOCAL = replace(
     LAN,
     tick_s=0.025,
-    suspicion_multiplier=6,  # a busy test machine holds a process up for longer than a network does
+    suspicion_multiplier=6,  # stalls on a busy test machine exceed network delays
     dead_kept_ticks=24 * 144_000,
     left_kept_ticks=144_000,
 )

@@ -1,16 +1,15 @@
-"""How long a suspected member has to refute (Lifeguard, Dadgar et al. 2018, §IV-B: dogpile-aware suspicion).
+"""Suspicion timeouts (Lifeguard, Dadgar et al. 2018, §IV-B: dogpile-aware suspicion).
 
-One accuser may itself be slow, so a lone suspicion waits long. Each further accuser makes it likelier that the member
-is really gone, and the time left shrinks with the logarithm of their number:
+A single accuser may itself be slow, so an unconfirmed suspicion has a long timeout. It shrinks logarithmically with
+each confirmation:
 
     timeout = max - (max - min) * log(confirmations + 1) / log(expected + 1),   never below min
 
-`min` grows with the logarithm of the number of members, as the time does that a refutation takes to come round.
+`min` grows with the logarithm of the mesh size, like the time a refutation needs to spread.
 
-Where all hear of a suspicion, all have work with it, and with the refutation. In a large mesh a false one is dear: on
-machines that are short of cores it makes others answer late, who are suspected next. So there a member that does not
-answer is doubted first: probed again, with the help of others, before anybody is told. This takes up to half of `min`,
-and counts as part of it.
+Every member processes each suspicion and refutation, so in a large, CPU-starved mesh false suspicions cause more of
+them. There, an unresponsive member is probed again before the suspicion is gossiped. This takes up to half of `min` and
+counts towards it.
 """
 
 from __future__ import annotations
@@ -26,18 +25,18 @@ class Suspicion:
     __slots__ = ("_expected", "_max", "_min", "accusers", "incarnation", "started")
 
     def __init__(self, settings: Settings, *, members: int, incarnation: int, accuser: str, started: int) -> None:
-        """`members` are all that are alive or suspect, this node and the suspect included."""
+        """`members` counts all alive or suspect members, including this node and the suspect."""
         self.incarnation = incarnation
         self.started = started
         self.accusers = {accuser}
         self._min, self._max = suspicion_ticks(settings, members)
-        # Those who can confirm are all but the suspect and the first accuser.
+        # Anyone but the suspect and the first accuser can confirm.
         self._expected = max(0, min(settings.suspicion_multiplier - 2, members - 2))
         if settings.suspicion_max_factor <= 1:
             self._expected = 0
 
     def confirm(self, accuser: str) -> bool:
-        """Count an accuser; returns whether it is a new one that is still worth telling others about."""
+        """Add an accuser. Return whether the confirmation is new and should be gossiped."""
         if accuser in self.accusers or len(self.accusers) > self._expected:
             return False
         self.accusers.add(accuser)
@@ -53,10 +52,10 @@ class Suspicion:
 
 
 def suspicion_ticks(settings: Settings, members: int) -> tuple[int, int]:
-    """The shortest and the longest time that a suspected member is given.
+    """Return the minimum and maximum suspicion timeout.
 
-    memberlist's factor is max(1, log10 N). Ours is max(1/2, log10(N/2)): a small mesh learns of a death two seconds
-    earlier. What pays for it: whoever hears a suspicion probes the suspect at once, and so tells it (see `swim`).
+    memberlist's factor is max(1, log10 N). Ours is max(1/2, log10(N/2)), so a small mesh detects a failure two seconds
+    earlier. This is safe because members notify a suspect immediately (see `swim`).
     """
     factor = max(0.5, math.log10(max(members, 2) / 2))
     shortest = settings.suspicion_multiplier * factor * settings.probe_interval_ticks
@@ -64,7 +63,7 @@ def suspicion_ticks(settings: Settings, members: int) -> tuple[int, int]:
 
 
 def doubts_before_all_are_told(settings: Settings, members: int) -> int:
-    """How often a member that does not answer is probed again before all hear that it is suspected."""
+    """Return how many more times to probe an unresponsive member before gossiping a suspicion."""
     if members <= settings.buddies + 1 or not settings.buddies:
-        return 0  # all would be told by those who help to find out
+        return 0  # a small mesh would involve every member anyway
     return suspicion_ticks(settings, members)[0] // (2 * settings.probe_interval_ticks)

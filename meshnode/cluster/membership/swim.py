@@ -1,47 +1,45 @@
-"""SWIM with Lifeguard: who is in the mesh, without anyone in charge.
+"""Decentralized membership: SWIM with the Lifeguard extensions.
 
-Every node keeps a table of all members and tells the others what changed in it. Nothing here has a clock, a socket or
-a task: `tick()` says that time has passed, `step(message, source)` that a datagram came; both return effects, which
-the service (or the simulator) carries out in order. `rest()` tells how long it needs no tick if nothing comes: one that
-idles has something to do once or twice a second. All chance comes from the generator handed in.
+Every node holds a table of all members and gossips its changes. The core performs no I/O: `tick()` advances time and
+`step(message, source)` delivers a datagram. Both return effects for the service or simulator to perform in order. An
+idle core needs a tick once or twice a second. All randomness comes from the injected RNG.
 
-What it promises. Each member's failure is noticed by somebody within a few probe intervals and known to all
-O(log N) gossip rounds later. Each node sends and receives a constant number of messages, whatever N. A node that is
-merely slow is not declared dead easily. Members that heard the same claims believe the same.
+Guarantees. A failure is detected within a few probe intervals and known to all O(log N) gossip rounds later. Per-node
+message rates are independent of N. Slow nodes are rarely declared dead. Members that received the same claims agree.
 
-A member's states, as others see them; i is its incarnation, which it alone raises:
+Member states, where i is the incarnation, which only the member raises:
 
                      Suspect(i)                 Dead(i)
-        alive(i) ──────────────> suspect(i) ──────────────> dead(i)        Left(i): left, from any of them
+        alive(i) ──────────────> suspect(i) ──────────────> dead(i)        Left(i): left, from any state
            ^                         │                         │
-           └──────── Alive(j), j > i: it refutes ──────────────┘           (`members.supersedes`)
+           └──────── Alive(j), j > i: refutation ──────────────┘           (`member_table.supersedes`)
 
-An example. E is killed; A is the first whose turn it is to probe it. Ticks are 100 ms:
+Example: E is killed and A probes it first. A tick is 100 ms.
 
         tick   A                                      B, C, D
           0    Ping -> E
-          5    no Ack: PingRequest -> B, C, D         each: Ping -> E
-          9                                           each: Nack -> A ("I live, E is silent")
-         10    Suspect(E, by A), gossiped
-         12                                           heard: Ping -> E at once, telling it (buddy system)
-         22                                           Suspect(E, by B), …: A's waiting shrinks to its minimum
-         30    Dead(E), gossiped, and sent to E       32: all know
+          5    no Ack: PingRequest -> B, C, D         Ping -> E
+          9                                           Nack -> A
+         10    gossips Suspect(E, by A)
+         12                                           Ping -> E with the suspicion (buddy system)
+         22                                           Suspect(E, by B), …: A's timeout drops to its minimum
+         30    gossips Dead(E), also to E             32: all know
 
-Rules. Suspicion needs no majority, but the more accuse, the less time is left to refute (`suspicion`). A claim about
-this node that isn't true is refuted at once by a higher incarnation; a stale one is answered with the current one.
-Dead members are kept for a day and pinged now and then with what is said of them, so a healed partition finds itself
-without a seed (`probing`). Two processes with one identity find each other out: the younger one stops.
+Rules. Suspicion needs no majority, but confirmations shorten its timeout (`suspicion`). A node refutes a false claim
+about itself with a higher incarnation and responds to a stale one with its current record. Dead members are retained
+for a day and pinged periodically, so partitions heal without a seed (`failure_detector`). If two processes share an
+identity, the newer one stops.
 
-What travels. Probes and gossip are datagrams of at most 1400 bytes, filled up with whatever is news (`broadcasts`).
-Every half minute, and again soon while that brings news, each node compares digests of its table with a random
-member's over the coordination channel and exchanges the buckets that differ; so no one stays wrong, whatever was lost.
-The same exchange, which is also the last step of a join, merges both nodes' revocation lists.
+Traffic. Probes and gossip are datagrams of at most 1400 bytes, filled with pending updates (`broadcast_queue`). Every
+30 seconds, or sooner while changes keep arriving, a node compares table digests with a random member over the
+coordination channel and exchanges the differing buckets, which repairs any loss. This exchange also completes a join
+and merges revocation lists.
 
-Left out: nothing here orders members, agrees on anything, or hides them from each other. Two nodes may believe
-differently for seconds. Decisions that must not differ belong to `consensus`.
+Membership provides no ordering, agreement or isolation: views may differ for seconds. Use `consensus` for decisions
+that must agree.
 
-Sources: Das, Gupta, Motivala: SWIM (DSN 2002). Dadgar, Phillips, Currey: Lifeguard (DSN-W 2018). Figures start from
-hashicorp/memberlist's; each deviation says why where it stands. The loop that drives it:
+Sources: Das, Gupta, Motivala: SWIM (DSN 2002). Dadgar, Phillips, Currey: Lifeguard (DSN-W 2018). Parameters are based
+on hashicorp/memberlist. A minimal driver:
 
         swim = Swim(record, LAN, random.Random())
         while True:
@@ -49,7 +47,7 @@ hashicorp/memberlist's; each deviation says why where it stands. The loop that d
             for effect in swim.step(message, source) if message else swim.tick():
                 match effect:
                     case Send(address, message): send(address, message)
-                    case SendReliable(peer, message): ask(peer, message)
+                    case SendReliable(peer, message): request(peer, message)
                     case Changed(change): print(change.member.name, change.member.state)
 """
 
@@ -95,15 +93,15 @@ from meshnode.core.backoff import backoff_delay
 from meshnode.mesh import Member
 
 _GOSSIP_ROOM = DATAGRAM_BYTES - SEAL_BYTES - 80  # a Gossip's own fields are short
-_PING_BYTES = 90  # one without updates
+_PING_BYTES = 90  # size of a ping without updates
 _REAP_TICKS = 600
-#: In a large mesh somebody joins or leaves now and then. One in so many members may be news that gossip is about to
-#: bring; exchanges need not come more often for it, each of which opens a link.
+#: One change per this many members is normal churn that gossip will deliver. It does not speed up state exchanges, each
+#: of which opens a connection.
 _GOSSIPED = 32
-#: In a mesh of so many somebody's load always changes. For that alone nobody gossips: it goes along with probes.
+#: From this mesh size, loads change constantly, so they are piggybacked instead of triggering gossip rounds.
 _LOADS = 50
-UNSENT_MAX = 256  # answers that wait for their askers to become known
-_TOLD_MIN = 3  # who hears that a node left tells others: so many, and it gets around
+UNSENT_MAX = 256  # query responses buffered until their requester is known
+_TOLD_MIN = 3  # acks of a leave that suffice for it to spread
 
 
 class Swim:
@@ -118,12 +116,12 @@ class Swim:
         self._beliefs = Beliefs(me, settings, authority or Unsigned(), self._timers, self.health, self._out)
         self._prober = Prober(self._beliefs, settings, self._timers, self.health, rng, self._out)
         self._shouts = me.started
-        self._unsent: list[tuple[int, str, Answer]] = []  # until when it may wait, for whom, what
-        self._entering = 0  # until when a joiner waits for a member's table before it judges others
+        self._unsent: list[tuple[int, str, Answer]] = []  # (deadline, requester, response)
+        self._entering = 0  # tick until which a joiner delays probing while it awaits the seed's table
         self.received = 0
-        # Started at different moments, so that nodes started together don't act together.
+        # Add jitter so that nodes started together do not act in lockstep.
         self._soon(self._probe, settings.probe_interval_ticks)
-        self._gossips = True  # a round is due
+        self._gossips = True  # a gossip round is scheduled
         self._soon(self._gossip, settings.gossip_interval_ticks)
         self._exchange_pause = settings.push_pull_min_ticks
         self._soon(self._exchange, settings.push_pull_min_ticks)
@@ -136,12 +134,12 @@ class Swim:
         return self._beliefs.me.record
 
     def member(self, node_id: str) -> Member | None:
-        """What is believed of one member."""
+        """Return this node's view of a member."""
         known = self._beliefs.table.get(node_id)
         return known.member() if known is not None else None
 
     def record(self, node_id: str) -> Record | None:
-        """What a member last said of itself."""
+        """Return a member's latest record."""
         known = self._beliefs.table.get(node_id)
         return known.record if known is not None else None
 
@@ -150,12 +148,12 @@ class Swim:
         return bool(self._beliefs.revocation(node_id))
 
     def members(self) -> list[Member]:
-        """Everybody known, this node included, sorted by name."""
+        """Return all known members, including this node, sorted by name."""
         members = [known.member() for known in self._beliefs.table]
         return sorted(members, key=lambda member: (member.name, member.node_id))
 
     def statistics(self) -> dict[str, int]:
-        """Counters and sizes, for people and metrics."""
+        """Return counters and sizes for status output and metrics."""
         return {
             "members": len(self._beliefs.table),
             "live": self._beliefs.table.live + 1,
@@ -168,9 +166,10 @@ class Swim:
 
     @property
     def parted(self) -> bool:
-        """Whether a node that said goodbye may go: some have answered it, or all others, and users' events are out.
+        """Whether a leaving node may stop.
 
-        Or everything was passed on as often as any news is, whoever answered.
+        True once the broadcast queues are empty, or enough peers have acknowledged the leave and no user event is
+        pending.
         """
         waiting, told = self._beliefs.broadcasts, self._prober.told
         if not len(waiting):
@@ -178,16 +177,16 @@ class Swim:
         return not len(waiting.shouts) and (len(told) >= _TOLD_MIN or told >= self._beliefs.table.live_ids())
 
     def tick(self, ticks: int = 1) -> list[Effect]:
-        """So many ticks have passed."""
+        """Advance time by `ticks`."""
         self._timers.tick(ticks)
         return self._take()
 
     def rest(self) -> int:
-        """In how many ticks it has something to do, if nothing else happens to it before."""
+        """Return the number of ticks until the next timer is due."""
         return self._timers.rest()
 
     def step(self, message: Message, source: str) -> list[Effect]:
-        """A datagram came from the address `source`."""
+        """Handle a datagram from the address `source`."""
         self.received += 1
         beliefs, prober = self._beliefs, self._prober
         beliefs.addressed = False
@@ -203,7 +202,7 @@ class Swim:
             case Gossip():
                 self._learn(message.updates)
                 if beliefs.addressed:
-                    # Somebody thinks ill of us: what we say against it need not wait for the next round.
+                    # Refute a claim about this node without waiting for the next round.
                     self._out.append(Send(source, Gossip(self.me.node_id, [beliefs.me.alive]), message.source))
             case PingRequest():
                 self._learn(message.updates)
@@ -222,24 +221,24 @@ class Swim:
         return self._take()
 
     def reached(self, ping: Ping) -> Ack:
-        """The answer to a ping that came over the coordination channel."""
+        """Build the ack for a ping received on the coordination channel."""
         return Ack(ping.sequence, self.me.node_id, self.me.started, self._beliefs.me.load, [self._beliefs.me.alive])
 
     def meet(self, alive: bytes) -> list[Effect]:
-        """Take in a member's own record (an encoded Alive), as a seed hands it over.
+        """Apply a seed's record (an encoded Alive).
 
-        Until it has told us whom it knows, nobody is probed: a busy seed would be accused by all who join by it.
+        Probing pauses until the seed sends its table; otherwise every joiner would suspect a busy seed.
         """
         self._entering = self._timers.now + self.settings.push_pull_interval_ticks
         self._beliefs.learn(alive)
         return self._take()
 
     def offer(self) -> Exchange:
-        """The first half of a state exchange, to be sent to a member."""
+        """Build the request that opens a state exchange."""
         return self._prober.offer()
 
     def answer_exchange(self, exchange: Exchange) -> tuple[Exchange, list[Effect]]:
-        """Take in somebody's half of a state exchange; returns ours. Raises ValueError on malformed digests."""
+        """Merge a peer's state exchange and return the response. Raises ValueError on malformed digests."""
         beliefs = self._beliefs
         self._hear(exchange)
         for entry in exchange.entries:
@@ -259,7 +258,7 @@ class Swim:
         return response, self._take()
 
     def finish_exchange(self, peer: str, answer: Exchange) -> list[Effect]:
-        """Take in the answer to our half; what the peer lacks goes to it in a second message."""
+        """Merge the response to our state exchange, then send the entries that the peer lacks."""
         beliefs = self._beliefs
         self._entering = 0
         known = beliefs.changes
@@ -268,7 +267,7 @@ class Swim:
         for entry in answer.entries:
             beliefs.merge(entry)
         if beliefs.changes - known > beliefs.table.live // _GOSSIPED:
-            # Where there was much news there may be more: after a join, in a storm of joins, after a partition.
+            # Many changes suggest more to come, as after joins or a partition, so exchange again soon.
             self._exchange_pause = min(self._exchange_pause, self.settings.push_pull_min_ticks)
         ours = beliefs.table.within(answer.wanted)
         lacking = [beliefs.entry(known) for known in ours if (known.alive, known.claim) not in theirs]
@@ -282,24 +281,24 @@ class Swim:
         self._beliefs.merge(Entry(exchange.source, b"", 0, exchange.load))
 
     def identify(self, holder: Holder) -> list[Effect]:
-        """Before joining: find out whether another process answers by our identity; if so, `Duplicated` follows."""
+        """Check before joining whether another process uses our identity. If so, `DuplicateIdentity` follows."""
         self._prober.identify(holder, joining=True)
         return self._take()
 
     def doubt(self, node_id: str) -> list[Effect]:
-        """Probe a member now: something outside (a broken link, say) hints that it is gone."""
+        """Probe a member immediately after an external failure hint, such as a broken connection."""
         known = self._beliefs.table.get(node_id)
         if known is not None and known.position >= 0:
             self._prober.doubt(known)
         return self._take()
 
     def hear(self, update: bytes) -> list[Effect]:
-        """Take in a claim that came another way than by gossip, and pass it on."""
+        """Apply and gossip a claim received out of band."""
         self._beliefs.learn(update)
         return self._take()
 
     def knock(self, node_id: str) -> list[Effect]:
-        """Tell a member who we are, before we connect to it: it may not have heard of us yet."""
+        """Send our record to a member before connecting, since it may not know us yet."""
         known = self._beliefs.table.get(node_id)
         if known is not None and known is not self._beliefs.me:
             hello = Gossip(self.me.node_id, [self._beliefs.me.alive])
@@ -307,39 +306,39 @@ class Swim:
         return self._take()
 
     def describe(self, **changes: object) -> list[Effect]:
-        """Change fields of our own record and tell everybody; without changes, sign it anew."""
+        """Update, re-sign and gossip our record."""
         record = msgspec.structs.replace(self.me, **changes)
         self._beliefs.declare(record, above=self.me.incarnation)
         return self._take()
 
     def set_load(self, slots: int, busy: int) -> list[Effect]:
-        """Say how many tasks we can run and how many run."""
+        """Report this node's total and busy task slots."""
         self._beliefs.set_load(slots, busy)
         return self._take()
 
     def shout(self, name: str, payload: bytes, *, asks: bool = False) -> tuple[int | None, list[Effect]]:
-        """Send a user's event (or query) to everybody, us included; returns its number, None if too many wait."""
+        """Broadcast a user event or query, also to this node. Return its number, or None if the queue is full."""
         self._shouts += 1
         shout = Shout(self.me.node_id, self._shouts, name, payload, asks, counts=asks)
         accepted = self._beliefs.shout(shout)
         return (self._shouts if accepted else None), self._take()
 
     def answer(self, query: Shout, payload: bytes | None) -> list[Effect]:
-        """Answer a query that was heard; None: there is no answer.
+        """Respond to a query; a `payload` of None means no result.
 
-        Who asks as soon as it has joined may not be known here yet, or only as gone: its answer waits until it is.
+        The response is buffered if the requester has just joined and is not yet known to be alive.
         """
         me = self.me.node_id
         if query.origin == me:
             self._out.append(Answered(query.number, me, payload))
         elif payload is not None or query.counts:
-            until = self._timers.now + self.settings.push_pull_interval_ticks  # by then gossip or an exchange told
+            until = self._timers.now + self.settings.push_pull_interval_ticks  # allows for one state exchange
             answer = Answer(query.number, me, payload or b"", has_none=payload is None)
             self._unsent.append((until, query.origin, answer))
         return self._take()
 
     def expect(self, alive: bytes) -> list[Effect]:
-        """Take in a member known from before a restart: dead until it answers, and pinged now and then."""
+        """Restore a member known before a restart. It is marked dead and retried until it responds."""
         said = decode_update(alive)
         if isinstance(said, Alive) and self._beliefs.table.get(said.record.node_id) is None:
             dead = Dead(said.record.node_id, said.record.incarnation, self.me.node_id)
@@ -347,12 +346,12 @@ class Swim:
         return self._take()
 
     def alive(self, node_id: str) -> bytes:
-        """A member's own record as it was heard, encoded."""
+        """Return a member's encoded record as received."""
         known = self._beliefs.table.get(node_id)
         return known.alive if known is not None else b""
 
     def leave(self) -> list[Effect]:
-        """Say goodbye. Keep ticking until `parted`, so that it is heard."""
+        """Announce that this node is leaving. Keep ticking until `leave_complete`."""
         if not self._beliefs.leaving:
             self._beliefs.leave()
             self._part()
@@ -365,7 +364,7 @@ class Swim:
         self._timers.after(self.settings.probe_timeout_ticks, self._part)
 
     def _send_answers(self) -> None:
-        """Answer whoever is there by now. Sent twice, for nothing tells what arrived."""
+        """Send buffered responses to requesters that are now known. Each is sent twice, as there are no acks."""
         answers, self._unsent = self._unsent, []
         for until, asker, answer in answers:
             known = self._beliefs.table.get(asker)
@@ -405,12 +404,12 @@ class Swim:
         if sender is not None and sender.record.address == source:
             updates = beliefs.broadcasts.take(ROOM, beliefs.retransmissions, *first)
         else:
-            # Perhaps a forged source: the answer must not be a much larger one (RFC 9000 §8.1 allows three times).
+            # The source may be spoofed, so limit amplification to three times (RFC 9000 §8.1).
             room = 3 * (_PING_BYTES + sum(map(len, ping.updates)))
             updates = [update for update in first if (room := room - len(update)) >= 0]
             if sender is not None and sender is not me and ping.load[0] < sender.record.started:
-                # An older process than the one known by this identity, so nobody gossips to it: it shall hear of the
-                # other. (Versions of a load begin when the process does.)
+                # The sender is older than the known holder of its identity and gets no gossip, so report the conflict
+                # directly. Load versions begin at the process start time.
                 twin = Twin(sender.record.name, sender.record.address, sender.record.started)
                 if len(encode(twin)) <= room:
                     self._out.append(Send(source, twin))

@@ -1,8 +1,7 @@
-"""Datagrams over TCP, for networks that block UDP: the same face as `Datagrams`, on the gossip port.
+"""Gossip datagrams over TCP, for networks that block UDP.
 
-Each datagram is preceded by its length in two bytes. A connection carries both directions, is opened at the first
-datagram to an address and closed when idle. As with UDP nothing is promised: what can't be sent at once is dropped and
-counted, and the protocol above lives with that.
+Each datagram has a two-byte length prefix. Connections are bidirectional, opened on demand and closed when idle.
+Delivery is best effort, as with UDP: datagrams that cannot be sent promptly are dropped and counted.
 """
 
 from __future__ import annotations
@@ -19,12 +18,12 @@ from meshnode.core.addresses import split_address
 _IDLE_S = 60.0
 _CONNECT_S = 3.0
 _CONNECTIONS_MAX = 512
-_WAITING_MAX = 16  # datagrams that wait for a connection
+_WAITING_MAX = 16  # datagrams buffered per pending connection
 _UNSENT_BYTES = 256 * 1024
 
 
 class Streams:
-    """The open gossip port in TCP. `receive(datagram, source)` as in `Datagrams`; answers go back by `source`."""
+    """The TCP gossip transport. Calls `receive(datagram, source)`; responses can be sent to `source`."""
 
     def __init__(self, bound: socket.socket, receive: Callable[[bytes, str], None]) -> None:
         self._socket = bound
@@ -36,7 +35,7 @@ class Streams:
         self.counters: Counter[str] = Counter()
 
     async def open(self) -> None:
-        """Begin to receive."""
+        """Start receiving."""
         self._server = await asyncio.start_server(self._accepted, sock=self._socket)
 
     async def close(self) -> None:
@@ -52,9 +51,9 @@ class Streams:
         await self._server.wait_closed()
 
     def send(self, address: str, datagram: bytes) -> None:
-        """Send to "host:port", over the connection there is or a new one."""
+        """Send to "host:port", connecting first if necessary."""
         if len(datagram) > DATAGRAM_BYTES:
-            raise AssertionError(f"a datagram of {len(datagram)} bytes; {DATAGRAM_BYTES} are allowed")
+            raise AssertionError(f"datagram of {len(datagram)} bytes exceeds the limit of {DATAGRAM_BYTES}")
         writer = self._writers.get(address)
         if writer is not None:
             self._write(writer, datagram)

@@ -1,4 +1,4 @@
-"""What a core has to do later, in ticks. Where time is an argument, a timer is an entry in a heap."""
+"""Tick-based timers for the SWIM core, stored in a heap."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ import heapq
 from collections.abc import Callable
 from typing import Any
 
-#: So many ticks a core without any timer needs none, if nothing else happens to it.
+#: Maximum number of ticks that an idle core sleeps.
 LONGEST_REST = 600
 
 
 class Timer:
-    """One that was set. It isn't called any more once it was cancelled."""
+    """A scheduled callback that can be cancelled."""
 
     __slots__ = ("arguments", "callback")
 
@@ -20,12 +20,12 @@ class Timer:
         self.arguments = arguments
 
     def cancel(self) -> None:
-        """Let it be forgotten, whether it was called or not."""
+        """Cancel the timer. Safe to call after it has fired."""
         self.callback, self.arguments = None, ()
 
 
 class Timers:
-    """Calls back at given ticks, in order of time, then of setting."""
+    """Runs callbacks in order of due tick, then of scheduling."""
 
     def __init__(self) -> None:
         self.now = 0
@@ -33,14 +33,14 @@ class Timers:
         self._count = 0
 
     def after(self, ticks: int, callback: Callable[..., object], *arguments: Any) -> Timer:
-        """Call back in `ticks`, at the next tick at the earliest."""
+        """Schedule a callback `ticks` from now, at least one tick ahead."""
         self._count += 1
         timer = Timer(callback, arguments)
         heapq.heappush(self._heap, (self.now + max(1, ticks), self._count, timer))
         return timer
 
     def tick(self, ticks: int = 1) -> None:
-        """So many ticks have passed: call whatever was due, each at its own tick."""
+        """Advance time by `ticks` and run each due callback at its own tick."""
         end = self.now + ticks
         while self._heap and self._heap[0][0] <= end:
             self.now, _, timer = heapq.heappop(self._heap)
@@ -49,7 +49,7 @@ class Timers:
         self.now = end
 
     def rest(self) -> int:
-        """In how many ticks the next timer is due."""
+        """Return the number of ticks until the next timer is due."""
         while self._heap and self._heap[0][2].callback is None:
             heapq.heappop(self._heap)
         return min(self._heap[0][0] - self.now, LONGEST_REST) if self._heap else LONGEST_REST

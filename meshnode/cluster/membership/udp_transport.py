@@ -1,10 +1,9 @@
-"""UDP: one socket, an envelope round every datagram, and counters for what is dropped and why.
+"""The UDP gossip transport and the datagram envelope.
 
     "mn" | version (1 byte) | mesh tag (8 bytes) | MessagePack
 
-The mesh tag is the beginning of SHA-256 of the mesh id, zero for join datagrams, whose sender knows no mesh yet. What
-carries another mesh's tag is dropped and counted. `Envelope` is the seam at which datagrams are sealed where the mesh
-has a key (`meshnode.cluster.security.datagram_encryption`).
+The mesh tag is a prefix of the SHA-256 of the mesh id, or zero for join datagrams. Datagrams of other meshes are
+dropped and counted. A mesh with a key uses an encrypting envelope (`meshnode.cluster.security.datagram_encryption`).
 """
 
 from __future__ import annotations
@@ -30,23 +29,23 @@ Transport: TypeAlias = Literal["udp", "tcp"]
 _MAGIC = b"mn\x01"
 _NO_MESH = bytes(8)
 _HEADER = len(_MAGIC) + len(_NO_MESH)
-_BUFFER_BYTES = 1 << 20  # a join storm answers in one burst
+_BUFFER_BYTES = 1 << 20  # absorbs the burst of a join storm
 _NAME_KEPT_S = 60.0  # how long a resolved host name is used
 
 
 class Envelope(Protocol):
-    """Wraps what is sent and unwraps what came. Joins are wrapped for `mesh_id` None. Addresses are "host:port"."""
+    """Wraps outgoing and unwraps incoming datagrams. Joins use `mesh_id` None. Addresses are "host:port"."""
 
     def seal(self, body: bytes, mesh_id: str | None, peer: str = "", address: str = "") -> bytes:
-        """The datagram to send to `address`; `peer` is the node id it is for, if no other node may take it."""
+        """Wrap a body for `address`. If `peer` is given, only that node may accept it."""
         ...
 
     def open(self, datagram: bytes, mesh_id: str | None, source: str = "") -> tuple[bytes, bool]:
-        """The body, and whether it was sent without a mesh. Raises `Dropped` for what isn't meant for this mesh."""
+        """Return the body and whether it is a join datagram. Raises `Dropped` if it is not for this mesh."""
         ...
 
     def moved(self, address: str) -> None:
-        """Another node, or another life of one, is at this address now."""
+        """Record that a different or restarted node now uses this address."""
         ...
 
 
@@ -55,14 +54,14 @@ class Dropped(Exception):
 
 
 class Plain:
-    """The envelope without cryptography: tells meshes apart, hides and proves nothing."""
+    """The unencrypted, unauthenticated envelope, which only distinguishes meshes."""
 
-    def seal(self, body: bytes, mesh_id: str | None, peer: str = "", address: str = "") -> bytes:  # noqa: ARG002 - the seam's shape
-        """The datagram to send."""
+    def seal(self, body: bytes, mesh_id: str | None, peer: str = "", address: str = "") -> bytes:  # noqa: ARG002 - protocol signature
+        """Prefix the body with the header."""
         return _MAGIC + mesh_tag(mesh_id) + body
 
     def open(self, datagram: bytes, mesh_id: str | None, source: str = "") -> tuple[bytes, bool]:  # noqa: ARG002 - as above
-        """The body, and whether it was sent without a mesh."""
+        """Return the body and whether it is a join datagram."""
         if len(datagram) < _HEADER or not datagram.startswith(_MAGIC):
             raise Dropped("malformed")
         tag = datagram[len(_MAGIC) : _HEADER]
@@ -73,12 +72,12 @@ class Plain:
         return datagram[_HEADER:], False
 
     def moved(self, address: str) -> None:
-        """Nothing is remembered of addresses."""
+        """Do nothing: this envelope has no per-address state."""
 
 
-@lru_cache(maxsize=64)  # each datagram asks for it
+@lru_cache(maxsize=64)  # called for every datagram
 def mesh_tag(mesh_id: str | None) -> bytes:
-    """8 bytes that stand for a mesh; zero for none."""
+    """Return the 8-byte tag of a mesh, or zeros for None."""
     return hashlib.sha256(mesh_id.encode()).digest()[: len(_NO_MESH)] if mesh_id is not None else _NO_MESH
 
 
@@ -88,7 +87,7 @@ def open_socket(host: str, port: int, *, transport: Transport = "udp") -> socket
     Raises AddressInUse for a port that is taken, ConfigError for an address that can't be bound.
     """
     kind = socket.SOCK_DGRAM if transport == "udp" else socket.SOCK_STREAM
-    # As bytes: for text Python loads all of IDNA, also where there is nothing to translate.
+    # Pass bytes, because a str makes Python import the IDNA codec even for ASCII.
     named = host.encode() if host.isascii() else host
     try:
         family, _, _, _, address = socket.getaddrinfo(named, port, type=kind, flags=socket.AI_PASSIVE)[0]
@@ -115,20 +114,20 @@ def open_socket(host: str, port: int, *, transport: Transport = "udp") -> socket
 
 
 class Carrier(Protocol):
-    """What carries datagrams: `Datagrams` over UDP, `streams.Streams` over TCP."""
+    """A datagram transport: `UdpTransport` or `tcp_transport.TcpTransport`."""
 
     counters: Counter[str]
 
     async def open(self) -> None:
-        """Begin to receive."""
+        """Start receiving."""
         ...
 
     async def close(self) -> None:
-        """Close all."""
+        """Close all sockets."""
         ...
 
     def send(self, address: str, datagram: bytes) -> None:
-        """Send to "host:port"; nothing tells whether it arrives."""
+        """Send to "host:port" without a delivery guarantee."""
         ...
 
     def send_to(self, address: SocketAddress, datagram: bytes) -> None:
@@ -141,7 +140,7 @@ class Carrier(Protocol):
 
 
 class Datagrams(asyncio.DatagramProtocol):
-    """The open socket. `receive(datagram, source)` is called for each datagram, source as "host:port"."""
+    """The UDP gossip transport. Calls `receive(datagram, source)` with the source as "host:port"."""
 
     def __init__(self, bound: socket.socket, receive: Callable[[bytes, str], None]) -> None:
         self._socket = bound
@@ -152,7 +151,7 @@ class Datagrams(asyncio.DatagramProtocol):
         self.counters: Counter[str] = Counter()
 
     async def open(self) -> None:
-        """Begin to receive."""
+        """Start receiving."""
         loop = asyncio.get_running_loop()
         self._transport, _ = await loop.create_datagram_endpoint(lambda: self, sock=self._socket)
 
@@ -169,9 +168,9 @@ class Datagrams(asyncio.DatagramProtocol):
             self._socket.close()
 
     def send(self, address: str, datagram: bytes) -> None:
-        """Send to "host:port"; a name is resolved first, in the background. Nothing tells whether it arrives."""
+        """Send to "host:port" without a delivery guarantee. Host names are resolved in the background."""
         if len(datagram) > DATAGRAM_BYTES:
-            raise AssertionError(f"a datagram of {len(datagram)} bytes; {DATAGRAM_BYTES} are allowed")
+            raise AssertionError(f"datagram of {len(datagram)} bytes exceeds the limit of {DATAGRAM_BYTES}")
         known = self._addresses.get(address)
         now = asyncio.get_running_loop().time()
         if known is not None and now < known[1]:
@@ -212,13 +211,13 @@ class Datagrams(asyncio.DatagramProtocol):
         return within_reach(self._socket, (self._fit(each[4]) for each in found))
 
     def datagram_received(self, data: bytes, addr: SocketAddress) -> None:
-        """Called by asyncio."""
+        """Count and deliver an incoming datagram."""
         self.counters["received"] += 1
         self.counters["received_bytes"] += len(data)
         self._receive(data, address_of(addr))
 
-    def error_received(self, exc: Exception) -> None:  # noqa: ARG002 - asyncio's shape
-        """Called by asyncio: a peer is gone or a route is missing; probes will tell."""
+    def error_received(self, exc: Exception) -> None:  # noqa: ARG002 - asyncio signature
+        """Count a send error. Probes detect whether the peer has failed."""
         self.counters["send_failed"] += 1
 
     @property
@@ -259,7 +258,7 @@ class Datagrams(asyncio.DatagramProtocol):
 
 
 def within_reach(bound: socket.socket, found: Iterable[SocketAddress]) -> list[SocketAddress]:
-    """Each address once, but for those that a node which listens on loopback can't reach. Raises ConfigError."""
+    """Deduplicate addresses and drop remote ones if bound to loopback. Raises ConfigError if none remain."""
     addresses = list(dict.fromkeys(found))
     here = bound.getsockname()[0]
     if not ipaddress.ip_address(here.partition("%")[0]).is_loopback:
@@ -274,6 +273,6 @@ def within_reach(bound: socket.socket, found: Iterable[SocketAddress]) -> list[S
 
 
 def address_of(address: SocketAddress) -> str:
-    """ "host:port" of a socket address; an IPv4 address mapped into IPv6 is written as IPv4."""
+    """Format a socket address as "host:port", writing IPv4-mapped addresses as IPv4."""
     host = str(address[0])
     return join_address(host.removeprefix("::ffff:") if "." in host else host, int(address[1]))

@@ -1,8 +1,8 @@
-"""Users' events and queries: short messages to every member, carried by gossip.
+"""User events and queries: short messages gossiped to every member.
 
-An event is fire and forget: every member that lives hears it once, most within a second, in no particular order. A
-query asks every member and gathers answers until all have said whether they have one, or a deadline; each answer is one
-datagram, sent twice. Both are small: who has more to say sends a request to a peer.
+An event is fire and forget: each live member receives it once, usually within a second, in no particular order. A query
+collects responses until every member has responded or it times out. Each response is one datagram, sent twice. Use a
+peer request for larger payloads.
 """
 
 from __future__ import annotations
@@ -25,15 +25,15 @@ log = structlog.get_logger("meshnode.membership")
 EVENT_BYTES = 512  # payload of an event or query
 ANSWER_BYTES = 1000  # payload of an answer
 
-_UNDER_WAY_MAX = 64  # receivers that take their time, at once; an event that finds them all busy is dropped
+_UNDER_WAY_MAX = 64  # concurrent async handlers; further events are dropped
 
 OnEvent = Callable[[str, bytes], Any]  # (node id of the sender, payload); may be async
-#: (node id of the asker, payload) -> answer; None: no answer; may be async.
+#: (requester's node id, payload) -> response or None; may be async.
 OnQuery = Callable[[str, bytes], bytes | Awaitable[bytes | None] | None]
 
 
 class Gathered(msgspec.Struct):
-    """Answers to one query so far; `all` is done once `expected` members have answered or said that they don't."""
+    """The responses to one query. `all` completes once `expected` members have responded, with or without a result."""
 
     all: asyncio.Future[None]
     expected: int
@@ -53,18 +53,18 @@ class Events:
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def close(self) -> None:
-        """Cancel the receivers that are under way."""
+        """Cancel running handlers."""
         for task in self._tasks:
             task.cancel()
         if self._tasks:
             await asyncio.wait(self._tasks)
 
     def send(self, name: str, payload: bytes = b"") -> None:
-        """Tell every member, this one included. Raises TooLarge, or Overloaded if too many events wait."""
+        """Send an event to all members, including this one. Raises TooLarge, or Overloaded if the queue is full."""
         self._shout(name, payload, asks=False)
 
     def on_event(self, name: str, receive: OnEvent) -> Callable[[], None]:
-        """Call `receive(node_id, payload)` for each event of that name; returns the way to stop."""
+        """Call `receive(node_id, payload)` for each event with this name. Return an unsubscribe function."""
         receivers = self._receivers.setdefault(name, [])
         receivers.append(receive)
         return lambda: receivers.remove(receive)
@@ -74,9 +74,9 @@ class Events:
         self._answerers[name] = answer
 
     async def query(self, name: str, payload: bytes = b"", *, timeout_s: float = 5.0) -> dict[str, bytes]:
-        """Ask every member; returns answers by node id once all that live have said what they have, or the time is up.
+        """Query every member and return results by node id once all live members respond or the timeout expires.
 
-        Raises TooLarge, or Overloaded if too many events wait.
+        Raises TooLarge, or Overloaded if the event queue is full.
         """
         expected = self._swim().statistics()["live"]
         gathered = Gathered(asyncio.get_running_loop().create_future(), expected)
@@ -89,7 +89,7 @@ class Events:
         return gathered.answers
 
     def heard(self, shout: Shout) -> None:
-        """The core heard an event or a query for the first time."""
+        """Dispatch a new event or query to its handlers."""
         try:
             if shout.asks:
                 answerer = self._answerers.get(shout.name)
@@ -97,7 +97,7 @@ class Events:
                 return
             for receive in list(self._receivers.get(shout.name, ())):
                 self._take(shout, receive(shout.origin, shout.payload))
-        except BaseException:  # a user's code may raise anything, exit() included; gossip goes on
+        except BaseException:  # user code may raise anything, even SystemExit; gossip must continue
             self._failed(shout)
 
     def _take(self, shout: Shout, result: Any) -> None:
@@ -105,7 +105,7 @@ class Events:
             self._answer(shout, result)
             return
         if len(self._tasks) >= _UNDER_WAY_MAX:
-            log.warning("too many receivers are under way; one is not run", shout=shout.name, cap=_UNDER_WAY_MAX)
+            log.warning("too many event handlers running; skipping one", shout=shout.name, cap=_UNDER_WAY_MAX)
             if inspect.iscoroutine(result):
                 result.close()
             self._answer(shout, None)
@@ -123,19 +123,19 @@ class Events:
             self._failed(shout)
 
     def _failed(self, shout: Shout) -> None:
-        log.exception("an event's receiver failed", shout=shout.name)
+        log.exception("event handler failed", shout=shout.name)
         self._answer(shout, None)
 
     def _answer(self, shout: Shout, answer: bytes | None) -> None:
         if not shout.asks:
             return
         if answer is not None and len(answer) > ANSWER_BYTES:
-            log.error("an answer is too large", shout=shout.name, bytes=len(answer), cap=ANSWER_BYTES)
+            log.error("query response is too large", shout=shout.name, bytes=len(answer), cap=ANSWER_BYTES)
             answer = None
         self._run(self._swim().answer(shout, answer))
 
     def answered(self, answer: Answered) -> None:
-        """The core got an answer to one of our queries; one that came too late is dropped."""
+        """Record a response to one of our queries, ignoring late ones."""
         gathering = self._gathering.get(answer.number)
         if gathering is None:
             return
@@ -150,10 +150,10 @@ class Events:
         if len(payload) > EVENT_BYTES:
             raise TooLarge(f"event {name!r} has {len(payload)} bytes, the cap is {EVENT_BYTES}; send a request instead")
         if not 1 <= len(name) <= 64:
-            raise TooLarge(f"an event's name has 1 to 64 characters, this one {len(name)}")
+            raise TooLarge(f"an event name must have 1 to 64 characters, not {len(name)}")
         number, effects = self._swim().shout(name, payload, asks=asks)
         if number is None:
-            raise Overloaded("too many events wait to be gossiped; send fewer", retry_after_s=1.0)
+            raise Overloaded("too many events are queued for gossip; send fewer", retry_after_s=1.0)
         if gathered is not None:
             self._gathering[number] = gathered
         self._run(effects)

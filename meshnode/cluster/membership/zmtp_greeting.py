@@ -1,8 +1,8 @@
-"""Which security a ZeroMQ socket wants, asked without any key: it is the first thing that both sides tell.
+"""Reads a ZeroMQ socket's security mechanism from its greeting, which requires no key.
 
     signature 10 bytes, version 2, mechanism 20 ("NULL", "CURVE"), as-server 1, filler 31     (ZMTP 3.1, RFC 37)
 
-A node whose mesh has a key answers no datagram of a stranger. By this one can tell it from no node at all.
+A node with a mesh key ignores unauthenticated datagrams. The greeting distinguishes it from an unused address.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ _PATIENCE_S = 0.5
 
 
 async def mechanism_at(host: str, port: int) -> str:
-    """ "NULL", "CURVE"; empty if no such socket answers there."""
+    """Return "NULL" or "CURVE", or an empty string if no ZeroMQ socket responds."""
     with suppress(OSError, TimeoutError, asyncio.IncompleteReadError):
         async with asyncio.timeout(_PATIENCE_S):
             reader, writer = await asyncio.open_connection(host, port)
             try:
-                # Not what we want: a socket that wants another mechanism hangs up before it has told.
+                # Omit our mechanism: on a mismatch the peer would disconnect before sending its own.
                 writer.write(_SIGNATURE + b"\x03\x00")
                 greeting = await reader.readexactly(_GREETING_BYTES)
             finally:

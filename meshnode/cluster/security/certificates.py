@@ -1,9 +1,8 @@
-"""The stricter mode: only nodes that a certificate authority has signed belong, and it can throw them out again.
+"""Certificate mode: a certificate authority (CA) admits nodes and can revoke them.
 
-The authority is an Ed25519 key in a file of its own, kept off the nodes (`meshnode ca init`); the mesh key file carries
-its public half, which is what makes a mesh strict. A certificate names a node by its id and ends; it lies beside the
-node's identity (`identity.cert`) and travels in the node's membership record. A revocation never expires: it is
-gossiped, merged in every join and state exchange, and persisted in the data directory.
+The CA is an Ed25519 key stored off the nodes (`meshnode ca init`). Its public key in the mesh key file enables this
+mode. A certificate holds a node id and an expiry time; it is stored as `identity.cert` and sent in the node's record. A
+revocation never expires: it is gossiped, merged in every join and state exchange, and persisted in the data directory.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ _ISSUED, _REVOKED = b"meshnode certificate 1\0", b"meshnode revocation 1\0"
 
 
 class Certificate(msgspec.Struct, array_like=True, frozen=True):
-    """The authority says that a node belongs, until `expires` (Unix seconds)."""
+    """The CA's admission of a node, valid until `expires` (Unix seconds)."""
 
     node_id: str
     expires: int
@@ -36,7 +35,7 @@ class Certificate(msgspec.Struct, array_like=True, frozen=True):
 
 @dataclass(frozen=True)
 class CertificateAuthority:
-    """The private half."""
+    """The CA's private key, which signs certificates and revocations."""
 
     key: Ed25519PrivateKey = field(repr=False)
 
@@ -46,19 +45,19 @@ class CertificateAuthority:
         return self.key.public_key().public_bytes_raw()
 
     def certify(self, node_id: str, expires: int) -> bytes:
-        """An encoded certificate."""
+        """Issue an encoded certificate."""
         bare = Certificate(node_id, expires)
         signature = self.key.sign(_ISSUED + msgspec.msgpack.encode(bare))
         return msgspec.msgpack.encode(msgspec.structs.replace(bare, signature=signature))
 
     def revoke(self, node_id: str) -> bytes:
-        """An encoded revocation, as gossip carries it."""
+        """Issue a revocation, encoded for gossip."""
         bare = Revoked(node_id, REVOKED)
         return encode(msgspec.structs.replace(bare, signature=self.key.sign(_REVOKED + encode(bare))))
 
 
 def read_certificate(certificate: bytes) -> Certificate | None:
-    """What a certificate says, unchecked; None for anything else."""
+    """Decode a certificate without verifying it. Return None if it is malformed."""
     try:
         return msgspec.msgpack.decode(certificate, type=Certificate)
     except UNDECODABLE:
@@ -78,18 +77,18 @@ def is_revocation(claim: Revoked, authority: bytes) -> bool:
 
 
 def read_revocation(statement: bytes, authority: bytes) -> Revoked:
-    """A revocation from its bytes. Raises ConfigError if it isn't one of this authority."""
+    """Decode and verify a revocation. Raises ConfigError unless this CA signed it."""
     try:
         said = decode_update(statement)
     except UNDECODABLE:
         said = None
     if not isinstance(said, Revoked) or not is_revocation(said, authority):
-        raise ConfigError("this is no revocation by the mesh's certificate authority")
+        raise ConfigError("not a valid revocation by the mesh's certificate authority")
     return said
 
 
 def make_authority(path: Path) -> CertificateAuthority:
-    """A new authority, kept in a file that only its owner can read."""
+    """Create a CA and save it in a file that only its owner can read."""
     made = CertificateAuthority(Ed25519PrivateKey.generate())
     about = "# The private key of a mesh's certificate authority: keep it off the nodes, and keep a copy.\n"
     write_secret(path, f"{about}{_HEAD}\n{made.key.private_bytes_raw().hex()}\n".encode(), new=True)
@@ -110,11 +109,11 @@ def load_authority(path: Path) -> CertificateAuthority:
             f"{path}: {(error.strerror or str(error)).lower()}; make one with `meshnode ca init`"
         ) from None
     except ValueError:
-        raise ConfigError(f"{path} is not the file of a certificate authority ({_HEAD})") from None
+        raise ConfigError(f"{path} is not a certificate authority file ({_HEAD})") from None
 
 
 def load_certificate(path: Path) -> bytes:
-    """A node's certificate as `meshnode ca sign` wrote it. Raises ConfigError."""
+    """Load a certificate written by `meshnode ca sign`. Raises ConfigError."""
     try:
         return bytes.fromhex(decode(path.read_bytes(), f"certificate {path}").strip())
     except OSError as error:
@@ -123,4 +122,4 @@ def load_certificate(path: Path) -> bytes:
             "have its authority run `meshnode ca sign` for this node"
         ) from None
     except ValueError:
-        raise ConfigError(f"certificate {path} is damaged; have it signed anew with `meshnode ca sign`") from None
+        raise ConfigError(f"certificate {path} is damaged; reissue it with `meshnode ca sign`") from None

@@ -1,12 +1,12 @@
-"""Signed claims: an `Authority` that believes nothing but what its maker signed.
+"""A `ClaimAuthority` that accepts only claims signed by their author.
 
-    Alive           signed by its subject, with the tag of a mesh key and, where there is a CA, a certificate
+    Alive           signed by its subject, with a mesh key tag and, if there is a CA, a certificate
     Left            signed by its subject
-    Suspect, Dead   signed by the accuser; where there is a CA, one whose certified record was heard
+    Suspect, Dead   signed by the accuser, whose certified record must be known if there is a CA
     Revoked         signed by the CA
 
-The signature covers the claim as it is encoded, without the signature. Checking takes some 100 to 300 us, so a claim
-that was checked is known by its bytes, and the core asks only about claims that are news.
+The signature covers the encoded claim without its signature field. Verification takes 100 to 300 us, so results are
+cached and the core verifies only new claims.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ KEY_BYTES = 32
 
 
 class SignedAuthority:
-    """Implements `membership.authority.Authority`. `revoked` are the node ids the CA has thrown out.
+    """Implements `ClaimAuthority` with Ed25519. `revoked` holds the CA's revocations by node id.
 
-    certificate: this node's own; authority: the CA's public key, if the mesh has one; on_revoked(claim) is called once
-    for each new revocation.
+    certificate: this node's certificate. authority: the CA's public key, if any. on_revoked(claim) is called once per
+    new revocation.
     """
 
     def __init__(
@@ -59,7 +59,7 @@ class SignedAuthority:
         self.checks = 0  # signatures verified, for statistics
 
     def sign(self, claim: C) -> C:
-        """The claim with this node's key and signature, a record also with its proofs of belonging."""
+        """Add this node's key and signature to a claim. A record also gets its admission tag and certificate."""
         if isinstance(claim, Alive):
             record = msgspec.structs.replace(
                 claim.record,
@@ -75,9 +75,9 @@ class SignedAuthority:
         return msgspec.structs.replace(bare, signature=self._identity.sign(_CONTEXT + encode(bare)))
 
     def genuine(self, claim: Claim) -> bool:
-        """Whether the one who may make this claim made it."""
+        """Return whether the claim was signed by its rightful author."""
         if incarnation_of(claim) >= REVOKED and not isinstance(claim, Revoked):
-            return False  # none would ever outrank it
+            return False  # it could never be superseded
         match claim:
             case Alive(record=record):
                 if not self.belongs(record) or not self._signed(
@@ -100,7 +100,7 @@ class SignedAuthority:
                 return self._revoke(claim)
 
     def belongs(self, record: Record) -> bool:
-        """Whether its subject proves to be of this mesh, by the keys that are accepted now."""
+        """Return whether the record proves membership under the currently accepted keys."""
         if record.node_id in self.revoked or len(record.key) != KEY_BYTES:
             return False
         if not self._ring.admits(record.admission, _admitted(record)):
@@ -131,7 +131,7 @@ class SignedAuthority:
         return self._check(signature + said, lambda: verify(identity, signature, said))
 
     def _check(self, asked: bytes, check: Callable[[], bool]) -> bool:
-        # Only what was found true is kept: a flood of forgeries must not push that out.
+        # Cache only successes, so that a flood of forgeries cannot evict them.
         key = hashlib.blake2b(asked, digest_size=16).digest()
         if key in self._checked:
             self._checked.move_to_end(key)
@@ -146,7 +146,7 @@ class SignedAuthority:
 
 
 def _admitted(record: Record) -> bytes:
-    """What the mesh key's tag vouches for: this identity, and the CURVE key of its present life."""
+    """Return the bytes covered by the admission tag: the identity and its current CURVE key."""
     return b"%b\0%b%b" % (record.node_id.encode(), record.identity, record.key)
 
 
@@ -155,5 +155,5 @@ def _bare(claim: Suspect | Dead | Left) -> Claim:
 
 
 def incarnation_of(claim: Claim) -> int:
-    """The incarnation a claim speaks of."""
+    """Return the incarnation that a claim refers to."""
     return claim.record.incarnation if isinstance(claim, Alive) else claim.incarnation

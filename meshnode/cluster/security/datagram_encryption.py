@@ -1,15 +1,14 @@
-"""Sealed datagrams: `Envelope` with ChaCha20-Poly1305 (RFC 8439). 55 bytes more than the body.
+"""An `Envelope` that encrypts datagrams with ChaCha20-Poly1305 (RFC 8439), adding 55 bytes.
 
-    "mn" | kind 1 | key id 4 | life 10 | sequence 6 | time 6 (Unix ms) | ciphertext of (echo 10 | body) | tag 16
+    "mn" | kind 1 | key id 4 | epoch 10 | sequence 6 | time 6 (Unix ms) | ciphertext of (echo 10 | body) | tag 16
 
-    kind    2 for the mesh, 3 without a mesh (joins), 4 for one node of the mesh
-    key     HKDF(mesh key, life): each life of each sender has its own, so `sequence | time` is a nonce used once
-    bound   the header, the mesh id (kinds 2 and 4) and the receiver's node id (kind 4) are authenticated with the body
-    echo    the life last heard from where this goes, zero if none: says which life of the receiver it is meant for
+    kind    2 for the mesh, 3 for joins, 4 for one node of the mesh
+    key     HKDF(mesh key, epoch): unique per sender process, so `sequence | time` is a unique nonce
+    AAD     the header, the mesh id (kinds 2 and 4) and the receiver's node id (kind 4)
+    echo    the last epoch seen from the destination, or zero; binds the datagram to that receiver process
 
-What does not open, was opened before, or is too old, is dropped and counted; no answer tells a stranger that a node
-listens. Kind 4 keeps what was recorded on its way to one node from counting at another; probes are kind 2, since
-whoever runs at the address now should hear that it was taken for another.
+Invalid, replayed and expired datagrams are counted and dropped silently, so outsiders cannot detect the node. Kind 4
+prevents replay to another node. Probes use kind 2, so that a different node at the address can respond.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ _NONCE_AT = _LIFE_AT + _LIFE_BYTES
 _HEADER = _NONCE_AT + 12
 _TAG = 16
 _NOBODY = bytes(_LIFE_BYTES)
-_HEARD_MAX = 4096  # addresses whose life is remembered
+_HEARD_MAX = 4096  # addresses whose epoch is cached
 
 assert _HEADER + _LIFE_BYTES + _TAG <= SEAL_BYTES
 
@@ -48,9 +47,9 @@ def now_ms() -> int:
 
 
 class SealedEnvelope:
-    """Implements `datagrams.Envelope` for one node. `clock` tells Unix milliseconds.
+    """Implements `udp_transport.Envelope` for one node.
 
-    Statements about the clock are only as good as the machine's: within SKEW_S of the others' is needed to be heard.
+    `clock` returns Unix milliseconds. It must be within SKEW_S of the peers' clocks, or they drop our datagrams.
     """
 
     def __init__(self, ring: KeyRing, node_id: str, *, clock: Callable[[], int] = now_ms) -> None:
@@ -64,7 +63,7 @@ class SealedEnvelope:
         self._heard: OrderedDict[str, bytes] = OrderedDict()
 
     def seal(self, body: bytes, mesh_id: str | None, peer: str = "", address: str = "") -> bytes:
-        """The datagram to send to `address`; `peer` is the node it is for, if only that one may read it."""
+        """Encrypt a body for `address`. If `peer` is given, only that node accepts it."""
         key = self._ring.primary
         if self._cipher is None or self._cipher[0] != key.short:
             self._cipher = (key.short, key.cipher(self._life))
@@ -76,7 +75,7 @@ class SealedEnvelope:
         return header + self._cipher[1].encrypt(nonce, said, _bound(header, mesh_id or "", peer.encode()))
 
     def open(self, datagram: bytes, mesh_id: str | None, source: str = "") -> tuple[bytes, bool]:
-        """The body, and whether it was sent without a mesh. Raises `Dropped`."""
+        """Return the decrypted body and whether it is a join datagram. Raises `Dropped`."""
         if len(datagram) < _HEADER + _LIFE_BYTES + _TAG or not datagram.startswith(_MAGIC):
             raise Dropped("malformed")
         kind = datagram[2]
@@ -88,7 +87,7 @@ class SealedEnvelope:
             raise Dropped("other_key")
         if kind != _JOIN and mesh_id is None:
             raise Dropped("other_mesh")
-        life = datagram[_KEY_AT:_NONCE_AT]  # with the key's id: each key has lives of its own
+        life = datagram[_KEY_AT:_NONCE_AT]  # includes the key id: epochs are tracked per key
         nonce = datagram[_NONCE_AT:_HEADER]
         sequence, sent_ms = int.from_bytes(nonce[:6], "big"), int.from_bytes(nonce[6:], "big")
         known = self._lives.get(life)
@@ -108,7 +107,7 @@ class SealedEnvelope:
         window = known[0] if known is not None else Window(sequence)
         if echo not in (self._life, _NOBODY):
             raise Dropped("earlier_life")
-        # What was sent after the datagram that began its life here is new; for the others see `replay`.
+        # Datagrams after the first accepted one of an epoch are fresh; for others see `replay_protection`.
         begins = known is None or sequence < window.first
         if begins and not self._lives.timely(sent_ms, self._clock(), for_this_life=echo == self._life):
             raise Dropped("untimely")
@@ -118,7 +117,7 @@ class SealedEnvelope:
         return body, kind == _JOIN
 
     def moved(self, address: str) -> None:
-        """Another node, or another life of one, is at this address now."""
+        """Record that a different or restarted node now uses this address."""
         self._heard.pop(address, None)
 
     def _hear(self, source: str, life: bytes) -> None:

@@ -1,9 +1,9 @@
-"""A node's security, made of its configuration: all of it, or a reason why there may be none.
+"""Selects a node's security mode from its configuration.
 
-a key file                          everything sealed, signed and encrypted
-no key file, loopback address       open, with a warning
-no key file, any other address      refused
---insecure                          open although there is a key; twice for an address that isn't loopback
+key file                            all traffic is authenticated and encrypted
+no key file, loopback address       unprotected, with a warning
+no key file, any other address      rejected
+--insecure                          unprotected even with a key; required twice for a non-loopback address
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ log = structlog.get_logger("meshnode.security")
 
 
 def open_security(config: Config, identity: Identity) -> Secured | None:
-    """The security a configuration asks for; None where it may go without. Raises ConfigError."""
+    """Build the configured security, or return None if the node may run unprotected. Raises ConfigError."""
     local = is_loopback(config.bind)
     if config.insecure:
         if not local and config.insecure < 2:
             raise ConfigError(
-                f"--insecure on {config.bind} lets in whoever can reach it; make a key with `meshnode keygen`, "
-                "or give the flag twice: --insecure --insecure"
+                f"--insecure on {config.bind} admits anyone who can reach it; make a key with `meshnode "
+                "keygen`, or give the flag twice: --insecure --insecure"
             )
         return None
     if config.key_file is None:
@@ -44,23 +44,23 @@ def open_security(config: Config, identity: Identity) -> Secured | None:
 
 
 def warn_if_open(config: Config, secured: Secured | None) -> None:
-    """One line where nothing is protected. A node that knows nobody and serves nothing has nobody to be told of it.
+    """Log a warning if the node runs unprotected.
 
-    Nor does each script that joins as a client need to hear what the mesh's nodes have said.
+    Nodes without seeds or HTTP do not warn. Nor do clients without --insecure, since the mesh's nodes already have.
     """
     if config.role == "client" and not config.insecure:
         return
     if secured is None and (config.http or config.seeds):
         log.warning(
-            "this mesh has no key: whoever can reach it belongs to it; see `meshnode keygen`"
+            "this mesh has no key: anyone who can reach it can join; see `meshnode keygen`"
             if config.key_file is None
-            else "--insecure: the mesh key is not used, whoever can reach this node belongs to its mesh",
+            else "--insecure: the mesh key is not used, so anyone who can reach this node can join",
             bind=config.bind,
         )
 
 
 def is_loopback(bind: str) -> bool:
-    """Whether only this machine can reach what listens there."""
+    """Return whether the bind address is reachable only from this machine."""
     try:
         return ipaddress.ip_address(bind.strip("[]").partition("%")[0]).is_loopback
     except ValueError:

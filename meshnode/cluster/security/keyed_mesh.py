@@ -1,4 +1,4 @@
-"""The security of a node whose mesh has a key: everything sealed, signed and encrypted."""
+"""Assembles encryption, claim signing and the peer allowlist for a node with a mesh key."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ log = structlog.get_logger("meshnode.security")
 
 
 class Secured:
-    """The security of one running node. `envelope` and `authority` are membership's, `doors` the channels'."""
+    """A node's security components: `envelope` and `authority` for membership, `allowlist` for the channels."""
 
     def __init__(self, path: Path, identity: Identity, data_dir: Path | None, certificate_file: Path | None) -> None:
         content = load_keys(path)
@@ -59,12 +59,12 @@ class Secured:
         self._membership: Membership | None = None
 
     def attach(self, channels: Channels, membership: Membership) -> None:
-        """Guard these channels by what this membership knows."""
+        """Restrict the channels to peers that membership has admitted."""
         self._membership = membership
         self.doors.attach(channels, membership.record, membership.knock, membership.me)
 
     def describe(self) -> dict[str, Any]:
-        """What may be shown: ids of keys, never keys."""
+        """Return the security status, with key ids but no secrets."""
         return {
             "encrypted": True,
             "keys": self.ring.key_ids(),
@@ -73,23 +73,23 @@ class Secured:
         }
 
     async def watch_certificates(self) -> None:
-        """Shut out members whose certificates expire, and retry a failed write of the revocation list."""
+        """Disconnect members whose certificates expire, and retry a failed write of the revocation list."""
         while self._ca is not None:
             await asyncio.sleep(_LOOK_S)
             self._save_revocations()
             if ended := self.doors.review():
-                log.warning("certificates have ended", node_ids=ended)
+                log.warning("certificates have expired", node_ids=ended)
 
     def reload(self) -> dict[str, Any]:
-        """Read the key file and the certificate again, use them from now on, close what they do not admit any more.
+        """Reload the key file and certificate, and disconnect peers that are no longer admitted.
 
-        Raises ConfigError if the file can't be used; then nothing changes.
+        Raises ConfigError, changing nothing, if a file is invalid.
         """
         content = load_keys(self._path)
         if content.authority != self._ca:
-            raise ConfigError(f"{self._path} names another certificate authority; that takes a restart of the node")
+            raise ConfigError(f"{self._path} names another certificate authority; restart the node to change it")
         membership = self._membership
-        assert membership is not None, "a node reloads when it runs"
+        assert membership is not None, "reload requires a running node"
         revocations = _revocations(content.revoked, self._ca)
         before = (self.ring.primary.key_id, self.authority.certificate)
         self.authority.certificate = self._certificate_of(content)
@@ -110,7 +110,7 @@ class Secured:
         if self._ca is None:
             raise ConfigError("this mesh has no certificate authority; begin with `meshnode ca init`")
         claim = read_revocation(statement, self._ca)
-        assert self._membership is not None, "a node is told when it runs"
+        assert self._membership is not None, "revoke requires a running node"
         self._membership.tell(statement)
         if (failure := self._save_revocations()) is not None:
             raise StorageError(f"{claim.node_id} is revoked, but {failure}; fix that and revoke it again")

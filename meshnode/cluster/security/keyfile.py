@@ -1,13 +1,13 @@
-"""The mesh key file: what a node must hold to belong to a mesh. Text, so that a person can read what it is.
+"""The mesh key file, a text file that a node needs to join a mesh.
 
     # comments
     meshnode-mesh-key 1
-    key 5f2c09aa fXk3…            id and 32 random bytes (base64url); the first seals, all are accepted
-    ca 91ab…                      only nodes with a certificate of this authority belong (Ed25519, hex)
+    key 5f2c09aa fXk3…            id and 32 random bytes (base64url); the first encrypts, all are accepted
+    ca 91ab…                      requires certificates from this authority (Ed25519, hex)
     revoked 9266…                 a revocation by that authority (`meshnode ca revoke`)
 
-Several `key` lines are how keys are rotated without downtime: install the new one everywhere, use it everywhere,
-remove the old one everywhere. The file is the owner's alone (0600), and stands in no log, answer or datagram.
+Multiple `key` lines allow rotation without downtime: install the new key everywhere, switch to it everywhere, then
+remove the old one. The file has mode 0600 and its secrets never appear in logs, responses or datagrams.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from meshnode.errors import ConfigError
 HEAD = "meshnode-mesh-key 1"
 SECRET_BYTES = 32
 ID_BYTES = 4
-_KEYS_MAX = 8  # accepted at once; each costs a lookup only, but a list that grows is one nobody tends
+_KEYS_MAX = 8  # keys are cheap; the limit forces removal of old ones
 _ABOUT = """\
 # A mesh key: whoever has this file can join the mesh and read its traffic.
 # Give every node of the mesh a copy (--mesh-key FILE or MESHNODE_KEY_FILE), readable by its owner only.
@@ -46,14 +46,14 @@ class MeshKey:
 
 @dataclass(frozen=True)
 class KeyFile:
-    """What a mesh key file says. keys: the first is used, all are accepted. authority: raw Ed25519 public key."""
+    """A parsed mesh key file. keys: the first encrypts, all are accepted. authority: raw Ed25519 public key."""
 
     keys: tuple[MeshKey, ...]
     authority: bytes | None = None
     revoked: tuple[bytes, ...] = ()
 
     def installed(self, key: MeshKey) -> KeyFile:
-        """With one more key, accepted but not used yet."""
+        """Return a copy that also accepts `key`, without making it primary."""
         if any(key.key_id == known.key_id for known in self.keys):
             raise ConfigError(f"key {key.key_id} is installed already")
         if len(self.keys) >= _KEYS_MAX:
@@ -61,30 +61,30 @@ class KeyFile:
         return replace(self, keys=(*self.keys, key))
 
     def used(self, key_id: str) -> KeyFile:
-        """With this key as the one that seals."""
+        """Return a copy with this key as the primary key."""
         key = self.find(key_id)
         return replace(self, keys=(key, *(other for other in self.keys if other is not key)))
 
     def removed(self, key_id: str) -> KeyFile:
-        """Without this key."""
+        """Return a copy without this key."""
         key = self.find(key_id)
         if key is self.keys[0]:
             raise ConfigError(f"key {key.key_id} is in use; use another first: meshnode keys use KEYID")
         return replace(self, keys=tuple(other for other in self.keys if other is not key))
 
     def find(self, key_id: str) -> MeshKey:
-        """The key whose id begins so. Raises ConfigError if none or several do."""
+        """Find a key by id prefix. Raises ConfigError unless exactly one matches."""
         fitting = [key for key in self.keys if key_id and key.key_id.startswith(key_id.lower())]
         if len(fitting) != 1:
             listed = ", ".join(key.key_id for key in self.keys)
             raise ConfigError(
-                f"{'several keys begin' if fitting else 'no key begins'} with {key_id!r}; there is: {listed}"
+                f"{'several keys begin' if fitting else 'no key begins'} with {key_id!r}; available: {listed}"
             )
         return fitting[0]
 
 
 def make_key() -> MeshKey:
-    """A new key."""
+    """Generate a random key."""
     return _key(secrets.token_bytes(SECRET_BYTES))
 
 
@@ -97,15 +97,14 @@ def load_keys(path: Path) -> KeyFile:
     except OSError as error:
         raise ConfigError(f"mesh key file {path}: {(error.strerror or str(error)).lower()}; {_ADVICE}") from None
     mode = stat.S_IMODE(found.st_mode)
-    # A file that is ours can be closed to others. One that is mounted read-only by a container's runtime belongs to
-    # somebody else; there the runtime decides who reads it.
+    # Check permissions only on our own files. For a file mounted by a container runtime, the runtime controls access.
     if found.st_uid == os.getuid() and mode & 0o077:
         raise ConfigError(f"mesh key file {path} can be read by others (mode {mode:04o}); run: chmod 600 {path}")
     return parse_keys(text, str(path))
 
 
 def parse_keys(text: bytes, where: str) -> KeyFile:
-    """A file's content. Raises ConfigError naming the line, never what stands in it."""
+    """Parse a key file. Raises ConfigError with the line number, never the line's content."""
     keys: list[MeshKey] = []
     authority: bytes | None = None
     revoked: list[bytes] = []
@@ -140,11 +139,11 @@ def parse_keys(text: bytes, where: str) -> KeyFile:
 
 
 def _no_key_file(where: str, line: int) -> ConfigError:
-    return ConfigError(f"{where}, line {line}: no line of a mesh key file ({HEAD}); copy the file anew")
+    return ConfigError(f"{where}, line {line}: invalid in a mesh key file ({HEAD}); copy the file again")
 
 
 def save_keys(path: Path, content: KeyFile, *, new: bool = False) -> None:
-    """Write a file that only its owner can read, whole: aside and renamed. `new`: never over another file."""
+    """Atomically write a key file with mode 0600. With `new`, never overwrite an existing file."""
     lines = [HEAD]
     lines += [f"key {key.key_id} {base64.urlsafe_b64encode(key.secret).decode().rstrip('=')}" for key in content.keys]
     if content.authority is not None:
@@ -154,15 +153,13 @@ def save_keys(path: Path, content: KeyFile, *, new: bool = False) -> None:
 
 
 def write_secret(path: Path, content: bytes, *, new: bool) -> None:
-    """Write 0600, whole and durable; raises ConfigError, also if `new` and something is there."""
+    """Write atomically and durably with mode 0600. Raises ConfigError, also if `new` and the file exists."""
     try:
         write_atomic(path, content, overwrite=not new)
     except FileExistsError:
         raise ConfigError(f"{path} exists already; it is not overwritten: choose another name with --out") from None
     except OSError as error:
-        raise ConfigError(
-            f"{path}: {(error.strerror or str(error)).lower()}; choose another place with --out"
-        ) from None
+        raise ConfigError(f"{path}: {(error.strerror or str(error)).lower()}; choose another path with --out") from None
 
 
 def _key(secret: bytes) -> MeshKey:

@@ -1,9 +1,9 @@
-"""The keys a node holds at this moment, and what is derived from each.
+"""The currently accepted mesh keys and their derived keys.
 
-HKDF (RFC 5869, SHA-256) makes keys for different purposes from one secret, so that none of them tells of another:
+HKDF (RFC 5869, SHA-256) derives an independent key for each purpose:
 
-    "datagrams" + life   the ChaCha20-Poly1305 key of one sender's one life, so its counter alone makes the nonce
-    "admission"             the key of the tag by which a membership record proves that its subject holds the mesh key
+    "datagrams" + epoch   the ChaCha20-Poly1305 key of one sender process, so a counter suffices as the nonce
+    "admission"           the key of the tag that proves a record's subject holds the mesh key
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ TAG_BYTES = 16
 
 
 class RingKey:
-    """One accepted key with what is derived from it; `short` is its id as datagrams carry it."""
+    """An accepted key and its derived keys. `short` is the binary key id used in datagrams."""
 
     def __init__(self, key: MeshKey) -> None:
         self.key_id = key.key_id
@@ -30,15 +30,15 @@ class RingKey:
         self._admission = self._derive(b"meshnode admission 1")
 
     def __repr__(self) -> str:
-        """Without the secret."""
+        """Show the key id but not the secret."""
         return f"RingKey({self.key_id})"
 
     def cipher(self, life: bytes) -> ChaCha20Poly1305:
-        """What seals the datagrams of one sender's life."""
+        """Derive the datagram cipher for one sender epoch."""
         return ChaCha20Poly1305(self._derive(b"meshnode datagrams 1" + life))
 
     def tag(self, said: bytes) -> bytes:
-        """Proves to holders of the key that another holder said this."""
+        """Compute a tag that proves the data came from a holder of this key."""
         return self.short + hmac.digest(self._admission, said, hashlib.sha256)[:TAG_BYTES]
 
     def _derive(self, purpose: bytes) -> bytes:
@@ -46,7 +46,7 @@ class RingKey:
 
 
 class KeyRing:
-    """The keys accepted now. `generation` grows with each change, for those who keep something derived."""
+    """The currently accepted keys. `generation` increases on each change, for cache invalidation."""
 
     def __init__(self, content: KeyFile) -> None:
         self.generation = 0
@@ -54,7 +54,7 @@ class KeyRing:
         self.replace(content)
 
     def replace(self, content: KeyFile) -> None:
-        """Accept these keys and no others; the first seals."""
+        """Replace the accepted keys. The first becomes the primary key."""
         known = self._keys
         ring = [RingKey(key) for key in content.keys]
         self._keys = {key.short: known.get(key.short, key) for key in ring}
@@ -62,14 +62,14 @@ class KeyRing:
         self.generation += 1
 
     def get(self, short: bytes) -> RingKey | None:
-        """The accepted key of this id."""
+        """Return the accepted key with this id, if any."""
         return self._keys.get(short)
 
     def key_ids(self) -> list[str]:
-        """All accepted, the one in use first. They may be shown."""
+        """Return the accepted key ids, primary first. They are not secret."""
         return [self.primary.key_id, *(key.key_id for key in self._keys.values() if key is not self.primary)]
 
     def admits(self, tag: bytes, said: bytes) -> bool:
-        """Whether a holder of an accepted key said this."""
+        """Return whether the tag is valid under an accepted key."""
         key = self._keys.get(tag[:ID_BYTES])
         return key is not None and hmac.compare_digest(key.tag(said), tag)

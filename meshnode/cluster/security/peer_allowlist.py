@@ -1,7 +1,7 @@
-"""Which CURVE key may connect, and as which node: kept in step with membership.
+"""Maps allowed CURVE keys to node ids, in sync with membership.
 
-A member's key is admitted when membership introduces the member and shut out when it is dead, gone, revoked, or when
-the mesh key that proved its membership is removed; its connections are closed then, whoever opened them.
+A key is allowed when its member is introduced. It is removed when the member dies, leaves or is revoked, or when its
+mesh key is removed; connections in both directions are then closed.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ from channels.transport import Channels
 from meshnode.cluster.membership.messages import Record
 from meshnode.mesh import Member
 
-PATIENCE_S = 1.0  # how long a handshake waits for the record that explains its key
+PATIENCE_S = 1.0  # how long a handshake waits for the record containing its key
 _KNOCK_AGAIN_S = 0.2
 
 
 class Doors:
-    """The peers that may talk to us. `belongs(record)` is the rule; nobody is let in before `attach`."""
+    """The peers allowed to connect, as decided by `belongs(record)`. Empty until `attach`."""
 
     def __init__(self, belongs: Callable[[Record], bool]) -> None:
         self._belongs = belongs
@@ -43,25 +43,22 @@ class Doors:
     def attach(
         self, channels: Channels, record: Callable[[str], Record | None], knock: Callable[[str], None], me: Member
     ) -> None:
-        """Use these channels; `record` and `knock` are membership's. This node's own key is let in, too."""
+        """Attach to the channels and the membership callbacks, and allow this node's own key."""
         self._channels, self._record, self._knock = channels, record, knock
         self._let_in(me.node_id, self.public_key)
 
     def introduce(self, member: Member) -> None:
-        """Membership says that this member is there, perhaps with another key or address."""
+        """Add a member, or update its key or address."""
         self._members[member.node_id] = member
         self._admit(member)
 
     def forget(self, member: Member) -> None:
-        """Membership says that it is dead or gone."""
+        """Remove and disconnect a dead or departed member."""
         self._members.pop(member.node_id, None)
         self._shut_out(member.node_id)
 
     def review(self) -> list[str]:
-        """The rule has changed: shut out whom it does not admit any more, let in whom it does again.
-
-        Returns the node ids shut out.
-        """
+        """Re-evaluate every member's admission and return the ids of those disconnected."""
         before = set(self._by_member)
         for member in list(self._members.values()):
             self._admit(member)
@@ -80,7 +77,7 @@ class Doors:
         before = self._by_member.get(node_id)
         if before is not None and before != key:
             del self._keys[before], self._by_member[node_id]
-        # Of two members that claim one key only its holder can connect with it, and only under the first one's name.
+        # If two members claim one key, it maps to the first; only the private key's holder can use it.
         if self._keys.setdefault(key, node_id) == node_id:
             self._by_member[node_id] = key
 
@@ -92,7 +89,7 @@ class Doors:
             self._channels.drop_peer(node_id)
 
     def _knock_soon(self, peer: str) -> None:
-        # Four channels connect at about the same time; one knock is enough. Not at once: the wire is busy.
+        # The four channels connect together, so one announcement suffices. Defer it, as the transport is busy.
         loop = asyncio.get_running_loop()
         now = loop.time()
         if now - self._knocked.get(peer, -1.0) < _KNOCK_AGAIN_S:
