@@ -1,4 +1,4 @@
-"""The four channels of one node, opened and closed together, over whatever wires they were given."""
+"""A node's four channels, opened and closed together, over any `Wire` implementation."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ class FourChannels:
     def __init__(
         self, node_id: str, routers: Mapping[ChannelName, Router], closed: Callable[[], Awaitable[None]] | None = None
     ) -> None:
-        """`closed` is awaited after the routers have closed, for what their wires leave behind."""
+        """`closed` is awaited after the routers close, to finish cleaning up their wires."""
         self.node_id = node_id
         self._routers = dict(routers)
         self._after = closed
@@ -27,13 +27,13 @@ class FourChannels:
         return self._routers[name]
 
     def set_peer(self, peer: str, addresses: Mapping[ChannelName, str], key: bytes | None = None) -> None:
-        """Introduce a peer or move it to new addresses; repeated with the same ones it does nothing."""
+        """Register a peer or update its addresses. Idempotent."""
         for name, address in addresses.items():
             if name in self._routers:
                 self._routers[name].set_peer(peer, address, key)
 
     def drop_peer(self, peer: str) -> None:
-        """Forget a peer: close its links at once, whoever opened them, and fail what waits for it."""
+        """Remove a peer: close its inbound and outbound links and fail its pending requests."""
         for router in self._routers.values():
             router.drop_peer(peer)
 
@@ -46,7 +46,7 @@ class FourChannels:
         return {name: router.statistics() for name, router in self._routers.items()}
 
     async def close(self) -> None:
-        """Close everything; what waits fails with `Closed`. Safe to call twice, also at the same time."""
+        """Close all channels; pending requests fail with `Closed`. Safe to call repeatedly or concurrently."""
         if self._closing is None:
             self._closing = asyncio.ensure_future(self._close())
         await asyncio.shield(self._closing)

@@ -1,14 +1,13 @@
-"""Large bodies, in pieces: no body holds the loop, the wire, or the peer's memory beyond its limit.
+"""Chunked transfer, so that a large body cannot monopolize the event loop, the wire or the peer's memory.
 
-A body above `chunk_from` is cut into chunks; only the bytes of a few are on the way to one peer at a time, whatever the
-number of bodies, which take turns of a few chunks: long enough for most to be finished in one, so that the receiver has
-few of them half done and still in its caches. Each chunk is acknowledged when it was taken. The message itself travels
-with the last chunk, without its body, and is put together again before it is dispatched. Chunks travel as a frame of
-their own, so they are neither encoded nor decoded.
+A body larger than `chunk_from` is split into chunks. A per-peer window limits the bytes in flight. Bodies are sent
+round-robin, a few chunks each: enough for most to finish in one turn, so the receiver holds few partial bodies and they
+stay in its caches. Each chunk is acknowledged. The message is sent with the last chunk and reassembled before dispatch.
+A chunk is a separate frame and bypasses the codec.
 
-How many are a few is measured (`Pace`): `chunk_window` to begin with and at least, more only where the round trip is
-long and does not grow with it, as on a link of 20 ms; where it grows, chunks wait in a queue and more would only
-lengthen it for everyone (the idea of LEDBAT, RFC 6817).
+The window adapts (`ChunkWindow`). It starts at its minimum, `chunk_window`, and grows only while the round-trip time
+stays flat, as on a 20 ms link. A rising round-trip time means that chunks are queuing, and sending more would delay all
+traffic (the idea of LEDBAT, RFC 6817).
 """
 
 from __future__ import annotations
@@ -26,22 +25,22 @@ from channels.spec import ChannelSpec
 from channels.statistics import Drops
 from channels.wire import Bytes
 
-#: Transfers that one peer may have begun and not finished here.
+#: Maximum unfinished incoming transfers per peer.
 MAX_TRANSFERS = 256
-#: Chunks' worth of bytes on the way to one peer at most, 16 MiB.
+#: Maximum window per peer, in chunks (16 MiB).
 MAX_WINDOW = 16
-#: Chunks of one body that go before the next body has its turn.
+#: Chunks sent from one body before moving on to the next.
 TURN = 2
-#: Bodies up to this size are put together on the loop, which takes 0.1 ms a MiB. For larger ones a thread does it, from
-#: pieces that are bytes: only then does joining leave the interpreter to others.
+#: Bodies up to this size are reassembled on the event loop (0.1 ms per MiB), larger ones in a thread. The thread needs
+#: `bytes` pieces, because only then does joining release the GIL.
 JOIN_HERE = 2 * 1024 * 1024
-#: So many small chunks, below a quarter of a full one, count as a full one: each costs both loops as many calls as a
-#: large one does, and with more on the way hardly more arrive. Where the way is long, more do.
+#: Number of small chunks (under a quarter of the full size) that count as one full chunk, on normal and high-latency
+#: links. A small chunk costs as many calls as a large one, so more in flight only helps at high latency.
 SMALL, SMALL_FAR = 2, 4
 
 
 class Outgoing:
-    """A body on its way."""
+    """A body being sent in chunks."""
 
     __slots__ = ("abandoned", "body", "chunks", "message", "next", "transfer")
 
@@ -51,11 +50,11 @@ class Outgoing:
         self.body = memoryview(body)
         self.chunks = -(-len(body) // chunk_bytes)
         self.next = 0
-        self.abandoned = False  # leaves `Lane.waiting` when its turn comes
+        self.abandoned = False  # removed from `PeerTransfers.waiting` when it reaches the front
 
 
 class Pace:
-    """The window of chunks to one peer, from the round trips of chunks."""
+    """The chunk window for one peer, adapted to measured round-trip times."""
 
     __slots__ = ("_least", "_most", "_round", "_rounds", "_shortest", "_slow", "base_s", "window")
 
@@ -63,14 +62,14 @@ class Pace:
         self.window = least
         self._least = least
         self._most = most
-        self.base_s = math.inf  # the round trip of an empty way, as far as we know
-        self._shortest = math.inf  # of the last rounds, to become the base: the way may have changed
+        self.base_s = math.inf  # estimated round-trip time without queuing
+        self._shortest = math.inf  # recent minimum; becomes the base, as the route may change
         self._round = 0  # acknowledgements in this window
-        self._slow = 0  # of them, those that took notably longer than the base
+        self._slow = 0  # acknowledgements notably slower than the base
         self._rounds = 0
 
     def acknowledged(self, round_trip_s: float) -> None:
-        """One chunk took so long. Once per window, widen or narrow it."""
+        """Record a chunk's round-trip time, and resize the window once per round."""
         self.base_s = min(self.base_s, round_trip_s)
         self._shortest = min(self._shortest, round_trip_s)
         self._round += 1
@@ -88,7 +87,7 @@ class Pace:
 
 
 class Lane:
-    """All that goes to and comes from one peer in chunks."""
+    """The incoming and outgoing chunked transfers of one peer."""
 
     __slots__ = (
         "incoming",
@@ -105,29 +104,29 @@ class Lane:
 
     def __init__(self, window: int) -> None:
         self.pace = Pace(window)
-        self.turn_ends: float | None = None  # None: nothing was sent in this turn of the loop
-        self.sent_at: deque[tuple[float, int]] = deque()  # of the chunks under way, each with its size, in order
-        self.under_way = 0  # their bytes
+        self.turn_ends: float | None = None  # None: nothing sent in this loop iteration
+        self.sent_at: deque[tuple[float, int]] = deque()  # send time and size of each chunk in flight
+        self.under_way = 0  # bytes in flight
         self.waiting: deque[Outgoing] = deque()
         self.waiting_bytes = 0
-        self.requests: dict[int, Outgoing] = {}  # of those that wait, by the request's id
+        self.requests: dict[int, Outgoing] = {}  # queued requests by id
         self.incoming: dict[int, list[Bytes]] = {}
         self.incoming_bytes = 0
         self.refused: deque[int] = deque(maxlen=MAX_TRANSFERS)
 
     def waits_no_more(self, out: Outgoing) -> None:
-        """It has left, or is not to."""
+        """Release the queue space of a body that was sent or abandoned."""
         self.waiting_bytes -= len(out.body)
         if type(out.message) is Request:
             self.requests.pop(out.message.id, None)
 
 
 class Chunks:
-    """The chunked bodies of one channel.
+    """The chunked transfers of one channel.
 
-    `post(peer, message, size)` sends a message with the tick's packet, `send(peer, messages, body)` one chunk at once
-    (False: not now), `refuse(peer, message, fault)` tells that a message could not be delivered, and
-    `later(callback, peer)` calls back in the loop's next turn.
+    `post(peer, message, size)` queues a message for this tick's packet. `send(peer, messages, body)` sends one chunk
+    immediately, or returns False. `refuse(peer, message, fault)` reports an undeliverable message. `later(callback,
+    peer)` schedules a callback for the next loop iteration.
     """
 
     def __init__(
@@ -151,7 +150,7 @@ class Chunks:
         self._count = 0
 
     def room(self, peer: Peer, size: int) -> bool:
-        """Whether a body of `size` bytes may wait for this peer."""
+        """Whether the peer's queue has room for a body of `size` bytes."""
         lane = self._lanes.get(peer.id)
         return lane is None or not lane.waiting or lane.waiting_bytes + size <= self._spec.queue_bytes
 
@@ -160,7 +159,7 @@ class Chunks:
         return any(lane.waiting_bytes for lane in self._lanes.values())
 
     def window(self, peer: str) -> int:
-        """The chunks that may be on the way to a peer now."""
+        """Return the peer's current window, in chunks."""
         lane = self._lanes.get(peer)
         return self._spec.chunk_window if lane is None else lane.pace.window
 
@@ -176,13 +175,13 @@ class Chunks:
         self.pump(peer)
 
     def pump(self, peer: Peer) -> None:
-        """Send what the window and this turn of the loop allow."""
+        """Send as many chunks as the window and this loop iteration's time budget allow."""
         lane = self._lanes.get(peer.id)
         if lane is None or peer.path is None:
             return
         size = self._spec.chunk_bytes
         while lane.waiting and lane.under_way < lane.pace.window * size:
-            # Many acknowledgements come at once, and many callers begin at once: what is urgent goes in between.
+            # Acknowledgements and new requests come in bursts; yield so that urgent traffic can run.
             if lane.turn_ends is not None and self._clock() > lane.turn_ends:
                 return
             out = lane.waiting[0]
@@ -219,7 +218,7 @@ class Chunks:
             self.pump(peer)
 
     def abandon(self, peer: Peer, request_id: int) -> None:
-        """Nobody waits for this request of ours any more: what is left of its body stays here."""
+        """Stop sending the body of a cancelled or expired request."""
         lane = self._lanes.get(peer.id)
         out = lane.requests.get(request_id) if lane is not None else None
         if lane is not None and out is not None:
@@ -229,7 +228,7 @@ class Chunks:
                 self._post(peer, Whole(out.transfer, 0, out.message), 0)
 
     def on_chunk(self, peer: Peer, chunk: Chunk, body: Bytes | None) -> None:
-        """Take a chunk, or refuse its transfer."""
+        """Store a received chunk, or reject its transfer."""
         lane = self._lane(peer)
         if chunk.transfer in lane.refused:
             self._post(peer, ChunkAck(chunk.transfer, chunk.index), 0)
@@ -253,15 +252,15 @@ class Chunks:
         if chunk.size > self._spec.body_bytes:
             return Fault("too_large", f"a body of {chunk.size} bytes exceeds the limit of {self._spec.body_bytes}")
         if body is None or len(body) > self._spec.chunk_bytes:
-            return Fault("malformed", f"chunk {chunk.index} of transfer {chunk.transfer} has no proper body frame")
+            return Fault("malformed", f"chunk {chunk.index} of transfer {chunk.transfer} has no valid body frame")
         if pieces is None and (chunk.index != 0 or len(lane.incoming) >= MAX_TRANSFERS):
-            return Fault("overloaded", "too many transfers, or one that began before we did", 0.1)
+            return Fault("overloaded", "too many transfers, or the first chunk is missing", 0.1)
         if lane.incoming_bytes + len(body) > max(self._spec.queue_bytes, self._spec.body_bytes):
             return Fault("overloaded", "too many bytes in unfinished transfers", 0.1)
         return None
 
     def on_ack(self, peer: Peer, ack: ChunkAck) -> None:
-        """A chunk has arrived there: send the next, or stop if the transfer is refused."""
+        """Handle a chunk acknowledgement: send more, or abort the transfer if it was rejected."""
         lane = self._lane(peer)
         if lane.sent_at:
             sent_at, size = lane.sent_at.popleft()
@@ -287,7 +286,7 @@ class Chunks:
         return pieces
 
     def reset(self, peer: Peer) -> None:
-        """The link is lost: nothing of what was under way will be completed."""
+        """Abort all of a peer's transfers after its link is lost."""
         lane = self._lanes.pop(peer.id, None)
         if lane is not None:
             self._drops.count("unreachable", sum(1 for out in lane.waiting if not out.abandoned))
@@ -303,7 +302,7 @@ class Chunks:
 
 
 def without_body(message: Any) -> tuple[Any, bytes]:
-    """A message without its body, and the body."""
+    """Detach the body from a message and return both."""
     field = "args" if isinstance(message, Request | Event) else "result" if isinstance(message, Response) else "body"
     body: bytes = getattr(message, field)
     setattr(message, field, b"")
@@ -311,7 +310,7 @@ def without_body(message: Any) -> tuple[Any, bytes]:
 
 
 def with_body(message: Any, body: bytes) -> Any:
-    """The message that was sent without its body."""
+    """Reattach a body to its message."""
     if isinstance(message, Request | Event):
         message.args = body
     elif isinstance(message, Response):

@@ -1,4 +1,4 @@
-"""One coarse timer for a channel, instead of one per call: who begins to wait for something sets it."""
+"""One coarse timer per channel, shared by all pending operations to avoid a timer per call."""
 
 from __future__ import annotations
 
@@ -9,23 +9,23 @@ AFTER_S = 0.025
 
 
 class Alarm:
-    """Calls `ring()` soon after it was set, once. `ring` must be given before the loop runs on."""
+    """Calls `ring()` once, shortly after being set. Assign `ring` before yielding to the event loop."""
 
     ring: Callable[[], None]
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
-        self.timer: asyncio.TimerHandle | None = None  # None: not set, which the path of a request looks at by itself
+        self.timer: asyncio.TimerHandle | None = None  # None: not set; the request fast path checks this directly
         self._later: asyncio.TimerHandle | None = None
         self._closed = False
 
     def set(self) -> None:
-        """Something waits: look at it soon."""
+        """Start the timer unless it is already running."""
         if self.timer is None and not self._closed:
             self.timer = self._loop.call_later(AFTER_S, self._ring)
 
     def set_later(self, after_s: float) -> None:
-        """Nothing is urgent: look in `after_s`, unless it is set before."""
+        """Fire after `after_s`, or sooner if `set` is called."""
         if not self._closed:
             self._later = self._loop.call_later(max(after_s, AFTER_S), self._ring)
 
@@ -40,6 +40,6 @@ class Alarm:
         self.timer = self._later = None
 
     def close(self) -> None:
-        """Never ring again."""
+        """Stop the timer permanently."""
         self._closed = True
         self._stop()

@@ -1,6 +1,6 @@
-"""From packets to bytes and back. MessagePack is what nodes speak; JSON shows that the codec is a seam.
+"""Packet codecs. Nodes use MessagePack; the JSON codec shows that the encoding is replaceable.
 
-A body is bytes to both: MessagePack carries it as `bin`, JSON in base64.
+Both treat a body as opaque bytes: `bin` in MessagePack, base64 in JSON.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ class Codec(Protocol):
     """Turns a packet into one frame and back."""
 
     def encode(self, packet: Packet) -> bytes:
-        """One frame."""
+        """Encode a packet as one frame."""
         ...
 
     def decode(self, frame: Bytes) -> Packet:
-        """The packet; raises Malformed, naming what is wrong, for anything else than a valid one of our version."""
+        """Decode a frame. Raises Malformed unless it is a valid packet of this protocol version."""
         ...
 
 
@@ -50,7 +50,7 @@ class JsonCodec:
 
 
 def _checked(decode: Decode, split: Callable[[Bytes], list[msgspec.Raw]], library: Any) -> Decode:
-    """Decode, or say what is wrong; another version is told apart from garbage by the packet's first field."""
+    """Wrap a decoder to raise Malformed, using the first field to distinguish a version mismatch from garbage."""
 
     def checked(frame: Bytes) -> Packet:
         try:

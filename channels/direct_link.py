@@ -57,7 +57,7 @@ class DirectLink:
         self._wire = wire
         self._unacked: deque[tuple[int, bytes]] = deque()  # sent over TCP
         self._counted, self._counted_at = -1, now  # frame count, when `is_idle` last saw it change
-        self._oldest, self._oldest_at = 0, now  # in `_unacked`, as `is_stuck` saw it change last
+        self._oldest, self._oldest_at = 0, now  # oldest unacknowledged packet, per `is_stuck`
         self.path = path
         self.ack_sent = 0  # the last standalone acknowledgement
         self.sequence = first  # of the next packet
@@ -118,7 +118,7 @@ class ReorderBuffer(Generic[T]):
     __slots__ = ("_bytes", "_early", "delivered")
 
     def __init__(self) -> None:
-        self.delivered = 0  # the sequence of the last one
+        self.delivered = 0  # sequence number of the last delivered packet
         self._early: dict[int, tuple[T, int]] = {}  # out-of-order packets and their sizes
         self._bytes = 0
 
@@ -129,7 +129,7 @@ class ReorderBuffer(Generic[T]):
             return (packet,)
         if sequence <= self.delivered:
             return ()
-        if sequence % SPAN == 1:  # all that was before it has come, or never will
+        if sequence % SPAN == 1:  # a new link: earlier packets have arrived or are lost
             ready = [self._pop(one) for one in sorted(self._early) if one < sequence]
         elif sequence == self.delivered + 1:
             ready = []

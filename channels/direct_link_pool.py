@@ -27,7 +27,7 @@ class DirectLinkPool:
     `send_ack(peer)` acknowledges its packets; `gone(peer)` reports that its ZeroMQ path is full or lost.
     """
 
-    take: Callable[[Path, Bytes, Bytes | None], None]  # each packet, as a wire hands it over
+    take: Callable[[Path, Bytes, Bytes | None], None]  # called for each received packet
     drained: Callable[[], None]  # after each batch of packets
 
     def __init__(

@@ -1,7 +1,7 @@
-"""Start a coroutine as a task that takes its first step at once; let a task wait for a call that resumes it at once.
+"""Eager tasks, which start and resume synchronously instead of being scheduled on the event loop.
 
-Most handlers that are coroutines finish without ever waiting; a task's detour through the loop costs them 7 us, this
-2.5. It is a full task from its first step on, so `asyncio.timeout`, task groups and cancellation work in it as always.
+Most coroutine handlers finish without suspending. Scheduling a task costs 7 us; starting it eagerly costs 2.5 us. It is
+a real task from its first step, so `asyncio.timeout`, task groups and cancellation work as usual.
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ from typing import Any
 
 
 def starts_here(loop: asyncio.AbstractEventLoop) -> bool:
-    """Whether a task may take a step if it is told to here: not inside another task."""
+    """Whether a task can be stepped synchronously, which is impossible inside another task."""
     return asyncio.current_task(loop) is None
 
 
 class Pause:
-    """What a task awaits to be resumed by `resume()`, within that call. For one task, as often as it likes.
+    """An awaitable whose task runs synchronously inside `resume()`. Reusable, by a single task.
 
-    To asyncio it is a future: these methods and the attribute are all that a task asks of one.
+    It implements only the part of the Future interface that `asyncio.Task` uses.
     """
 
     __slots__ = ("_asyncio_future_blocking", "_callback", "_cancelled", "_context", "_loop")
@@ -38,22 +38,22 @@ class Pause:
         yield self
 
     def resume(self) -> None:
-        """Let the task that waits here take its next step now; `starts_here` must hold."""
+        """Run the waiting task's next step now. Requires `can_step_task`."""
         callback, self._callback = self._callback, None
         if callback is not None and self._context is not None:
             self._context.run(callback, self)
 
     def add_done_callback(self, callback: Callable[[Pause], object], *, context: Context) -> None:
-        """The task tells how it wants to be resumed."""
+        """Store the task's wake-up callback."""
         self._callback, self._context = callback, context
 
     def result(self) -> None:
-        """The task asks with what it is resumed."""
+        """Return None, or raise CancelledError if cancelled."""
         if self._cancelled:
             raise asyncio.CancelledError
 
-    def cancel(self, msg: Any = None) -> bool:  # noqa: ARG002 - as a future has it
-        """The task is to end."""
+    def cancel(self, msg: Any = None) -> bool:  # noqa: ARG002 - matches Future.cancel
+        """Cancel the waiting task."""
         self._cancelled = True
         self._loop.call_soon(self.resume)
         return True
@@ -66,16 +66,15 @@ class Pause:
 if sys.version_info >= (3, 12):
 
     def start(coroutine: Coroutine[Any, Any, Any], loop: asyncio.AbstractEventLoop) -> asyncio.Task[Any]:
-        """A task that has taken its first step; it may be done."""
+        """Create a task and run its first step immediately; it may finish in that step."""
         return asyncio.Task(coroutine, loop=loop, eager_start=True)
 
 else:
 
     def start(coroutine: Coroutine[Any, Any, Any], loop: asyncio.AbstractEventLoop) -> asyncio.Task[Any]:
-        """A task that has taken its first step, unless we are inside a task already; it may be done.
+        """Create a task and, unless inside another task, run its first step immediately.
 
-        Python 3.12 has this as `eager_start`. Before it, the loop's call_soon is covered for the moment in which the
-        task schedules its first step, and the step is taken here.
+        Emulates Python 3.12's `eager_start` by patching the loop's `call_soon` while the task schedules its first step.
         """
         if not starts_here(loop):
             return loop.create_task(coroutine)
@@ -83,8 +82,8 @@ else:
         step: Callable[[], object] | None = None
 
         def keep(callback: Callable[..., object], *args: Any, context: Context | None = None) -> None:
-            # Signals and the garbage collector come in that moment, too: at Ctrl-C asyncio cancels the main task, which
-            # never ends if its wake-up is lost here. Only the new task has this context.
+            # Signal handlers and the garbage collector may also schedule callbacks now. On Ctrl-C asyncio cancels the
+            # main task, which hangs if its wake-up is lost. Only the new task has this context.
             nonlocal step
             if context is own:
                 step = callback

@@ -1,7 +1,7 @@
-"""What becomes of a packet that can't be encoded: one message in it is to blame, and no other may wait behind that one.
+"""Recovery from packet encoding errors, so that one bad message does not block the others.
 
-Text that UTF-8 can't carry is written as `channels.text` has it. What still can't be encoded (a number of another
-library's own type, say) is taken out, and whoever waits for it is told.
+Lone surrogates are escaped (`channels.text`). A message that still cannot be encoded, such as one with a third-party
+numeric type, is removed and its caller gets an error.
 """
 
 from __future__ import annotations
@@ -14,17 +14,17 @@ from channels.errors import Fault, Malformed
 from channels.reliable_delivery import Order
 from channels.text import message_of, with_readable_text
 
-#: Stands where something must.
+#: Replaces a message whose wrapper must still be sent.
 _NOTHING = Event("", b"", 0.0, 0.0)
 
 
 def sift(
     messages: list[Any], encode: Callable[[Any], object], refuse: Callable[[Any, Fault], None], order: Order | None
 ) -> list[Any]:
-    """The messages as they can be sent, in their order.
+    """Return the messages in order, with unencodable ones repaired or removed.
 
-    encode(message): raises if that can't be done. refuse(message, fault): tells whoever waits for what is taken out.
-    order: acknowledged delivery's, which keeps its messages to send them again.
+    `encode(message)` raises on failure. `refuse(message, fault)` reports a removed message to its caller. `order` is
+    the reliable delivery state, whose retransmission queue is repaired too.
     """
     sendable = []
     for message in messages:
@@ -46,22 +46,22 @@ def _mend(
     order: Order | None,
     error: Exception,
 ) -> Any:
-    """What goes in a message's place; None: nothing needs to."""
+    """Return a replacement for an unencodable message, or None to drop it."""
     wrapped = isinstance(message, Reliable | Whole)
     inner: Any = message.message if wrapped else message
     try:
         mended = with_readable_text(inner)
         encode(mended)
     except Exception:
-        refuse(inner, Fault(Malformed.code, f"it can't be sent: {message_of(error)}"))
+        refuse(inner, Fault(Malformed.code, f"the message can't be sent: {message_of(error)}"))
         if not wrapped:
             return None
         mended = _NOTHING
     if isinstance(message, Whole):
-        # Of no chunks: what has come of its body is forgotten there.
+        # A chunk count of 0 makes the receiver discard the partial body.
         return Whole(message.transfer, message.chunks if mended is not _NOTHING else 0, mended)
     if isinstance(message, Reliable):
-        # Its number must arrive, or the peer would wait for it.
+        # The sequence number must still arrive, or the peer would wait for it.
         if order is not None and (kept := order.waiting.get(message.sequence)) is not None:
             kept.message = mended
         return Reliable(message.sequence, message.first, mended)

@@ -1,10 +1,10 @@
-"""What travels: one packet per peer and loop tick, holding typed messages.
+"""The wire format: one packet of typed messages per peer and loop tick.
 
-Every message is a MessagePack array that starts with its kind. Fields are only ever appended, with defaults, so an
-older reader skips what it does not know and a newer one fills in what is missing; anything else raises `VERSION`.
+Every message is a MessagePack array that starts with its kind. Fields may only be appended, with defaults, so older
+readers skip unknown fields and newer ones fill in missing fields. Any other change must increment `VERSION`.
 
-`timestamp`, `deadline` and `Packet.sent_at` are seconds on the *sender's* wall clock. A receiver never compares them
-with its own: it uses `deadline - sent_at` as the time that remained when the packet left, so skew does not matter.
+`timestamp`, `deadline` and `Packet.sent_at` are seconds on the *sender's* wall clock. The receiver uses `deadline -
+sent_at` as the time remaining when the packet was sent, so clock skew does not matter.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ VERSION = 1
 
 
 class Request(msgspec.Struct, array_like=True, tag=1, gc=False):
-    """Asks for one reply, or a streamed one. `id` is the sender's, unique while its process lives."""
+    """A request for a single or streamed response. `id` is unique within the sending process."""
 
     id: int
     command: str
@@ -31,7 +31,7 @@ class Request(msgspec.Struct, array_like=True, tag=1, gc=False):
 
 
 class Response(msgspec.Struct, array_like=True, tag=2, gc=False):
-    """Answers request `id`: the result's bytes if `success`, else the fault."""
+    """The response to request `id`: the result bytes if `success`, otherwise a fault."""
 
     id: int
     success: bool
@@ -47,7 +47,7 @@ class Part(msgspec.Struct, array_like=True, tag=3, gc=False):
 
 
 class End(msgspec.Struct, array_like=True, tag=4, gc=False):
-    """The streamed reply to request `id` ends after `count` parts, by `fault` if there is one."""
+    """Ends the streamed response to request `id` after `count` parts; `fault` is set if it failed."""
 
     id: int
     count: int
@@ -55,23 +55,23 @@ class End(msgspec.Struct, array_like=True, tag=4, gc=False):
 
 
 class Cancel(msgspec.Struct, array_like=True, tag=5, gc=False):
-    """The sender of request `id` no longer waits for it."""
+    """Cancels request `id`."""
 
     id: int
 
 
 class Credit(msgspec.Struct, array_like=True, tag=6, gc=False):
-    """The reader of stream `id` takes `parts` more."""
+    """Grants the producer of stream `id` credit for `parts` more parts."""
 
     id: int
     parts: int
 
 
 class Event(msgspec.Struct, array_like=True, tag=7, gc=False):
-    """A command without a reply (a cast).
+    """A command without a response (a cast).
 
-    On real_time `sequence` counts the sender's events from 1, so that a late one is recognised, and of those with the
-    same `key` that wait the newest wins; elsewhere they are 0 and "".
+    On real_time, `sequence` numbers the sender's events from 1 to detect late arrivals, and only the newest queued
+    event per `key` is sent. Other channels leave both at their defaults.
     """
 
     command: str
@@ -94,13 +94,13 @@ class Publish(msgspec.Struct, array_like=True, tag=8, gc=False):
 
 
 class Subscribe(msgspec.Struct, array_like=True, tag=9, gc=False):
-    """All the sender subscribes to, each prefix with how many old messages to replay. Told again now and then."""
+    """All of the sender's subscriptions: the number of messages to replay, by prefix. Resent periodically."""
 
     prefixes: dict[str, int]
 
 
 class Ack(msgspec.Struct, array_like=True, tag=10, gc=False):
-    """Everything up to `sequence` of this epoch of its sender has been delivered."""
+    """Cumulative acknowledgement of all messages of `epoch` up to `sequence`."""
 
     epoch: int
     sequence: int
@@ -115,7 +115,7 @@ class Chunk(msgspec.Struct, array_like=True, tag=11, gc=False):
 
 
 class ChunkAck(msgspec.Struct, array_like=True, tag=12, gc=False):
-    """Chunk `index` of a transfer was taken; with a fault the transfer is refused, send no more of it."""
+    """Acknowledges chunk `index` of a transfer. A fault rejects the rest of the transfer."""
 
     transfer: int
     index: int
@@ -129,13 +129,13 @@ class Window(msgspec.Struct, array_like=True, tag=13, gc=False):
 
 
 class Goodbye(msgspec.Struct, array_like=True, tag=14, gc=False):
-    """The sender wants nothing more over this link, and why."""
+    """Reports that the sender could not decode a packet from this link."""
 
     fault: Fault
 
 
 class Whole(msgspec.Struct, array_like=True, tag=15, gc=False):
-    """A message whose body came before in `chunks` chunks; its own body field is empty."""
+    """A message whose body was sent ahead in `chunks` chunks; its own body field is empty."""
 
     transfer: int
     chunks: int
@@ -145,8 +145,8 @@ class Whole(msgspec.Struct, array_like=True, tag=15, gc=False):
 class Reliable(msgspec.Struct, array_like=True, tag=16, gc=False):
     """Message number `sequence` of the sender's epoch, to be delivered once and in order.
 
-    `first` is the lowest number the sender still keeps: a receiver that waits for a lower one must not, it was
-    given up; a receiver new to this epoch starts there.
+    `first` is the lowest sequence number that the sender can still retransmit. A receiver that expects a lower one, or
+    is new to this epoch, continues from there.
     """
 
     sequence: int
@@ -155,9 +155,9 @@ class Reliable(msgspec.Struct, array_like=True, tag=16, gc=False):
 
 
 class Place(msgspec.Struct, array_like=True, tag=17, gc=False):
-    """Last in a packet that may take either of two ways: its place among them (`channels.direct_link`).
+    """The trailer that orders packets across ZeroMQ and a direct link (`channels.direct_link`).
 
-    `taken`: up to which place its sender has taken the receiver's. Only sent to a peer with a direct link.
+    `place` is the sequence number and `taken` a cumulative acknowledgement. Only sent to a peer with a direct link.
     """
 
     place: int
@@ -186,7 +186,7 @@ Message: TypeAlias = (
 
 
 class Packet(msgspec.Struct, array_like=True):
-    """All that one node has for another in one tick. `epoch` is drawn anew each time a node starts."""
+    """The messages from one node to another in one tick. `epoch` is chosen randomly at each node start."""
 
     version: int
     epoch: int

@@ -1,19 +1,18 @@
-"""What can go wrong on a channel.
+"""Channel errors.
 
     ChannelError
-    ├── Unreachable        the peer is unknown here, or its link is down
-    ├── Overloaded         a bound was met; the sender was refused, not queued (`retry_after_s`)
-    ├── DeadlineExceeded   no reply in time; the peer may still have acted      (also a TimeoutError)
-    ├── Refused            the peer answered with an error of its own (`code` names it)
+    ├── Unreachable        the peer is unknown, or its link is down
+    ├── Overloaded         a limit was reached; the message was rejected, not queued (`retry_after_s`)
+    ├── DeadlineExceeded   timed out; the peer may still have acted (also a TimeoutError)
+    ├── Refused            the peer responded with an error (identified by `code`)
     │   ├── UnknownCommand     the peer has no handler by that name
-    │   └── Malformed          the peer could not decode what we sent
-    ├── TooLarge           the message exceeds a limit; it was not sent
-    ├── AddressInUse       a port we were asked to bind is taken
+    │   └── Malformed          the peer could not decode the message
+    ├── TooLarge           the message exceeds a limit and was not sent
+    ├── AddressInUse       the port is already in use
     └── Closed             the channel is closed
 
-Each is one line that says what happened and what to do next. On the wire an error is a `Fault`
-(code, message, retry_after_s); `error_from_fault` turns it back into an exception. A layer above may hand
-`open_channels` a function of the same shape to raise its own family instead.
+Each message is one line that says what happened and what to do. Errors are serialized as a `Fault`, and
+`error_from_fault` converts them back. Pass a different converter to `open_channels` to raise other exception types.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ class Fault(msgspec.Struct, array_like=True, frozen=True):
 
 
 class ChannelError(Exception):
-    """Base of everything this package raises on purpose."""
+    """Base class of this package's errors."""
 
     code = "channel_error"
 
@@ -46,13 +45,13 @@ class Unreachable(ChannelError):
 
 
 class Overloaded(ChannelError):
-    """A bound on what may be in flight was met: refused at once, safe to retry after `retry_after_s`."""
+    """Rejected because an in-flight limit was reached; safe to retry after `retry_after_s`."""
 
     code = "overloaded"
 
 
 class DeadlineExceeded(ChannelError, TimeoutError):
-    """No reply within the time given; whether the peer acted is not known."""
+    """The request timed out; the peer may or may not have processed it."""
 
     code = "deadline_exceeded"
 
@@ -64,7 +63,7 @@ class TooLarge(ChannelError):
 
 
 class AddressInUse(ChannelError):
-    """A port we were asked to bind is taken by another process."""
+    """The port is in use by another process."""
 
     code = "address_in_use"
 
@@ -76,7 +75,7 @@ class Closed(ChannelError):
 
 
 class Refused(ChannelError):
-    """The peer answered with an error; `fault` is what it sent."""
+    """The peer responded with an error, available as `fault`."""
 
     code = "refused"
 
@@ -104,7 +103,7 @@ _REFUSED: dict[str, type[Refused]] = {error.code: error for error in (UnknownCom
 
 
 def error_from_fault(fault: Fault) -> Exception:
-    """The exception a fault stands for; a code this version does not know becomes `Refused`."""
+    """Convert a fault to an exception; an unknown code becomes `Refused`."""
     plain = _BY_CODE.get(fault.code)
     if plain is not None:
         return plain(fault.message, retry_after_s=fault.retry_after_s)

@@ -66,8 +66,8 @@ class FramedConnection:
         self._cipher = cipher
         self._sent, self._received = (0, 1) if initiator else (1, 0)  # nonces; each side's are odd or even
         self.unsent = bytearray()  # bytes that the socket has not accepted yet
-        self._part = bytearray()  # of a frame that has not come whole
-        self._missing = 0  # bytes until it has
+        self._part = bytearray()  # a partially received frame
+        self._missing = 0  # bytes needed to complete it
         self._is_closed = False
         self.count = 0  # messages, both ways
 
@@ -181,10 +181,10 @@ class FramedConnection:
             self.count += 1
             if frame and take is not None:
                 take(frame[0], frame[1:])
-            if self._is_closed:  # `take` may have
+            if self._is_closed:  # `take` may have closed the connection
                 return
         else:
-            self._missing = 1  # at least, of the length
+            self._missing = 1  # the length prefix is incomplete
         if at < size:
             self._part += data[at:]
 

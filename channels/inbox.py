@@ -1,7 +1,7 @@
-"""The receiving side: packets are decoded in one go, each message finds its call, handler, stream or topic.
+"""The receive path: decodes packets and routes each message to its call, handler, stream or topic.
 
-Whatever a peer sends, the loop lives on: a packet that is none is counted and told back, a handler that raises becomes
-a fault, and no exception leaves this module.
+No exception reaches the event loop, whatever a peer sends. A malformed packet is counted and reported to the sender,
+and a handler's exception becomes a fault.
 """
 
 from __future__ import annotations
@@ -49,12 +49,12 @@ from channels.topics import Topics
 from channels.transport import Handler, Incoming
 from channels.wire import Bytes, Path
 
-#: How often a peer is asked at most whether what it sends is late or its clock is behind.
+#: Minimum interval between clock probes to a peer whose messages look expired.
 DOUBT_S = 1.0
 
 
 class Inbox:
-    """Takes what comes in for one channel. `ask(peer)` sends a request without a meaning, just to be answered."""
+    """Receives packets for one channel. `ask(peer)` sends an empty request as a clock probe."""
 
     def __init__(
         self,
@@ -108,12 +108,12 @@ class Inbox:
         self._loop = asyncio.get_running_loop()
         self._body: Bytes | None = None
         self._now = 0.0
-        self._joining: dict[tuple[str, int], Whole] = {}  # requests, by peer and id, whose body a thread puts together
+        self._joining: dict[tuple[str, int], Whole] = {}  # requests being reassembled in a thread, by peer and id
 
     def on_packet(self, path: Path, frame: Bytes, body: Bytes | None) -> None:
-        """Decode a packet and deliver what it holds."""
+        """Decode a packet and deliver its messages."""
         outbox, peer = self._outbox, path.owner
-        outbox.waits = True  # for on_drained, which sends the answers to all packets of this wake-up
+        outbox.waits = True  # on_drained flushes the responses to this whole batch
         now = time.monotonic()
         traffic = peer.traffic
         traffic.packets_received += 1
@@ -121,16 +121,16 @@ class Inbox:
         traffic.bytes_received += size
         peer.used_at = now
         if peer.path is None and path in peer.paths:
-            peer.path = path  # it was given up, and the peer uses it again
+            peer.path = path  # the peer is using a path that we had retired
         try:
             packet = self._decode(frame)
         except Malformed as error:
             self._drops.count("malformed")
-            if peer.direct_link is not None:  # whose packets come in their order: this one's place is not known
+            if peer.direct_link is not None:  # the sequence number is unreadable, so ordering would stall
                 is_damaged = path is peer.direct_link.tcp_path
                 self._direct_links.end(peer, peer.direct_link)
                 if is_damaged:
-                    return  # the peer sends it again
+                    return  # the peer retransmits it
             outbox.push(peer, Goodbye(Fault("malformed", str(error))), 0)
             return
         if packet.epoch != peer.epoch and not self._new_epoch(peer, packet.epoch, path):
@@ -163,14 +163,14 @@ class Inbox:
         is_single = len(messages) == 1
         delivery = None if is_single and type(messages[0]) is Event else self._delivery  # an event is not numbered
         if is_single and delivery is None and outbox.lonely:
-            # Its answer leaves at once: nothing else is likely to travel with it.
+            # Send the response immediately: there is probably nothing to batch it with.
             outbox.waits, outbox.comes_by = False, True
         try:
             if delivery is not None:
                 messages = delivery.unwrap(peer, messages)
             self._dispatch(peer, messages, now, body)
         except Exception:
-            self._drops.count("failed")  # ours to mend, but no reason to stop taking packets
+            self._drops.count("failed")  # a bug on our side, but keep receiving
         if delivery is not None and peer.delivery is not None:
             delivery.acknowledge(peer)
             if delivery.owes(peer):
@@ -231,11 +231,11 @@ class Inbox:
                     service.fail(peer, message, service.fault(error))
             else:
                 if begun:
-                    service.take_turns(peer, begun)  # it may be about one of them
+                    service.take_turns(peer, begun)  # this message may refer to one of them
                 try:
                     self._take[kind](peer, message)
                 except Exception:
-                    # A handler that fails is answered above; this is a message we could not make sense of.
+                    # Handler errors are dealt with above; this message itself could not be processed.
                     self._drops.count("failed")
         if begun:
             service.take_turns(peer, begun)
@@ -244,17 +244,17 @@ class Inbox:
             (new := peer.rtt.new).append(peer.rtt_s)
             if len(new) >= MANY:
                 peer.rtt.sort_in()
-            if peer.lag < answered - peer.sent_at:  # that packet would have left before we asked: its clock stood still
+            if peer.lag < answered - peer.sent_at:  # the response predates the request: the peer's clock paused
                 peer.lag = now - peer.sent_at
 
     def _new_epoch(self, peer: Peer, epoch: int, path: Path) -> bool:
         if path not in peer.paths:
-            return False  # a direct link of its earlier process
+            return False  # a direct link from the peer's previous process
         if epoch in peer.retired:
             if path.opened_at < peer.retired_at:
-                self._drops.count("retired_session")  # as metrics have called it since the first release
+                self._drops.count("retired_session")  # released metric label
                 return False
-            peer.retired.remove(epoch)  # no late packet: that process lives, and the other was a copy of it
+            peer.retired.remove(epoch)  # that process is still alive; the other was a duplicate
         before, peer.epoch = peer.epoch, epoch
         peer.lag = float("inf")
         if before:
@@ -264,11 +264,10 @@ class Inbox:
         return True
 
     def _doubt(self, peer: Peer, deadline: float) -> None:
-        """What a peer sent looks late. It may be; or its clock stood still, as a suspended machine's does.
+        """Probe the clock of a peer whose message looks expired; a suspended machine's clock falls behind.
 
-        deadline: of what it sent, on its clock; what was past it before it left says nothing. An answer
-        tells: it leaves after the question came, so its time shows how far that clock is behind. Any answer does, also
-        that nobody there knows the command.
+        A response cannot predate its request, so the timestamp of any response, even an error, reveals the offset.
+        `deadline` is on the peer's clock; a message that had expired before it was sent needs no probe.
         """
         now = time.monotonic()
         left_late = deadline <= peer.sent_at
@@ -299,7 +298,7 @@ class Inbox:
         except Exception:
             self._drops.count("handler_failed")
             return
-        if type(reply) is not bytes and inspect.isawaitable(reply):  # most are
+        if type(reply) is not bytes and inspect.isawaitable(reply):  # bytes is the common case
             self._service.run(peer, reply, deadline)
 
     def _on_publish(self, peer: Peer, message: Publish) -> None:
@@ -344,6 +343,6 @@ class Inbox:
         peer.window = max(1, min(window.in_flight, self._window))
 
     def _on_goodbye(self, peer: Peer, goodbye: Goodbye) -> None:
-        """The peer can't read us: no call to it will be answered."""
+        """Fail all requests to a peer that cannot decode our packets."""
         self._drops.count("refused_by_peer")
         self._asked.fail_all(goodbye.fault, peer)

@@ -1,4 +1,4 @@
-"""What becomes of calls, queues and subscriptions when a link comes up, is lost, or leads to a new process."""
+"""Updates requests, queues and subscriptions when a link comes up, a link is lost or a peer restarts."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from channels.wire import Path
 
 
 class Links:
-    """The consequences, for one channel. `left` hears of peers that become unreachable."""
+    """Handles link events for one channel. `left(peer)` is called when a peer becomes unreachable."""
 
     def __init__(
         self,
@@ -48,23 +48,23 @@ class Links:
         self._left = left
 
     def ready(self, peer: Peer) -> None:
-        """A peer can be reached: tell it what we subscribe to, and send what was kept for it."""
+        """Send our subscriptions and queued messages to a peer that has become reachable."""
         now = time.monotonic()
         wanted = self._topics.wanted()
         if wanted:
             peer.subscribed_at = now
-        # Even an empty packet goes out: it tells the other end who we are and that the link serves.
+        # Send even without subscriptions: the first packet identifies us and confirms the link.
         self._outbox.push(peer, Subscribe(wanted), 0)
         self._sending.resume(peer, now)
 
     def lost(self, peer: Peer, why: str) -> None:
-        """The link a peer was reached by is lost, or none came up."""
+        """Handle a lost link or a failed connection attempt."""
         self._outbox.abandon(peer)
         self._direct_links.lost(peer)
         self._topics.forget(peer)
         is_gone = self._peers.get(peer.id) is not peer
         if self._sending.delivery is None or is_gone:
-            # Whether a request that had left was carried out there is not known; one that waited was not.
+            # Requests already sent may or may not have run; queued ones did not.
             fault = Fault("unreachable", f"{peer.id} is unreachable on {self._name}: {why}", 0.1)
             self._asked.fail_all(fault, peer)
             self._service.cancel_all(peer)
@@ -75,9 +75,9 @@ class Links:
             self._left(peer.id)
 
     def restarted(self, peer: Peer, path: Path) -> None:
-        """A packet that came by `path` names a new epoch: the peer is a new process, what the old one held is gone.
+        """Reset the state of a restarted peer, detected by a new epoch on `path`.
 
-        If we send by another path, that one leads to the old process, whose end we have not noticed yet.
+        Any other path leads to the old process and is closed.
         """
         peer.last_event = 0
         peer.arrivals = ReorderBuffer()
@@ -86,8 +86,8 @@ class Links:
         kept = delivery.requests(peer) if delivery is not None else ()
         moved = self._peers.settle(peer, path)
         if moved or delivery is not None:
-            # What was sent by this very path is for the new process, and so is what is still kept.
-            fault = Fault("unreachable", f"{peer.id} restarted before it answered; it may have acted")
+            # Requests sent on this path, and unacknowledged ones, will reach the new process.
+            fault = Fault("unreachable", f"{peer.id} restarted before responding; the request may have run")
             self._asked.fail_all(fault, peer, but=kept)
         if delivery is not None:
             delivery.restarted(peer)
@@ -97,7 +97,7 @@ class Links:
             self.ready(peer)
 
     def tell_subscriptions(self, since: float | None = None) -> None:
-        """Tell all peers what we want; with `since`, those that were not told after it."""
+        """Send our subscriptions to all peers, or only to those not updated after `since`."""
         now = time.monotonic()
         for peer in self._peers:
             if peer.here or (since is not None and peer.subscribed_at > since):

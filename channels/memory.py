@@ -1,7 +1,7 @@
-"""The in-memory twin: the same channels over a wire that loses, repeats, delays and cuts on purpose.
+"""An in-memory wire with fault injection: loss, duplication, delay and partitions.
 
-Everything above the wire is the production code; packets are encoded and decoded as on a real one. All chance comes
-from one seeded generator. `Network.faults` may be changed at any time, for all channels or one of them.
+Everything above the wire is production code, including the codec. All randomness comes from one seeded generator.
+Faults can be changed at any time, for all channels or for one.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from channels.zeromq import new_epoch
 
 @dataclass
 class Faults:
-    """What happens to a packet. Rates are probabilities, delays are seconds; order is kept unless `reorder` hits."""
+    """Fault injection settings. Rates are probabilities and delays are seconds; only `reorder` changes the order."""
 
     delay_min_s: float = 0.0
     delay_max_s: float = 0.0
@@ -41,7 +41,7 @@ class Network:
         self.faults = faults or Faults()
         self.channel_faults: dict[ChannelName, Faults] = {}
         self.wires: dict[str, MemoryWire] = {}
-        self.cuts: set[tuple[str, str]] = set()  # (source, target): nothing passes that way
+        self.cuts: set[tuple[str, str]] = set()  # blocked (source, target) pairs
         self.lost = 0
 
     def open(
@@ -55,7 +55,7 @@ class Network:
         codec: Codec | None = None,
         specs: tuple[ChannelSpec, ...] = CHANNELS,
     ) -> FourChannels:
-        """The channels of a new node; must be called on a running loop."""
+        """Open the channels of a new node. Requires a running event loop."""
         epoch = new_epoch()
         routers: dict[ChannelName, Router] = {}
         for spec in specs:
@@ -74,15 +74,15 @@ class Network:
         return FourChannels(node_id, routers)
 
     def partition(self, *sides: set[str]) -> None:
-        """Cut every link between different sides, both ways. Packets vanish; nobody is told."""
+        """Partition the network: packets between different sides are silently dropped."""
         self.cuts |= {(a, b) for one in sides for other in sides if other is not one for a in one for b in other}
 
     def heal(self) -> None:
-        """Undo all cuts."""
+        """Remove all partitions."""
         self.cuts.clear()
 
     def break_links(self, node_id: str) -> None:
-        """Lose all connections of a node, as when its network is pulled; both ends are told."""
+        """Drop all of a node's connections and notify both ends."""
         for wire in list(self.wires.values()):
             for path in list(wire.paths):
                 if node_id in (wire.node_id, path.peer):
@@ -105,8 +105,8 @@ class MemoryWire:
         network.wires[self.address] = self
 
     def connect(self, peer: str, address: str, key: bytes | None) -> Path:
-        """A path that is up after one delay, or never if nobody is there or the way is cut."""
-        del key  # a process needs no keys against itself
+        """Open a path. It comes up after one delay, or never if the peer is absent or partitioned."""
+        del key  # no authentication within a process
         path = Path(peer, End(), outbound=True, address=address, opened_at=self._loop.time())
         self.paths.add(path)
         self._loop.call_later(self._delay(), self._connected, path)
@@ -116,7 +116,7 @@ class MemoryWire:
         wire = self._network.wires.get(path.address)
         cuts = {(self.node_id, path.peer), (path.peer, self.node_id)}
         if path not in self.paths or wire is None or wire.node_id != path.peer or cuts & self._network.cuts:
-            return  # the channel gives up by itself
+            return  # the channel's connect timeout handles this
         other = Path(self.node_id, End(self, path), outbound=False, address="", opened_at=self._loop.time())
         path.link = End(wire, other)
         path.up = True
@@ -125,7 +125,7 @@ class MemoryWire:
         self.receiver.on_up(path)
 
     def send(self, path: Path, frame: bytes, body: bytes | memoryview | None = None) -> Sent:
-        """Lose, repeat or deliver later."""
+        """Schedule a packet for delivery, applying the configured faults."""
         if path not in self.paths or not path.up:
             return "gone"
         network, end = self._network, path.link
@@ -147,7 +147,7 @@ class MemoryWire:
         return "sent"
 
     def flushed(self) -> None:
-        """Nothing is held back here."""
+        """Do nothing: this wire does not buffer."""
 
     def disconnect(self, path: Path) -> None:
         """Close a path; the other end notices."""
@@ -157,7 +157,7 @@ class MemoryWire:
             self._loop.call_soon(end.wire.lose, end.path)
 
     def lose(self, path: Path) -> None:
-        """Tell our channel that a path is gone, and the other end after it."""
+        """Report a lost path to the local channel, then to the remote end."""
         if path in self.paths:
             self.disconnect(path)
             self.receiver.on_down(path, "the connection was lost")
@@ -182,7 +182,7 @@ class MemoryWire:
 
 
 class End:
-    """The other end of a path: a wire, and what that wire calls the path."""
+    """The remote end of a path: its wire and that wire's `Path` object."""
 
     __slots__ = ("path", "wire")
 
@@ -191,7 +191,7 @@ class End:
         self.path = path
 
     def deliver(self, frame: bytes, body: bytes | None) -> None:
-        """A packet arrives, unless the path was lost while it was under way."""
+        """Deliver a packet unless the path was lost while it was in flight."""
         if self.wire is not None and self.path in self.wire.paths:
             self.wire.receiver.on_packet(self.path, frame, body)
             self.wire.receiver.on_drained()

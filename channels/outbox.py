@@ -1,9 +1,8 @@
-"""The sending side: messages wait in a peer's outbox and leave together, one packet per peer and tick of the loop.
+"""The send path: batches queued messages into one packet per peer and loop tick.
 
-Packing is what makes small messages cheap: 256 calls in flight cost a few packets, not 256. A packet is closed at
-`packet_bytes`, so that no decode holds the loop for long; and where many wait, they leave over several turns of the
-loop, for encoding thousands would hold it as well. When the wire takes nothing more, the messages stay and the
-channel's loss rule is applied to them.
+Batching makes small messages cheap: 256 concurrent calls need only a few packets. To avoid blocking the event loop,
+packets are limited to `packet_bytes` and a long queue is sent over several iterations. When the wire is full, messages
+stay queued, subject to the channel's loss rule.
 """
 
 from __future__ import annotations
@@ -25,9 +24,9 @@ from channels.spec import ChannelSpec
 from channels.statistics import Drops
 from channels.wire import Path, Wire
 
-#: What an envelope adds to a body, about; counted so that many small messages fill a packet, too.
+#: Approximate envelope bytes per message, so that small messages also count towards the packet limit.
 OVERHEAD = 48
-#: A queue that is full is shortened by such a part of its length at a time.
+#: A full queue is trimmed in batches of its limit divided by this number.
 SHORTEN = 16
 #: A direct link pays off at this many unbatched packets to a peer within a second. Such a packet holds one request,
 #: response or event (as Raft sends), and perhaps an acknowledgement; other traffic is not bound by latency.
@@ -36,10 +35,10 @@ _AWAITED = frozenset({Request, Response, Reliable, Event})
 
 
 class Outbox:
-    """Sends for one channel.
+    """Batches and sends messages for one channel.
 
-    `local(messages)` takes what this node sends to itself; `busy()` asks for the sweep, which tries again;
-    `refuse(peer, message, fault)` tells whoever waits that a message can't be sent.
+    `local(peer, messages)` delivers messages addressed to this node. `busy()` schedules a sweep, which retries.
+    `refuse(peer, message, fault)` reports an unsendable message to its caller.
     """
 
     def __init__(
@@ -65,32 +64,32 @@ class Outbox:
         self._refuse = refuse
         self._loop = asyncio.get_running_loop()
         self._dirty: list[Peer] = []
-        self.flushing = False  # somebody has something to send in this tick
-        self.lonely = False  # in the last tick nobody got two messages
+        self.flushing = False  # a flush is pending in this tick
+        self.lonely = False  # no peer was sent more than one message in the last tick
         self._turn_s = spec.drain_s
         self._count = 0  # of messages sent in this tick
-        self.waits = False  # packets are being handed over; on_drained will flush
-        self.comes_by = False  # on_drained will flush in this turn of the loop; what can leave before that may
+        self.waits = False  # a receive batch is in progress; on_drained will flush
+        self.comes_by = False  # on_drained will flush in this iteration, but sending earlier is allowed
         self.on_frequent: Callable[[Peer], None] | None = None  # None: direct links are disabled
-        self.peers: Peers  # set by the channel, which makes all
+        self.peers: Peers  # set by the router
         self.direct_links: DirectLinkPool
         self.closed = False
-        self.blocked: set[Peer] = set()  # whose path took nothing more at the last attempt
+        self.blocked: set[Peer] = set()  # peers whose path was full at the last attempt
 
     def push(self, peer: Peer, message: Any, size: int) -> None:
-        """Put a message into the packet that leaves at the end of this tick."""
+        """Queue a message for the packet sent at the end of this tick."""
         peer.outbox.append(message)
         peer.out_bytes += size + OVERHEAD
         if not peer.dirty:
             self.mark(peer)
         if len(peer.outbox) > self._spec.queue_messages or peer.out_bytes > self._spec.queue_bytes:
             if not peer.blocked:
-                self.send(peer)  # a burst within one tick is no overload as long as the wire takes it
+                self.send(peer)  # a burst is not an overload while the wire accepts it
             elif len(peer.outbox) > self._spec.queue_messages + self._spec.queue_messages // SHORTEN:
                 self._shorten(peer)
 
     def mark(self, peer: Peer) -> None:
-        """This peer has something to send in this tick."""
+        """Schedule a flush of this peer's queue in the current tick."""
         if not self.flushing:
             self.flushing = True
             self._count = 0
@@ -101,31 +100,31 @@ class Outbox:
         if self.lonely and not self.waits:
             path = peer.path
             if path is not None and path.link is not None and not peer.blocked:
-                # In the last tick nobody got two: don't let this one wait for company that mostly doesn't come. What
-                # more this peer gets in this tick waits for its end.
+                # The last tick had nothing to batch, so send immediately. Further messages wait for the end of the
+                # tick.
                 self.send(peer)
 
     def flush(self) -> None:
-        """Send what this tick brought together."""
+        """Send the messages queued during this tick."""
         if self.waits or not self.flushing or self.closed:
             return
         self.flushing = False
         dirty, self._dirty = self._dirty, []
         for peer in dirty:
             peer.dirty = False
-            if peer.outbox and not peer.blocked:  # else `unblock` sends, or each tick would encode in vain
+            if peer.outbox and not peer.blocked:  # `unblock` retries blocked peers; avoid re-encoding every tick
                 self.send(peer)
         self.lonely = self._count <= len(dirty)
         self._wire.flushed()
 
     def close(self) -> None:
-        """Send what waits, as far as the wire takes it, and nothing more."""
+        """Flush as much as the wire accepts, then stop sending."""
         self._turn_s = math.inf
         self.flush()
         self.closed = True
 
     def send(self, peer: Peer) -> None:
-        """Send what waits for one peer, or as much as the wire and this turn of the loop take."""
+        """Send a peer's queue until the wire is full or the time budget runs out."""
         path, outbox = peer.path, peer.outbox
         if not outbox:
             return
@@ -150,7 +149,7 @@ class Outbox:
             try:
                 frame = self._packed(now, some, peer, link)
             except Exception:
-                # One of them can't be encoded. All others are to leave, now and later.
+                # One message cannot be encoded; it must not block the others.
                 outbox, peer.outbox = peer.outbox, []
                 outbox = peer.outbox = self._sift(peer, outbox) + peer.outbox
                 peer.out_bytes = _bytes(outbox)
@@ -184,7 +183,7 @@ class Outbox:
         peer.out_bytes = 0
 
     def _direct_link(self, peer: Peer, path: Path) -> DirectLink | None:
-        """The peer's direct link, which ends here if it lies beside an earlier path."""
+        """Return the peer's direct link, or close it if it belongs to an earlier path."""
         link = peer.direct_link
         if link is None or link.path is path:
             return link
@@ -208,7 +207,7 @@ class Outbox:
             self._wire.flushed()
 
     def _sift(self, peer: Peer, messages: list[Any]) -> list[Any]:
-        """Those that can be sent, and what stands for the others."""
+        """Repair or remove the messages that cannot be encoded."""
 
         def encode(message: Any) -> None:
             self._encode(Packet(VERSION, self._epoch, 0.0, [message]))
@@ -216,7 +215,7 @@ class Outbox:
         return sift(messages, encode, lambda message, fault: self._refuse(peer, message, fault), peer.delivery)
 
     def _go_on(self, peer: Peer) -> None:
-        """The rest leaves in the next turn of the loop."""
+        """Send the rest of the queue in the next loop iteration."""
         if not peer.dirty:
             peer.dirty = True
             self._dirty.append(peer)
@@ -226,7 +225,7 @@ class Outbox:
             self._loop.call_soon(self.flush)
 
     def send_chunk(self, peer: Peer, messages: list[Any], piece: memoryview) -> bool:
-        """Send a packet with one chunk of a large body at once; False if the wire takes nothing now."""
+        """Send one chunk immediately. Returns False if the wire cannot accept it."""
         path = peer.path
         if path is None:
             return False
@@ -249,11 +248,11 @@ class Outbox:
         peer.traffic.packets_sent += 1
         peer.traffic.bytes_sent += len(frame) + len(piece)
         if not peer.dirty:
-            self.mark(peer)  # so that the wire is asked for arrivals when this tick's sending is done
+            self.mark(peer)  # so that the wire is polled for input after this tick's sends
         return True
 
     def abandon(self, peer: Peer) -> None:
-        """Its path is lost, and with it what waited here."""
+        """Discard the queue of a peer whose path is lost."""
         self._drops.count("unreachable", sum(1 for message in peer.outbox if not isinstance(message, Subscribe)))
         peer.outbox, peer.out_bytes = [], 0
         self.unblock(peer)
@@ -264,19 +263,19 @@ class Outbox:
         self._busy()
 
     def unblock(self, peer: Peer) -> None:
-        """Its path may take packets again, or is another."""
+        """Clear a peer's blocked state so that sending is retried."""
         peer.blocked = False
         self.blocked.discard(peer)
 
     def gone(self, peer: Peer) -> None:
-        """The path to it serves no more."""
+        """Close the peer's path and report it as lost."""
         path = peer.path
         if path is not None:
             self._wire.disconnect(path)
             self.peers.on_down(path, time.monotonic(), "the connection was lost")
 
     def _shorten(self, peer: Peer) -> None:
-        """Apply the loss rule to what waits."""
+        """Apply the loss rule to a peer's queue."""
         waiting, rule, most = peer.outbox, self._spec.loss_rule, self._spec.queue_messages
         if rule == "oldest":
             dropped = overflow_policy.drop_oldest(waiting, most)
@@ -297,7 +296,7 @@ def _is_unbatched(messages: list[Any]) -> bool:
 
 
 def size_of(message: Any) -> int:
-    """The bytes of a message's body."""
+    """Return the size of a message's body in bytes."""
     if type(message) is Reliable:
         message = message.message
     kind = type(message)
@@ -313,7 +312,7 @@ def _bytes(messages: list[Any]) -> int:
 
 
 def _packetful(messages: list[Any], most: int) -> tuple[list[Any], int]:
-    """As many of the first messages as fit a packet, at least one, and what they add to it."""
+    """Return the leading messages that fit in one packet (at least one) and their total size."""
     total = 0
     for n, message in enumerate(messages):
         size = size_of(message) + OVERHEAD

@@ -1,7 +1,7 @@
-"""What becomes of messages that a peer can't take now: the loss rules, as functions of its queue.
+"""Loss rules for the send queue of a slow peer.
 
-Each takes what waits, oldest first, removes from it what is to go, and returns that. Counting is the caller's; messages
-of the protocol itself (subscriptions, acknowledgements, credits) always stay.
+Each function takes the queue (oldest first), removes messages in place and returns them for the caller to count.
+Control messages (subscriptions, acknowledgements, credits) are never dropped.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ _LOSSY = (Event, Publish)
 
 
 def drop_oldest(waiting: list[Any], most: int) -> list[Any]:
-    """Telemetry: when more than `most` wait, the oldest go."""
+    """Drop the oldest messages in excess of `limit` (the telemetry rule)."""
     over = len(waiting) - most
     if over <= 0:
         return []
     dropped = waiting[:over]
-    if all(isinstance(message, _LOSSY) for message in dropped):  # nearly always, and it needs no walk of the queue
+    if all(isinstance(message, _LOSSY) for message in dropped):  # common case: no need to scan the queue
         del waiting[:over]
         return dropped
     lossy = [n for n, message in enumerate(waiting) if isinstance(message, _LOSSY)]
@@ -27,7 +27,7 @@ def drop_oldest(waiting: list[Any], most: int) -> list[Any]:
 
 
 def drop_older(waiting: list[Any], most: int) -> list[Any]:
-    """Real time: one message per key stays, the newest, in its own place; then as `drop_oldest`."""
+    """Keep only the newest message per key, then apply `drop_oldest` (the real_time rule)."""
     seen: set[tuple[type, str]] = set()
     older: set[int] = set()
     for n in range(len(waiting) - 1, -1, -1):
@@ -41,7 +41,7 @@ def drop_older(waiting: list[Any], most: int) -> list[Any]:
 
 
 def drop_stale(waiting: list[Any], now: float) -> list[Any]:
-    """Those whose deadline, on the sender's wall clock as is `now`, has passed."""
+    """Drop expired messages. `now` is on the sender's wall clock."""
     stale = {n for n, message in enumerate(waiting) if isinstance(message, _LOSSY) and message.deadline <= now}
     return _take_out(waiting, stale)
 

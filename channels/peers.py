@@ -1,11 +1,11 @@
-"""What one channel knows of its peers, and which path each is reached by.
+"""Per-peer state and connection management for one channel.
 
-A peer is reached by the path that is up first, whoever opened it, and stays with it while it lives: so order holds and
-two nodes need one connection a channel, not two. Paths are opened at first use, again (with back-off) while something
-waits for the peer, and closed when idle.
+A peer uses the first path that comes up, whichever side opened it, until that path is lost. This preserves order and
+needs only one connection per channel. Paths are opened on first use, reopened with backoff while messages are queued,
+and closed when idle.
 
-In a large mesh most peers have no path, and nothing waits for them. Those rest: what comes again and again leaves them
-out, so that it costs a node no more where it has a thousand peers than where it has ten.
+In a large mesh most peers are dormant: they have no path and no pending work. Periodic tasks skip them, so a thousand
+peers cost no more than ten.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from channels.wire import Path, Wire
 
 #: How long a peer that was never introduced is remembered after its link was lost.
 STRANGER_S = 120.0
-#: By what part of its time a path is given up before the peer that opened it closes it.
+#: An inbound path is retired this fraction of the idle timeout before the peer closes it.
 GIVEN_UP = 0.1
-#: A path that served for a moment only is closed after this part of `idle_s`.
+#: A briefly used path is closed after this fraction of `idle_s`.
 BRIEF = 0.25
-#: One sweep comes so soon after the other on a loop that keeps up. In what it takes longer nobody looked.
+#: Longest normal gap between sweeps. Any excess counts as an event loop stall.
 LOOKED_S = 0.5
 #: How much faster than ours a peer's clock may run before its deadlines look late.
 DRIFT_PER_S = 1e-4
@@ -78,12 +78,12 @@ class Peer:
 
     def __init__(self, node_id: str, window: int) -> None:
         self.id = node_id
-        self.here = False  # it is this node itself
-        self.address = ""  # where to connect to; "": only it can connect to us
+        self.here = False  # this peer is the local node
+        self.address = ""  # empty: inbound connections only
         self.key: bytes | None = None
         self.introduced = False  # by set_peer; else known only because it connected
-        self.path: Path | None = None  # the one we send by; always up
-        self.paths: list[Path] = []  # all that are up
+        self.path: Path | None = None  # the path used for sending; always up
+        self.paths: list[Path] = []  # all paths that are up
         self.opening: Path | None = None
         self.failures = 0
         self.try_at = -math.inf
@@ -91,52 +91,52 @@ class Peer:
         self.out_bytes = 0
         self.dirty = False  # waits for this tick's flush
         self.blocked = False  # its path was full at the last attempt
-        self.in_flight = 0  # our requests there; in_flight <= window
+        self.in_flight = 0  # our outstanding requests; in_flight <= window
         self.window = window
-        self.serving = 0  # its requests here that took a task
+        self.serving = 0  # its requests that are running as tasks here
         self.granted = window
-        self.epoch = 0  # of its process, as its packets say; 0: none seen yet
-        self.retired: deque[int] = deque(maxlen=8)  # earlier processes of this id
-        self.retired_at = 0.0  # the last of them
-        # Smallest (our clock - its clock) seen: skew plus the least delay. A message's deadline + lag is ours.
+        self.epoch = 0  # identifies the peer's process; 0: no packet seen yet
+        self.retired: deque[int] = deque(maxlen=8)  # epochs of its earlier processes
+        self.retired_at = 0.0  # when the last epoch was retired
+        # Minimum observed (our clock - its clock): skew plus minimum delay. Added to its deadlines to make them local.
         self.lag = math.inf
-        self.drifted_at = math.inf  # until when `lag` allows for a clock that runs faster than ours; inf: not begun
-        self.sent_at = math.inf  # what its last packet said, on its clock
-        self.doubted_at = -math.inf  # when what it sent last looked late
+        self.drifted_at = math.inf  # when `lag` was last adjusted for clock drift; inf: never
+        self.sent_at = math.inf  # timestamp of its last packet, on its clock
+        self.doubted_at = -math.inf  # time of the last clock probe
         self.last_event = 0
-        self.topics: dict[str, int] = {}  # last sequence seen of what it publishes
-        self.prefixes: dict[str, int] = {}  # what it subscribes to here
+        self.topics: dict[str, int] = {}  # last received sequence number by topic
+        self.prefixes: dict[str, int] = {}  # its subscriptions
         self.subscribed_at = -math.inf
         self.delivery: Any = None
         self.traffic = Traffic()
         self.rtt = Histogram()
         self.rtt_s = 0.0
         self.used_at = -math.inf
-        self.alone = 0  # lone packets to it of late, that somebody waits for
+        self.alone = 0  # recent unbatched, latency-sensitive packets sent to it
         self.direct_link: DirectLink | None = None
-        self.arrivals: ReorderBuffer[Any] = ReorderBuffer()  # of what takes the peer's direct link
+        self.arrivals: ReorderBuffer[Any] = ReorderBuffer()  # orders packets while there is a direct link
 
     def stranger(self) -> bool:
-        """Known only because it connected, and not connected now."""
+        """Whether the peer is disconnected and was never registered with `set_peer`."""
         return not self.introduced and self.path is None and self.opening is None
 
     def queued(self) -> int:
-        """Messages that wait to be sent or, where that is promised, acknowledged."""
+        """Return the number of unsent or, with reliable delivery, unacknowledged messages."""
         return len(self.delivery.waiting) if self.delivery else len(self.outbox)
 
     def rests(self) -> bool:
-        """Nothing connects us, and neither waits for the other."""
+        """Whether the peer has no connection and no pending work in either direction."""
         joined = self.paths or self.path is not None or self.opening is not None or not self.introduced
         return not (joined or self.in_flight or self.serving or self.queued())
 
     def drift(self, now: float) -> None:
-        """Time has passed in which its clock may have run ahead of ours."""
+        """Increase `lag` to allow for clock drift since the last call."""
         if not self.here:
             self.lag += DRIFT_PER_S * max(0.0, now - self.drifted_at)
             self.drifted_at = now
 
     def summary(self) -> dict[str, Any]:
-        """What statistics tell of this peer."""
+        """Return this peer's statistics."""
         return {
             **self.traffic.summary(),
             "link": "up" if self.path else "opening" if self.opening else "down",
@@ -149,9 +149,9 @@ class Peer:
 
 
 class Peers:
-    """All peers of one channel. `lost(peer, why)` is called when nothing reaches a peer any more.
+    """All peers of one channel. `lost(peer, why)` is called when a peer becomes unreachable.
 
-    `woken()` is called when one no longer rests: `keep_house` is to be called then, until it says that it need not.
+    `woken()` is called when a peer becomes active; call `housekeep` periodically from then on, until it returns False.
     """
 
     woken: Callable[[], None] = staticmethod(lambda: None)
@@ -173,9 +173,9 @@ class Peers:
         self._ready = ready
         self._lost = lost
         self._peers: dict[str, Peer] = {}
-        self._awake: dict[str, Peer] = {}  # all that do not rest, and some that have begun to
-        self.get = self._peers.get  # the one lookup of the request path
-        self.gone = Traffic()  # of peers since forgotten
+        self._awake: dict[str, Peer] = {}  # active peers, plus those that just became dormant
+        self.get = self._peers.get  # the only lookup on the request fast path
+        self.gone = Traffic()  # traffic totals of removed peers
         self._swept_at = -math.inf
 
     def __iter__(self) -> Iterator[Peer]:
@@ -185,7 +185,7 @@ class Peers:
         return len(self._peers)
 
     def awake(self) -> list[Peer]:
-        """Those to look after: all others have no path, and nothing waits for them."""
+        """Return the active peers: those with a path or pending work."""
         return list(self._awake.values())
 
     def _wake(self, peer: Peer, now: float) -> None:
@@ -195,31 +195,31 @@ class Peers:
             self.woken()
 
     def known(self, node_id: str) -> Peer:
-        """The peer of that id, made if it is new; of too many strangers that are not connected the oldest goes."""
+        """Get or create a peer. At the limit, evict the oldest disconnected, unregistered one."""
         peer = self._peers.get(node_id)
         if peer is None:
             if len(self._peers) >= self._most:
                 absent = [one for one in self._peers.values() if one.stranger()]
                 if absent:
-                    self.forget(min(absent, key=lambda one: one.used_at).id, "it was not heard of for long")
+                    self.forget(min(absent, key=lambda one: one.used_at).id, "it was evicted as inactive")
             peer = self._peers[node_id] = self._awake[node_id] = Peer(node_id, self._window)
             self.woken()
         return peer
 
     def introduce(self, node_id: str, address: str, key: bytes | None, now: float) -> Peer:
-        """Set or change where a peer is. Links to an earlier address are closed."""
+        """Set or update a peer's address, closing links to the previous one."""
         peer = self.known(node_id)
         if peer.introduced:
             if (peer.address, peer.key) == (address, key):
                 return peer
-            # Only what we opened: it led to the old address. What the peer opened to us may be from the new one.
+            # Close only outbound paths; inbound ones may already come from the new address.
             self._close_paths(peer, f"{node_id} moved to {address}", [path for path in peer.paths if path.outbound])
         peer.address, peer.key, peer.introduced = address, key, True
         peer.failures, peer.try_at, peer.used_at = 0, -math.inf, now
         return peer
 
     def forget(self, node_id: str, why: str) -> None:
-        """Close what links there are and drop what is known."""
+        """Close a peer's links and discard its state."""
         peer = self._peers.get(node_id)
         if peer is not None:
             self._close_paths(peer, why, peer.paths)
@@ -242,7 +242,7 @@ class Peers:
                 self._ready(peer)
 
     def settle(self, peer: Peer, path: Path) -> bool:
-        """Use this path and no other; whether that is a change."""
+        """Switch to `path` and close all others. Returns whether the sending path changed."""
         others = [other for other in peer.paths if other is not path]
         moved = peer.path is not path
         peer.path, peer.paths = path, [path]
@@ -251,7 +251,7 @@ class Peers:
         return moved
 
     def open(self, peer: Peer, now: float) -> None:
-        """Begin to connect, unless that is under way, just failed, or impossible: something waits for the peer."""
+        """Start connecting to a peer, unless it is connected, connecting, in backoff or has no address."""
         self._wake(peer, now)
         if peer.path is None and peer.opening is None and peer.address and now >= peer.try_at:
             try:
@@ -262,12 +262,12 @@ class Peers:
             peer.opening.owner = peer
 
     def on_up(self, path: Path, now: float) -> None:
-        """A path is ready: use it unless there is one already."""
+        """Register a new path, and send on it if the peer has no other."""
         peer = self.known(path.peer)
         self._wake(peer, now)
         path.owner = peer
         if peer.path is not None and peer.path.outbound and self._rests(peer, now, 2 * GIVEN_UP):
-            self._close(peer, peer.path)  # the peer had given it up, and so opened this one
+            self._close(peer, peer.path)  # the peer retired the old path and opened this one
         peer.used_at = now
         if peer.opening is path:
             peer.opening = None
@@ -279,7 +279,7 @@ class Peers:
             self._ready(peer)
 
     def on_down(self, path: Path, now: float, why: str) -> None:
-        """A path is lost: use another if there is one."""
+        """Remove a lost path and fail over to another, if any."""
         peer = path.owner
         if peer is None:
             return
@@ -289,7 +289,7 @@ class Peers:
             self._failed(peer, now, why)
         elif peer.path is path:
             peer.path = peer.paths[0] if peer.paths else None
-            # What was under way on the lost path is lost even if another one is up.
+            # Messages in flight on the lost path are gone even if another path is up.
             self._lost(peer, why)
             if peer.path is not None:
                 self._ready(peer)
@@ -303,9 +303,9 @@ class Peers:
             self._lost(peer, why)
 
     def sweep(self, now: float) -> None:
-        """Give up connecting where it takes too long.
+        """Abort connection attempts that have timed out.
 
-        On a loop that is held up the sweep comes before what has arrived is read, so that time does not count.
+        Event loop stalls do not count, because after a stall the sweep runs before pending input is read.
         """
         before, self._swept_at = self._swept_at, now
         for peer in self.awake():
@@ -319,7 +319,7 @@ class Peers:
                 self._failed(peer, now, f"no connection to {path.address} within {patience_s:g} s")
 
     def keep_house(self, now: float) -> bool:
-        """Let those rest that can, and allow for the clocks of the others. Returns whether it is needed again."""
+        """Close idle paths, mark dormant peers and adjust for clock drift. Returns whether to run again."""
         self.close_idle(now)
         needed = False
         for peer in self.awake():
@@ -333,16 +333,16 @@ class Peers:
         return needed
 
     def close_idle(self, now: float) -> None:
-        """Close the paths we opened that nothing has used for a while, and forget strangers that stay away.
+        """Close idle outbound paths and remove unregistered peers that have not reconnected.
 
-        A path that the peer opened is given up a little earlier than the peer will close it: what is sent from then on
-        opens another, and nothing is on its way by one that is being closed. It still serves if the peer uses it.
-        A stranger is kept until then, for what it sends again after a reconnect must be known as a repeat.
+        An inbound path is retired shortly before the peer closes it, so new messages open a new path instead of racing
+        with the close. It is reused if the peer sends on it. An unregistered peer is remembered for a while so that its
+        retransmissions are recognized as duplicates.
         """
         for peer in self.awake():
             path = peer.path
             if peer.stranger() and now - peer.used_at > STRANGER_S:
-                self.forget(peer.id, "it did not come back")
+                self.forget(peer.id, "it did not reconnect")
             if path is None:
                 continue
             if path.outbound:
@@ -352,10 +352,10 @@ class Peers:
                 peer.path = None
 
     def _rests(self, peer: Peer, now: float, early: float) -> bool:
-        """Whether nothing has used its path for as long as it is kept, less a part of that, and nothing waits.
+        """Whether the peer's path has no pending work and has exceeded its idle timeout, less the fraction `early`.
 
-        It is kept for as long as it was used, within bounds: one that served a single question mostly serves no other,
-        and each that is open is probed by both ends every few seconds.
+        The timeout equals the time the path was in use, within bounds: a path that served one request rarely serves
+        another, and every open path costs heartbeats.
         """
         if peer.in_flight or peer.serving or peer.queued():
             return False

@@ -1,4 +1,4 @@
-"""What this node has asked on one channel and still waits for: its calls and its streams, and how they end."""
+"""Tracks a channel's outgoing calls and streams until they complete."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ Call: TypeAlias = tuple["asyncio.Future[bytes]", Peer, float, float]  # (future,
 
 
 class Asked:
-    """Calls and streams by their id; no two have the same. `error(fault)` makes what the caller gets raised."""
+    """Pending calls and streams, which share one id space. `error(fault)` creates the exception for the caller."""
 
     def __init__(self, error: MakeError, drops: Drops) -> None:
         self.calls: dict[int, Call] = {}
@@ -31,7 +31,7 @@ class Asked:
         return len(self.calls) + len(self.streams)
 
     def refused(self, result: Any) -> Exception:
-        """What a response without success stands for."""
+        """Convert the result of a failed response to an exception."""
         if not isinstance(result, Fault):
             result = Fault("malformed", "the peer sent a failure without a fault")
         return self.error(result)
@@ -57,7 +57,7 @@ class Asked:
         body.add_done_callback(resolve)
 
     def fail(self, peer: Peer, call_id: int, fault: Fault | None) -> None:
-        """End a call or stream with a fault; without one it was cancelled."""
+        """Fail a call or stream; `fault` is None if it was cancelled."""
         call = self.calls.get(call_id)
         if call is not None and call[1] is peer:
             del self.calls[call_id]
@@ -70,7 +70,7 @@ class Asked:
             self._end(stream, fault)
 
     def fail_all(self, fault: Fault, peer: Peer | None = None, but: Container[int] = ()) -> None:
-        """End all that was asked of a peer, or of everyone, but for some."""
+        """Fail all requests to `peer` (default: all peers), except the ids in `but`."""
         asked = [(call[1], call_id) for call_id, call in self.calls.items()]
         asked += [(stream.peer, stream.id) for stream in self.streams.values()]
         for of, call_id in asked:
@@ -78,7 +78,7 @@ class Asked:
                 self.fail(of, call_id, fault)
 
     def over(self, now: float) -> list[tuple[int, Peer, bool]]:
-        """What nobody waits for any more: its id, its peer, and whether it was cancelled, else its time is up."""
+        """Return (id, peer, was_cancelled) for each cancelled or expired request."""
         calls = [
             (call_id, peer, future.done())
             for call_id, (future, peer, deadline, _) in self.calls.items()
@@ -87,7 +87,7 @@ class Asked:
         return calls + [(one.id, one.peer, False) for one in self.streams.values() if now >= one.deadline]
 
     def on_part(self, peer: Peer, part: Part) -> None:
-        """A part of a stream has come."""
+        """Pass a received part to its stream."""
         stream = self.streams.get(part.id)
         if stream is None or stream.peer is not peer:
             self._drops.count("late")
@@ -97,7 +97,7 @@ class Asked:
             self._end(stream, stream.fault)
 
     def on_end(self, peer: Peer, end: End) -> None:
-        """A stream ends, once all its parts are here."""
+        """Record the end of a stream, which finishes once all parts have arrived."""
         stream = self.streams.get(end.id)
         if stream is None or stream.peer is not peer:
             self._drops.count("late")

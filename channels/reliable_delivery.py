@@ -1,20 +1,20 @@
-"""Acknowledged delivery: what coordination promises and the other channels don't.
+"""Reliable, ordered delivery for the coordination channel.
 
-Each message to a peer gets the next number of this process's epoch. The receiver delivers in order of numbers, once,
-and acknowledges the highest it has delivered; the sender keeps a message until then, sends all it keeps again when a
-link comes up, and, with growing pauses, while no acknowledgement comes.
+Each message to a peer gets the next sequence number in this process's epoch. The receiver delivers messages once and in
+order, and acknowledges cumulatively. The sender retransmits unacknowledged messages when a link comes up, and with
+exponential backoff while no acknowledgement arrives.
 
-An acknowledgement of a request or a response travels with the next message, at the latest 25 ms later; of all else at
-once, for somebody may wait for it.
+Acknowledgements of requests and responses are piggybacked on the next message, or sent within 25 ms. Others are sent
+immediately, because a caller may be waiting.
 
-    sender keeps   3 4 5        3 lost with its link    receiver waits for 3
-    sends again    3 4 5   ->   delivers 3 4 5, drops repeats                 -> Ack 5
+    sender holds   3 4 5        3 is lost with the link; the receiver waits for 3
+    retransmits    3 4 5   ->   delivers 3 4 5, drops duplicates   -> Ack 5
 
-A message past its deadline is given up; `first` on every later one tells the receiver not to wait for it. What may
-wait is bounded: a sender over the bound is refused with `Overloaded`.
+An expired message is dropped, and `first` in later messages tells the receiver to skip it. The queue is bounded:
+sending to a full queue raises `Overloaded`.
 
-Not promised: once only across a restart of the *receiver*. What it had delivered but not acknowledged when it died is
-delivered to its next process again.
+Duplicates are possible across a *receiver* restart: messages that were delivered but not acknowledged are delivered
+again to the new process.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ from channels.peers import Peer
 from channels.spec import ChannelSpec, Timing
 from channels.statistics import Drops
 
-#: Messages sent again when an acknowledgement is missing; if those arrive, the rest did or will be due soon.
+#: Messages retransmitted per acknowledgement timeout; the rest follow if still needed.
 RESEND = 64
 
-#: Nobody waits for these to be acknowledged: a request is answered, and a response has been waited for.
+#: No caller waits for the acknowledgement of these types, so it can be delayed.
 _ANSWERED = (Request, Response)
 
 
@@ -50,7 +50,7 @@ class Kept:
 
 
 class Order:
-    """Both directions of one peer. Numbers in `waiting` ascend and are all < `next`."""
+    """Send and receive state for one peer. Sequence numbers in `waiting` ascend and are below `next`."""
 
     __slots__ = ("ack_due", "ack_late", "early", "expected", "next", "pause", "retry_at", "waiting", "waiting_bytes")
 
@@ -63,14 +63,14 @@ class Order:
         self.expected = 0  # the number we deliver next; 0: nothing seen of this epoch
         self.early: dict[int, Any] = {}
         self.ack_due = False
-        self.ack_late = False  # an acknowledgement may wait for a message to travel with, or for the next sweep
+        self.ack_late = False  # a delayed acknowledgement goes with the next message or sweep
 
 
 class Delivery:
-    """Acknowledged delivery on one channel.
+    """Reliable delivery for one channel.
 
-    epoch: of this process. `push(peer, message, size)` puts a message into the tick's packet; `give_up(peer, kept)`
-    hears of expired ones.
+    `epoch` identifies this process. `push(peer, message, size)` queues a message for this tick's packet. `give_up(peer,
+    unacked)` is called for each expired message.
     """
 
     def __init__(
@@ -88,12 +88,12 @@ class Delivery:
         self._push = push
         self._give_up = give_up
         self._drops = drops
-        # A peer that was forgotten and is known again must not see a number of this epoch twice.
+        # Sequence numbers must not be reused for a peer that is removed and added again.
         self._first = 1
         self.retried = 0
 
     def room(self, peer: Peer, size: int) -> bool:
-        """Whether one more message of `size` bytes may wait for this peer."""
+        """Whether the peer's queue has room for a message of `size` bytes."""
         order = self._order(peer)
         return len(order.waiting) < self._spec.queue_messages and (
             not order.waiting or order.waiting_bytes + size <= self._spec.queue_bytes
@@ -102,7 +102,7 @@ class Delivery:
     def send(
         self, peer: Peer, message: Any, size: int, now: float, deadline: float, future: asyncio.Future[None] | None
     ) -> None:
-        """Number a message, keep it, and send it if there is a link."""
+        """Assign a sequence number, store the message for retransmission, and send it if a link is up."""
         order = self._order(peer)
         sequence = order.next
         order.next += 1
@@ -118,7 +118,7 @@ class Delivery:
             self._push(peer, Reliable(sequence, next(iter(order.waiting)), message), size)
 
     def resend(self, peer: Peer, now: float, most: int | None = None) -> None:
-        """Send what is kept, the oldest first: a link came up, or no acknowledgement came for long."""
+        """Retransmit unacknowledged messages, oldest first, after a reconnect or timeout."""
         order = self._order(peer)
         if not order.waiting:
             return
@@ -130,7 +130,7 @@ class Delivery:
         order.retry_at = now + order.pause
 
     def on_ack(self, peer: Peer, ack: Ack, now: float) -> None:
-        """Let go of what has been delivered."""
+        """Release the acknowledged messages."""
         order = self._order(peer)
         if ack.epoch != self._epoch or ack.sequence >= order.next:
             return
@@ -149,7 +149,7 @@ class Delivery:
             order.retry_at = now + order.pause
 
     def unwrap(self, peer: Peer, messages: list[Any]) -> list[Any]:
-        """A packet's messages as they are to be delivered now; those that come too early wait, repeats go."""
+        """Return the messages that are deliverable now, buffering early ones and dropping duplicates."""
         order = self._order(peer)
         ready: list[Any] = []
         for message in messages:
@@ -169,9 +169,9 @@ class Delivery:
         return ready
 
     def _sort_in(self, order: Order, reliable: Reliable) -> list[Any]:
-        """What a message out of turn makes ready."""
+        """Buffer an out-of-order message and return those that become deliverable."""
         if order.expected < reliable.first:
-            # New to us, or the sender has given up what we waited for.
+            # A new epoch, or the sender dropped the message we expected.
             for sequence in [s for s in order.early if s < reliable.first]:
                 del order.early[sequence]
             order.expected = reliable.first
@@ -188,7 +188,7 @@ class Delivery:
         return ready
 
     def acknowledge(self, peer: Peer) -> None:
-        """Put one acknowledgement for all that this packet brought into the tick's packet, if somebody waits for it."""
+        """Queue a cumulative acknowledgement if one is due immediately."""
         order = self._order(peer)
         if order.ack_due:
             self._acknowledge(peer, order)
@@ -199,22 +199,22 @@ class Delivery:
 
     @staticmethod
     def owes(peer: Peer) -> bool:
-        """Whether an acknowledgement waits for the sweep."""
+        """Whether a delayed acknowledgement is pending."""
         return peer.delivery is not None and peer.delivery.ack_late
 
     def requests(self, peer: Peer) -> set[int]:
-        """The ids of our requests that are kept for it."""
+        """Return the ids of our unacknowledged requests to the peer."""
         return {one.message.id for one in self._order(peer).waiting.values() if isinstance(one.message, Request)}
 
     def restarted(self, peer: Peer) -> None:
-        """The peer is a new process: it numbers from the start, and knows nothing of ours."""
+        """Reset the receive state after the peer restarts."""
         order = self._order(peer)
         order.expected = 0
         order.ack_due = order.ack_late = False
         order.early.clear()
 
     def sweep(self, peer: Peer, now: float) -> bool:
-        """Give up what is past its deadline and send again what is due; whether anything is still kept."""
+        """Drop expired messages and retransmit if due. Returns whether any remain unacknowledged."""
         order = peer.delivery
         if order is None:
             return False
@@ -233,7 +233,7 @@ class Delivery:
         return bool(order.waiting)
 
     def fail(self, peer: Peer, error: Callable[[], Exception]) -> None:
-        """Give up everything for a peer that is gone for good."""
+        """Fail all unacknowledged messages to a peer that is permanently gone."""
         order = self._order(peer)
         for kept in order.waiting.values():
             if kept.future is not None and not kept.future.done():

@@ -1,12 +1,11 @@
-"""The serving side: what becomes of a handler's reply when it is not bytes at once.
+"""Runs asynchronous request handlers and sends their responses.
 
-A coroutine or stream runs as a task with the caller's deadline; it is cancelled when the caller cancels, goes away, or
-the deadline passes, and then nothing is sent, for nobody waits.
+A coroutine or stream runs as a task with the caller's deadline. It is cancelled, without a response, when the caller
+cancels or disconnects or the deadline passes.
 
-Most coroutines finish without ever waiting, and a task for each would cost more than all the rest of a request. So one
-task, a turn, takes coroutines one after the other, each to its end. The first that has to wait keeps the task to
-itself, and another turn takes those that are left. To a handler it looks like a task of its own: it may use timeouts
-and task groups, and nobody else sees the context variables it sets.
+Most coroutines finish without suspending, and a task for each would cost more than the rest of the request. So a single
+task (`HandlerRunner`) runs them in sequence. The first one to suspend keeps that task, and a new runner takes the rest.
+Handlers cannot see the difference: timeouts and task groups work, and context variables stay private.
 """
 
 from __future__ import annotations
@@ -32,11 +31,11 @@ from channels.streams import CREDIT
 from channels.text import kind_of, message_of
 from channels.transport import FaultError
 
-#: What a task returns that has answered by itself, or has nobody to answer.
+#: Returned by a task that has already responded or needs no response.
 _ANSWERED = object()
-#: Times that a turn may be resumed: a task that never ends would surprise whoever waits for the end of his.
+#: Maximum reuses of a runner, so that code waiting for a handler's task to finish does not wait forever.
 TURN = 256
-#: No request is served longer, whatever deadline it claims.
+#: Upper bound on a request's run time, regardless of its deadline.
 LONGEST_S = 86400.0
 
 
@@ -59,7 +58,7 @@ Begun = tuple[Request, float, Coroutine[Any, Any, Any]]
 
 
 class Turn:
-    """A task that runs what handlers returned: what it is at, what comes next, and how to resume it when it is idle."""
+    """The state of a task that runs handler coroutines: the current one, the queue and the resume point."""
 
     __slots__ = ("at", "begun", "pause", "peer", "work")
 
@@ -67,12 +66,12 @@ class Turn:
         self.peer = peer
         self.begun = begun
         self.at: Begun | None = None
-        self.work: Work | None = None  # the record of what it is at, once that had to wait
+        self.work: Work | None = None  # set once the current coroutine suspends
         self.pause = Pause(loop)
 
 
 class Service:
-    """The requests being served on one channel, by the node of that id."""
+    """Serves the incoming requests of one channel."""
 
     def __init__(
         self,
@@ -102,7 +101,7 @@ class Service:
         self._closed = False
 
     def take_turns(self, peer: Peer, begun: deque[Begun]) -> None:
-        """Run what handlers returned for this peer, each to its end or until it waits; empties `begun`."""
+        """Run each coroutine in `begun` until it finishes or suspends, emptying the queue."""
         if asyncio.current_task(self._loop) is not None:
             for one in begun:
                 turn = Turn(self._loop, peer, deque((one,)))
@@ -128,7 +127,7 @@ class Service:
         self._enter(turn.work, task)
 
     async def _turn(self, turn: Turn) -> None:
-        """Answer one after the other; no other after one that had to wait, or that left something behind."""
+        """Run coroutines in sequence; exit after one that suspends or changes the task's state."""
         task, context = asyncio.current_task(), copy_context()
         assert task is not None
         mark, short_below, works = self._mark, self._short_below, self.works
@@ -169,7 +168,7 @@ class Service:
                     self._idle = None
 
     def start(self, peer: Peer, request: Request, reply: Any, deadline: float) -> None:
-        """Carry on with what a handler returned that is neither its answer nor a coroutine with one."""
+        """Handle a handler result that missed the fast paths, such as a stream, future or large body."""
         if reply is None or isinstance(reply, bytes):
             self._answer(peer, request, reply or b"")
         elif peer.serving >= self._in_flight or len(self.works) >= self._most:
@@ -181,7 +180,7 @@ class Service:
                 work = Work(peer, request, deadline)
                 self._register(work, self._loop.create_task(self._stream(work, aiter(reply))))
             else:
-                self.fail(peer, request, Fault("internal", f"{request.command} answers by a stream; ask with stream()"))
+                self.fail(peer, request, Fault("internal", f"{request.command} returns a stream; use stream()"))
         elif isawaitable(reply):
             self._register(Work(peer, request, deadline), asyncio.ensure_future(reply))
         else:
@@ -189,7 +188,7 @@ class Service:
 
     def _refuse(self, peer: Peer, request: Request) -> None:
         self._drops.count("overloaded")
-        what = f"{self._node_id} serves {len(self.works)} requests on {self._name}, its limit"
+        what = f"{self._node_id} is at its limit of {len(self.works)} concurrent requests on {self._name}"
         self.fail(peer, request, Fault("overloaded", what, 0.05))
 
     def _enter(self, work: Work, task: asyncio.Future[Any]) -> None:
@@ -200,14 +199,14 @@ class Service:
         self._alarm.set()
         serving = len(self.works)
         if serving > self._most // 2:
-            # A fair share of what may be served becomes the window of those who use it, while it is scarce.
+            # Under load, shrink each active peer's window to a fair share of the capacity.
             share = max(1, self._most // max(1, sum(1 for one in self._peers.awake() if one.serving)))
             if share < peer.granted:
                 peer.granted = share
                 self._push(peer, Window(share), 0)
 
     def widen(self) -> None:
-        """Give windows back what was taken from them, once there is room again."""
+        """Restore the peers' full windows once the load has dropped."""
         if len(self.works) < self._most // 4:
             for peer in self._peers.awake():
                 if peer.granted < self._in_flight:
@@ -227,7 +226,7 @@ class Service:
         task.add_done_callback(done)
 
     def _finish(self, peer: Peer, request: Request, task: asyncio.Future[Any]) -> None:
-        """Answer with a task's outcome; a stream has ended itself, and whoever cancelled waits for nothing."""
+        """Send a finished task's result, unless it was cancelled or has already responded."""
         if task.cancelled():
             return
         error = task.exception()
@@ -242,11 +241,11 @@ class Service:
             self.fail(peer, request, self.fault(unsendable))
 
     def run(self, peer: Peer, awaitable: Awaitable[Any], deadline: float) -> None:
-        """Run what the handler of a cast returned; nobody waits for it, so a failure is only counted."""
+        """Run the awaitable returned by a cast handler. Failures are only counted, as no caller is waiting."""
         task = start(self._run(awaitable), self._loop)
         if not task.done():
             self._casts += 1
-            # Counted down from -1: never the id of a request.
+            # Negative ids cannot collide with request ids.
             self._register(Work(peer, Request(-self._casts, "", b"", 0.0, 0.0), deadline), task)
 
     async def _run(self, awaitable: Awaitable[Any]) -> object:
@@ -257,19 +256,19 @@ class Service:
         return _ANSWERED
 
     def fail(self, peer: Peer, request: Request, fault: Fault) -> None:
-        """Answer a request with a fault, in the form its caller waits for."""
+        """Send a fault as the response to a call or stream."""
         message = End(request.id, 0, fault) if request.stream else Response(request.id, False, fault)
         self._post(peer, message, len(fault.message))
 
     def cancel(self, peer_id: str, request_id: int) -> bool:
-        """Stop serving a request; whether it was being served."""
+        """Cancel a request's handler. Returns whether it was running."""
         work = self.works.get((peer_id, request_id))
         if work is None or work.task is None:
             return False
         return work.task.cancel()
 
     def cancel_all(self, peer: Peer | None = None) -> None:
-        """Stop serving a peer that is gone, but for its casts, which it did not wait for; or everyone, for good."""
+        """Cancel a lost peer's requests, but not its casts. Without `peer`, cancel everything and shut down."""
         if peer is None:
             self._closed = True
             if self._idle is not None:
@@ -279,7 +278,7 @@ class Service:
                 work.task.cancel()
 
     def refill(self, peer_id: str, request_id: int, parts: int) -> None:
-        """The reader of a stream takes more."""
+        """Add flow-control credit to a stream."""
         work = self.works.get((peer_id, request_id))
         if work is not None:
             work.credit = min(work.credit + parts, CREDIT)
@@ -287,14 +286,14 @@ class Service:
                 work.refilled.set()
 
     def sweep(self, now: float) -> None:
-        """Stop what is past its deadline: its caller has stopped waiting."""
+        """Cancel handlers that are past their deadline."""
         for work in list(self.works.values()):
             if now >= work.deadline and work.task is not None:
                 self._drops.count("expired")
                 work.task.cancel()
 
     def fault(self, error: BaseException) -> Fault:
-        """How a handler's exception travels."""
+        """Convert a handler's exception to a fault."""
         if isinstance(error, FaultError):
             return error.fault
         if isinstance(error, ChannelError):
@@ -336,13 +335,13 @@ def _no_bytes(request: Request, reply: Any) -> TypeError:
 
 
 def _is_still(before: Context) -> bool:
-    """Whether the context variables here are as they were."""
+    """Whether the context variables are unchanged."""
     try:
         return copy_context() == before
-    except Exception:  # values that refuse to be compared
+    except Exception:  # some values raise when compared
         return False
 
 
 def _closes(begun: Begun) -> Callable[[object], None]:
-    """For a task that may be cancelled before it begins: a coroutine that nobody awaits would complain."""
+    """Return a callback that closes the coroutine, avoiding a "never awaited" warning on early cancellation."""
     return lambda _: begun[2].close()

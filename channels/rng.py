@@ -1,7 +1,7 @@
-"""Chance of the mesh's own, for pauses and choices.
+"""A private random number generator for jitter and random choices.
 
-Python's `random` is the user's: who seeds it expects the same numbers with a mesh in the process as without, and
-wants no two nodes to choose alike.
+The global `random` state belongs to the user: a seeded program must get the same numbers with or without a mesh, and
+its seed must not make all nodes choose alike.
 """
 
 from random import Random

@@ -38,7 +38,7 @@ from channels.wire import Bytes, Path, Wire
 
 
 class _Done:
-    """An awaitable that is done; one serves all casts that need no acknowledgement."""
+    """A completed awaitable, shared by all casts that need no acknowledgement."""
 
     def __await__(self) -> Generator[Any, None, None]:
         return
@@ -65,7 +65,7 @@ class Router:
         codec: Codec | None = None,
         left: Callable[[str], None] | None = None,
     ) -> None:
-        """`left` hears of peers that become unreachable."""
+        """`left(peer)` is called when a peer becomes unreachable."""
         self.name: ChannelName = spec.name
         self.address = wire.address
         self._spec = spec
@@ -78,7 +78,7 @@ class Router:
         self._drops = drops = Drops()
         limits, timing, codec = limits or Limits(), timing or Timing(), codec or MessagePackCodec()
 
-        # Each part knows only those made before it; what it tells those made later goes by way of a function.
+        # Each component references only earlier ones, and reaches later ones through callbacks.
         self._alarm = alarm = Alarm()
         self._asked = asked = Asked(make_error, drops)
         self.peers = peers = Peers(
@@ -109,7 +109,7 @@ class Router:
             Delivery(spec, timing, epoch, outbox.push, self._gave_up, drops) if spec.loss_rule == "retry" else None
         )
         self._sending = sending = Sending(spec, peers, outbox, self.chunks, self._delivery, alarm, drops)
-        # What is published is never large, so only acknowledged delivery needs more than a push.
+        # Published messages are never chunked, so only reliable delivery needs more than a push.
         post = outbox.push if self._delivery is None else sending.post
         self._topics = topics = Topics(spec, limits, peers, post, drops)
         self._service = service = Service(node_id, spec, limits, peers, sending, alarm, drops)
@@ -134,18 +134,18 @@ class Router:
         )
         self.on_packet: Callable[[Path, Bytes, Bytes | None], None] = self._inbox.on_packet
         direct_links.take, direct_links.drained = self.on_packet, self.on_drained
-        self.on_writable: Callable[[], None] = sending.on_writable  # for wires that tell of it by itself
+        self.on_writable: Callable[[], None] = sending.on_writable  # for wires that signal writability
 
         self._me = peers.known(node_id)
         self._me.here = True
         # Its link is None: what we send to ourselves never reaches the wire.
         self._me.path = Path(node_id, None, outbound=False, address="", opened_at=0.0)
         self._me.lag = -self._wall
-        # For the short path of a request.
+        # Cached for the request fast path.
         self._calls, self._next_id = asked.calls, asked.next_id
         self._mark, self._short_below = outbox.mark, sending.short_below
 
-    # Asking
+    # Public API
 
     def request(
         self,
@@ -156,7 +156,7 @@ class Router:
         timeout_s: float = 30.0,
         context: Mapping[str, str] | None = None,
     ) -> Awaitable[bytes]:
-        """Ask and await one reply. Errors come from awaiting. Cancelling the awaitable cancels the work there."""
+        """Send a request and await its response. Errors are raised on await; cancellation reaches the peer."""
         to = self.peers.get(peer)
         if to is None or to.path is None or to.in_flight >= to.window or len(body) > self._short_below:
             return self._request_slowly(peer, command, body, timeout_s, context)
@@ -182,7 +182,7 @@ class Router:
         try:
             to = self._admit(peer, len(body))
             if to.in_flight >= to.window:
-                raise self._overloaded(to, f"{to.in_flight} requests to {peer} are in flight, its window")
+                raise self._overloaded(to, f"{peer} has {to.in_flight} requests in flight and its window is full")
         except Exception as error:
             future.set_exception(error)
             return future
@@ -202,14 +202,14 @@ class Router:
         timeout_s: float = 30.0,
         context: Mapping[str, str] | None = None,
     ) -> AsyncIterator[bytes]:
-        """Ask and iterate over the parts of a streamed reply, in order; closing the iterator cancels the work."""
+        """Send a request and iterate over its streamed response. Closing the iterator cancels the request."""
         stream_id = self._next_id()
         now = time.monotonic()
         stream = Stream(stream_id, self._me, now + timeout_s, self._give_credit, self._close_stream)
         try:
             to = self._admit(peer, len(body))
             if to.in_flight >= to.window:
-                raise self._overloaded(to, f"{to.in_flight} requests to {peer} are in flight, its window")
+                raise self._overloaded(to, f"{peer} has {to.in_flight} requests in flight and its window is full")
         except Exception as error:
             stream.finish(error)
             return stream
@@ -220,9 +220,9 @@ class Router:
         return stream
 
     def cast(self, peer: str, command: str, body: bytes, *, timeout_s: float = 30.0, key: str = "") -> Awaitable[None]:
-        """Send without a reply; resolves when acknowledged (coordination) or handed over (elsewhere).
+        """Send a one-way message. Resolves when acknowledged (coordination) or queued (other channels).
 
-        `key` matters on real_time: of the messages with one key that wait, the newest wins; by default the command.
+        On real_time, only the newest queued message per `key` is sent; the key defaults to the command.
         """
         now = time.monotonic()
         try:
@@ -244,9 +244,9 @@ class Router:
         return _DONE
 
     def tell(self, peer: str, command: str, body: bytes) -> bool:
-        """Send once, in order, neither kept nor acknowledged; what can't leave now is dropped and counted.
+        """Send a best-effort, ordered message; if it cannot be queued now, drop and count it.
 
-        For protocols that say again what matters. Returns whether there was a link to take it; it may be lost yet.
+        For protocols that do their own retries. Returns whether a link accepted it, which does not guarantee delivery.
         """
         now, to = time.monotonic(), self.peers.get(peer)
         if self._closed or to is None or len(body) > self._sending.whole_below or to.out_bytes > self._spec.queue_bytes:
@@ -270,12 +270,12 @@ class Router:
         return self.chunks.has_unsent()
 
     def is_linked(self, peer: str) -> bool:
-        """Whether a link to it is up now."""
+        """Whether a link to the peer is up."""
         known = self.peers.get(peer)
         return known is not None and known.path is not None
 
     def publish(self, topic: str, body: bytes, *, key: str = "") -> None:
-        """Send to every subscribed peer; what a slow one can't take is dropped by the loss rule and counted."""
+        """Send to all subscribed peers. For slow peers, the loss rule drops and counts the excess."""
         if len(body) > self._sending.whole_below:
             raise self._too_large(len(body), self._sending.whole_below)
         if self._closed:
@@ -287,10 +287,10 @@ class Router:
             raise self.error(error.code, str(error)) from None
 
     def subscribe(self, topic: str, subscriber: Subscriber, *, replay: int = 0) -> Callable[[], None]:
-        """Deliver what peers publish on `topic` and below it, with up to `replay` old messages; returns how to stop.
+        """Subscribe to a topic prefix, replaying up to `replay` old messages. Returns an unsubscribe function.
 
-        "a" covers "a", "a.b" and "a/b"; "a." covers what begins so; "" covers all. What this node publishes itself is
-        not delivered to it.
+        "a" matches "a", "a.b" and "a/b"; "a." matches topics that start with it; "" matches all. A node does not
+        receive its own publications.
         """
         stop = self._topics.subscribe(topic, subscriber, replay)
         self._links.tell_subscriptions()
@@ -313,7 +313,7 @@ class Router:
         self._alarm.set()
 
     def _refused(self, peer: Peer, message: Any, fault: Fault) -> None:
-        """A message can't be sent, or the peer refuses its large body: tell whoever waits, here or there."""
+        """Report an unsendable or rejected message to its local or remote caller."""
         if isinstance(message, Request):
             self._asked.fail(peer, message.id, fault)
         elif isinstance(message, Response):
@@ -333,15 +333,15 @@ class Router:
     # Links
 
     def on_up(self, path: Path) -> None:
-        """The wire has a path for us."""
+        """Register a path that has come up."""
         self.peers.on_up(path, time.monotonic())
 
     def on_down(self, path: Path, why: str) -> None:
-        """The wire has lost a path."""
+        """Handle a lost path."""
         self.peers.on_down(path, time.monotonic(), why)
 
     def on_drained(self, again: bool = False) -> None:
-        """Answers to what just came in leave at once, not a tick later."""
+        """Flush the responses to the packets just received, without waiting for the next tick."""
         outbox = self.outbox
         outbox.waits = False
         outbox.comes_by = again
@@ -351,14 +351,14 @@ class Router:
             self._sending.on_writable()
 
     def on_garbage(self, reason: str) -> None:
-        """Count what is not from any peer."""
+        """Count input that could not be attributed to a peer."""
         self._drops.count(reason)
 
     def _gave_up(self, peer: Peer, kept: Kept) -> None:
         if kept.future is not None and not kept.future.done():
             code = "deadline_exceeded" if kept.sent else "unreachable"
             what = "no acknowledgement from" if kept.sent else "no link to"
-            kept.future.set_exception(self.error(code, f"{what} {peer.id} on {self.name} in the time given"))
+            kept.future.set_exception(self.error(code, f"{what} {peer.id} on {self.name} before the timeout"))
 
     def _give_credit(self, stream: Stream, parts: int) -> None:
         self._sending.post(stream.peer, Credit(stream.id, min(parts, CREDIT)), 0)
@@ -370,10 +370,10 @@ class Router:
             if stream.peer.path is not None:
                 self._sending.post(stream.peer, Cancel(stream.id), 0)
 
-    # Peers and the end
+    # Peers and shutdown
 
     def set_peer(self, peer: str, address: str, key: bytes | None = None) -> None:
-        """Introduce a peer or move it. Subscriptions reach it at once, anything else at the first use."""
+        """Register a peer or update its address. Connects on first use, or immediately if we have subscriptions."""
         if peer == self._me.id:
             return
         self.peers.introduce(peer, address, key, time.monotonic())
@@ -381,7 +381,7 @@ class Router:
             self._links.tell_subscriptions(0.0)
 
     def drop_peer(self, peer: str) -> None:
-        """Forget a peer and close its links, whoever opened them."""
+        """Remove a peer and close its inbound and outbound links."""
         if peer != self._me.id:
             self.peers.forget(peer, "it was dropped")
 
@@ -399,7 +399,7 @@ class Router:
         self._direct_links.open(peer, connection, cipher, initiator=initiator)
 
     def statistics(self) -> dict[str, Any]:
-        """Counters since opening. Rates are for the reader to take; times are seconds."""
+        """Return cumulative counters since the channel opened. Times are in seconds."""
         total = Traffic()
         total.add(self.peers.gone)
         others = [peer for peer in self.peers if not peer.here]
@@ -421,7 +421,7 @@ class Router:
         }
 
     def close(self) -> None:
-        """Fail what waits with `Closed`, stop serving, close the wire."""
+        """Fail pending requests with `Closed`, stop serving and close the wire."""
         if self._closed:
             return
         self.outbox.close()
@@ -435,13 +435,13 @@ class Router:
                 self._delivery.fail(peer, lambda: self._asked.error(fault))
         self._direct_links.close()
         for peer in self.peers:
-            peer.path = None  # leaves the short path of `request`
+            peer.path = None  # disables the fast path of `request`
         self._wire.close()
 
     # Errors
 
     def error(self, code: str, message: str, retry_after_s: float = 0.0) -> Exception:
-        """An exception of the family that was asked for at opening."""
+        """Create an exception with the configured `make_error`."""
         return self._asked.error(Fault(code, message, retry_after_s))
 
     def _overloaded(self, peer: Peer, what: str) -> Exception:
@@ -453,7 +453,7 @@ class Router:
         return self.error("too_large", f"a body of {size} bytes exceeds the limit of {most} on {self.name}; split it")
 
     def _admit(self, peer: str, size: int) -> Peer:
-        """The peer, if a message of `size` bytes may be sent to it now."""
+        """Return the peer, or raise if a message of `size` bytes cannot be sent to it now."""
         if self._closed:
             raise self.error("closed", f"the {self.name} channel is closed")
         if size > self._spec.body_bytes:

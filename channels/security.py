@@ -1,8 +1,8 @@
-"""CURVE on every socket, and who may connect.
+"""CURVE encryption and peer authentication.
 
-CurveZMQ (RFC 26) encrypts and authenticates a connection by the keys of both ends; ZAP (RFC 27) asks us about each
-client key. A `Guard` answers for one context: an unknown key gets nothing, a known one is tied to its node id, and the
-wire refuses a connection whose routing id names another node.
+CurveZMQ (RFC 26) encrypts and authenticates each connection, and ZAP (RFC 27) lets us authorize client keys. Each
+context has a `ZapHandler`, which rejects unknown keys and maps known ones to node ids. The wire then rejects a
+connection whose routing id names a different node.
 """
 
 from __future__ import annotations
@@ -16,18 +16,18 @@ from zmq.utils import z85
 
 from channels.socket import LoopSocket
 
-WAITING_MAX = 64  # handshakes with unknown keys under way at once; beyond that they are refused at once
+WAITING_MAX = 64  # concurrent handshakes with unknown keys; further ones are rejected immediately
 ASK_AGAIN_S = 0.02
 
 
 class Security(msgspec.Struct, frozen=True, kw_only=True):
-    """Our keys, and the door. Keys are raw 32 bytes or Z85 text as ZeroMQ takes them (40 bytes).
+    """The node's key pair and peer allowlist. Keys are 32 raw bytes or 40 bytes of Z85.
 
-    allowed: the node id that a client's public key (32 raw bytes) belongs to, or None to refuse it. It is asked once
-    per connection, on the loop; to expel a peer make it return None and call `Channels.drop_peer`.
-    patience_s: how long a handshake with an unknown key waits to become known before it is refused.
-    belongs: whether that node may still talk; asked at the first message of each connection, for its handshake may
-    lie long back. knock: called with a peer's id before each connection to it is begun, to make us known to it.
+    allowed: maps a client's raw public key to its node id, or to None to reject it. Called on the event loop for each
+    connection. To expel a peer, return None and call `Channels.drop_peer`.
+    patience_s: how long a handshake waits for an unknown key to become known.
+    belongs: whether a node is still a member. Checked at a connection's first message, as the handshake may be old.
+    knock: called with a peer's id before connecting, to introduce this node to it.
     """
 
     public_key: bytes
@@ -38,7 +38,7 @@ class Security(msgspec.Struct, frozen=True, kw_only=True):
     knock: Callable[[str], None] = lambda _: None
 
     def __repr__(self) -> str:
-        """Without the secret key."""
+        """Omit the secret key."""
         return f"Security(public_key={self.public_key!r})"
 
 
@@ -51,8 +51,7 @@ def new_keys() -> tuple[bytes, bytes]:
 class Guard:
     """The ZAP handler of one context.
 
-    Handshakes with keys that are not known yet wait here, a bounded number of them, and are asked about again; ZeroMQ
-    goes on with all others in the meantime.
+    A bounded number of handshakes with unknown keys are held and rechecked, without blocking other handshakes.
     """
 
     def __init__(
@@ -99,7 +98,7 @@ class Guard:
         try:
             return self._allowed(key)
         except Exception:
-            return None  # a rule that fails must refuse
+            return None  # fail closed
 
     def _reply(self, sender: bytes, request_id: bytes, node_id: str | None) -> None:
         status, text, user = (b"400", b"unknown key", b"") if node_id is None else (b"200", b"", node_id.encode())
@@ -107,7 +106,7 @@ class Guard:
         self._loop_socket.check()
 
     def close(self) -> None:
-        """Stop answering; sockets with an enforced domain then refuse everyone."""
+        """Stop the handler; sockets with an enforced ZAP domain then reject all connections."""
         if self._timer is not None:
             self._timer.cancel()
         self._loop_socket.close()

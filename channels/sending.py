@@ -1,4 +1,4 @@
-"""How a message leaves under its channel's rules: with the tick's packet, in chunks, or kept until acknowledged."""
+"""Chooses how to send a message: in this tick's packet, in chunks, or with reliable delivery."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from channels.reliable_delivery import Delivery
 from channels.spec import ChannelSpec
 from channels.statistics import Drops
 
-#: How often a peer that takes nothing is tried again at most; each try encodes a packet.
+#: Minimum interval between retries to a blocked peer, since each retry encodes a packet.
 UNBLOCK_S = 0.001
 
 
 class Sending:
-    """Sends for one channel. `delivery` is None where nothing is acknowledged."""
+    """Sends messages for one channel. `delivery` is None on channels without acknowledgements."""
 
     def __init__(
         self,
@@ -44,9 +44,9 @@ class Sending:
         self.mark = outbox.mark
         self.chunks = chunks
         self.delivery = delivery
-        #: A body up to this size travels whole.
+        #: Largest body sent without chunking.
         self.whole_below = spec.chunk_from or spec.body_bytes
-        # Acknowledged channels need more than a push, so nothing is short enough for it there.
+        # Largest body for the fast path, which reliable channels never use.
         self.short_below = -1 if delivery is not None else self.whole_below
 
     def post(self, peer: Peer, message: Any, size: int) -> None:
@@ -74,7 +74,7 @@ class Sending:
         deadline: float,
         future: asyncio.Future[None] | None = None,
     ) -> None:
-        """Send under acknowledged delivery."""
+        """Send a message with reliable delivery."""
         assert self.delivery is not None
         self.delivery.send(peer, message, size, now, deadline, future)
         self._reach(peer, now)
@@ -86,7 +86,7 @@ class Sending:
             self._alarm.set()
 
     def is_full(self, peer: Peer, size: int) -> bool:
-        """Whether too much waits for a peer to take `size` bytes more; never where the loss rule makes room."""
+        """Whether the peer's queue lacks room for `size` more bytes. Always False on lossy channels."""
         if self._spec.loss_rule not in ("refuse", "retry"):
             return False
         if len(peer.outbox) >= self._spec.queue_messages or (
@@ -98,19 +98,19 @@ class Sending:
         return size > self.whole_below and not self.chunks.room(peer, size)
 
     def resume(self, peer: Peer, now: float) -> None:
-        """A link came up: send what was kept for it."""
+        """Send a peer's queued messages after its link comes up."""
         if self.delivery is not None:
             self.delivery.resend(peer, now)
         self.chunks.pump(peer)
 
     def give_up(self, peer: Peer, error: Callable[[], Exception]) -> None:
-        """A peer is gone: nothing of what was under way to it, or from it, will be completed."""
+        """Abort the transfers and unacknowledged messages of a lost peer."""
         self.chunks.reset(peer)
         if self.delivery is not None:
             self.delivery.fail(peer, error)
 
     def unblock(self) -> None:
-        """Send again to peers that took nothing more."""
+        """Retry sending to blocked peers."""
         self._unblocked_at = time.monotonic()
         for peer in list(self._outbox.blocked):
             self._outbox.unblock(peer)
@@ -118,6 +118,6 @@ class Sending:
             self.chunks.pump(peer)
 
     def on_writable(self) -> None:
-        """Try again where the wire was full."""
+        """Retry blocked peers, at most once every `UNBLOCK_S`."""
         if self._outbox.blocked and time.monotonic() - self._unblocked_at > UNBLOCK_S:
             self.unblock()

@@ -1,16 +1,14 @@
-"""One ZeroMQ socket on the event loop, without zmq.asyncio.
+"""Drives a ZeroMQ socket from the event loop, without zmq.asyncio.
 
-A ZeroMQ socket's file descriptor is edge-triggered: it signals that *something* happened inside, once. So after every
-drain and every round of sends its events are read again, and a slow timer, one for all sockets of a loop, looks in
-case a signal was missed all the same. A drain is bounded in packets and in time: a flooded socket gives the loop back
-after `budget` packets, or the first one that ends after `budget_s`, and queues itself behind what waits. Packets alone
-are no bound: what a handler does with sixty of them may take milliseconds, in which no other socket of the node would
-be looked at. And where something comes in for an urgent socket, all others give the loop back after the packet they are
-at.
+A ZeroMQ file descriptor is edge-triggered, so its events are re-read after every drain and every batch of sends. One
+slow timer per loop catches any missed edge.
 
-ZeroMQ reads from all peers of a socket in rounds, one packet of each that has any. Where peers are spread over two
-sockets, and packets wait at both, neither may be rounds ahead: or the few of one would be read more often than the many
-of the other.
+A drain yields to the loop after `budget` packets or `budget_s` seconds. A packet limit alone is not enough, because
+handling sixty packets can take milliseconds. When an urgent socket has input, the others yield after their current
+packet.
+
+ZeroMQ reads a socket's peers round-robin. If two sockets both have input, their rounds are kept in step; otherwise
+peers on the less crowded socket would be read more often.
 """
 
 from __future__ import annotations
@@ -27,22 +25,21 @@ from zmq.backend import Socket, zmq_poll
 from channels.timer_alignment import next_beat
 
 SAFETY_S = 0.5
-#: Of more descriptors, to ask whether something came in costs more than bulk's giving way gains.
+#: Beyond this many urgent descriptors, polling them costs more than prioritization gains.
 MOST_URGENT = 64
-#: A socket that has had its share of the loop's time rests for so long; it can save up as much for a burst.
+#: Pause after a socket has used its share of loop time; also its burst allowance.
 REST_S = 0.001
 _NOBLOCK = int(zmq.NOBLOCK)
-# Asking costs a third of an `Again` that is raised, so it pays for the first packets of a wake-up; most have one.
+# A poll costs a third of a raised `Again`, so poll before the first reads: most wake-ups have one packet.
 ASK_FIRST = 2
-# pyzmq's socket without the conveniences of its outer class, which cost more than the call itself.
+# Bypass pyzmq's wrapper class, whose overhead exceeds the call itself.
 receive = Socket.recv
 
 
 class LoopSocket:
-    """Drives a socket by the loop's reader: `take` gets each first frame, `drained` is called after each wake-up.
+    """Reads a socket from the event loop: `take` gets each first frame, and `drained` runs after each wake-up.
 
-    Where `drained_one` is set to something else, that is called instead if `drained` will be, too, in the loop's next
-    turn, whatever comes in.
+    `drained_one` is called instead when another wake-up is already scheduled for the next loop iteration.
     """
 
     def __init__(
@@ -64,17 +61,17 @@ class LoopSocket:
         self._budget = budget
         self._budget_s = budget_s
         self._share = share
-        self._left_s = REST_S  # of the loop's time
+        self._left_s = REST_S  # remaining loop time budget
         self._counted_at = 0.0  # when `_left_s` was last brought up to date
         self._again = False
         self._fruitful = False
         self._single = True  # the last wake-up brought one packet at most
-        self._after_one = False  # this wake-up looks for what came with the packet of the last one
-        self.has_sent = False  # since the events were last read: its owner says so, and calls `check` soon
+        self._after_one = False  # this wake-up follows up on a single-packet read
+        self.has_sent = False  # set by the owner after a send; it must call `check` soon
         self._closed = False
         self._beside: LoopSocket | None = None
-        self._rounds = 0  # while packets waited at both sockets
-        self._in_round: set[bytes] = set()  # whose packet was taken
+        self._rounds = 0  # rounds read while both sockets had input
+        self._in_round: set[bytes] = set()  # peers read in this round
         self._rest: asyncio.TimerHandle | None = None
         self._wake: Callable[[], None] = self._drain if share >= 1.0 else self._drain_its_share
         # zmq_poll reads the events as getsockopt(EVENTS) does, at a third of what that costs in pyzmq.
@@ -86,22 +83,22 @@ class LoopSocket:
         loop.call_soon(self._wake)
 
     def keep_step_with(self, beside: LoopSocket) -> None:
-        """Read from the peers of both sockets alike. Neither may have a `share` below 1."""
+        """Read fairly across the peers of both sockets. Neither may have a `share` below 1."""
         self._beside, beside._beside = beside, self
 
     def check(self) -> None:
-        """Read the events again: to be called after sending, for a send may swallow the signal of an arrival."""
-        if not self._again and not self._closed:  # else somebody looks soon
+        """Poll for input. Call this after sending, because a send can consume the read notification."""
+        if not self._again and not self._closed:  # skip if a wake-up is already scheduled
             self.has_sent = False
             if zmq_poll(self._items, 0):
                 self._again = True
                 self.loop.call_soon(self._wake)
 
     def close(self) -> None:
-        """Leave the loop; the socket itself stays its owner's to close."""
+        """Unregister from the event loop. The owner must close the socket."""
         if not self._closed:
             self._closed = True
-            self._budget = 0  # what `take` has closed takes no more
+            self._budget = 0  # stops the current drain if called from `take`
             _Look.no_more_after(self)
             if self._rest is not None:
                 self._rest.cancel()
@@ -111,7 +108,7 @@ class LoopSocket:
         if self._closed:
             return
         if self._rest is not None:
-            zmq_poll(self._items, 0)  # or the descriptor would go on telling what we know
+            zmq_poll(self._items, 0)  # clear the descriptor's readiness
         else:
             began = time.monotonic()
             self._left_s = min(REST_S, self._left_s + (began - self._counted_at) * self._share)
@@ -127,10 +124,10 @@ class LoopSocket:
         self._wake()
 
     def _gives_way(self, beside: LoopSocket) -> bool:
-        """Whether this turn is the other socket's, where packets wait, too; then this one looks again in the next."""
+        """Defer to the next loop iteration if the paired socket is rounds behind. Returns whether it did."""
         if self._rounds <= beside._rounds:
             return False
-        zmq_poll(self._items, 0)  # or the descriptor would go on telling what we know
+        zmq_poll(self._items, 0)  # clear the descriptor's readiness
         self._again = True
         self.loop.call_soon(self._wake)
         return True
@@ -141,16 +138,16 @@ class LoopSocket:
             return
         beside = self._beside
         if beside is not None and (not beside._again or beside._after_one):
-            beside = None  # nothing is known to wait there
+            beside = None  # the paired socket has no known input
         if beside is not None and self._gives_way(beside):
             return
         after_one, self._after_one = self._after_one, False
         socket, take, clock = self.socket, self._take, time.monotonic
-        alone = self._single and not after_one  # packets came one by one of late
+        alone = self._single and not after_one  # recent packets arrived singly
         until = 0.0 if alone else clock() + self._budget_s
         taken = 0
         while taken < self._budget:
-            # A wake-up after one that brought something mostly brings something, too: then not even that is asked.
+            # Skip the first poll if the last wake-up had input, as this one probably does too.
             ask = taken < ASK_FIRST and (taken or after_one or not self._fruitful)
             if ask and not zmq_poll(self._items, 0):
                 self.has_sent = False
@@ -174,13 +171,13 @@ class LoopSocket:
             taken += 1
             if alone:
                 if not self.has_sent:
-                    # Let the loop act on this one before anybody looks for another. Who looks then sees also what a
-                    # send has swallowed the signal of.
+                    # Let the loop process this packet first. The follow-up poll also catches notifications consumed by
+                    # a send.
                     self._again = self._after_one = True
                     self.loop.call_soon(self._wake)
                     self.drained_one()
                     return
-                # It is answered already.
+                # The response has already been sent.
                 alone, until = False, clock() + self._budget_s
                 continue
             if clock() > until or self._is_urgent_elsewhere():
@@ -191,13 +188,13 @@ class LoopSocket:
 
 
 def hear_first(loop: asyncio.AbstractEventLoop, descriptor: int) -> None:
-    """Let bulk give way to what comes in at another descriptor, as to urgent channels; unless there are many."""
+    """Make bulk sockets yield to input on this descriptor, unless too many are already urgent."""
     if (look := _Look.of(loop)) is not None and look.count < MOST_URGENT:
         look.add(descriptor)
 
 
 def hear_no_more(loop: asyncio.AbstractEventLoop, descriptor: int) -> None:
-    """It is about to be closed."""
+    """Remove a descriptor from the urgent set before it is closed."""
     if (look := _Look.of(loop)) is not None:
         look.remove(descriptor)
 
@@ -220,7 +217,7 @@ class _Look:
 
     @classmethod
     def after(cls, socket: LoopSocket, *, urgent: bool) -> _Look:
-        """Look after this one, too."""
+        """Register a socket with its loop's watcher."""
         look = cls._of.get(socket.loop)
         if look is None:
             look = cls._of[socket.loop] = cls(socket.loop)
@@ -231,28 +228,28 @@ class _Look:
 
     @classmethod
     def of(cls, loop: asyncio.AbstractEventLoop) -> _Look | None:
-        """That of a loop, if it has sockets."""
+        """Return the loop's watcher, or None if it has no sockets."""
         return cls._of.get(loop)
 
     @property
     def count(self) -> int:
-        """How many are urgent."""
+        """The number of urgent descriptors."""
         return len(self._urgent_fds)
 
     def add(self, descriptor: int) -> None:
-        """This one is urgent."""
+        """Mark a descriptor as urgent."""
         self._urgent_fds.add(descriptor)
         self._urgent.register(descriptor, select.POLLIN)
 
     def remove(self, descriptor: int) -> None:
-        """It no longer is, if it was."""
+        """Remove a descriptor from the urgent set, if present."""
         if descriptor in self._urgent_fds:
             self._urgent_fds.remove(descriptor)
             self._urgent.unregister(descriptor)
 
     @classmethod
     def no_more_after(cls, socket: LoopSocket) -> None:
-        """It was closed."""
+        """Unregister a closed socket."""
         look = cls._of[socket.loop]
         del look._sockets[socket]
         look.remove(socket.fd)
@@ -261,12 +258,12 @@ class _Look:
             del cls._of[socket.loop]
 
     def is_urgent(self) -> bool:
-        """Whether something has come in for an urgent socket."""
+        """Whether any urgent socket has input."""
         return bool(self._urgent_fds) and bool(self._urgent.poll(0))
 
     def _look(self) -> None:
         self._timer = self._loop.call_at(next_beat(self._loop, SAFETY_S), self._look)
-        # All at once: to ask each of them costs several times as much, and an idle node does little else.
+        # One combined poll is several times cheaper than one per socket, which matters on an idle node.
         missed = {socket for socket, _ in zmq_poll([(one.socket, zmq.POLLIN) for one in self._sockets], 0)}
         for one in tuple(self._sockets) if missed else ():
             if one.socket in missed:

@@ -1,40 +1,36 @@
-"""The four channels, declared as data. Nothing else in the package asks for a channel by name.
+"""The four channels, declared as data. No other module in this package refers to a channel by name.
 
 | channel      | port | pattern                          | loss rule                          | order             |
 |--------------|------|----------------------------------|------------------------------------|-------------------|
-| inference    | +1   | request, streamed reply, cast    | none silently: reply or error      | none              |
-| coordination | +2   | request, cast; all acknowledged  | none until the deadline: retried   | first in first out|
-| telemetry    | +3   | publish and subscribe by topic   | oldest first, counted              | per sender, topic |
+| inference    | +1   | request, streamed reply, cast    | no silent loss: reply or error     | none              |
+| coordination | +2   | request, cast; all acknowledged  | retried until the deadline         | first in first out|
+| telemetry    | +3   | publish and subscribe by topic   | oldest dropped, counted            | per sender, topic |
 | real_time    | +4   | publish, direct cast             | newest wins by key, stale dropped  | per sender        |
 
-Separate sockets alone keep nothing apart: four of them on one thread and one loop still share both. These
-fields are what keeps the channels apart:
+Separate sockets still share one thread and event loop. These fields isolate the channels:
 
-    chunk_window     Few bytes of large bodies are on the way to one peer, and bodies take turns. Small chunks count for
-                     more than their bytes, for each costs the loop as many calls as a large one.
-    drain, drain_s   A flooded socket gives the loop back after a time, not only after a number of packets: 64 packets
-                     of 256 KiB hold it for tens of milliseconds. Sending is bounded alike: a publisher that sends its
-                     whole queue in one turn is 7 ms late (p99) to what is due, else 0.6.
-    share            Without it a flood of telemetry takes both cores of a small machine, and whatever is urgent waits
-                     for the scheduler. What can't be taken waits at the sender, where the oldest goes.
-    packet_bytes     Decoding and dispatching one packet can't be interrupted. Half the size costs telemetry 13 % of
-                     what it can take.
-    slice_s, nice    Where more threads are busy than there are cores, one that wakes up waits some 3 ms for its turn.
-                     The price is paid where other programs keep all cores busy: a small request's p90 on inference is
-                     then 0.3 ms without `nice`, 1.9 with 5 and 3.4 with 12.
-                     A channel with a slice is urgent: where something comes in for it, the others give the loop back
-                     after the packet they are at.
+    chunk_window     Limits the bytes of large bodies in flight per peer. Small chunks count for more than their
+                     size, because each costs as many calls as a large one.
+    drain, drain_s   Bound reads by time as well as count: 64 packets of 256 KiB block the loop for tens of
+                     milliseconds. Bounding sends likewise cuts a publisher's p99 loop delay from 7 ms to 0.6 ms.
+    share            Stops a telemetry flood from saturating a small machine. The excess queues at the sender,
+                     which drops the oldest.
+    packet_bytes     Bounds uninterruptible decode and dispatch time. Halving it costs 13% of telemetry throughput.
+    slice_s, nice    With more busy threads than cores, a waking thread waits about 3 ms. `nice` has a cost when other
+                     programs saturate the CPU: inference p90 is then 0.3 ms at 0, 1.9 ms at 5 and 3.4 ms at 12.
+                     A channel with a slice is urgent: when it has input, the others yield after their current packet.
 
-To yield the processor after each turn of bulk makes urgent messages later, not earlier: who yields waits longer next.
-To let telemetry gather for a millisecond makes them later, too: that saves a twelfth of its processor time, but it then
-comes in bursts. SCHED_IDLE for inference's I/O thread would make them earlier by a quarter; but beside a busy program
-such a thread gets 0.3 % of a core, and it can't go back without a privilege.
-SCHED_BATCH for bulk's I/O threads, also with slices of 20 ms, gains nothing: with `nice` they hardly ever interrupt a
-loop as it is, and what urgent messages wait for is the loops of both nodes, which share the cores. In place of `nice`
-it moves 18 % more bodies of 64 KiB, but urgent messages are later by a third.
-A `share` of a half or a quarter for inference makes them no earlier either, though with a quarter half as many arrive.
-To let a loop ask for long time slices while it is at bulk, and for short ones before it waits, makes them later.
-To yield the processor once after each urgent message that was sent gains too little to be told from chance.
+Alternatives that were measured and rejected ("latency" is that of urgent messages):
+
+- Yielding the CPU after each bulk batch raises latency, because the thread then waits longer.
+- Batching telemetry for 1 ms saves a twelfth of its CPU time, but the bursts raise latency.
+- SCHED_IDLE for the inference I/O thread cuts latency by a quarter, but beside a busy program the thread gets
+  0.3% of a core, and switching back needs a privilege.
+- SCHED_BATCH for bulk I/O threads adds nothing to `nice`, even with 20 ms slices: urgent messages wait for the event
+  loops. In place of `nice` it moves 18% more 64 KiB bodies, but raises latency by a third.
+- An inference `share` of 0.5 or 0.25 does not cut latency, and 0.25 halves throughput.
+- Long time slices during bulk work and short ones before waiting raise latency.
+- Yielding the CPU after each urgent send has no measurable effect.
 """
 
 from __future__ import annotations
@@ -45,9 +41,9 @@ import msgspec
 
 from channels.transport import ChannelName
 
-#: What happens to messages that a peer can't take now.
-#:   refuse: the sender gets `Overloaded` at once.   retry: kept until acknowledged, refused when too many wait.
-#:   oldest: the oldest waiting one is dropped.      newest: one waiting message per key, the newest; stale ones go.
+#: Policy for messages that a peer cannot accept now.
+#:   refuse: raise `Overloaded` immediately.   retry: queue until acknowledged; reject when the queue is full.
+#:   oldest: drop the oldest queued message.   newest: keep the newest message per key; drop stale ones.
 LossRule: TypeAlias = Literal["refuse", "retry", "oldest", "newest"]
 
 KIB = 1024
@@ -55,22 +51,21 @@ MIB = 1024 * KIB
 
 
 class ChannelSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """One channel. Sizes are bytes, times seconds.
+    """The configuration of one channel. Sizes are in bytes, times in seconds.
 
     port_offset: added to the node's base port.
-    queue_messages, queue_bytes: what may wait for one peer before the loss rule applies.
-    in_flight: requests one peer may have outstanding here, and we there, before `Overloaded`.
-    body_bytes: the largest body; chunk_from: bodies above it travel in chunks of chunk_bytes (0: never).
-    chunk_window: so many chunks' bytes are on the way to one peer at a time: no body fills the wire or holds the loop.
-        More are let go only over a long round trip that does not grow with them (`channels.chunks.Pace`).
-    packet_bytes: a packet is closed once it holds so much; it bounds how long one decode may hold the loop.
-    drain, drain_s: packets taken per wake-up of a socket, and the time after which no more are taken or, for one peer,
-        sent, before the loop gets its turn; the urgent channels drain more.
-    wire_packets: ZeroMQ's own queue per peer, each way. Small where stale data is worse than lost data.
-    share: of the loop's time that receiving may take. slice_s, nice: what the I/O thread asks of the scheduler, a short
-        time slice or to come after others (`channels.thread_priority`).
-    replay: the last messages kept per topic for late subscribers.
-    stale_s: age at which a published message that still waits is dropped.
+    queue_messages, queue_bytes: per-peer queue limits, above which the loss rule applies.
+    in_flight: outstanding requests per peer and direction, above which `Overloaded` is raised.
+    body_bytes: maximum body size.
+    chunk_from: larger bodies are sent in chunks of `chunk_bytes` (0: never).
+    chunk_window: chunks in flight per peer; grows on high-latency links (`channels.chunks.ChunkWindow`).
+    packet_bytes: batch size limit, which bounds how long one decode blocks the event loop.
+    drain, drain_s: packet and time limits per socket wake-up. The time limit also applies to sends to one peer.
+    wire_packets: ZeroMQ's high-water mark per peer and direction. Small where stale data is worse than lost data.
+    share: fraction of event loop time that receiving may use.
+    slice_s, nice: time slice and niceness of the I/O thread (`channels.thread_priority`).
+    replay: messages retained per topic for late subscribers.
+    stale_s: age at which a queued publication is dropped.
     """
 
     name: ChannelName
@@ -95,10 +90,12 @@ class ChannelSpec(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Limits(msgspec.Struct, frozen=True, kw_only=True):
-    """Bounds on what peers may make one channel hold. Every refusal is typed and counted.
+    """Resource limits of one channel. Every rejection is typed and counted.
 
-    peers: links, in and out. topics: topics published, and prefixes one peer may subscribe to.
-    frames: parts of one packet. serving: requests being served for all peers together.
+    peers: inbound and outbound links.
+    topics: published topics, and subscribed prefixes per peer.
+    frames: frames per packet.
+    serving: concurrent incoming requests from all peers.
     """
 
     peers: int = 4096
@@ -108,16 +105,15 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Timing(msgspec.Struct, frozen=True, kw_only=True):
-    """Times of links, in seconds.
+    """Link timeouts and intervals, in seconds.
 
-    connect_s: what waits for a link that does not come up in this time fails with `Unreachable`. handshake_s: the same
-        once the peer's machine has taken the connection; its process may be slow, and to begin anew makes it slower.
-    idle_s: a link unused for so long is closed, one that served for a moment only after a quarter of that; it is made
-        again at the next use.
-    heartbeat_s: silence after which a link is probed; three of them unanswered and it is down.
-    retry_s, retry_max_s: first and longest pause before an unacknowledged message is sent again.
-    refresh_s: how often subscriptions are told again, so that a restarted publisher learns of them.
-    housekeeping_s: how often idle links and subscriptions are looked at.
+    connect_s: connect timeout, after which queued requests fail with `Unreachable`.
+    handshake_s: the timeout once TCP has connected. Longer, because reconnecting would only burden a slow peer.
+    idle_s: idle timeout; a quarter of this for a briefly used link. Links reopen on next use.
+    heartbeat_s: heartbeat interval. A link is down after three missed heartbeats.
+    retry_s, retry_max_s: initial and maximum retransmission backoff.
+    refresh_s: interval for resending subscriptions, so that a restarted publisher learns them.
+    housekeeping_s: interval for checking idle links and subscriptions.
     """
 
     connect_s: float = 3.0

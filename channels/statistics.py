@@ -9,15 +9,14 @@ from __future__ import annotations
 
 from typing import Any
 
-#: New values that are sorted in together.
+#: Number of samples buffered before they are added to the buckets.
 MANY = 256
 
 
 class Histogram:
-    """Round-trip times in buckets of a quarter octave: within 19 % of the true value from 1 us to an hour.
+    """Round-trip times in quarter-octave buckets, accurate to 19% from 1 us to an hour.
 
-    Values wait in a list until they are many or somebody asks: sorting them in is not for the time between an answer
-    and whoever waits for it.
+    Samples are buffered and bucketed in batches or on read, to keep that work off the response path.
     """
 
     __slots__ = ("_counts", "_sorted", "new")
@@ -25,21 +24,21 @@ class Histogram:
     def __init__(self) -> None:
         self._counts: dict[int, int] = {}
         self._sorted = 0
-        self.new: list[float] = []  # who is in a hurry appends here, and has them sorted in once they are MANY
+        self.new: list[float] = []  # hot paths append directly and call `flush` at SAMPLE_BATCH
 
     def record(self, seconds: float) -> None:
-        """Count one value."""
+        """Record one sample."""
         self.new.append(seconds)
         if len(self.new) >= MANY:
             self.sort_in()
 
     @property
     def count(self) -> int:
-        """Values recorded."""
+        """The number of recorded samples."""
         return self._sorted + len(self.new)
 
     def sort_in(self) -> None:
-        """Count what is new."""
+        """Move the buffered samples into their buckets."""
         counts = self._counts
         for seconds in self.new:
             micros = int(seconds * 1e6)
@@ -50,7 +49,7 @@ class Histogram:
         self.new.clear()
 
     def quantile(self, q: float) -> float:
-        """The upper edge, in seconds, of the bucket that holds the q-th part of all values; 0.0 if there is none."""
+        """Return the upper edge, in seconds, of the bucket containing quantile `q`; 0.0 without samples."""
         self.sort_in()
         if not self.count:
             return 0.0
@@ -74,7 +73,7 @@ class Histogram:
 
 
 class Traffic:
-    """What went to and came from one peer over one channel."""
+    """Traffic counters for one peer on one channel."""
 
     __slots__ = ("bytes_received", "bytes_sent", "packets_received", "packets_sent", "received", "sent")
 
@@ -87,7 +86,7 @@ class Traffic:
         self.bytes_received = 0
 
     def add(self, other: Traffic) -> None:
-        """Add another's counts to these."""
+        """Add the counters of `other` to these."""
         for name in self.__slots__:
             setattr(self, name, getattr(self, name) + getattr(other, name))
 
@@ -105,6 +104,6 @@ class Drops:
         self.by_reason: dict[str, int] = {}
 
     def count(self, reason: str, messages: int = 1) -> None:
-        """Count `messages` more for a reason."""
+        """Count dropped messages under `reason`."""
         if messages:
             self.by_reason[reason] = self.by_reason.get(reason, 0) + messages

@@ -1,4 +1,4 @@
-"""A streamed reply, as its reader sees it: parts in order, a credit that the reader refills by reading."""
+"""The reader's side of a streamed response, with ordering and credit-based flow control."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from collections.abc import Callable
 from channels.errors import Fault
 from channels.peers import Peer
 
-#: Parts that may be on the way to a reader that does not read.
+#: Maximum number of parts sent ahead of the reader.
 CREDIT = 32
 
 
@@ -35,8 +35,8 @@ class Stream:
         self._parts: deque[bytes] = deque()
         self._next = 0
         self._early: dict[int, bytes] = {}
-        self.count: int | None = None  # of all parts, once the end is known
-        self.fault: Fault | None = None  # that ends it after those
+        self.count: int | None = None  # total number of parts, once known
+        self.fault: Fault | None = None  # raised after the last part
         self._taken = 0
         self._error: BaseException | None = None
         self._ended = False
@@ -64,7 +64,7 @@ class Stream:
         return self._parts.popleft()
 
     async def aclose(self) -> None:
-        """Stop reading; the peer is told to stop working."""
+        """Stop reading and cancel the request at the peer."""
         self._parts.clear()
         if not self._ended:
             self.finish(None)
@@ -76,7 +76,7 @@ class Stream:
             self._on_close(self)
 
     def feed(self, index: int, body: bytes) -> bool:
-        """Take a part; those that overtook others wait for them. False: it came twice."""
+        """Add a part, buffering it if it is out of order. Returns False for a duplicate."""
         if index < self._next or index in self._early or self._ended:
             return False
         self._early[index] = body
@@ -91,7 +91,7 @@ class Stream:
         return self._next >= count
 
     def finish(self, error: BaseException | None) -> None:
-        """No more parts come; what is here can still be read, then `error` is raised."""
+        """End the stream. Buffered parts remain readable; after them `error`, if any, is raised."""
         if not self._ended:
             self._ended = True
             self._error = error

@@ -1,8 +1,7 @@
-"""Users' text on its way out: whatever Python allows in it, it can be sent, and every exception can be told.
+"""Makes arbitrary user strings and exception messages safe to serialize.
 
-Python's strings hold what UTF-8 can't: half an emoji of an answer that was cut, a file's name in an old encoding. Where
-text must be UTF-8 such a lone surrogate is written out, `\\ud83d`, as Python's own tracebacks have it; JSON reads that
-back as it was.
+Python strings can contain lone surrogates, for example from a truncated response or a file name in a legacy encoding,
+which UTF-8 cannot encode. They are escaped as in tracebacks (`\\ud83d`); JSON decodes that back to the original.
 """
 
 from __future__ import annotations
@@ -11,14 +10,14 @@ from typing import Any, TypeVar
 
 T = TypeVar("T")
 
-#: Of an exception's text; what is longer is cut.
+#: Exception messages are truncated to this length.
 MESSAGE_CHARACTERS = 4_000
 
-_name = type.__dict__["__name__"].__get__  # a metaclass may have covered it
+_name = type.__dict__["__name__"].__get__  # a metaclass may override __name__
 
 
 def readable(text: str) -> str:
-    """The text as UTF-8 can carry it; nearly always the very same."""
+    """Return the string with lone surrogates escaped, so that it encodes as UTF-8."""
     try:
         text.encode()
     except UnicodeEncodeError:
@@ -27,10 +26,10 @@ def readable(text: str) -> str:
 
 
 def message_of(error: BaseException, most: int = MESSAGE_CHARACTERS) -> str:
-    """What an exception says, at most so long. Its text is user code and may raise anything itself."""
+    """Return an exception's message, truncated. Safe even if its `__str__` raises."""
     try:
         text = str(error)
-        start = str.__getitem__(text, slice(most + 1))  # of a subclass, too, this is a plain string
+        start = str.__getitem__(text, slice(most + 1))  # yields a plain str even for a subclass
     except BaseException as raised:
         return f"(its message can't be shown: {kind_of(raised)})"
     return readable(start if len(start) <= most else f"{start[: most - 1]}…")
@@ -42,15 +41,15 @@ def kind_of(error: BaseException) -> str:
 
 
 def with_readable_text(message: T) -> T:
-    """A struct with all text in it made `readable`. Raises what msgspec does of values that are not as declared."""
-    import msgspec  # who only tells errors does without
+    """Copy a struct with `readable` applied to all strings. Raises a msgspec error for mistyped values."""
+    import msgspec  # lazy: formatting errors does not need it
 
     plain = msgspec.to_builtins(message, builtin_types=(bytes,), str_keys=False)
     return msgspec.convert(readable_within(plain), type(message), builtin_types=(bytes,), str_keys=False)
 
 
 def readable_within(value: Any) -> Any:
-    """The same for plain values: text, and what lists and dictionaries hold of it."""
+    """Apply `readable` to a string, or recursively to the strings in lists and dictionaries."""
     if isinstance(value, str):
         return readable(value)
     if isinstance(value, dict):

@@ -1,9 +1,9 @@
-"""Which thread goes first when there are more of them than cores: what urgent channels ask the scheduler for.
+"""Scheduler hints that favor urgent channels when there are more busy threads than cores.
 
-Channels have I/O threads of their own, but on a busy machine a thread that wakes up waits until the one that runs has
-used up its time slice, some 3 ms. Linux (6.12 and later) lets a thread ask for a shorter slice: it gets no more time
-in all, but gets it sooner. So the I/O threads of urgent channels and the loop's own thread ask for short ones, and
-those of bulk, which are always busy when it flows, give way. No privilege is needed; elsewhere nothing happens.
+On a busy machine, a waking thread waits about 3 ms for the running thread's time slice to end. Linux 6.12+ lets a
+thread request a shorter slice, which gets it scheduled sooner without giving it more CPU time. Urgent I/O threads and
+the event loop request short slices, and bulk I/O threads lower their priority. This needs no privileges and has no
+effect on other systems.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import struct
 import sys
 from contextlib import suppress
 
-#: The slices of the thread that runs the loop: longer than those of urgent I/O threads, which so go before it.
+#: Time slice of the event loop thread. Urgent I/O threads have shorter ones, so they run first.
 LOOP_SLICE_S = 0.0003
 #: The number of the system call sched_setattr.
 _SETATTR = {"x86_64": 314, "aarch64": 274}.get(platform.machine())
@@ -24,7 +24,7 @@ _ATTRIBUTES = struct.Struct("=IIQiIQQQ")
 
 
 def threads() -> frozenset[int]:
-    """The ids of this process's threads; empty where they can't be told."""
+    """Return this process's thread ids; empty on platforms other than Linux."""
     return frozenset(map(int, os.listdir("/proc/self/task"))) if sys.platform == "linux" else frozenset()
 
 
@@ -34,19 +34,19 @@ def is_io_thread(thread: int) -> bool:
         with open(f"/proc/self/task/{thread}/comm") as comm:
             return comm.read().startswith("ZMQbg/IO")
     except OSError:
-        return False  # it has ended
+        return False  # the thread has exited
 
 
 def give_way(thread: int, nice: int) -> None:
-    """Let a thread of this process have less of the processor than others, while they want it."""
-    with suppress(OSError):  # a container may forbid it; it is but a wish
+    """Increase a thread's niceness by `nice`."""
+    with suppress(OSError):  # best effort: a container may forbid it
         os.setpriority(os.PRIO_PROCESS, thread, os.getpriority(os.PRIO_PROCESS, thread) + nice)
 
 
 def hurry(thread: int, slice_s: float) -> None:
-    """Ask for short time slices for a thread of this process (0: this one); 0.0 asks for the usual ones again."""
+    """Request a time slice for a thread (0: the calling thread). A slice of 0.0 restores the default."""
     with suppress(OSError):
         if sys.platform == "linux" and _SETATTR is not None and os.sched_getscheduler(thread) == os.SCHED_OTHER:
             nice = os.getpriority(os.PRIO_PROCESS, thread)
             wish = _ATTRIBUTES.pack(_ATTRIBUTES.size, os.SCHED_OTHER, 0, nice, 0, int(slice_s * 1e9), 0, 0)
-            ctypes.CDLL(None).syscall(_SETATTR, thread, ctypes.create_string_buffer(wish), 0)  # refused is refused
+            ctypes.CDLL(None).syscall(_SETATTR, thread, ctypes.create_string_buffer(wish), 0)  # best effort

@@ -1,9 +1,8 @@
-"""Time on one channel: whenever the alarm rings, who waits is looked at.
+"""Periodic timeout checks and housekeeping for one channel.
 
-While something waits, a sweep every 25 ms finds what is past its deadline, was cancelled, or is due to be tried again;
-with nothing waiting there is no timer. A stream that lasts for hours is no reason to look that often: while only
-streams and work for others go on, the sweep comes when the first of them ends. Housekeeping once a second closes idle
-links and tells subscriptions, as long as there are any.
+While calls or messages are pending, a sweep every 25 ms handles deadlines, cancellations and retries. An idle channel
+has no timer. If only streams and incoming requests are active, the sweep runs at their earliest deadline, or after a
+second. Housekeeping closes idle links and refreshes subscriptions once a second, while there are any.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ LATER_S = 1.0
 
 
 class Sweep:
-    """What one channel does as time passes."""
+    """Runs the timeout sweep and housekeeping of one channel."""
 
     def __init__(
         self,
@@ -60,7 +59,7 @@ class Sweep:
         peers.woken = self._keep_house_later
 
     def stop(self) -> None:
-        """No more timers."""
+        """Cancel all timers."""
         self._peers.woken = lambda: None
         if self._housekeeping is not None:
             self._housekeeping.cancel()
@@ -95,14 +94,14 @@ class Sweep:
             self._alarm.set_later(min(min(ends) - now, LATER_S))
 
     def _stop_waiting(self, call_id: int, peer: Peer, *, cancelled: bool) -> None:
-        """Nobody waits for a call any more: it was cancelled, or its time is up; tell the peer to stop working."""
+        """End a cancelled or expired call and send a cancellation to the peer."""
         self._sending.chunks.abandon(peer, call_id)
         if cancelled:
             self._asked.fail(peer, call_id, None)
         else:
             never_seen = peer.path is None and not peer.epoch
             code, what = ("unreachable", "no link to") if never_seen else ("deadline_exceeded", "no reply from")
-            self._asked.fail(peer, call_id, Fault(code, f"{what} {peer.id} on {self._name} in the time given"))
+            self._asked.fail(peer, call_id, Fault(code, f"{what} {peer.id} on {self._name} before the timeout"))
         if peer.path is not None:
             self._sending.post(peer, Cancel(call_id), 0)
 

@@ -1,4 +1,4 @@
-"""Moments at which this process wakes up anyway, for what comes again and again and need not be punctual."""
+"""Aligns periodic timers that need no precision, so that they share wake-ups."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ import asyncio
 
 from channels.rng import chance
 
-#: Whole milliseconds, as loops count; each process has its own, or all of a machine would wake up at once.
+#: Random per process, so that a machine's processes do not wake together. In milliseconds, the loop's resolution.
 _PHASE_S = chance.randrange(1000) / 1000
 
 
 def next_beat(loop: asyncio.AbstractEventLoop, every_s: float) -> float:
-    """The next moment for what comes every `every_s` seconds; the first one half as soon, or half as late again."""
+    """Return the next aligned loop time for period `every_s`, between 0.5 and 1.5 periods from now."""
     return (round((loop.time() - _PHASE_S) / every_s) + 1) * every_s + _PHASE_S

@@ -1,8 +1,8 @@
-"""Publish and subscribe by topic, over the links the channel has anyway.
+"""Topic-based publish and subscribe over the channel's existing links.
 
-A subscriber tells each peer all the prefixes it wants, and tells it again every few seconds: so a publisher that
-restarts, or a message that is lost, heals by itself. Every topic is numbered by its publisher; a subscriber counts the
-gaps and drops repeats and latecomers. The last few messages of a topic are kept for subscribers that ask for them.
+A subscriber resends its prefixes to each peer every few seconds, which recovers from publisher restarts and lost
+messages. Publishers number the messages of each topic; subscribers count gaps and drop duplicates and late arrivals.
+The last few messages of a topic are retained for replay.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from channels.transport import Subscriber
 
 
 def covers(prefix: str, topic: str) -> bool:
-    """Whether a subscription to `prefix` gets `topic`: the same, or below it ("a" covers "a.b" and "a/b", not "ab")."""
+    """Whether `prefix` matches `topic`: "a" matches "a", "a.b" and "a/b", but not "ab"."""
     if not topic.startswith(prefix):
         return False
     rest = topic[len(prefix) :]
@@ -28,14 +28,14 @@ def covers(prefix: str, topic: str) -> bool:
 
 
 class Topic:
-    """What a publisher keeps of one topic."""
+    """The publisher's state for one topic."""
 
     __slots__ = ("latest", "sequence", "targets")
 
     def __init__(self, replay: int) -> None:
         self.sequence = 0
         self.latest: deque[Publish] = deque(maxlen=replay)
-        self.targets: list[Peer] | None = None  # None: find out at the next message
+        self.targets: list[Peer] | None = None  # None: recompute on the next publish
 
 
 class Topics:
@@ -57,12 +57,12 @@ class Topics:
         self.published = 0
 
     def publish(self, topic: str, body: bytes, timestamp: float, deadline: float, key: str) -> None:
-        """Number a message and send it to those that subscribe. Raises TooLarge over the number of topics."""
+        """Number a message and send it to subscribed peers. Raises TooLarge if there are too many topics."""
         record = self._topics.get(topic)
         if record is None:
             if len(self._topics) >= self._limits.topics:
                 self._drops.count("topics")
-                raise TooLarge(f"more than {self._limits.topics} topics on {self._spec.name}; use fewer, longer-lived")
+                raise TooLarge(f"more than {self._limits.topics} topics on {self._spec.name}; reuse existing topics")
             record = self._topics[topic] = Topic(self._spec.replay)
         record.sequence += 1
         self.published += 1
@@ -79,7 +79,7 @@ class Topics:
             self._post(peer, message, size)
 
     def subscribe(self, prefix: str, subscriber: Subscriber, replay: int) -> Callable[[], None]:
-        """Add a subscriber; returns the way to stop, safe to call twice."""
+        """Add a subscriber and return an idempotent unsubscribe function."""
         self._subscribers.setdefault(prefix, []).append(subscriber)
         self._replays[prefix] = max(replay, self._replays.get(prefix, 0))
         self._matches.clear()
@@ -100,7 +100,7 @@ class Topics:
         return dict(self._replays)
 
     def on_subscribe(self, peer: Peer, prefixes: dict[str, int]) -> None:
-        """A peer tells what it subscribes to; prefixes that are new get the replay they ask for."""
+        """Update a peer's subscriptions and replay retained messages for its new prefixes."""
         if len(prefixes) > self._limits.topics:
             self._drops.count("topics")
             return
@@ -115,7 +115,7 @@ class Topics:
                 self._post(peer, message, len(message.body))
 
     def on_publish(self, peer: Peer, message: Publish, fresh: bool) -> None:
-        """Deliver to our subscribers what comes in order and in time."""
+        """Deliver a publication to local subscribers unless it is stale or out of order."""
         topic, last = message.topic, peer.topics.get(message.topic)
         if last is None:
             if len(peer.topics) >= self._limits.topics:
@@ -144,11 +144,11 @@ class Topics:
                 self._drops.count("subscriber_failed")
 
     def forget(self, peer: Peer) -> None:
-        """A peer's link is lost: it tells what it subscribes to when it is back."""
+        """Clear a disconnected peer's subscriptions; it resends them on reconnect."""
         peer.prefixes = {}
         self.forget_targets()
 
     def forget_targets(self) -> None:
-        """Peers or their subscriptions changed: match anew."""
+        """Invalidate each topic's cached list of subscribed peers."""
         for record in self._topics.values():
             record.targets = None

@@ -1,7 +1,7 @@
-"""The seam between the channels and whoever uses them: three small protocols, two implementations.
+"""The public interface of the channels.
 
-`zeromq` moves bytes between processes; `memory` moves them inside one, with seeded delay, loss, duplication and
-partitions. Both pass the same contract suite (`tests/channels`). A body is bytes here: what it means is decided above.
+`zeromq` implements it between processes, and `memory` within one process, with seeded fault injection. Both pass the
+same contract tests (`tests/channels`). Bodies are opaque bytes at this layer.
 """
 
 from __future__ import annotations
@@ -40,8 +40,8 @@ class Incoming(msgspec.Struct, gc=False):
     context: Mapping[str, str] | None = None
 
 
-#: What a handler returns: bytes at once (the fast path: no task is made), an awaitable of bytes, an asynchronous
-#: iterator of bytes for a streamed reply, or None for a cast. It refuses by raising `FaultError`.
+#: A handler's result: bytes (the fast path, without a task), an awaitable of bytes, an async iterator of bytes for a
+#: stream, or None for a cast. A handler rejects a request by raising `FaultError`.
 Reply: TypeAlias = "bytes | Awaitable[bytes | None] | AsyncIterator[bytes] | None"
 Handler: TypeAlias = Callable[[Incoming], Reply]
 Subscriber: TypeAlias = Callable[[str, str, bytes], None]  # (peer, topic, body); must not block
@@ -56,9 +56,9 @@ class FaultError(Exception):
 
 
 class Channel(Protocol):
-    """One of the four. `peer` is a node id that `Channels.set_peer` has introduced.
+    """One channel. `peer` is a node id registered with `Channels.set_peer`.
 
-    Each method raises what `channels.errors` lists, or what `make_error` makes of it.
+    Methods raise the errors in `channels.errors`, or those created by a custom `make_error`.
     """
 
     name: ChannelName
@@ -73,7 +73,7 @@ class Channel(Protocol):
         timeout_s: float = 30.0,
         context: Mapping[str, str] | None = None,
     ) -> Awaitable[bytes]:
-        """Ask and await one reply. Cancelling the awaitable cancels the work at the peer."""
+        """Send a request and await its response. Cancelling the awaitable cancels the handler at the peer."""
         ...
 
     def stream(
@@ -85,17 +85,17 @@ class Channel(Protocol):
         timeout_s: float = 30.0,
         context: Mapping[str, str] | None = None,
     ) -> AsyncIterator[bytes]:
-        """Ask and iterate over the parts of a streamed reply, in order; closing the iterator cancels the work."""
+        """Send a request and iterate over its streamed response. Closing the iterator cancels the request."""
         ...
 
     def cast(self, peer: str, command: str, body: bytes, *, timeout_s: float = 30.0) -> Awaitable[None]:
-        """Send without a reply. On coordination it resolves when the peer acknowledged; elsewhere when handed over."""
+        """Send a one-way message. Resolves when acknowledged (coordination) or queued (other channels)."""
         ...
 
     def tell(self, peer: str, command: str, body: bytes) -> bool:
-        """Send once, in order, neither kept nor acknowledged; what can't leave now is dropped and counted.
+        """Send a best-effort, ordered message; if it cannot be queued now, drop and count it.
 
-        For protocols that say again what matters. Returns whether there was a link to take it; it may be lost yet.
+        For protocols that do their own retries. Returns whether a link accepted it, which does not guarantee delivery.
         """
         ...
 
@@ -108,7 +108,7 @@ class Channel(Protocol):
         ...
 
     def is_linked(self, peer: str) -> bool:
-        """Whether a link to it is up now; its process may be gone all the same."""
+        """Whether a link to the peer is up. This does not prove that the peer is alive."""
         ...
 
     def publish(self, topic: str, body: bytes) -> None:
@@ -116,7 +116,7 @@ class Channel(Protocol):
         ...
 
     def subscribe(self, topic: str, subscriber: Subscriber) -> Callable[[], None]:
-        """Deliver what peers publish on `topic` and below it (prefix match); returns the way to stop."""
+        """Subscribe to `topic` and its subtopics. Returns an unsubscribe function."""
         ...
 
     def on_frequent_peer(self, callback: Callable[[str], None] | None) -> None:
@@ -146,15 +146,15 @@ class Channels(Protocol):
         ...
 
     def set_peer(self, peer: str, addresses: Mapping[ChannelName, str], key: bytes | None = None) -> None:
-        """Introduce a peer or move it to new addresses. Links are made when first needed. `key`: its CURVE key."""
+        """Register a peer or update its addresses. Links open on first use. `key` is its CURVE public key."""
         ...
 
     def drop_peer(self, peer: str) -> None:
-        """Forget a peer: close its links, fail what waits for it with `Unreachable`."""
+        """Remove a peer: close its links and fail its pending requests with `Unreachable`."""
         ...
 
     def peers(self) -> frozenset[str]:
-        """The peers introduced."""
+        """Return the ids of the registered peers."""
         ...
 
     def statistics(self) -> dict[ChannelName, dict[str, Any]]:
@@ -162,5 +162,5 @@ class Channels(Protocol):
         ...
 
     async def close(self) -> None:
-        """Close every link and socket; what waits fails with `Closed`. Safe to call twice."""
+        """Close all links and sockets; pending requests fail with `Closed`. Idempotent."""
         ...

@@ -1,23 +1,22 @@
-"""The seam under the protocol: a wire carries packets between two nodes for one channel and knows no message.
+"""The wire interface: carries opaque packets between nodes for one channel.
 
-`zeromq` has one that uses sockets, `memory` one that loses, repeats and delays on purpose. A wire may drop, delay or
-repeat a packet and may lose a path at any time; order within one path is kept unless it was told to break it.
+`zmq_wire` implements it with sockets, and `memory` with fault injection. A wire may drop, delay or duplicate packets
+and lose a path at any time. It preserves order within a path unless configured to reorder.
 """
 
 from __future__ import annotations
 
 from typing import Any, Literal, Protocol, TypeAlias
 
-#: sent: the wire has it.   full: this path takes nothing now, `on_drained` will tell.   gone: the path is down.
+#: Send results. sent: accepted.   full: retry after `on_drained`.   gone: the path is down.
 Bytes: TypeAlias = bytes | memoryview
 Sent: TypeAlias = Literal["sent", "full", "gone"]
 
 
 class Path:
-    """One way to reach a peer: a connection we made (`outbound`) or one it made to us.
+    """One outbound or inbound connection to a peer.
 
-    `link` is whatever the wire needs to find it again. A path is used for one connection only: once down, it is
-    never up again, a new one is made.
+    `link` is the wire's handle for the connection. A path is never reused after it goes down.
     """
 
     __slots__ = ("address", "link", "opened_at", "outbound", "owner", "peer", "source", "up")
@@ -34,29 +33,29 @@ class Path:
 
 
 class Receiver(Protocol):
-    """What a wire tells its channel. All calls come on the event loop."""
+    """Callbacks from a wire to its channel, all made on the event loop."""
 
     def on_packet(self, path: Path, frame: Bytes, body: Bytes | None) -> None:
-        """A packet arrived, with or without a second frame."""
+        """Handle a packet; `body` is its optional second frame."""
         ...
 
     def on_up(self, path: Path) -> None:
-        """A path we opened is ready, or a peer opened one to us."""
+        """Handle a newly established outbound or inbound path."""
         ...
 
     def on_down(self, path: Path, why: str) -> None:
-        """A path is lost for good."""
+        """Handle the permanent loss of a path."""
         ...
 
     def on_drained(self, again: bool = False) -> None:
-        """All packets of this wake-up have been handed over: a good moment to send the answers.
+        """Flush responses and retry full paths, after all packets of a wake-up have been delivered.
 
-        A path that was full may take packets again. again: this will be called in the loop's next turn, too.
+        `again` means that another call will follow in the next loop iteration.
         """
         ...
 
     def on_garbage(self, reason: str) -> None:
-        """Something that is no packet of any peer arrived and was dropped."""
+        """Record dropped input that was not a valid packet from a peer."""
         ...
 
 
@@ -66,21 +65,21 @@ class Wire(Protocol):
     address: str
 
     def connect(self, peer: str, address: str, key: bytes | None) -> Path:
-        """Begin to open a path; `on_up` tells when it is ready."""
+        """Start opening a path; `on_up` is called when it is ready."""
         ...
 
     def send(self, path: Path, frame: bytes, body: Bytes | None = None) -> Sent:
-        """Hand over one packet; never blocks."""
+        """Send one packet without blocking."""
         ...
 
     def flushed(self) -> None:
-        """The channel has sent all it had for now."""
+        """Signal the end of a batch of sends."""
         ...
 
     def disconnect(self, path: Path) -> None:
-        """Close a path, whoever opened it; tells nobody here. What it had not sent is dropped."""
+        """Close a path without calling `on_down`. Unsent packets are dropped."""
         ...
 
     def close(self) -> None:
-        """Close all paths and give the address back."""
+        """Close all paths and release the address."""
         ...

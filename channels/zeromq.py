@@ -18,7 +18,7 @@ from channels.zmq_wire import ZmqWire
 
 
 def new_epoch() -> int:
-    """A number that tells this process from all that had or will have its node id; never 0."""
+    """Return a random nonzero number that distinguishes this process from others with the same node id."""
     return secrets.randbits(62) + 1
 
 
@@ -36,17 +36,19 @@ async def open_channels(
     left: Callable[[str], None] | None = None,
     specs: tuple[ChannelSpec, ...] = CHANNELS,
 ) -> FourChannels:
-    """Bind the channels on `base_port` + 1 to + 4 (0: free ports) and serve `handler` on all of them.
+    """Bind the channels to `base_port` + 1 through + 4 (0: free ports) and serve `handler` on all of them.
 
-    node_id: 1 to 100 characters, unique in the mesh. bind: an address of this machine, IPv4 or IPv6.
-    make_error: turns a fault into what callers get raised. security: CURVE on every socket; None leaves it open.
-    The thread that runs the loop asks for short time slices (`channels.thread_priority`).
-    left(peer): a link to a peer is lost or does not come up, on any channel; not told of idle ones that are closed.
+    node_id: 1 to 100 bytes, unique in the mesh.
+    bind: a local IPv4 or IPv6 address.
+    make_error: converts a fault to the exception that callers see.
+    security: enables CURVE on every socket; None disables encryption and authentication.
+    left(peer): called when a link on any channel is lost or fails to connect, but not when an idle link closes.
 
-    Raises AddressInUse, naming the address, if a port is taken: nothing stays bound. Raises ValueError for a bad id.
+    Also requests short time slices for the event loop thread (`channels.thread_priority`). Raises ValueError for an
+    invalid id, and AddressInUse if a port is taken, leaving nothing bound.
     """
     if not 0 < len(node_id.encode()) <= 100:
-        raise ValueError(f"a node id has 1 to 100 bytes, got {node_id!r}")
+        raise ValueError(f"a node id must be 1 to 100 bytes long, got {node_id!r}")
     limits, timing = limits or Limits(), timing or Timing()
     host = f"[{bind}]" if ":" in bind and not bind.startswith("[") else bind
     epoch = new_epoch()

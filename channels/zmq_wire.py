@@ -1,14 +1,14 @@
-"""The wire over ZeroMQ: per channel one bound ROUTER, one connecting ROUTER, and a context (an I/O thread) of its own.
+"""The ZeroMQ wire. Each channel has a bound ROUTER, a connecting ROUTER and its own context (I/O thread).
 
-Why so, since each point cost somebody dearly:
+Design notes:
 
-- Every connection announces an unguessable routing id of its own, `[version, node id, target id, nonce]` in
-  MessagePack, and is used once. So no id is ever taken over, ROUTER_HANDOVER stays off, a restarted peer never meets
-  the ghost of its old connection, and a packet for another node that had the address before is refused.
-- ROUTER_MANDATORY: a peer that is full or gone is told to us instead of swallowing messages.
-- Monitors say when a connection is ready and when it is lost; nothing is handed to ZeroMQ for a peer that is not there,
-  and a lost connection takes what it had queued with it. Reconnecting is decided above, by need.
-- A connection made to us is closed by shutting its TCP socket down, for ROUTER has no call to do it.
+- Every connection has a unique, unguessable routing id: `[version, node id, target id, nonce]` in MessagePack. So ids
+  cannot be taken over, ROUTER_HANDOVER stays off, a restarted peer never collides with its old connection, and packets
+  for an address's previous owner are rejected.
+- ROUTER_MANDATORY reports full or missing peers instead of silently dropping messages.
+- Socket monitors report connects and disconnects. Nothing is passed to ZeroMQ for a disconnected peer, and a lost
+  connection's queue is discarded. The layer above reconnects on demand.
+- ROUTER cannot close an inbound connection, so we shut down its TCP socket.
 """
 
 from __future__ import annotations
@@ -36,10 +36,9 @@ from channels.thread_priority import give_way, hurry, is_io_thread, threads
 from channels.wire import Path, Receiver, Sent
 
 CLOSE_LINGER_MS = 200
-#: By then a new I/O thread has mostly told its name.
+#: A new I/O thread has usually set its name by this time.
 PRIORITIZE_AFTER_S = 0.1
-#: Frames up to this size are copied: to be told when ZeroMQ is done with one that is not wakes a thread of pyzmq's,
-#: which then wants the interpreter's lock.
+#: Frames up to this size are copied, because a zero-copy send wakes a pyzmq thread that competes for the GIL.
 COPY_BELOW = 128 * 1024
 _NOBLOCK = int(zmq.NOBLOCK)
 _MORE = int(zmq.NOBLOCK | zmq.SNDMORE)
@@ -54,7 +53,7 @@ _IN_EVENTS = zmq.EVENT_DISCONNECTED | _HANDSHAKE_FAILED
 
 
 class Announcement(msgspec.Struct, array_like=True, frozen=True):
-    """A connection's routing id: who calls, whom it means, and a nonce that makes it one of a kind."""
+    """A connection's routing id: the source node, the target node and a nonce that makes it unique."""
 
     version: int
     node_id: str
@@ -63,7 +62,7 @@ class Announcement(msgspec.Struct, array_like=True, frozen=True):
 
 
 class ZmqWire:
-    """Implements `Wire`. `receiver` must be set before the loop runs on."""
+    """Implements `Wire`. Set `receiver` before yielding to the event loop."""
 
     def __init__(
         self,
@@ -89,7 +88,7 @@ class ZmqWire:
         self._outbound: dict[bytes, Path] = {}
         self._by_address: dict[str, Path] = {}
         self._count = 0
-        self._finished: deque[_Frames] = deque()  # packets taken out before their turn
+        self._finished: deque[_Frames] = deque()  # packets read early by `_finish_reading`
         self._loops: list[LoopSocket] = []
         self._sockets: list[zmq.Socket[bytes]] = []
         self._monitors: list[zmq.Socket[bytes]] = []
@@ -99,19 +98,19 @@ class ZmqWire:
             self._bind(address)
         except BaseException:
             if self._guard is not None:
-                self._guard.close()  # or the loop would go on watching a socket that is gone, of which uvloop dies
+                self._guard.close()  # uvloop crashes if it keeps watching a closed socket
             self._context.destroy(linger=0)
             raise
         self._threads = threads() - others
         self._prioritizing = self._loop.call_later(PRIORITIZE_AFTER_S, self._prioritize)
         self._bound_loop = self._drive(self._bound, self._take_bound)
         self._connecting_loop = self._drive(self._connecting, self._take_connecting)
-        if spec.share >= 1.0 and not spec.slice_s:  # what is urgent waits for no round to end
+        if spec.share >= 1.0 and not spec.slice_s:  # urgent channels skip fair scheduling
             self._bound_loop.keep_step_with(self._connecting_loop)
 
     @property
     def receiver(self) -> Receiver:
-        """Who is told of what arrives."""
+        """The receiver of this wire's packets and link events."""
         return self._receiver
 
     @receiver.setter
@@ -120,12 +119,12 @@ class ZmqWire:
         self._on_packet = receiver.on_packet
         for loop_socket in (self._bound_loop, self._connecting_loop):
             loop_socket.drained = loop_socket.drained_one = receiver.on_drained
-            if self._spec.share >= 1.0:  # else it may rest in the next turn
+            if self._spec.share >= 1.0:  # a throttled socket may skip the next iteration
                 loop_socket.drained_one = partial(receiver.on_drained, True)
 
     def _prioritize(self) -> None:
         found = [thread for thread in self._threads if is_io_thread(thread)]
-        if not found and self._threads:  # on a very busy machine it has not come so far yet
+        if not found and self._threads:  # on a busy machine the thread may not be named yet
             self._prioritizing = self._loop.call_later(PRIORITIZE_AFTER_S, self._prioritize)
         for thread in found:
             if self._spec.slice_s:
@@ -161,7 +160,7 @@ class ZmqWire:
     def _bind(self, address: str) -> None:
         if self._security is not None:
             self._bound.setsockopt(zmq.CURVE_SERVER, 1)
-            # Without these a context that has lost its guard would let everyone in.
+            # Without these options, a context whose ZAP handler has closed would accept everyone.
             self._bound.setsockopt(zmq.ZAP_DOMAIN, b"meshnode")
             self._bound.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)
             self._bound.setsockopt(zmq.CURVE_SECRETKEY, self._security.secret_key)
@@ -173,7 +172,7 @@ class ZmqWire:
                     f"{address} ({self._spec.name}) is taken by another process; stop it or choose another port"
                 ) from None
             raise ChannelError(f"cannot listen on {address} ({self._spec.name}): {error.strerror}") from None
-        # As we were told, but with the port we got; ZeroMQ would say [::ffff:127.0.0.1] for 127.0.0.1.
+        # Keep the configured host with the actual port; ZeroMQ reports 127.0.0.1 as [::ffff:127.0.0.1].
         port = self._bound.getsockopt_string(zmq.LAST_ENDPOINT).rpartition(":")[2]
         self.address = f"{address.rpartition(':')[0]}:{port}"
 
@@ -200,10 +199,10 @@ class ZmqWire:
     # Sending
 
     def connect(self, peer: str, address: str, key: bytes | None) -> Path:
-        """Begin to connect; packets wait above until `on_up`."""
+        """Start connecting. The channel queues packets until `on_up`."""
         other = self._by_address.get(address)
         if other is not None:
-            # Two node ids at one address: the newer is right, the older one's process is gone.
+            # A new node id at the same address means that the previous node has exited.
             self.disconnect(other)
             self.receiver.on_down(other, f"{address} now belongs to {peer}")
         self._count += 1
@@ -212,7 +211,7 @@ class ZmqWire:
         announcement = Announcement(VERSION, self.node_id, peer, secrets.token_bytes(8))
         socket = self._connecting
         socket.setsockopt(zmq.ROUTING_ID, msgspec.msgpack.encode(announcement))
-        # Raw, since pyzmq has no typed name for it in all versions: how *we* call this connection.
+        # Our local id for this connection. Set raw, because not all pyzmq versions have a typed option.
         socket.setsockopt(zmq.CONNECT_ROUTING_ID, link)
         if self._security is not None:
             if not key:
@@ -224,7 +223,7 @@ class ZmqWire:
         try:
             socket.connect(address)
         except zmq.ZMQError as error:
-            raise ChannelError(f"{address} is no address to connect to: {error.strerror}") from None
+            raise ChannelError(f"cannot connect to {address}: {error.strerror}") from None
         self._outbound[link] = self._by_address[address] = path
         return path
 
@@ -237,7 +236,7 @@ class ZmqWire:
         try:
             send(socket, path.link, _MORE)
         except zmq.Again:
-            # Reading the events makes ZeroMQ look whether the peer has taken something in the meantime.
+            # Reading the events makes ZeroMQ recheck the queue's free space.
             socket.getsockopt(zmq.EVENTS)
             try:
                 send(socket, path.link, _MORE)
@@ -258,7 +257,7 @@ class ZmqWire:
         return "sent"
 
     def flushed(self) -> None:
-        """Look again whether something arrived where we sent."""
+        """Poll for input on the sockets that have just sent."""
         if self._connecting_loop.has_sent:
             self._connecting_loop.check()
         if self._bound_loop.has_sent:
@@ -272,7 +271,7 @@ class ZmqWire:
                 if self._by_address.get(path.address) is path:
                     del self._by_address[path.address]
                 self._finish_reading()
-                with suppress(zmq.ZMQError):  # ZeroMQ may have given it up already
+                with suppress(zmq.ZMQError):  # ZeroMQ may have disconnected already
                     self._connecting.disconnect(path.address)
         elif self._inbound.pop(path.link, None) is not None and self._by_source.get(path.source) is path:
             del self._by_source[path.source]
@@ -280,8 +279,8 @@ class ZmqWire:
 
     # Receiving
 
-    # A packet is taken as a message, for asking that whether there is more costs less than asking the socket. It stands
-    # for its bytes wherever a memoryview does, and to make one costs as much as to decode a small packet.
+    # Receive packets as zmq.Frame: its `more` flag is cheaper than querying the socket. The frame is used directly as a
+    # buffer, because creating a memoryview costs as much as decoding a small packet.
 
     def _take_connecting(self, link: bytes) -> None:
         socket = self._connecting
@@ -294,9 +293,9 @@ class ZmqWire:
             self._on_packet(path, message, body)
 
     def _finish_reading(self) -> None:
-        """Take out the packet whose first frame ZeroMQ may have read already: it does when asked whether there is one.
+        """Finish reading a packet whose first frame ZeroMQ may have prefetched during a poll.
 
-        If that packet's connection is gone before its second frame is read, ZeroMQ ends the process ("!_more").
+        ZeroMQ aborts the process ("!_more") if the connection closes before the second frame is read.
         """
         socket = self._connecting
         with suppress(zmq.Again):
@@ -322,7 +321,7 @@ class ZmqWire:
         self._on_packet(path, message, self._body(socket) if message.more else None)
 
     def _body(self, socket: zmq.Socket[bytes]) -> memoryview | None:
-        """The second frame, not copied; a packet with more frames than allowed has none."""
+        """Return the second frame without copying, or None if the packet has too many frames."""
         message: zmq.Frame = receive(socket, _NOBLOCK, False)
         frames, more = 2, message.more
         while more:
@@ -334,7 +333,7 @@ class ZmqWire:
         return message.buffer
 
     def _take_first(self, link: bytes) -> None:
-        """The first packet of a connection made to us: find out whose it is, or close it."""
+        """Handle the first packet of an inbound connection: identify the peer or close the connection."""
         socket = self._bound
         if not socket.getsockopt(zmq.RCVMORE):
             self.receiver.on_garbage("frames")
@@ -344,7 +343,7 @@ class ZmqWire:
         try:
             source = int(message.get(zmq.SRCFD))
         except zmq.ZMQError:
-            # ZeroMQ takes some garbage for a peer of its version 1, whose messages carry nothing about them.
+            # ZeroMQ mistakes some garbage for ZMTP 1 messages, which have no metadata.
             self.receiver.on_garbage("stranger")
             return
         why, peer = self._whose(link, message)
@@ -361,9 +360,7 @@ class ZmqWire:
             self._on_packet(path, message, body)
 
     def _hear_of_the_lost(self) -> None:
-        """Take what the monitor has told so far. A new connection may have the descriptor of one whose end nobody has
-        read of yet: it would be taken for the new one's.
-        """
+        """Process pending disconnect events, so that none is attributed to a new connection reusing the descriptor."""
         monitor = self._monitors[0]
         with suppress(zmq.Again):
             while True:
@@ -403,7 +400,7 @@ class ZmqWire:
             self.disconnect(path)
             self.receiver.on_down(path, "it refused our key" if self._security else "it does not speak our protocol")
         elif path.up and value == path.source:
-            # The descriptor tells this connection's end from the late echo of an earlier one at the same address.
+            # The descriptor check ignores late events from an earlier connection to the same address.
             self.disconnect(path)
             self.receiver.on_down(path, "the connection was lost")
 
@@ -420,7 +417,7 @@ class ZmqWire:
             self.receiver.on_down(path, "the connection was lost")
 
     def close(self) -> None:
-        """Close everything; packets handed over get a moment to leave."""
+        """Close all sockets, lingering briefly to send queued packets."""
         self._prioritizing.cancel()
         for loop_socket in self._loops:
             loop_socket.close()
@@ -436,10 +433,10 @@ class ZmqWire:
 
 
 def shut(descriptor: int, address: str) -> None:
-    """Shut a connection to `address`, where this process listens, by its descriptor; ZeroMQ then notices and closes it.
+    """Shut down an inbound connection by descriptor; ZeroMQ then notices and closes it.
 
-    ZeroMQ may have closed it already, and the number be another's: of an HTTP client's connection, or of a listener,
-    which ZeroMQ's thread would end the process for. Only a connection that did come in at `address` is touched.
+    The descriptor may have been closed and reused, for example by an HTTP client or a listener (which would make ZeroMQ
+    abort). So only a connection accepted at `address` is touched.
     """
     try:
         copy = os.dup(descriptor)
@@ -451,11 +448,11 @@ def shut(descriptor: int, address: str) -> None:
         os.close(copy)
         return
     with connection, suppress(OSError):
-        connection.getpeername()  # a listener has none, nor has what the peer closed
+        connection.getpeername()  # raises for a listener or a closed connection
         here = connection.getsockname()
         if isinstance(here, tuple) and str(here[1]) == address.rpartition(":")[2]:
             connection.shutdown(sockets.SHUT_RDWR)
 
 
 def _nothing() -> None:
-    """A monitor has nothing to do after its events."""
+    """No-op drain callback for monitor sockets."""

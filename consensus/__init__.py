@@ -1,1 +1,1 @@
-"""Agreement, pure: no clock, socket, disk or event loop. State machines that take messages and return effects."""
+"""Consensus as pure state machines that take messages and return effects, with no clock, I/O or event loop."""

@@ -1,32 +1,32 @@
-"""What consensus refuses, and who is to blame.
+"""Consensus errors and how to handle them.
 
     ConsensusError
-      Refused                 this node would not take the request; nothing was or will be applied: retry is safe
-        NotLeader             ask `leader` instead (None: none is known yet)
-        TransferUnderWay      leadership is being handed over: retry in a moment
-        Backlogged            too much is proposed and not yet committed: retry later
-        EntryTooLarge         a command above the limit: never retry as it is
-        EntryTooDeep          a command that nests deeper than replicas read: never retry as it is
-        ChangeRefused         a membership change or transfer that is not allowed now, with the reason
-      OutcomeUnknown          it may or may not have been applied: retry only in a client session, which applies once
-      ProtocolViolation       a peer sent what a correct peer never sends: the message is refused, the state unchanged
+      Refused                 the request was rejected and will never be applied: safe to retry
+        NotLeader             retry at `leader` (None if unknown)
+        TransferUnderWay      a leadership transfer is in progress: retry shortly
+        Backlogged            too much uncommitted data: retry later
+        EntryTooLarge         the command exceeds the size limit: do not retry
+        EntryTooDeep          the command exceeds the nesting limit: do not retry
+        ChangeRefused         the membership change or transfer is not allowed now
+      OutcomeUnknown          may or may not have been applied: retry only in a client session, which deduplicates
+      ProtocolViolation       a peer violated the protocol: the message is rejected and the state unchanged
 
-A broken promise of our own code is none of these: it raises AssertionError and stops the node.
+A violated internal invariant raises AssertionError instead and stops the node.
 """
 
 from __future__ import annotations
 
 
 class ConsensusError(Exception):
-    """Base of all that consensus refuses."""
+    """Base class of consensus errors."""
 
 
 class Refused(ConsensusError):
-    """The request was not taken, and never will be applied."""
+    """The request was rejected and will never be applied."""
 
 
 class NotLeader(Refused):
-    """Only the leader can do this; `leader` is who this node believes it to be."""
+    """The operation requires the leader; `leader` is the last one known to this node."""
 
     def __init__(self, leader: str | None) -> None:
         self.leader = leader
@@ -34,7 +34,7 @@ class NotLeader(Refused):
 
 
 class TransferUnderWay(Refused):
-    """Leadership is being handed to `target`; no proposals meanwhile."""
+    """Proposals are rejected while leadership is being transferred to `target`."""
 
     def __init__(self, target: str) -> None:
         self.target = target
@@ -42,14 +42,14 @@ class TransferUnderWay(Refused):
 
 
 class Backlogged(Refused):
-    """`waiting` bytes are proposed and not committed, and `limit` is the most."""
+    """Uncommitted proposals exceed the size limit."""
 
     def __init__(self, waiting: int, limit: int) -> None:
-        super().__init__(f"{waiting} bytes wait to be committed, the limit is {limit}")
+        super().__init__(f"{waiting} bytes are waiting to be committed; the limit is {limit}")
 
 
 class EntryTooLarge(Refused):
-    """A command of `size` bytes where `limit` is the most."""
+    """The command exceeds the size limit."""
 
     def __init__(self, size: int, limit: int) -> None:
         super().__init__(f"a command of {size} bytes is above the limit of {limit}")
@@ -63,7 +63,7 @@ class EntryTooDeep(Refused):
 
 
 class ChangeRefused(Refused):
-    """A membership change or a transfer that can't be done now; the text says why."""
+    """The membership change or leadership transfer is not possible now; the message gives the reason."""
 
 
 class OutcomeUnknown(ConsensusError):
@@ -71,7 +71,7 @@ class OutcomeUnknown(ConsensusError):
 
 
 class ProtocolViolation(ConsensusError):
-    """`source` sent what a correct peer never sends."""
+    """The peer `source` sent a message that violates the protocol."""
 
     def __init__(self, source: str, what: str) -> None:
         self.source = source

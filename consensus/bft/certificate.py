@@ -1,4 +1,4 @@
-"""Checking a certificate needs nothing but the round and the public keys: anyone can, offline."""
+"""Offline certificate verification, which needs only the round and its public keys."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ Verify: TypeAlias = Callable[[bytes, bytes, bytes], bool]  # (public key, signat
 
 
 def certificate_error(certificate: Certificate, the_round: Round, verify: Verify) -> str | None:
-    """Why a certificate does not hold, in one line; None if it does."""
+    """Return a one-line reason why the certificate is invalid, or None if it is valid."""
     signers = [signer for signer, _ in certificate.signatures]
     if len(set(signers)) != len(signers):
         return "a signer appears twice"

@@ -1,8 +1,8 @@
-"""What validators sign and send.
+"""The messages that validators sign and exchange.
 
-A `Ballot` is what is signed: it names mesh, round and validator set, so a signature can't be replayed into another of
-either. `Vote` is a ballot's variable part with its signature; a `Certificate` is a quorum of votes for one ballot.
-Sizes: digests 32 bytes (SHA-256), signatures 64 bytes (Ed25519, RFC 8032).
+Signatures cover a `Ballot`, which names the mesh, round and validator set to prevent replay. A `Vote` is a ballot's
+variable part plus a signature; a `Certificate` is a quorum of votes for one ballot. Digests are 32 bytes (SHA-256) and
+signatures 64 bytes (Ed25519, RFC 8032).
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ DUMMY = bytes(32)  # the digest that stands for "no value in this iteration"
 
 
 class Phase(IntEnum):
-    """What a signature says about an iteration."""
+    """The statement that a signature makes about an iteration."""
 
     PROPOSE = 1  # the leader: this is my only proposal
     NOTARIZE = 2  # I saw this proposal, it is valid, and I vote for no other
@@ -37,7 +37,7 @@ class Ballot(msgspec.Struct, array_like=True, frozen=True):
     value_digest: bytes
 
     def encode(self) -> bytes:
-        """The bytes that are signed; the tag keeps them apart from anything else a node's key signs."""
+        """Return the bytes to sign. The prefix provides domain separation from other uses of the node's key."""
         return b"meshnode.bft.1\0" + msgspec.msgpack.encode(self)
 
 
@@ -63,9 +63,10 @@ class Certificate(msgspec.Struct, array_like=True, frozen=True, tag="c"):
 class Proposal(msgspec.Struct, array_like=True, frozen=True, tag="p"):
     """The leader's value for an iteration.
 
-    parent: the latest iteration with a notarized value before this one, whose value is proposed again; 0 if there is
-    none. justification: the certificates that prove it: that value's, and the dummies' between there and here. Only
-    iteration and value are signed; nobody relies on the rest.
+    parent: the latest earlier iteration with a notarized value, which is proposed again; 0 if there is none.
+    justification: the certificate of that value, and the dummy certificates of the iterations in between.
+
+    Only the iteration and value are signed; the other fields are not trusted.
     """
 
     iteration: int
@@ -76,7 +77,7 @@ class Proposal(msgspec.Struct, array_like=True, frozen=True, tag="p"):
 
 
 class Status(msgspec.Struct, array_like=True, frozen=True, tag="s"):
-    """Where I am. `needs` is the digest of a value I lack, or empty. Who is further sends what takes me there."""
+    """A validator's progress, so that others can help it catch up. `needs` is a missing value's digest, or empty."""
 
     iteration: int
     needs: bytes = b""

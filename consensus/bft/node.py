@@ -1,36 +1,35 @@
-"""One validator of one round of one-shot Simplex, as a pure state machine.
+"""One validator in one round of one-shot Simplex, as a pure state machine.
 
-The protocol (Chan and Pass, "Simplex Consensus", 2023, cut down to a single decision). Iterations are numbered from 1;
-each has a leader and ends with a certificate, either of a value (notarized) or of the dummy.
+The protocol is that of Chan and Pass, "Simplex Consensus" (2023), reduced to a single decision. Iterations are numbered
+from 1. Each has a leader and ends with a certificate for either a value (notarized) or the dummy.
 
     enter h       start a timer; the leader proposes the latest notarized value before h, or its own if there is none
-    proposal      the first valid one of h's leader, properly justified: sign NOTARIZE(h, value), send to all
+    proposal      on the first valid, justified one from h's leader: sign and broadcast NOTARIZE(h, value)
     timer fires   sign DUMMY(h), unless FINALIZE(h) was signed
-    certificate   of a value or the dummy for h: enter h + 1, pass the certificate on to a few (`Round.relays`);
-                  of a value, and DUMMY(h) was never signed: sign FINALIZE(h, value), and DUMMY(h) never again
-    finalized     a quorum of FINALIZE(h, value): decided, whatever iteration we are in
+    certificate   for h: enter h + 1 and relay the certificate (`Round.relays`);
+                  if it is for a value and DUMMY(h) was not signed: sign FINALIZE(h, value)
+    finalized     on a quorum of FINALIZE(h, value): decide, regardless of the current iteration
 
-    a proposal for h is justified by a certificate of its value at some p < h (p = 0: none is needed, but the value
-    must be valid) and certificates of the dummy for every iteration between p and h. Which p, each validator finds
-    among the certificates it has: the parent a proposal names is not signed, so whoever relays it could alter it
+A proposal for h is justified by a certificate for its value at some p < h, plus dummy certificates for every iteration
+in between. For p = 0 the value only has to be valid. Each validator derives p from its own certificates, because the
+proposal's `parent` is unsigned.
 
-Why two decisions can't differ. Say (h, v) is finalized: a quorum signed FINALIZE(h, v), so a dummy certificate for h
-can't exist: quorums share an honest validator, and none signs both. Nor can another value be notarized in h. So a
-justified proposal after h has a parent p >= h, and by induction p's value is v.
+Safety. Suppose (h, v) is finalized. No dummy certificate for h can exist, because quorums share an honest validator,
+which never signs both. No other value can be notarized in h either. So every later justified proposal has a parent p >=
+h, and by induction its value is v.
 
-Purity and order. No clock, socket, disk or randomness; `sign`, `verify` and `validate` are functions given in. Effects
-are performed strictly in order: `Persist(ballot)` is durable before the vote behind it is sent, and a validator that
-restarts hands what it persisted back in as `signed`; it then signs nothing that contradicts it. A value is persisted
-with the first vote for it, so that one that was notarized is never lost; and with FINALIZE(h) the certificate it
-answers, so that all may restart at once: who signed it may never help to a dummy for h, and has to prove to the others
-that h is over. Time is a tick.
+Durability. There is no clock, I/O or randomness: time is counted in ticks, and `sign`, `verify` and `validate` are
+injected. Effects must be performed in order, so `Persist` is durable before its vote is sent. A restarted validator
+passes these records as `signed` and never contradicts them. A value is persisted with its first vote, so a notarized
+value is never lost. FINALIZE(h) is persisted with its notarization, so all validators can restart together: its signer
+cannot vote for the dummy and must be able to prove that h has ended.
 
-Bounds. A liar makes us keep at most one vote a phase and one value of MAX_VALUE_BYTES an iteration, for the iterations
-up to ITERATIONS_AHEAD from here; one proof of equivocation; and answers to one question in `resend` ticks. A validator
-that has decided only answers where others stand.
+Resource limits. A Byzantine validator can make us store at most one vote per phase and one value of MAX_VALUE_BYTES per
+iteration, up to ITERATIONS_AHEAD, plus one equivocation proof. It gets one value response per `resend` ticks. After
+deciding, a validator only responds to `Status`.
 
-What is not promised: a decision, when more than f validators are faulty or the network never delivers. Then `Undecided`
-comes after `deadline_ticks`, and whoever asked falls back. A decision seen later is still reported.
+Liveness requires at most f faults and eventual delivery. Otherwise `Undecided` is emitted at the deadline and the
+caller falls back. A later decision is still reported.
 """
 
 from __future__ import annotations
@@ -55,15 +54,15 @@ from consensus.bft.messages import (
 from consensus.bft.quorum import Round
 
 MAX_VALUE_BYTES = 4 * 1024 * 1024
-ITERATIONS_AHEAD = 16  # votes further ahead are dropped: a liar must not fill our memory
+ITERATIONS_AHEAD = 16  # votes further ahead are dropped, to bound memory use
 
 
 @dataclass(frozen=True)
 class Persist:
-    """Make durable that we signed this; then go on.
+    """Durably record a signed ballot before performing later effects.
 
-    value: what we voted for, the first time; certificate: the notarization that a FINALIZE answers. Neither must get
-    lost.
+    `value` is set on the first vote for a value; `certificate` is the notarization behind a FINALIZE. Both must be
+    persisted too.
     """
 
     iteration: int
@@ -98,7 +97,7 @@ class Undecided:
 
 @dataclass(frozen=True)
 class Equivocation:
-    """A validator signed two things that exclude each other: both votes are proof. Reported once a validator."""
+    """Proof that a validator signed two conflicting votes. Reported once per validator."""
 
     first: Vote
     second: Vote
@@ -109,7 +108,7 @@ Effect: TypeAlias = Persist | Send | Decided | Undecided | Equivocation
 
 @dataclass(frozen=True)
 class Timing:
-    """Times in ticks. An iteration's timer is `timeout + growth * (iteration - 1)`, so any network is met in time."""
+    """Timeouts in ticks. An iteration lasts `timeout + growth * (iteration - 1)`, to adapt to slow networks."""
 
     timeout: int = 10
     growth: int = 2
@@ -118,10 +117,10 @@ class Timing:
 
 
 class Simplex:
-    """A validator. `value` is what it proposes when it leads and nothing is notarized yet; None proposes nothing.
+    """A validator. As leader it proposes `value` (unless None) if nothing is notarized yet.
 
-    `validate(value)` says whether a proposed value is acceptable; it must say the same on every honest validator.
-    `signed` is what it persisted in this round before a restart.
+    `validate(value)` must return the same result on every honest validator. `signed` holds the records persisted in
+    this round before a restart.
     """
 
     def __init__(
@@ -162,7 +161,7 @@ class Simplex:
         self._durable = set(self._values)  # digests of values that are on disk
         self._finalized: Certificate | None = None
         self._equivocators: set[str] = set()
-        self._answered: dict[str, int] = {}  # when each validator's question for a value was last answered, in ticks
+        self._answered: dict[str, int] = {}  # tick at which each validator was last sent a requested value
         self._ticks = 0
         self._entered_at = 0
         self._expired = False
@@ -176,7 +175,7 @@ class Simplex:
         return effects
 
     def offer(self, value: bytes) -> list[Effect]:
-        """Something to propose, for a validator that had nothing yet."""
+        """Set the value to propose, if this validator has none yet."""
         effects: list[Effect] = []
         if self._value is None:
             self._value = value
@@ -185,7 +184,7 @@ class Simplex:
         return effects
 
     def tick(self) -> list[Effect]:
-        """One tick of time has passed."""
+        """Advance time by one tick."""
         effects: list[Effect] = []
         if not self._started:
             return effects
@@ -200,7 +199,7 @@ class Simplex:
         return effects
 
     def step(self, sender: str, message: Message) -> list[Effect]:
-        """A message has arrived. Whatever does not hold is dropped: it proves nothing about its sender."""
+        """Handle a message. Invalid messages are dropped, as they prove nothing about the sender."""
         effects: list[Effect] = []
         if sender not in self.round.validators or not self._started:
             return effects
@@ -218,7 +217,7 @@ class Simplex:
         return effects
 
     def heard(self) -> tuple[int, int]:
-        """For whoever watches: the iteration, and the most votes for one value seen lately, of the latest phase."""
+        """Return progress for monitoring: the iteration, and the top vote count in its latest phase."""
         for iteration in (self.iteration, self.iteration - 1):
             for phase in (Phase.FINALIZE, Phase.NOTARIZE):
                 votes = Counter(vote.value_digest for vote in self._votes.get((iteration, phase), {}).values())
@@ -302,7 +301,7 @@ class Simplex:
     def _maybe_advance(self, effects: list[Effect]) -> None:
         here = self.iteration
         if self.decision is not None:
-            return  # nothing is left to do, and a validator alone would go on for ever
+            return  # a single validator would otherwise advance forever
         if (here, Phase.NOTARIZE) in self._certificates or (here, Phase.DUMMY) in self._certificates:
             self._enter(here + 1, effects)
 
@@ -314,7 +313,7 @@ class Simplex:
             return
         digest = digest_of(proposal.value)
         certified = self._is_certified(digest)
-        if certified:  # a value that we know to be certified is welcome from anywhere, however far ahead it is
+        if certified:  # accept a certified value from any sender and iteration
             self._values.setdefault(digest, proposal.value)
             self._maybe_decide(effects)
         if not self._in_reach(iteration) or self.decision is not None:
@@ -341,7 +340,7 @@ class Simplex:
         if proposal is None or iteration != self.iteration or not self._justified(proposal):
             return
         digest = digest_of(proposal.value)
-        # What a quorum notarized before, an honest validator found valid.
+        # A notarized value was already checked by an honest validator.
         if self._is_certified(digest) or self._validate(proposal.value):
             self._cast(iteration, Phase.NOTARIZE, digest, effects)
 
@@ -410,7 +409,7 @@ class Simplex:
         if key in self._certificates:
             return
         self._certificates[key] = certificate
-        # All others hear the votes it is made of; so it goes to a few, once, and not back to who sent it.
+        # The votes were broadcast, so relay the certificate only once, to a few validators other than its sender.
         if self.me in self.round.validators:
             effects += [Send(certificate, to) for to in self.round.relays(self.me) if to != sender]
         if certificate.phase == Phase.FINALIZE:
@@ -430,7 +429,7 @@ class Simplex:
             self.decision = Decided(value, self._finalized)
             effects.append(self.decision)
 
-    # Catching up: the network may lose anything, so what matters is said again.
+    # Catch-up: any message may be lost, so state is resent periodically.
 
     def _resend(self, effects: list[Effect]) -> None:
         for (iteration, phase), vote in self._mine.items():

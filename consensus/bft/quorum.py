@@ -1,4 +1,4 @@
-"""A round's validators: how many may lie, how many must agree, who leads."""
+"""A round's validator set: fault tolerance, quorum size and leader rotation."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from consensus.bft.messages import Ballot
 
 @dataclass(frozen=True)
 class Round:
-    """One vote: `validators` maps node id to raw Ed25519 public key (32 bytes); fixed for the whole round.
+    """One round of voting. `validators` is a fixed map of node ids to raw Ed25519 public keys (32 bytes).
 
-    With n validators, f = (n - 1) // 3 may be Byzantine and a quorum is n - f: any two quorums share more than f
-    validators, so at least one honest one. Leaders take turns, from a place that the round's id decides.
+    With n validators, f = (n - 1) // 3 may be Byzantine and a quorum is n - f, so any two quorums share an honest
+    validator. Leadership rotates from an offset derived from the round's digest.
     """
 
     mesh_id: str
@@ -37,33 +37,32 @@ class Round:
 
     @property
     def n(self) -> int:
-        """How many validators there are."""
+        """The number of validators."""
         return len(self.order)
 
     @property
     def f(self) -> int:
-        """How many may lie without harm."""
+        """The number of Byzantine validators tolerated."""
         return (self.n - 1) // 3
 
     @property
     def quorum(self) -> int:
-        """How many must agree: n - f, at least 2f + 1."""
+        """The quorum size: n - f, at least 2f + 1."""
         return self.n - self.f
 
     def leader(self, iteration: int) -> str:
-        """Who proposes in an iteration (from 1)."""
+        """Return the leader of an iteration (numbered from 1)."""
         return self.order[(int.from_bytes(self.digest[:8], "big") + iteration) % self.n]
 
     def relays(self, node_id: str) -> tuple[str, ...]:
-        """To whom a validator passes a certificate on: those 1, 2, 4, … places after it in a ring.
+        """Return the validators to relay a certificate to: those 1, 2, 4, … positions ahead in the ring.
 
-        As fingers in Chord (Stoica et al., 2001): what one knows, all know after at most log2 n steps, and nobody
-        sends it more than log2 n times (rounded up). A liar among them breaks a path, not all that lead to one place;
-        who is left out asks for it (see `Status`).
+        Like Chord's fingers (Stoica et al., 2001), this reaches everyone in ceil(log2 n) hops with as many sends each.
+        A faulty relay breaks only some routes, and a validator that is missed catches up with `Status`.
         """
         place = self.order.index(node_id)
         return tuple(self.order[(place + (1 << step)) % self.n] for step in range((self.n - 1).bit_length()))
 
     def ballot(self, iteration: int, phase: int, value_digest: bytes) -> Ballot:
-        """What a signature on this says, in this round."""
+        """Build the ballot to sign for a vote in this round."""
         return Ballot(self.mesh_id, self.round_id, self.digest, iteration, phase, value_digest)

@@ -1,28 +1,26 @@
-"""Replicated state: what every node of a mesh agrees on, as pure machines over Raft's log.
+"""The mesh's replicated state, as pure state machines over the Raft log.
 
-    values.py      types and rules of variables; the checks, used before proposing and when applying alike
+    values.py      variable types and constraints, checked both before proposing and when applying
     variables.py   Register, Unregister, Set, Compare -> Written, Compared, Refusal; changes for watchers
-    sessions.py    Start, Renew, Stop -> Granted, Stopped, Refusal; expiry by the log's time
-    ledger.py      Limit, Take -> Limited, Taken, Refusal: limits that nodes keep together
-    composite.py   all in one `Machine`, behind Raft's client sessions; snapshot, restore, digest
+    sessions.py    Start, Renew, Stop -> Granted, Stopped, Refusal; expiry by log time
+    ledger.py      Limit, Take -> Limited, Taken, Refusal: mesh-wide limits
+    composite.py   combines them in one `Machine` behind Raft client sessions; snapshot, restore, digest
 
-What a Variables API on a node does with them
+How a node's variables API uses them:
 
-    write     `machine.check(command)` refuses a bad one before it is proposed (RefusedByRule; `refusal` names variable
-              and rule). Then propose `clients.encode(Run(session, sequence, acknowledged, encode_command(command)))`
-              in the node's client session (raft/client_sessions.py; Open it once), and retry it under the same
-              sequence until it is answered. `Applied.result` is for `decode_result`: Written, Compared or Refusal
-              (the state may have changed since the check). `Expired` or `Stale`: the outcome is unknown. Several plain
-              Sets go as one `Runs(..., count, encode_all(sets))`; their results are for `decode_results`.
-    cas       `Compare(name, expected, value)`; `Set(..., version=n)` for compare by version.
-    register  `Register(Declaration(...))`: repeated or concurrent, the same declaration is answered `Written`.
-    read      `machine.variables.get(name).value`, after a ReadIndex or lease for a linearizable one. A cache may hold
-              the value: every change of it comes out of `apply`.
-    watch     `apply` returns changes in log order, each with a version of its own, which is a cursor. After a
-              reconnect, changes with a version above the cursor come from `Variable.history`, and if the oldest there
-              has `before` above the cursor, some were dropped: say so, or give the present value. After `restore` (a
-              snapshot was installed) compare versions likewise.
-    sessions  `Start(id, owner, ttl_ms)`, then `Renew` at a third of the time to live; `Declaration(session=id)` makes
-              a variable end with it. `Stop` frees everything in one entry.
-    leader    proposes `encode_advance(log_ms)` as composite.py says, or no session ever expires.
+    write     Validate with `machine.check(command)`, which raises RefusedByRule. Then propose
+              `clients.encode(Run(session, sequence, acknowledged, encode_command(command)))` in the node's open client
+              session (raft/client_sessions.py), retrying with the same sequence number. `decode_result(Applied.result)`
+              gives Written, Compared or Refusal, as the state may have changed since the check. `Expired` and `Stale`
+              mean an unknown outcome. Batch plain Sets with `Runs(..., count, encode_all(sets))` and `decode_results`.
+    cas       `Compare(name, expected, value)`, or `Set(..., version=n)` to compare by version.
+    register  `Register(Declaration(...))` is idempotent: the same declaration always returns `Written`.
+    read      `machine.variables.get(name).value`; linearizable after a ReadIndex or under a lease. Values can be
+              cached, because `apply` reports every change.
+    watch     `apply` returns changes in log order, each with a unique version that serves as a cursor. After a
+              reconnect or `restore`, replay newer changes from `Variable.history`. If the oldest has `before` above the
+              cursor, some were dropped: report the gap or return the current value.
+    sessions  `Start(id, owner, ttl_ms)`, then `Renew` every third of the TTL. `Declaration(session=id)` ties a
+              variable to the session. `Stop` releases everything in one entry.
+    leader    Must propose `encode_advance(log_ms)` (see composite.py), or sessions never expire.
 """

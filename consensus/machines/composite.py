@@ -1,31 +1,29 @@
-"""The replicated machine of a mesh: variables, sessions and rounds under one log, one time, one snapshot.
+"""The mesh's replicated state machine: variables, sessions and rounds with a shared log, clock and snapshot.
 
-What an entry's bytes are
+Entry types:
 
-    Open | Close | Run      a client session's command (raft/client_sessions.py); a Run holds one of the commands
-                            of variables.py, sessions.py, rounds.py or ledger.py; it applies once however often it is
-                            retried
-    Runs                    several of them in one, which are Sets: its commands are a `variables.Sets`
-    Advance(log_ms)         the time, from the leader; needs no session, for it may be repeated
-    Rise(format)            likewise: from now on there are kinds of commands that were new (formats.py)
+    Open | Close | Run      client session commands (raft/client_sessions.py). A Run wraps a command from variables.py,
+                            sessions.py, rounds.py or ledger.py and is applied once, even if retried
+    Runs                    a batch of Sets, encoded as `variables.Sets`
+    Advance(log_ms)         the leader's time; idempotent, so it needs no session
+    Rise(format)            enables the commands of a newer format (formats.py); also idempotent
 
-A version is given to each command that is run: the index of its entry, or one more than the version before where that
-is larger, as it is behind Runs. Where the end of a session removes several variables, each has its own, for a watcher
-takes a version once. So versions rise with the log, and with them every node counts alike.
+Each command gets a version: its entry's index, or the previous version plus one if that is larger (as after Runs). Each
+variable removed with a session gets its own version, because watchers deduplicate by version. Versions increase with
+the log and are the same on every node.
 
-The log's time is milliseconds that never fall: `log_ms` becomes the larger of its own and the entry's, and sessions
-whose time is up end right there. The leader proposes an Advance before a batch of commands if its time moved on by
-100 ms since the last, and once a second while any session lives. A new leader goes on from the time it finds here, by
-its own monotonic clock:
+Log time is monotonic, in milliseconds. An Advance moves `log_ms` forward and expires sessions. The leader proposes one
+before a batch of commands if 100 ms have passed, and every second while sessions exist. A new leader continues from the
+replicated time with its own monotonic clock:
 
     at the start of a term       base_ms = machine.log_ms;  base_s = clock()
     each Advance                 Advance(base_ms + int((clock() - base_s) * 1000))
 
-so no wall clock, right or wrong, ends a session; a change of leader can only lengthen one.
+So wall clocks never affect expiry, and a leader change can only extend a session.
 
-Everything here is a function of the entries applied, in their order: same entries, same answers, same bytes of
-snapshot. Nothing iterates over a set or reads a clock, and no answer has words that a library or a version of Python
-chose. How deep an entry may nest is counted (consensus/nested_msgpack.py).
+The machine is deterministic: the same entries yield the same results and snapshot bytes. It never iterates over a set,
+reads a clock, or puts text from a library or Python in a result. Nesting depth is checked explicitly
+(consensus/nested_msgpack.py).
 """
 
 from __future__ import annotations
@@ -67,13 +65,13 @@ Change: TypeAlias = variables.Change | sessions.SessionChange | rounds.RoundChan
 
 
 class Advance(msgspec.Struct, array_like=True, frozen=True, tag=3):
-    """The log's time is at least this, in milliseconds. Tags 0 to 2 are those of the client sessions' commands."""
+    """Advances log time to at least `log_ms`. Tags 0 to 2 belong to the client session commands."""
 
     log_ms: int
 
 
 class Advanced(msgspec.Struct, frozen=True):
-    """The answer to an Advance or a Rise: the log's time now."""
+    """The result of an Advance or Rise: the current log time."""
 
     log_ms: int
 
@@ -82,7 +80,7 @@ Outcome: TypeAlias = clients.Outcome | Advanced
 
 
 class SnapshotRefused(ConsensusError):
-    """The bytes are no whole snapshot of this version; the machine is as it was."""
+    """The snapshot is corrupt or has an unsupported format; the machine is unchanged."""
 
 
 class _Header(msgspec.Struct, array_like=True, frozen=True):
@@ -128,7 +126,7 @@ _round_decoder = msgspec.msgpack.Decoder(rounds.RoundState)
 _LENGTH = struct.Struct("<I")
 
 
-#: A command as a client session's Run carries it.
+#: Encodes a command as the payload of a Run.
 encode_command: Callable[[Command], bytes] = _encoder.encode
 
 
@@ -139,12 +137,12 @@ def decode_command(data: bytes) -> Command:
 
 
 def is_packable(command: Command) -> bool:
-    """Whether a command may stand among others in `encode_all`."""
+    """Whether a command can be batched with `encode_all`."""
     return type(command) is variables.Set and not command.metadata and not command.version
 
 
 def encode_all(commands: Sequence[variables.Set]) -> bytes:
-    """Packable commands as a client session's Runs carries them."""
+    """Encode packable commands as the payload of a Runs."""
     return _encoder.encode(variables.packed(commands))
 
 
@@ -154,41 +152,43 @@ def decode_sets(data: bytes) -> variables.Sets:
 
 
 def decode_results(data: bytes) -> list[variables.Written]:
-    """What `clients.Applied.result` holds for Runs: the result of each. Raises msgspec.DecodeError."""
+    """Decode the `clients.Applied.result` of a Runs into one result per command. Raises msgspec.DecodeError."""
     every = _written_all_decoder.decode(data)
     return list(map(variables.Written, range(every.first, every.first + every.count)))
 
 
 def encode_advance(log_ms: int) -> bytes:
-    """An Advance as the data of an entry."""
+    """Encode an Advance as entry data."""
     return _encoder.encode(Advance(log_ms))
 
 
 def nests_too_deep(entry: bytes) -> bool:
-    """Whether the machine will answer an entry, or the command in it, as malformed for its nesting alone."""
+    """Whether the machine would reject an entry, or its command, as too deeply nested."""
     if len(entry) <= MAX_NESTING:
         return False
     command = clients.command_in(entry)
     if command is None:
         return is_too_deep(entry)
-    # What is just as long as we know it has nothing to skip.
+    # These prefixes fix the field count, so the decoder has no unknown fields to skip.
     return not command.startswith((_SET_PREFIX, _SETS_PREFIX)) and is_too_deep(command)
 
 
-#: What `clients.Applied.result` holds; raises msgspec.DecodeError.
+#: Decodes `clients.Applied.result`; raises msgspec.DecodeError.
 decode_result: Callable[[bytes], Result] = _result_decoder.decode
 
 
 class Machine:
-    """One replica. `index` is that of the last entry applied, `version` of the last command, `log_ms` the log's time,
-    `format` that of all who keep the state (formats.py).
+    """One replica of the state machine.
 
-    `variables`, `sessions`, `rounds` and `ledger` may be read at any time; they change only by `apply` and `restore`.
-    Set `is_watched` to False where nobody takes the changes: then those of Runs are given only as far as they are kept.
-    verify: checks an Ed25519 signature; a machine without refuses rounds, so all of a mesh have it or none.
+    `index` is the last applied entry, `version` that of the last command, `log_ms` the log time and `format` the state
+    format shared by all replicas (formats.py). `variables`, `sessions`, `rounds` and `ledger` can be read at any time;
+    only `apply` and `restore` modify them.
 
-    For watchers, of the last `restore`: `jumped_from` is the index it found, `gone` the end of each variable that was
-    there before and is no more, as far as that can be told.
+    With `is_watched` set to False, Runs report only the changes retained in history. `verify` checks Ed25519
+    signatures. Rounds are rejected without it, so either all replicas or none must have it.
+
+    After `restore`, `jumped_from` is the previous index and `gone` lists the detectable variable removals, for
+    watchers.
     """
 
     def __init__(self, *, limit_clients: int = 4096, limit_answers: int = 4096, verify: Verify | None = None) -> None:
@@ -223,7 +223,7 @@ class Machine:
         return outcome, changes
 
     def apply_all(self, first_index: int, entries: Sequence[bytes]) -> tuple[list[bytes | Outcome], list[Change]]:
-        """`apply` for entries that stand one after the other; the answers of those applied are told by their bytes."""
+        """Apply consecutive entries. The results of applied commands are returned as encoded bytes."""
         if first_index <= self.index:
             raise AssertionError(f"entry {first_index} after {self.index}: entries are applied once, in order")
         outcomes = self._clients.apply_all(first_index, entries, self._apply_other)
@@ -232,7 +232,7 @@ class Machine:
         return outcomes, changes
 
     def check(self, command: Command) -> None:
-        """Raise RefusedByRule if the command would be refused as things stand: ask this before proposing."""
+        """Raise RefusedByRule if the current state would reject the command. Call this before proposing."""
         if type(command) is variables.Set:
             refusal = self.variables.check(command)
         elif (early := formats.too_early(self.format, command)) is not None:
@@ -249,10 +249,10 @@ class Machine:
             raise RefusedByRule(refusal)
 
     def snapshot(self, *, reads: int | None = None) -> Iterator[bytes]:
-        """The state as it is now, in chunks. They may be consumed later, and in another thread.
+        """Capture the current state as chunks, which can be consumed later or in another thread.
 
-        For what is captured here is never altered: changes are frozen, and lists of them copied. reads: the newest
-        format that who gets it understands; what later ones brought is left out.
+        The captured data is immutable or copied. `reads` is the newest format that the recipient supports; newer state
+        is omitted.
         """
         written = self.format if reads is None else min(self.format, reads)
         return self._chunks(
@@ -273,7 +273,7 @@ class Machine:
         )
 
     def restore(self, chunks: Iterable[bytes]) -> None:
-        """Replace the state by a snapshot's, however it was cut into chunks. Raises SnapshotRefused."""
+        """Replace the state with a snapshot, split into chunks at any boundaries. Raises SnapshotRefused."""
         parts = _parts(chunks)
         restored_clients = clients.ClientSessions(self._run)
         try:
@@ -293,11 +293,11 @@ class Machine:
             if header.format_version >= _WITH_LEDGER:
                 restored_ledger.restore(next(parts, b""))
         except UNDECODABLE as error:
-            raise SnapshotRefused(f"the snapshot can't be understood ({error})") from None
+            raise SnapshotRefused(f"cannot decode the snapshot ({error})") from None
         if not all(0 < len(each.history) <= each.declaration.history for each in restored_variables):
-            raise SnapshotRefused("a variable has no value, or a longer history than it keeps")
+            raise SnapshotRefused("a variable has no value or exceeds its history limit")
         if next(parts, None) is not None:
-            raise SnapshotRefused("something follows the snapshot's end")
+            raise SnapshotRefused("the snapshot has trailing data")
         self.jumped_from, self.index = self.index, header.index
         self.format = max(formats.FIRST, header.format_version)
         self.version = header.version if header.format_version >= formats.FIRST else header.index
@@ -343,11 +343,11 @@ class Machine:
         return Advanced(self.log_ms)
 
     def _next_version(self, index: int) -> int:
-        """The version of the next command, if it stands in the entry at `index`."""
+        """Return the version for the next command in the entry at `index`."""
         return max(self.version + 1, index)
 
     def _run(self, index: int, data: bytes) -> bytes:
-        """What a client session runs once."""
+        """Execute the command of a Run and return its encoded result."""
         result: Result
         version = self.version = self._next_version(index)
         try:
@@ -357,7 +357,7 @@ class Machine:
                     self._changes.append(change)
                 return _encoder.encode(result)
             command = decode(_command_decoder, data)
-        except MALFORMED:  # what msgspec says of it may differ between its versions
+        except MALFORMED:  # msgspec's error text varies between versions
             return _encoder.encode(refuse("command", "malformed", "this version can't read it").refusal)
         early = formats.too_early(self.format, command)
         if early is not None:
@@ -380,7 +380,7 @@ class Machine:
         return _encoder.encode(result)
 
     def _run_all(self, index: int, data: bytes, count: int) -> bytes | list[bytes] | None:
-        """What a client session runs once, if it is Runs."""
+        """Execute the commands of a Runs as one batch."""
         try:
             sets = _read_sets(data)
         except MALFORMED:
@@ -407,13 +407,13 @@ class Machine:
         return result
 
     def _remove_owned(self, version: int, session: str) -> None:
-        """Remove the variables of a session that ended, the first as this version."""
+        """Remove an ended session's variables, numbering the changes from `version`."""
         removed = self.variables.remove_session(version, self.log_ms, session)
         self._changes += removed
         self.version = max(self.version, version + len(removed) - 1)
 
     def _without_session(self, command: variables.Command) -> Refusal | None:
-        """A variable can't be owned by a session that does not live: nothing would ever remove it."""
+        """Reject a variable whose owning session does not exist, because nothing would ever remove it."""
         if type(command) is not variables.Register or command.declaration.session is None:
             return None
         if self.sessions.get(command.declaration.session) is not None:
@@ -445,7 +445,7 @@ def _read_sets(data: bytes) -> variables.Sets:
 
 
 def _unpacked(data: bytes) -> list[bytes] | None:
-    """The commands in Runs, each for itself."""
+    """Split a Runs payload into individually encoded commands."""
     try:
         rows = _read_sets(data).rows()
     except MALFORMED:
@@ -454,7 +454,7 @@ def _unpacked(data: bytes) -> list[bytes] | None:
 
 
 def unpacked_answers(data: bytes) -> list[bytes]:
-    """The answers that a WrittenAll stands for."""
+    """Expand an encoded WrittenAll into individually encoded results."""
     return list(map(_encoder.encode, decode_results(data)))
 
 
@@ -463,7 +463,7 @@ def _part(payload: bytes) -> bytes:
 
 
 def _parts(chunks: Iterable[bytes]) -> Iterator[bytes]:
-    """The parts that `_part` made, from chunks that were cut anywhere."""
+    """Reassemble length-prefixed parts from arbitrarily split chunks."""
     rest = bytearray()
     for chunk in chunks:
         rest += chunk
@@ -474,4 +474,4 @@ def _parts(chunks: Iterable[bytes]) -> Iterator[bytes]:
             yield bytes(rest[_LENGTH.size : _LENGTH.size + length])
             del rest[: _LENGTH.size + length]
     if rest:
-        raise SnapshotRefused("the snapshot was cut off")
+        raise SnapshotRefused("the snapshot is truncated")
