@@ -1,26 +1,26 @@
-"""Everything meshnode raises on purpose.
+"""The exception hierarchy.
 
     MeshError
-    ├── ConfigError          a setting or an argument is wrong; nothing was started
-    ├── AppError             the app could not be loaded, or lacks what was asked of it
-    ├── JoinError            no seed let us in
+    ├── ConfigError          a setting or argument is invalid; nothing was started
+    ├── AppError             the app failed to load, or lacks a requested item
+    ├── JoinError            no seed accepted the join
     ├── Unreachable          the peer is unknown, or its link is down; nothing was delivered
-    ├── Overloaded           refused because a bound was met; retry after `retry_after_s`
-    ├── BudgetUsedUp         what models may cost is spent; the message says how to go on
-    ├── MeshTimeout          no answer in time (also a TimeoutError)
+    ├── Overloaded           a limit was reached; retry after `retry_after_s`
+    ├── BudgetUsedUp         the model budget is exhausted
+    ├── MeshTimeout          no response in time (also a TimeoutError)
     ├── UnknownMethod        the peer has no such handler, program, tool or metric
-    ├── InvalidInput         a value broke a rule; the message names value and rule
-    ├── TooLarge             a value exceeds a limit; it was not sent
-    ├── RemoteError          the peer's own code raised; `code`, `message` and `details` are what it sent
-    ├── WorkerCrashed        user code took its worker process down more often than allowed
+    ├── InvalidInput         a value failed validation
+    ├── TooLarge             a value exceeds a limit and was not sent
+    ├── RemoteError          user code on the peer raised an exception
+    ├── WorkerCrashed        user code crashed its worker process too often
     ├── NoLeader             no leader within the deadline; retry
     ├── OutcomeUnknown       a write may or may not have happened
-    ├── StorageError         what is kept on disk, or in a store of runs, can't be read or written
-    │   └── DirectoryInUse   another process works on this data directory
+    ├── StorageError         the disk or run store cannot be read or written
+    │   └── DirectoryInUse   another process is using the data directory
     └── Closed               the node is stopping or stopped
 
-Each message is one line: what happened, to which thing, and what to do next. `error.category`, `error.severity` and
-`error.helps` say the same to programs; docs/errors.md lists them all.
+Each message is one line that states the problem and the remedy. Programs can use `error.category`, `error.severity` and
+`error.helps`; see docs/errors.md.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 
 class MeshError(Exception):
-    """Base of every error meshnode raises on purpose."""
+    """The base class of meshnode's errors."""
 
     code = "mesh_error"
 
@@ -45,17 +45,17 @@ class MeshError(Exception):
 
     @property
     def category(self) -> Category:
-        """What happened, of a few kinds: "busy", "unreached", "request"; all stand in `meshnode.recovery`."""
+        """The error's category, such as "busy", "unreached" or "request"; see `meshnode.recovery`."""
         return category_of(self)
 
     @property
     def severity(self) -> Severity:
-        """How bad it is: "info", "warning", "error" or "critical"."""
+        """The severity: "info", "warning", "error" or "critical"."""
         return self.category.severity
 
     @property
     def helps(self) -> Helps:
-        """What a second try needs: "at once", "later", "elsewhere", "a person"; or "never"."""
+        """The retry advice: "at once", "later", "elsewhere", "a person" or "never"."""
         return self.category.helps
 
 
@@ -66,13 +66,13 @@ class ConfigError(MeshError):
 
 
 class AppError(MeshError):
-    """The app could not be loaded, or lacks what was asked of it."""
+    """The app failed to load, or lacks a requested item."""
 
     code = "app_error"
 
 
 class JoinError(MeshError):
-    """No seed let us in."""
+    """No seed accepted the join."""
 
     code = "join_error"
 
@@ -84,19 +84,19 @@ class Unreachable(MeshError):
 
 
 class Overloaded(MeshError):
-    """Refused because a bound was met; safe to retry after `retry_after_s` seconds or elsewhere."""
+    """A limit was reached. It is safe to retry after `retry_after_s` seconds, or on another node."""
 
     code = "overloaded"
 
 
 class BudgetUsedUp(MeshError):
-    """What models may cost is spent: waiting won't help, a larger budget will."""
+    """The model budget is exhausted and must be raised."""
 
     code = "budget_used_up"
 
 
 class MeshTimeout(MeshError, TimeoutError):
-    """No answer within the time given; whether the peer acted is not known."""
+    """No response arrived in time. The peer may have handled the request."""
 
     code = "deadline_exceeded"
 
@@ -108,7 +108,7 @@ class UnknownMethod(MeshError):
 
 
 class InvalidInput(MeshError):
-    """A value broke a rule; the message names the value and the rule."""
+    """A value failed validation. The message names the value and the rule."""
 
     code = "malformed"
 
@@ -120,7 +120,7 @@ class TooLarge(MeshError):
 
 
 class WorkerCrashed(MeshError):
-    """User code took its worker process down more often than allowed."""
+    """User code crashed its worker process too often."""
 
     code = "worker_crashed"
 
@@ -138,13 +138,13 @@ class OutcomeUnknown(MeshError):
 
 
 class StorageError(MeshError):
-    """What is kept on disk, or in a store of runs, can't be read or written; the message says which, and why."""
+    """The disk or the run store cannot be read or written."""
 
     code = "storage_error"
 
 
 class DirectoryInUse(StorageError):
-    """Another process works on this data directory."""
+    """Another process is using this data directory."""
 
     code = "directory_in_use"
 
@@ -156,7 +156,7 @@ class Closed(MeshError):
 
 
 class RemoteError(MeshError):
-    """The peer's own code raised: `code` is its type's name, the message its text."""
+    """User code on the peer raised an exception. `code` is the exception's type name."""
 
     code = "remote_error"
 
@@ -187,12 +187,12 @@ _BY_CODE: dict[str, type[MeshError]] = {
 
 
 def from_fault(fault: Fault) -> MeshError:
-    """The exception a fault on the wire stands for; a code that is not ours becomes `RemoteError`."""
+    """Convert a wire fault to an exception. An unknown code becomes `RemoteError`."""
     return error_of(fault.code, fault.message, fault.retry_after_s)
 
 
 def error_of(code: str, message: str, retry_after_s: float = 0.0) -> MeshError:
-    """The exception of that code; one that is not ours becomes `RemoteError`."""
+    """Build the exception for an error code. An unknown code becomes `RemoteError`."""
     error = _BY_CODE.get(code)
     if error is None:
         return RemoteError(message, code=code, retry_after_s=retry_after_s)
@@ -200,12 +200,12 @@ def error_of(code: str, message: str, retry_after_s: float = 0.0) -> MeshError:
 
 
 def to_fault(error: BaseException) -> Fault:
-    """How an exception travels: ours by its code, any other by its type's name."""
-    from channels.errors import Fault  # loads msgspec, which takes a command a tenth of its time
+    """Convert an exception to a wire fault, using its code or, for other than a MeshError, its type name."""
+    from channels.errors import Fault  # imports msgspec, a tenth of a command's run time
 
     kind = kind_of(error)
     if isinstance(error, MeshError):
-        # Users derive from it, too, and need not have set what ours have.
+        # User subclasses may not set these attributes.
         code, wait_s = getattr(error, "code", None), getattr(error, "retry_after_s", None)
         return Fault(
             readable(code) if isinstance(code, str) else kind,

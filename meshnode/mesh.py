@@ -1,7 +1,7 @@
-"""The facade: all that evaluation, variables, tools, demos and the dashboard may see of a node.
+"""The node interface used by evaluation, variables, tools, demos and the dashboard.
 
-A message is a typed struct that says which channel it travels on and what answers it; who sends one never picks a
-socket. The node implements `Mesh`; tests may use any object with these methods.
+A message is a typed struct that declares its channel and response type, so senders never choose a socket. The node
+implements `Mesh`; tests may use any object with these methods.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Generic, Literal, Protocol, Typ
 
 import msgspec
 
-from channels.transport import ChannelName as ChannelName  # for those who declare messages
+from channels.transport import ChannelName as ChannelName  # re-exported for message declarations
 from consensus.machines import formats
 from consensus.machines.composite import Change, Command, Machine, Result
 
@@ -26,11 +26,12 @@ E = TypeVar("E", bound="Event")
 
 
 class Member(msgspec.Struct, frozen=True, kw_only=True):
-    """What this node believes of one node. `slots` and `busy` count tasks its workers can and do run.
+    """This node's view of a member. `slots` is its task capacity, and `busy` its number of running tasks.
 
-    release: of meshnode. format: the newest of the replicated machine that it understands
-    (consensus/machines/formats.py). app: which version of the user's code its workers have; empty: not known. home: the
-    id of the home of its shared variables; empty: the mesh itself, "?": another that it has not reached yet.
+    release: its meshnode version.
+    format: the newest state machine format that it supports (consensus/machines/formats.py).
+    app: the version of the user code in its workers; empty if unknown.
+    home: the id of its state backend; empty for the mesh itself, "?" for a backend not yet reached.
     """
 
     name: str
@@ -59,7 +60,7 @@ class MemberChange(msgspec.Struct, frozen=True):
 
 
 class Request(msgspec.Struct, Generic[R], array_like=True, frozen=True):
-    """A question to one peer. Subclasses set `command` (unique, "mesh.…"), `channel`, and `reply`, R's type."""
+    """A request to one peer. Subclasses set `command` (unique, "mesh.…"), `channel` and `reply` (the type R)."""
 
     command: ClassVar[str]
     channel: ClassVar[ChannelName] = "inference"
@@ -67,14 +68,14 @@ class Request(msgspec.Struct, Generic[R], array_like=True, frozen=True):
 
 
 class Event(msgspec.Struct, array_like=True, frozen=True):
-    """A message without an answer: cast to one peer, or published to all that subscribe."""
+    """A one-way message, cast to one peer or published to all subscribers."""
 
     command: ClassVar[str]
     channel: ClassVar[ChannelName]
 
 
 class Caller(msgspec.Struct, frozen=True):
-    """Who asks, and until when: `deadline` is on the running loop's clock."""
+    """A request's sender and deadline. `deadline` uses the running loop's clock."""
 
     peer: str
     deadline: float
@@ -88,33 +89,32 @@ Consistency: TypeAlias = Literal["cached", "stale", "lease", "linearizable"]
 
 
 class State(Protocol):
-    """The mesh's replicated state as one node has it. Raft and its log stand behind it."""
+    """One node's copy of the replicated state, backed by Raft."""
 
-    machine: Machine  # to be read; it changes only between two events of the loop
+    machine: Machine  # read-only; changes only between event loop callbacks
     freshness: Freshness  # whether the machine can be trusted
-    # The newest write of this node that was acknowledged: its place in the log, which the machine may not have reached,
-    # and its version.
+    # The log index and version of this node's latest acknowledged write, which may not be applied locally yet.
     written_index: int
     written_version: int
 
     async def reach(self, index: int, timeout_s: float = 10.0) -> None:
-        """Return once the machine holds what stands at `index`. Raises NoLeader."""
+        """Wait until the entry at `index` is applied. Raises NoLeader."""
         ...
 
     def follow(self) -> None:
-        """Keep the machine up to date from now on, if it isn't yet."""
+        """Start replicating, if not already started."""
         ...
 
     async def synced(self, timeout_s: float = 10.0) -> None:
-        """Return once the machine holds what the mesh had when this node began to follow. Raises NoLeader."""
+        """Wait for all writes committed before this node started replicating. Raises NoLeader."""
         ...
 
     def barrier(self, consistency: Consistency, timeout_s: float = 10.0) -> Awaitable[None]:
-        """Return once a read of the machine is as fresh as `consistency` promises. Raises NoLeader."""
+        """Wait until a local read satisfies `consistency`. Raises NoLeader."""
         ...
 
     def check(self, command: Command) -> None:
-        """Raise InvalidInput if a command would be refused as things stand here."""
+        """Raise InvalidInput if the local state would reject the command."""
         ...
 
     def propose(self, command: Command, timeout_s: float = 10.0) -> Awaitable[Result]:
@@ -122,15 +122,15 @@ class State(Protocol):
         ...
 
     def listen(self, listener: Callable[[list[Change]], None]) -> Callable[[], None]:
-        """Call `listener` with the changes of each batch applied, in order; returns the way to stop.
+        """Call `listener` with the changes of each applied batch, in order. Returns an unsubscribe function.
 
-        An empty list says that the machine jumped (a snapshot was installed): compare versions.
+        An empty list means that a snapshot was installed; compare versions to find the changes.
         """
         ...
 
 
 class Mesh(Protocol):
-    """What a node offers to everything above it. `peer` is a node id or a name."""
+    """A node's messaging, membership and state API. `peer` is a node id or name."""
 
     @property
     def me(self) -> Member:
@@ -147,36 +147,35 @@ class Mesh(Protocol):
         ...
 
     def watch(self) -> AsyncIterator[MemberChange]:
-        """Every change from now on, in the order this node learned of it.
+        """Yield membership changes in the order this node sees them.
 
-        Who reads slowly gets only the newest load of each member, not all that it had meanwhile, and of many changes
-        of its state the last few.
+        A slow consumer gets only each member's latest load and its last few state changes.
         """
         ...
 
     def request(self, peer: str, message: Request[R], *, timeout_s: float = 30.0) -> Awaitable[R]:
-        """Ask a peer (or this node itself) and await its reply.
+        """Send a request to a peer (or this node) and await the response.
 
-        Raises Unreachable, Overloaded, MeshTimeout, UnknownMethod, or what the peer's responder raised.
+        Raises Unreachable, Overloaded, MeshTimeout, UnknownMethod, or the error from the peer's handler.
         """
         ...
 
     def stream(self, peer: str, message: Request[R], *, timeout_s: float = 30.0) -> AsyncIterator[R]:
-        """Ask and iterate over a streamed reply."""
+        """Send a request and iterate over the streamed response."""
         ...
 
     async def cast(self, peer: str, message: Event) -> None:
-        """Send without an answer, as the message's channel promises."""
+        """Send a one-way message with its channel's delivery guarantees."""
         ...
 
     def publish(self, message: Event) -> None:
-        """Send to every node that subscribes to this kind, as its channel promises."""
+        """Send a message to all subscribers with its channel's delivery guarantees."""
         ...
 
     def subscribe(self, kind: type[E], receive: Callable[[str, E], None]) -> Callable[[], None]:
-        """Call `receive(peer, event)` for each event of a kind; returns the way to stop."""
+        """Call `receive(peer, event)` for each event of this type. Returns an unsubscribe function."""
         ...
 
     def serve(self, kind: type[Request[Any]] | type[Event], responder: Responder) -> None:
-        """Answer a kind of message on this node; small and never blocking."""
+        """Register the handler for a message type. It must be fast and must not block."""
         ...

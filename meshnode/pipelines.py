@@ -1,17 +1,16 @@
-"""Pipelines: programs and functions as steps of a graph; what does not depend on each other runs side by side.
+"""Pipelines: a dependency graph of programs and functions, in which independent steps run concurrently.
 
     pipeline = Pipeline("answer")
-    pipeline.step("find", "retrieve")                                   # a program of the mesh, by name
-    pipeline.step("facts", "look_up")                                   # runs while "find" does
+    pipeline.step("find", "retrieve")    # a mesh program, by name
+    pipeline.step("facts", "look_up")    # runs concurrently with "find"
     pipeline.step("draft", "write", after=["find", "facts"])
-    pipeline.step("trim", lambda inputs: {"answer": inputs["answer"][:80]}, after=["draft"])     # a function, here
+    pipeline.step("trim", lambda inputs: {"answer": inputs["answer"][:80]}, after=["draft"])    # runs locally
 
     result = await pipeline.run(node.mesh, {"question": "…"})
     result.output["answer"], result.steps["draft"].seconds
 
-A step is given the pipeline's own inputs and, over them, the outputs of the steps it comes after, in their order; or
-what its `inputs` makes of all results so far. A step that fails ends the pipeline: what runs is cancelled, what would
-come after never starts, and the error tells what was done.
+A step receives the pipeline's inputs, updated with the outputs of its dependencies in order, unless it has an `inputs`
+function. If a step fails, running steps are cancelled, no more start, and the error holds the completed steps.
 """
 
 from __future__ import annotations
@@ -32,12 +31,12 @@ from meshnode.evaluation.single_call import run_program
 from meshnode.mesh import Mesh
 
 Function: TypeAlias = Callable[[Mapping[str, Any]], Any]  # plain (called in a thread) or async
-#: (name, attributes) -> a context that lasts as long as what it describes
+#: (name, attributes) -> a context manager around the traced operation
 Span: TypeAlias = Callable[[str, Mapping[str, str]], AbstractContextManager[Any]]
 
 
 class StepFailed(MeshError):
-    """A step raised; the cause is what it raised, and `result` holds the steps that were done."""
+    """A step raised an exception, available as `__cause__`. `result` holds the completed steps."""
 
     code = "step_failed"
 
@@ -50,8 +49,8 @@ class StepFailed(MeshError):
 class Step:
     """One step of a pipeline.
 
-    run: the name of a program, or a function. after: the steps that it waits for.
-    inputs: makes the step's inputs of the results so far, by the steps' names; the pipeline's own inputs are under "".
+    run: a program name or a function. after: the steps that it depends on.
+    inputs: builds the step's inputs from the results so far, keyed by step name; "" holds the pipeline's inputs.
     """
 
     name: str
@@ -64,7 +63,7 @@ class Step:
 
 @dataclass(frozen=True, kw_only=True)
 class StepResult:
-    """What a step gave. Times are seconds; `started_s` counts from the pipeline's start."""
+    """A step's result. Times are in seconds; `started_s` is relative to the pipeline's start."""
 
     output: Any
     started_s: float
@@ -73,7 +72,7 @@ class StepResult:
 
 @dataclass(frozen=True, kw_only=True)
 class PipelineResult:
-    """What a pipeline gave. `output` merges the outputs of the steps that no other step waits for."""
+    """A pipeline's result. `output` merges the outputs of the steps that no other step depends on."""
 
     output: dict[str, Any]
     steps: dict[str, StepResult] = field(default_factory=dict)
@@ -96,9 +95,9 @@ class Pipeline:
         return self.add(Step(name=name, run=run, after=tuple(after), **options))
 
     def add(self, step: Step) -> Pipeline:
-        """Declare a step. Raises AppError for a name taken twice, or what can't be run."""
+        """Add a step. Raises AppError for a duplicate name or an invalid `run`."""
         if not step.name or step.name in self.steps:
-            raise AppError(f"pipeline {self.name!r}: there is a step {step.name!r} already; name each its own")
+            raise AppError(f"pipeline {self.name!r}: there is a step {step.name!r} already; use unique names")
         if not isinstance(step.run, str) and not callable(step.run):
             raise AppError(
                 f"step {step.name!r}: run a program by its name or a function, not a {type(step.run).__name__}"
@@ -107,7 +106,7 @@ class Pipeline:
         return self
 
     def check(self) -> list[str]:
-        """The steps in an order they can run in. Raises InvalidInput naming the cycle, or the step that is missing."""
+        """Return the step names in topological order. Raises InvalidInput for a cycle or a missing step."""
         if not self.steps:
             raise InvalidInput(f"pipeline {self.name!r} has no steps")
         return list(self._sorter().static_order())
@@ -121,10 +120,10 @@ class Pipeline:
         on_step: Callable[[str, StepResult], None] | None = None,
         span: Span | None = None,
     ) -> PipelineResult:
-        """Run all steps, each as soon as those before it are done.
+        """Run each step as soon as its dependencies finish.
 
-        `on_step` is told of each step that is done. `span` is entered around the pipeline, and around each step with
-        the pipeline's and the step's name. Raises StepFailed, and InvalidInput for a graph that can't be run.
+        `on_step` is called for each completed step. `span` wraps the pipeline and each step. Raises StepFailed, or
+        InvalidInput for an invalid graph.
         """
         self.check()
         run = _Run(self, mesh, inputs, distributed, on_step, span or _no_span)
@@ -137,14 +136,14 @@ class Pipeline:
                 if before not in self.steps:
                     known = ", ".join(self.steps)
                     raise InvalidInput(
-                        f"step {step.name!r} comes after {before!r}, which is no step; there is: {known}"
+                        f"step {step.name!r} comes after {before!r}, which is not a step; steps: {known}"
                     )
         sorter = TopologicalSorter({step.name: step.after for step in self.steps.values()})
         try:
             sorter.prepare()
         except CycleError as error:
             cycle = " -> ".join(error.args[1])
-            raise InvalidInput(f"pipeline {self.name!r} goes in a circle: {cycle}; leave out one `after`") from None
+            raise InvalidInput(f"pipeline {self.name!r} has a cycle: {cycle}; remove one `after`") from None
         return TopologicalSorter({step.name: step.after for step in self.steps.values()})
 
 
@@ -170,7 +169,7 @@ class _Run:
         self._done: dict[str, StepResult] = {}
 
     async def all(self, sorter: TopologicalSorter[str]) -> PipelineResult:
-        """Keep running whatever is ready, until nothing is left."""
+        """Run ready steps until all have finished."""
         running: dict[asyncio.Task[StepResult], str] = {}
         sorter.prepare()
         try:
@@ -218,18 +217,18 @@ class _Run:
                 made = dict(self._inputs)
             except (TypeError, ValueError):
                 raise InvalidInput(
-                    f"the pipeline's inputs are a {type(self._inputs).__name__}; give a dict, or say `inputs`"
+                    f"the pipeline's inputs are a {type(self._inputs).__name__}; pass a dict, or set `inputs`"
                 ) from None
             for before in step.after:
                 made |= self._mapping(before)
         if not isinstance(made, Mapping):
-            raise InvalidInput(f"its inputs are a {type(made).__name__}, not a mapping by name")
+            raise InvalidInput(f"its inputs are a {type(made).__name__}, not a mapping")
         return made
 
     def _mapping(self, name: str) -> Mapping[str, Any]:
         output = self._done[name].output
         if not isinstance(output, Mapping):
-            raise InvalidInput(f"step {name!r} gave a {type(output).__name__}; give a dict, or say `inputs`")
+            raise InvalidInput(f"step {name!r} returned a {type(output).__name__}; return a dict, or set `inputs`")
         return output
 
     def _result(self) -> PipelineResult:

@@ -1,26 +1,25 @@
-"""What went wrong, how bad that is, and what helps: one table, for retries, breakers, logs, metrics and people.
+"""Classifies errors for retries, circuit breakers, logs, metrics and documentation.
 
-It goes by what an exception means, not by what its type is derived from. Each belongs to a category:
+An exception's category follows its meaning rather than its base class:
 
-    category     what happened                                                       helps        severity
-    PROGRAM      the program's own doing, or its input's; so is whatever stands in   NEVER        WARNING
-                 no table
-    REQUEST      this very request is refused: too long, malformed                   NEVER        WARNING
-    SETTING      what a person has set is wrong, or forbids it                       PERSON       ERROR
-    ACCESS       this host's key, or its account, is refused                         ELSEWHERE    ERROR
-    ABSENT       this host lacks the model, a package, a file, or any setup          ELSEWHERE    ERROR
-    UNREACHED    this host can't reach what it asks; nothing was done                ELSEWHERE    WARNING
-    STOPPING     whoever is asked is going; nothing was done                         ELSEWHERE    INFO
-    BUSY         whoever is asked has too much to do                                 LATER        INFO
-    FAILED       whoever is asked broke down over it, or took too long               LATER        WARNING
-    LOCKED       two processes of this host were in each other's way                 AT_ONCE      INFO
-    UNSURE       it may have been done, or not: look before trying again             NEVER        WARNING
-    DISK         what this host keeps on disk can't be read or written               PERSON       CRITICAL
+    category     cause                                                      helps        severity
+    PROGRAM      the program or its input; also any unlisted error          NEVER        WARNING
+    REQUEST      the request is invalid: too long, malformed                NEVER        WARNING
+    SETTING      the configuration is wrong or forbids the operation        PERSON       ERROR
+    ACCESS       this host's key or account is rejected                     ELSEWHERE    ERROR
+    ABSENT       this host lacks a model, package, file or other setup      ELSEWHERE    ERROR
+    UNREACHED    this host cannot reach the server; nothing was done        ELSEWHERE    WARNING
+    STOPPING     the server is shutting down; nothing was done              ELSEWHERE    INFO
+    BUSY         the server is overloaded                                   LATER        INFO
+    FAILED       the server failed or timed out                             LATER        WARNING
+    LOCKED       lock contention between local processes                    AT_ONCE      INFO
+    UNSURE       the outcome is unknown; check before retrying              NEVER        WARNING
+    DISK         local storage cannot be read or written                    PERSON       CRITICAL
 
-What helps ELSEWHERE is a host's trouble: another one may do better, unless it asks the same endpoint with the same key.
-LATER is after a pause that grows. An error for which nothing helps is the outcome, wherever it happened.
+ELSEWHERE means that another host may succeed, unless it uses the same endpoint and key. LATER means retry with backoff.
+NEVER means that the error is final.
 
-`OURS` has a row for each error that people may meet; docs/errors.md shows them. Those of others stand in `_THEIRS`.
+`OURS` lists the project's user-visible errors, as shown in docs/errors.md. `_THIRD_PARTY` lists those of libraries.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ from typing import NamedTuple
 
 
 class Helps(enum.StrEnum):
-    """What a second try needs."""
+    """The condition under which a retry can succeed."""
 
     NEVER = "never"
     AT_ONCE = "at once"
@@ -41,10 +40,10 @@ class Helps(enum.StrEnum):
 
 
 class Severity(enum.StrEnum):
-    """How bad it is; by the names that logs have for it.
+    """An error's severity, named like the log levels.
 
-    INFO: a busy mesh sees it every day. WARNING: one piece of work failed. ERROR: so will all others like it, until
-    somebody changes something. CRITICAL: the node can't go on, or data is at stake.
+    INFO: routine in a busy mesh. WARNING: one operation failed. ERROR: similar operations will fail until someone
+    intervenes. CRITICAL: the node cannot continue, or data is at risk.
     """
 
     INFO = "info"
@@ -54,7 +53,7 @@ class Severity(enum.StrEnum):
 
 
 class Category(enum.StrEnum):
-    """See the module's table."""
+    """An error category; see the table in the module docstring."""
 
     PROGRAM = "program"
     REQUEST = "request"
@@ -71,12 +70,12 @@ class Category(enum.StrEnum):
 
     @property
     def helps(self) -> Helps:
-        """What may mend it."""
+        """The retry advice for this category."""
         return _MEANS[self][0]
 
     @property
     def severity(self) -> Severity:
-        """How bad it is."""
+        """The severity of this category."""
         return _MEANS[self][1]
 
 
@@ -97,9 +96,9 @@ _MEANS: Mapping[Category, tuple[Helps, Severity]] = {
 
 
 class Known(NamedTuple):
-    """One of our errors. code: as it travels and as HTTP answers have it; empty: it does neither.
+    """The description of one error type.
 
-    status: of such an HTTP answer (RFC 9110 §15).
+    code: its code on the wire and in HTTP responses; empty if it is never sent. status: its HTTP status (RFC 9110 §15).
     """
 
     category: Category
@@ -110,23 +109,23 @@ class Known(NamedTuple):
 
 
 _C = Category
-#: By the names of their types; two of one name mean the same.
+#: Keyed by class name. Classes that share a name have the same meaning.
 OURS: Mapping[str, Known] = {
-    # What programs meet.
+    # Errors of the public API.
     "MeshError": Known(_C.PROGRAM, "Something else went wrong.", "Read the message.", "mesh_error", 500),
     "ConfigError": Known(
         _C.SETTING, "A setting or an argument is wrong.", "Change what the message names.", "config_error", 400
     ),
     "AppError": Known(
         _C.ABSENT,
-        "The app could not be loaded, or lacks what was asked of it.",
-        "Mend the app, then `meshnode reload --all`.",
+        "The app failed to load, or lacks a requested item.",
+        "Fix the app, then run `meshnode reload --all`.",
         "app_error",
         409,
     ),
     "JoinError": Known(
         _C.SETTING,
-        "No seed let this node in.",
+        "No seed accepted this node.",
         "Check the seeds' addresses, the mesh key and the firewall: `meshnode doctor`.",
         "join_error",
         503,
@@ -134,26 +133,26 @@ OURS: Mapping[str, Known] = {
     "Unreachable": Known(
         _C.UNREACHED,
         "The peer is unknown here, or its link is down. Nothing was delivered.",
-        "Ask another node; `meshnode members` lists those that live.",
+        "Try another node; `meshnode members` lists the live ones.",
         "unreachable",
     ),
     "Overloaded": Known(
         _C.BUSY,
-        "A bound was met, and the request was refused at once.",
+        "A limit was reached, and the request was rejected.",
         "Try again after `retry_after_s` seconds, or add nodes.",
         "overloaded",
         429,
     ),
     "BudgetUsedUp": Known(
         _C.SETTING,
-        "What models may cost is spent.",
-        "Allow more: `meshnode models limit`. Waiting helps if the budget is for a day or a month.",
+        "The model budget is exhausted.",
+        "Raise it with `meshnode models limit`, or wait for a daily or monthly budget to reset.",
         "budget_used_up",
         402,
     ),
     "MeshTimeout": Known(
         _C.FAILED,
-        "No answer came in time. Whether the peer acted is not known.",
+        "No response arrived in time. The peer may have handled the request.",
         "Try again if doing it twice is harmless, or allow more time.",
         "deadline_exceeded",
         504,
@@ -161,19 +160,23 @@ OURS: Mapping[str, Known] = {
     "UnknownMethod": Known(
         _C.ABSENT,
         "The peer has no handler, program, tool, metric or model of that name.",
-        "Check the name: `meshnode programs`, `tools` and `models` list what there is.",
+        "Check the name with `meshnode programs`, `tools` or `models`.",
         "unknown_command",
         404,
     ),
     "InvalidInput": Known(
-        _C.REQUEST, "A value broke a rule.", "Change the value; the message names it and the rule.", "malformed", 400
+        _C.REQUEST,
+        "A value failed validation.",
+        "Change the value; the message names it and the rule.",
+        "malformed",
+        400,
     ),
     "TooLarge": Known(
         _C.REQUEST, "A value exceeds a limit, and was not sent.", "Send less, or in parts.", "too_large", 413
     ),
     "RemoteError": Known(
         _C.PROGRAM,
-        "The peer's own code raised. `code` is the type's name there.",
+        "User code on the peer raised an exception. `code` is its type name.",
         "Read the message; the peer's log has the traceback.",
         "remote_error",
     ),
@@ -185,17 +188,19 @@ OURS: Mapping[str, Known] = {
     ),
     "WorkerCrashed": Known(
         _C.PROGRAM,
-        "The user's code took its worker process down more often than allowed.",
+        "User code crashed its worker process too often.",
         "Look for the crash in the node's log: memory, native code, `os._exit`.",
         "worker_crashed",
     ),
     "NoWorker": Known(
-        _C.ABSENT, "No worker of this node stays alive.", "Mend the app and reload it; `meshnode health` says why."
+        _C.ABSENT,
+        "No worker of this node stays alive.",
+        "Fix the app and reload it; `meshnode health` shows the cause.",
     ),
     "NoLeader": Known(
         _C.BUSY,
-        "The mesh chose no leader in time, so nothing was written.",
-        "Try again. If it lasts, most voters are gone: `meshnode status`.",
+        "No leader was elected in time, so nothing was written.",
+        "Retry. If it persists, most voters are down: see `meshnode status`.",
         "no_leader",
         503,
     ),
@@ -206,13 +211,13 @@ OURS: Mapping[str, Known] = {
         "outcome_unknown",
         504,
     ),
-    "Closed": Known(_C.STOPPING, "The node is stopping or stopped.", "Ask another node.", "closed", 503),
+    "Closed": Known(_C.STOPPING, "The node is stopping or stopped.", "Try another node.", "closed", 503),
     "Missing": Known(
         _C.ABSENT,
         "The installed DSPy lacks a part that is needed here.",
         "Install the version that the message names.",
     ),
-    # What is kept on disk.
+    # Storage errors.
     "StorageError": Known(
         _C.DISK, "A store can't be read or written.", "The message names the store and the reason.", "storage_error"
     ),
@@ -224,7 +229,7 @@ OURS: Mapping[str, Known] = {
     ),
     "DirectoryInUse": Known(
         _C.SETTING,
-        "Another process works on this data directory.",
+        "Another process is using this data directory.",
         "Stop that process, or give this node a directory of its own.",
         "directory_in_use",
     ),
@@ -250,9 +255,9 @@ OURS: Mapping[str, Known] = {
         _C.DISK, "A write to disk failed.", "Check the disk, then start the node again.", "write_failed"
     ),
     "StorageFull": Known(
-        _C.DISK, "There is no space left, or a quota was met.", "Free some, then start the node again.", "storage_full"
+        _C.DISK, "The disk is full, or a quota was reached.", "Free disk space, then restart the node.", "storage_full"
     ),
-    # What the packages below raise, for who uses them by themselves.
+    # Errors of the channels and consensus packages, when used directly.
     "ChannelError": Known(_C.PROGRAM, "Something else went wrong on a channel.", "Read the message."),
     "DeadlineExceeded": Known(
         _C.FAILED,
@@ -262,13 +267,13 @@ OURS: Mapping[str, Known] = {
     "AddressInUse": Known(
         _C.SETTING, "Another process has the port.", "Stop that process, or choose another port: `--port 0`."
     ),
-    "Refused": Known(_C.REQUEST, "Whoever was asked refused, and did nothing.", "The message says why."),
+    "Refused": Known(_C.REQUEST, "The peer rejected the request without acting on it.", "The message says why."),
     "UnknownCommand": Known(_C.ABSENT, "The peer has no handler of that name.", "Check the name."),
     "Malformed": Known(_C.REQUEST, "The peer could not decode what was sent.", "Run one version on both sides."),
-    "ConsensusError": Known(_C.PROGRAM, "Consensus refused something else.", "Read the message."),
-    "NotLeader": Known(_C.BUSY, "This node does not lead.", "Ask `leader`, or wait until there is one."),
+    "ConsensusError": Known(_C.PROGRAM, "Another consensus error occurred.", "Read the message."),
+    "NotLeader": Known(_C.BUSY, "This node is not the leader.", "Retry on `leader`, or wait for an election."),
     "TransferUnderWay": Known(_C.BUSY, "Leadership is being handed over.", "Try again in a moment."),
-    "Backlogged": Known(_C.BUSY, "Too much is proposed and not yet committed.", "Try again later."),
+    "Backlogged": Known(_C.BUSY, "Too many proposals are uncommitted.", "Try again later."),
     "EntryTooLarge": Known(_C.REQUEST, "A command is above the limit.", "Write less at once."),
     "EntryTooDeep": Known(_C.REQUEST, "A command nests too deep.", "Flatten the value."),
     "ChangeRefused": Known(_C.SETTING, "A change of voters is not allowed now.", "The message says what it waits for."),
@@ -277,12 +282,12 @@ OURS: Mapping[str, Known] = {
         _C.ABSENT, "A snapshot comes from a newer release.", "Upgrade this node: `meshnode members` shows releases."
     ),
     "ProtocolViolation": Known(
-        _C.PROGRAM, "A peer sent what a correct peer never sends.", "Run one version of meshnode on all nodes."
+        _C.PROGRAM, "A peer violated the protocol.", "Run one version of meshnode on all nodes."
     ),
 }
 
-#: By the names of exceptions' types: DSPy's, then those of OpenAI, Anthropic and LiteLLM, then HTTP clients', Python's,
-#: and at last the codes that our own clients of models give a server's breakdown.
+#: Exception class names from DSPy, OpenAI, Anthropic, LiteLLM, HTTP clients and Python, followed by the codes that our
+#: model clients use for server failures.
 _THEIRS: Mapping[str, Category] = {
     name: category
     for category, names in {
@@ -314,23 +319,23 @@ _BY_NAME: Mapping[str, Category] = {
 
 
 def category_of(error: BaseException) -> Category:
-    """The category of an exception: that of its type, or of the nearest one it is derived from.
+    """Return the category of an exception's type or nearest known base class.
 
-    One that a peer raised has the category of what it was there.
+    A RemoteError has the category of the original exception.
     """
     name = next((kind.__name__ for kind in type(error).__mro__ if kind.__name__ in _BY_NAME), "")
     return category_of_name(getattr(error, "code", name) if name == "RemoteError" else name)
 
 
 def category_of_name(name: str) -> Category:
-    """The same where only the name of the exception's type, or its code, is known."""
+    """Return the category for an exception class name or an error code."""
     if name.startswith("http_") and name[5:].isdecimal():
         return category_of_status(int(name[5:]))
     return _BY_NAME.get(name, Category.PROGRAM)
 
 
 def category_of_status(status: int) -> Category:
-    """What an HTTP server says by the status of its answer (RFC 9110 §15.5, §15.6; RFC 6585 §4)."""
+    """Return the category for an HTTP status (RFC 9110 §15.5, §15.6; RFC 6585 §4)."""
     match status:
         case 401 | 402 | 403:
             return Category.ACCESS
@@ -340,7 +345,7 @@ def category_of_status(status: int) -> Category:
             return Category.BUSY
         case 408 | 409 | 425:
             return Category.FAILED
-        case 501 | 505:  # it never will
+        case 501 | 505:  # permanently unsupported
             return Category.REQUEST
         case _ if status >= 500:
             return Category.FAILED
@@ -350,6 +355,6 @@ def category_of_status(status: int) -> Category:
 
 
 def status_of(code: str) -> int:
-    """The HTTP status that says the same as an error's code; one that is not ours is a failure of what was asked."""
+    """Return the HTTP status for an error code, or 502 for an unknown code."""
     known = _BY_CODE.get(code)
     return 502 if known is None else known.status

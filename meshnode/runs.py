@@ -1,4 +1,4 @@
-"""Runs that were kept, to be looked at: in a notebook, by the command line and by the page.
+"""Reads stored runs, for notebooks, the command line and the dashboard.
 
     run = meshnode.runs.load("last")
     run.score, run.program, run.settings
@@ -6,7 +6,7 @@
     run.to_pandas()
     run.compare(meshnode.runs.load("20261218-101500-a1b2c3"))
 
-Nothing here needs a node. All of it blocks.
+No node is needed. All calls block.
 """
 
 from __future__ import annotations
@@ -38,9 +38,9 @@ PAGE = 500
 
 
 def load(run: str = LAST, *, runs: str | None = None) -> KeptRun:
-    """A run by its id, or the newest. `runs`: where runs are kept, as `storage.open_runs` takes it; None: as usual.
+    """Load a run by id, or the newest run. `runs` is the run store's URL; None selects the default store.
 
-    Raises InvalidInput if there is none, and StorageError.
+    Raises InvalidInput if there is no such run, and StorageError.
     """
     store = open_runs(runs or default_url())
     try:
@@ -51,7 +51,7 @@ def load(run: str = LAST, *, runs: str | None = None) -> KeptRun:
 
 
 def newest(limit: int = 20, *, runs: str | None = None) -> list[Run]:
-    """The newest runs, as they are told: id, kind, program, state, settings, summary."""
+    """Return the metadata of the newest runs: id, kind, program, state, settings and summary."""
     store = open_runs(runs or default_url())
     try:
         return store.list_runs(limit=limit)
@@ -60,12 +60,12 @@ def newest(limit: int = 20, *, runs: str | None = None) -> list[Run]:
 
 
 def find(store: Runs, run: str) -> KeptRun:
-    """A run of a store that is open. "last" is the newest, unless one is called that."""
+    """Find a run in an open store. "last" means the newest, unless a run has that name."""
     return KeptRun(store, run_called(store, run))
 
 
 class KeptRun:
-    """One evaluation or optimisation. It reads what it is asked for when it is asked; `close` it, or use `with`."""
+    """A stored evaluation or optimisation, read lazily. Call `close`, or use it as a context manager."""
 
     def __init__(self, store: Runs, run: Run) -> None:
         self._store = store
@@ -73,7 +73,7 @@ class KeptRun:
 
     @property
     def run_id(self) -> str:
-        """Its id."""
+        """The run's id."""
         return self.run.run_id
 
     @property
@@ -83,17 +83,17 @@ class KeptRun:
 
     @property
     def settings(self) -> dict[str, Any]:
-        """What it was begun with."""
+        """The settings that the run started with."""
         return self.run.settings
 
     @property
     def is_scored(self) -> bool:
-        """False for a named DSPy run: it stores forwards, and no metric's result."""
+        """Whether the run has scores. A named DSPy run stores only forward calls."""
         return self.run.kind != forward_rows.KIND
 
     @property
     def score(self) -> float:
-        """100 * mean over the examples done so far; of an optimisation, its best trial's."""
+        """The mean score of the completed examples, times 100. For an optimisation, the best trial's score."""
         told = (self.run.summary or {}).get("score")
         if told is not None:
             return float(told)
@@ -102,7 +102,7 @@ class KeptRun:
 
     @property
     def state(self) -> dict[str, Any] | None:
-        """The program's state that was evaluated, or of an optimisation the best; None: as it was built."""
+        """The evaluated program state, or an optimisation's best state. None means the initial state."""
         if (best := (self.run.summary or {}).get("state")) is not None:
             return dict(best)
         if self.run.kind != "evaluation" or (kept := self._store.load_checkpoint(self.run_id)) is None:
@@ -113,7 +113,7 @@ class KeptRun:
             return None
 
     def scores(self, *, trial: int = 0) -> list[Scored]:
-        """Every row's index, score and whether it failed, ascending; of an optimisation, those of one trial."""
+        """Return each row's index, score and failure flag, by index. `trial` selects an optimisation's trial."""
         first = trial * SPAN
         found = self._store.load_scores(self.run_id, first=first, last=first + SPAN - 1)
         return [msgspec.structs.replace(one, index=one.index - first) for one in found] if first else found
@@ -121,9 +121,9 @@ class KeptRun:
     def rows(
         self, *, failed: bool = False, worst: int | None = None, indexes: Iterable[int] | None = None, trial: int = 0
     ) -> Iterator[KeptRow]:
-        """Rows in order of their index, read as they are taken.
+        """Yield rows lazily, in index order.
 
-        failed: only those that failed. worst: so many, the lowest score first. indexes: only these.
+        failed: only failed rows. worst: only this many rows, lowest score first. indexes: only these rows.
         """
         chosen = self.scores(trial=trial)
         if indexes is not None:
@@ -140,17 +140,17 @@ class KeptRun:
             yield from (to_kept(found[index], first) for index in page if index in found)
 
     def predicted(self) -> Collection[str]:
-        """The names of what the program predicts, by the first row that did not fail; none if all did."""
+        """Return the output field names of the first successful row; empty if all rows failed."""
         first = next((one.index for one in self.scores() if not one.failed), None)
         found = None if first is None else next(self.rows(indexes=[first]), None)
         return list(found.prediction) if found is not None and isinstance(found.prediction, Mapping) else ()
 
     def finished(self, indexes: Iterable[int]) -> list[Finished]:
-        """Rows as they are stored, by their indexes in the store."""
+        """Return raw rows by their index in the store."""
         return self._store.load_rows(self.run_id, list(indexes))
 
     def every(self, first: int = 0) -> Iterator[Finished]:
-        """All rows as they are stored, from one index on to the end of that evaluation."""
+        """Yield raw rows from index `first` to the end of that evaluation."""
         after = first - 1
         while page := self._store.load_finished(self.run_id, after=after, limit=PAGE):
             for row in page:
@@ -160,7 +160,7 @@ class KeptRun:
             after = page[-1].index
 
     def models(self) -> list[Use]:
-        """What all rows together asked of models, by model; of an optimisation, those of all its trials."""
+        """Return the total usage per model over all rows and trials."""
         tally, after = Tally(), -1
         while page := self._store.load_finished(self.run_id, after=after, limit=PAGE):
             for row in page:
@@ -170,15 +170,15 @@ class KeptRun:
         return sorted(tally.take(), key=lambda use: use.model)
 
     def history(self) -> list[Point]:
-        """The run's metrics as they came."""
+        """Return the run's metrics in recorded order."""
         return self._store.load_history(self.run_id)
 
     def trials(self) -> list[Trial]:
-        """Of an optimisation: every candidate that was tried, by number."""
+        """Return an optimisation's trials in order."""
         return load_trials(self._store, self.run_id) if self.run.kind == KIND else []
 
     def compare(self, later: KeptRun) -> Comparison:
-        """Hold a later run against this one, example by example; `apart` says whether that makes sense."""
+        """Compare a later run with this one, example by example. `apart` flags a different program or metric."""
         both = {
             "program": (self.program, later.program),
             "metric": (str(self.settings.get("metric", "")), str(later.settings.get("metric", ""))),
@@ -189,11 +189,11 @@ class KeptRun:
         return msgspec.structs.replace(compare(self.scores(), later.scores()), apart=apart)
 
     def diff(self, later: KeptRun) -> list[str]:
-        """What differs between the two programs' states, as the lines of a unified diff."""
+        """Return a unified diff of the two program states, as lines."""
         return diff_of(self.state, later.state)
 
     def to_pandas(self) -> Any:
-        """A pandas.DataFrame with a row an example: its figures, then inputs and predictions."""
+        """Return a pandas.DataFrame with one row per example: statistics, inputs and predictions."""
         return frame(self.rows())
 
     def close(self) -> None:

@@ -1,11 +1,10 @@
-"""What models were asked: counted where a program asks, told by its worker to the node, served there at /metrics.
+"""Counts model usage. Workers report it to their node, which serves it at /metrics.
 
     from meshnode import usage
     usage.count("gpt-4o-mini", prompt_tokens=812, completion_tokens=40)
     usage.count("gpt-4o-mini", error="429: slow down")
 
-DSPy programs are counted by themselves. A program that asks a model by other means calls `count` after each request
-that went out; what a cache answered is none.
+DSPy programs are counted automatically. Other programs call `count` after each request, except for cache hits.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ import msgspec
 from channels.text import readable
 from meshnode.core.text.redaction import hide_in_text
 
-MAX_MODELS = 32  # a program that makes up names must not fill the node's memory, or Prometheus'
+MAX_MODELS = 32  # bounds memory use and Prometheus label cardinality
 OTHER = "other"
 MAX_ERROR = 300
 FAILING = 3
@@ -29,10 +28,10 @@ TASK_CANCELLED = "this run was stopped, or ran out of its time"
 
 
 class Use(msgspec.Struct, array_like=True):
-    """Of one model, since the start or since it was told last.
+    """One model's usage since the start or the last report.
 
-    failing: requests that failed since the last one that was answered. error: what the newest of those said. priced:
-    those of which it is known what they cost; money: that, in billionths of a dollar.
+    failing: failures since the last success. error: the latest such failure's message.
+    priced: the number of requests with a known cost. money: their cost, in billionths of a dollar.
     """
 
     model: str
@@ -47,14 +46,14 @@ class Use(msgspec.Struct, array_like=True):
 
 
 class Tally:
-    """Counts by model. Any thread may use it."""
+    """Thread-safe usage counters per model."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._uses: dict[str, Use] = {}
 
     def __deepcopy__(self, _: Any) -> Tally:
-        return self  # what a copy of its holder counts is of the same run
+        return self  # copies of the owner count towards the same run
 
     def count(
         self,
@@ -65,7 +64,7 @@ class Tally:
         error: str | None = None,
         money: int | None = None,
     ) -> None:
-        """One request; `error` says why it failed, None that it was answered. money: see `Use`; None: not known."""
+        """Count one request. `error` is None on success. `money` is as in `Use`, or None if unknown."""
         failed = error is not None
         tokens = (int(prompt_tokens), int(completion_tokens))
         said = hide_in_text(error)[:MAX_ERROR] if error else ""
@@ -73,7 +72,7 @@ class Tally:
         self.add([Use(readable(model), not failed, failed, *tokens, int(failed), said, *priced)])
 
     def add(self, uses: Iterable[Use]) -> None:
-        """What was told by others."""
+        """Merge usage records into the counters."""
         with self._lock:
             for told in uses:
                 known = told.model in self._uses or len(self._uses) < MAX_MODELS
@@ -89,7 +88,7 @@ class Tally:
                 use.error = told.error if told.failing else "" if told.answered else use.error
 
     def take(self) -> list[Use]:
-        """What came together since the last time; it begins anew."""
+        """Return the counters and reset them."""
         if not self._uses:
             return []
         with self._lock:
@@ -97,7 +96,7 @@ class Tally:
         return list(uses.values())
 
     def describe(self) -> list[dict[str, Any]]:
-        """Each model as plain values, sorted by name."""
+        """Return each model's usage as a dict, sorted by name."""
         with self._lock:
             return [_plain(use) for _, use in sorted(self._uses.items())]
 
@@ -109,14 +108,14 @@ def _plain(use: Use) -> dict[str, Any]:
 
 
 def use_of(told: Mapping[str, Any]) -> Use:
-    """What `Tally.describe` tells of a model, to be added up again. Of `priced` only whether it is 0 is known."""
+    """Convert a dict from `Tally.describe` back to a `Use`. `priced` is reduced to 0 or 1."""
     values = dict(told)
     usd = values.pop("cost_usd", None)
     return Use(**values) if usd is None else Use(**values, priced=1, money=round(usd * 1e9))
 
 
 _of_this_process = Tally()
-#: Where the run that is under way here has its requests counted, too; see `meshnode.account`.
+#: The current run's tally, which also counts each request; see `meshnode.account`.
 counted_also: ContextVar[Tally | None] = ContextVar("meshnode_counted_also", default=None)
 
 
@@ -129,12 +128,12 @@ def count(
     money: int | None = None,
     run: Tally | None = None,
 ) -> None:
-    """One request that went out; `error` says why it failed, None that it was answered.
+    """Count one request sent to a model. `error` is None on success.
 
-    money: what it cost, in billionths of a dollar; None: not known. run: the `counted_also` of the run that asked, for
-    requests from threads that it began: they have contexts of their own.
+    money: the cost in billionths of a dollar, or None if unknown.
+    run: the calling run's `counted_also`, for threads that do not inherit its context.
 
-    A request that the node aborted because its task was cancelled says nothing about the model, and is not counted.
+    A request aborted because its task was cancelled says nothing about the model, and is not counted.
     """
     if error is not None and TASK_CANCELLED in error:
         return

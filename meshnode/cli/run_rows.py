@@ -1,4 +1,4 @@
-"""How rows of runs, and two runs side by side, look in a terminal."""
+"""Prints run rows and run comparisons."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ def print_rows(
     none: str = "there is no row",
     scored: bool = True,
 ) -> None:
-    """Rows as a table, or as one JSON value written as they are read: there may be many.
+    """Print rows as a table, or stream them as one JSON array.
 
-    predicted: see `split`. none: what to say if there is no row. scored: whether the rows have scores.
+    predicted: see `split`. none: the message for an empty result. scored: whether the rows have scores.
     """
     from meshnode.core.text.json_text import to_json
     from meshnode.evaluation.stored_row import ANSWER, split
@@ -43,13 +43,13 @@ def print_rows(
         say(none)
         return
     columns: tuple[str, ...] = ("#row", "#score", "input", "wanted", "output", "node")
-    if not any(node for *_, node in told):  # rows that a node has just streamed do not say where they ran
+    if not any(node for *_, node in told):  # streamed rows do not name their node
         columns, told = columns[:-1], [row[:-1] for row in told]
     print_table(columns, told)
 
 
 def print_comparison(before: KeptRun, after: KeptRun, most: int) -> None:
-    """The difference, what it is worth, the rows that changed most, and what differs in the programs."""
+    """Print the score difference, its significance, the most changed rows and the program diff."""
     if unscored := next((run for run in (before, after) if not run.is_scored), None):
         difference = f"unknown: {unscored.run_id} is a named DSPy run, which stores forwards and no scores"
         print_pairs({"before": before.run_id, "after": after.run_id, "difference": difference})
@@ -89,31 +89,31 @@ def print_comparison(before: KeptRun, after: KeptRun, most: int) -> None:
             ),
         )
     if lines := before.diff(after):
-        for line in ("what differs in the programs:", *lines[2:]):
+        for line in ("program differences:", *lines[2:]):
             print_line(line)
 
 
 def verdict(found: Comparison) -> str:
-    """The difference in words."""
+    """Summarize a comparison in words."""
     if found.apart.get("metric"):
         what = "program and metric differ" if "program" in found.apart else "the metric differs"
         return f"unknown: {what}, so the scores can't be compared"
     if not found.pairs:
         return "unknown: the two have no example in common, so the scores can't be compared"
     if not found.beyond_chance:
-        return "no more than chance, as far as these examples tell"
+        return "no more than chance on these examples"
     return "better" if found.difference > 0 else "worse"
 
 
 def came(row: KeptRow) -> str:
-    """What came out of a row, or its error."""
+    """Return a row's output or error as a table cell."""
     return (error_line(row) or line_of(row.prediction, CELL))[:CELL]
 
 
 def spent_in_words(spent: Mapping[str, Any]) -> str:
-    """What a run has cost, as `EvaluationResult.spent` tells it."""
+    """Format `EvaluationResult.spent`."""
     calls, tokens = spent["calls"], spent["prompt_tokens"] + spent["completion_tokens"]
-    unpriced = spent.get("unpriced_calls", 0)  # runs of before do not tell
+    unpriced = spent.get("unpriced_calls", 0)  # missing in older runs
     cost = dollars(spent["usd"])
     if unpriced:
         cost = "the price is not known" if unpriced == calls else f"{cost} and {unpriced:,} calls without a known price"

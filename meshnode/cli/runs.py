@@ -1,4 +1,4 @@
-"""runs: what was evaluated and optimised, with its rows, and two runs compared. Reads the store; needs no node."""
+"""The `runs` commands: list, show, compare and prune stored runs. They need no node."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ if TYPE_CHECKING:
     from meshnode.evaluation.store.runs import Run, Runs
     from meshnode.usage import Use
 
-POINTS = 200  # of a long evaluation's curve
-ROWS = 20  # of the table of trials
+POINTS = 200  # points plotted for a long evaluation
+ROWS = 20  # rows in the trial table
 
 runs_option = click.option(
-    "--runs", "url", metavar="URL", help="Where runs are kept: sqlite:///FILE, file://DIR, postgresql://…"
+    "--runs", "url", metavar="URL", help="The run store: sqlite:///FILE, file://DIR, postgresql://…"
 )
 
 
 @click.group()
 def runs() -> None:
-    """Look at evaluations and optimisations that were kept."""
+    """Inspect stored evaluations and optimisations."""
 
 
 @runs.command("list")
@@ -49,18 +49,18 @@ def list_runs(limit: int, url: str | None, as_json: bool) -> None:
             ((run.run_id, run.kind, run.program, standing(run), _score(run), _when(run.created)) for run in found),
         )
         if (broken_off := next(filter(how_to_go_on, found), None)) is not None:
-            say(f"to go on with {broken_off.run_id}, {how_to_go_on(broken_off)}")
+            say(f"to resume {broken_off.run_id}, {how_to_go_on(broken_off)}")
     else:
         from meshnode.core.text.redaction import hide_in_text
         from meshnode.evaluation.store import default_url
 
         place = hide_in_text(url or default_url())
-        say(f"no run is kept in {place}; `meshnode page` shows those that a node keeps elsewhere")
+        say(f"no runs are stored in {place}; `meshnode page` shows the runs in a node's own store")
 
 
 @runs.command()
 @click.argument("run", metavar="[RUN]", default="last")
-@click.option("--rows", is_flag=True, help="Show the rows: what went in, what was wanted, what came out.")
+@click.option("--rows", is_flag=True, help="Show each row's input, expected output and actual output.")
 @click.option("--failed", is_flag=True, help="Show only the rows that failed, each with its error.")
 @click.option("--worst", metavar="N", type=click.IntRange(1), help="Show the N rows with the lowest scores.")
 @runs_option
@@ -68,7 +68,7 @@ def list_runs(limit: int, url: str | None, as_json: bool) -> None:
 def show(run: str, rows: bool, failed: bool, worst: int | None, url: str | None, as_json: bool) -> None:
     """Show one run: settings, trials, and the score over time.
 
-    RUN is an id, or `last` for the newest, which is also shown without it.
+    RUN is an id, or `last` (the default) for the newest run.
     """
     from meshnode.evaluation.store.run_liveness import how_to_go_on
 
@@ -79,7 +79,7 @@ def show(run: str, rows: bool, failed: bool, worst: int | None, url: str | None,
         if rows or failed or worst is not None:
             from meshnode.cli.run_rows import print_rows
 
-            none = "no row failed" if failed else "no row is kept"
+            none = "no row failed" if failed else "no rows are stored"
             asked = kept.rows(failed=failed, worst=worst)
             print_rows(
                 asked, as_json=as_json, predicted=() if as_json else kept.predicted(), none=none, scored=kept.is_scored
@@ -95,7 +95,7 @@ def show(run: str, rows: bool, failed: bool, worst: int | None, url: str | None,
         curve, unit = _curve(store, found)
     _print(found, trials, models, curve, unit)
     if (how := how_to_go_on(found)) is not None:
-        say(f"to go on with this run, {how}")
+        say(f"to resume this run, {how}")
 
 
 @runs.command()
@@ -109,7 +109,7 @@ def show(run: str, rows: bool, failed: bool, worst: int | None, url: str | None,
 def diff(before: str, after: str, most: int, url: str | None, as_json: bool) -> None:
     """Compare two runs.
 
-    It shows the difference, whether that is more than chance, and the rows that changed.
+    Shows the score difference, whether it is statistically significant, and the rows that changed.
     """
     from meshnode.cli.run_rows import print_comparison
     from meshnode.runs import find
@@ -125,9 +125,9 @@ def diff(before: str, after: str, most: int, url: str | None, as_json: bool) -> 
 
 
 @runs.command()
-@click.option("--older-than", metavar="DAYS", type=click.FloatRange(0), help="Delete runs that are older.")
-@click.option("--max-size", metavar="SIZE", help="Delete the oldest until the rest takes at most this: 500MB, 2GiB.")
-@click.option("--dry-run", is_flag=True, help="Only say which runs would be deleted.")
+@click.option("--older-than", metavar="DAYS", type=click.FloatRange(0), help="Delete runs older than this.")
+@click.option("--max-size", metavar="SIZE", help="Delete the oldest runs until the rest fit: 500MB, 2GiB.")
+@click.option("--dry-run", is_flag=True, help="Only list the runs that would be deleted.")
 @runs_option
 @json_option
 def prune(older_than: float | None, max_size: str | None, dry_run: bool, url: str | None, as_json: bool) -> None:
@@ -137,11 +137,11 @@ def prune(older_than: float | None, max_size: str | None, dry_run: bool, url: st
     from meshnode.evaluation.store.pruning import prune as forget
 
     if older_than is None and max_size is None:
-        raise click.UsageError("say which runs to delete: --older-than DAYS, --max-size SIZE, or both")
+        raise click.UsageError("specify which runs to delete: --older-than DAYS, --max-size SIZE, or both")
     try:
         most = None if max_size is None else TypeAdapter(ByteSize).validate_python(max_size)
     except ValidationError:
-        raise click.BadParameter(f"{max_size!r} is no size; write 500MB or 2GiB", param_hint="--max-size") from None
+        raise click.BadParameter(f"{max_size!r} is not a size; write 500MB or 2GiB", param_hint="--max-size") from None
     age_s = None if older_than is None else older_than * 24 * 3600
     with _store(url) as store:
         gone = forget(store, older_than_s=age_s, max_bytes=most, dry=dry_run)
@@ -157,7 +157,7 @@ def prune(older_than: float | None, max_size: str | None, dry_run: bool, url: st
 
 
 def print_trials(trials: list[dict[str, Any]]) -> None:
-    """The best trials as a table, the best first."""
+    """Print the best trials as a table, best first."""
     scored = sorted((one for one in trials if "collected" not in one), key=lambda one: (-one["score"], one["number"]))
     rows = (
         (
@@ -202,7 +202,7 @@ def _print(
     summary = run.summary or {}
     shown = {name: value for name, value in summary.items() if not isinstance(value, dict | list)}
     settings = {
-        "state given" if name == "state" else name: value  # a digest; "state" is how the run is
+        "state given" if name == "state" else name: value  # a digest; the label "state" shows the run's status
         for name, value in run.settings.items()
         if name != UNASKED and value not in (None, {}, []) and not isinstance(value, list)
     }
@@ -246,7 +246,7 @@ def _trials(store: Runs, run: Run) -> list[dict[str, Any]]:
 
 
 def _curve(store: Runs, run: Run) -> tuple[list[tuple[float, float]], str]:
-    """Trials' scores over seconds; of an evaluation the score over examples, as its rows are kept."""
+    """Return an optimisation's scores over time, or an evaluation's running mean over examples."""
     from meshnode.optimisation.history import KIND
 
     if run.kind == KIND:

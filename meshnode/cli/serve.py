@@ -1,4 +1,4 @@
-"""What `meshnode start` does once it knows its settings: be a node until it is told to leave."""
+"""Runs the node for `meshnode start` until it is signalled or leaves the mesh."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ if TYPE_CHECKING:
     from meshnode import Config
     from meshnode.core.logs import LogFormat
 
-#: How long threads of the app may go on once the node has stopped.
+#: How long the app's threads may keep running after the node stops.
 THREADS_S = 3.0
-#: How long after its start a node looks whether it was meant to be in another mesh, or to have another name.
+#: The delay after startup before checking for a forgotten seed or a duplicate name.
 DOUBT_AFTER_S = 1.0
 
 
 def serve(config: Config, log_format: LogFormat) -> None:
-    """Run a node with these settings; return when it has left. Raises ConfigError and what else `Node` does."""
+    """Run a node until it leaves. Raises ConfigError and the errors of `Node`."""
     sys.stdout, sys.stderr = Printed(1), Printed(2)  # handlers print here, too
     configure_logs(config.log_level, form=log_format)
     file_descriptors.raise_limit()
@@ -47,9 +47,9 @@ def serve(config: Config, log_format: LogFormat) -> None:
 
 async def _serve(config: Config) -> None:
     if config.data_dir is not None:
-        refuse_if_in_use(config.data_dir)  # it may be the one whose file is at the same place
+        refuse_if_in_use(config.data_dir)  # check first: the running node may own the ready file
     if config.ready_file is not None:
-        # A file of an earlier run would tell that this one serves already.
+        # A stale file would signal readiness too early.
         clear_ready_file(config.ready_file)
     told = _stop_on_signals()
     try:
@@ -62,7 +62,7 @@ async def _serve(config: Config) -> None:
             telling.cancel()
             if starting.done():
                 await starting
-                # By then nodes that were started together know of each other.
+                # By then, nodes started together have discovered each other.
                 doubting = asyncio.get_running_loop().call_later(DOUBT_AFTER_S, _tell_doubts, node)
                 try:
                     await _run(node, told)
@@ -75,20 +75,22 @@ async def _serve(config: Config) -> None:
             await node.stop()
             _end_without_threads()
     except ConfigError as error:
-        # The command was right; what it asked for can't be had here (a taken port, say): failed, not wrong usage.
+        # The arguments were valid but a resource, such as a port, is unavailable: not a usage error.
         is_taken = isinstance(error.__context__, AddressInUse)
         raise MeshError(f"{error}{instead_of_its_port(running()) if is_taken else ''}") from None
 
 
 def _end_without_threads() -> None:
-    """See that this process ends, though a thread of the app goes on: Python would wait for it for ever."""
+    """Force an exit after a grace period, because Python would wait forever for the app's threads."""
     code = 0 if sys.exc_info()[0] is None else 1
 
     def end() -> None:
         time.sleep(THREADS_S)
         ours = (threading.main_thread(), threading.current_thread())
         names = [thread.name for thread in threading.enumerate() if thread not in ours and not thread.daemon]
-        structlog.get_logger("meshnode.start").warning("ended without threads of the app", threads=", ".join(names))
+        structlog.get_logger("meshnode.start").warning(
+            "exiting while app threads are still running", threads=", ".join(names)
+        )
         os._exit(code)
 
     threading.Thread(target=end, name="end", daemon=True).start()
@@ -100,8 +102,7 @@ async def _run(node: Node, told: asyncio.Event) -> None:
             write_ready_file(node.config.ready_file, node.ready)
         _greet(node)
         _reload_on_hangup(node)
-        # What is loaded by now stays: without this each full collection walks all of it, and holds the loop for 10 ms,
-        # or for 100 where much is loaded, whatever is urgent meanwhile.
+        # Freeze the startup objects. Otherwise each full collection scans them and blocks the loop for 10 to 100 ms.
         gc.collect()
         gc.freeze()
         await _first_of(told.wait(), node.wait_left(), file_descriptors.watch())
@@ -109,7 +110,7 @@ async def _run(node: Node, told: asyncio.Event) -> None:
 
 
 async def _first_of(*work: Any) -> None:
-    """Wait for one to end and raise what it raised; the others are cancelled, but for tasks that were tasks before."""
+    """Wait for the first awaitable and propagate its error. Cancel the others, except those passed in as tasks."""
     tasks = [asyncio.ensure_future(one) for one in work]
     done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
     for task, given in zip(tasks, work, strict=True):
@@ -120,7 +121,7 @@ async def _first_of(*work: Any) -> None:
 
 
 def _stop_on_signals() -> asyncio.Event:
-    """Set by the first SIGTERM or SIGINT; a second SIGINT ends the process at once."""
+    """Return an event set by SIGTERM or SIGINT. A second SIGINT exits immediately."""
     told = asyncio.Event()
 
     def interrupt() -> None:
@@ -135,7 +136,7 @@ def _stop_on_signals() -> asyncio.Event:
 
 
 def _reload_on_hangup(node: Node) -> None:
-    """SIGHUP reads the mesh key file again; a file that can't be used changes nothing."""
+    """Reload the mesh key file on SIGHUP. An invalid file changes nothing."""
 
     def reload() -> None:
         try:
@@ -148,11 +149,11 @@ def _reload_on_hangup(node: Node) -> None:
 
 def _greet(node: Node) -> None:
     if not sys.stderr.isatty():
-        return  # there the log says it, one JSON object a line
+        return  # the JSON log has the same information
     ready = node.ready
-    say(f"{ready['name']} serves. Others join with: meshnode start --seed {ready['gossip']}")
+    say(f"{ready['name']} is ready. Others join with: meshnode start --seed {ready['gossip']}")
     if ready["http"]:
-        say(f"Look at it on http://{ready['http']}/. Ctrl-C leaves the mesh.")
+        say(f"Dashboard: http://{ready['http']}/. Ctrl-C leaves the mesh.")
 
 
 def _tell_doubts(node: Node) -> None:

@@ -1,4 +1,4 @@
-"""start: run one node until it is told to leave."""
+"""The `start` command, which runs one node."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     "--log-format",
     type=click.Choice(["auto", "json", "text"]),
     default="auto",
-    help="The form of the log; auto is text in a terminal, JSON elsewhere.",
+    help="The log format; auto is text in a terminal, otherwise JSON.",
 )
 def start(file: Path | None, log_format: LogFormat, **settings: Any) -> None:
     """Start a node.

@@ -1,4 +1,4 @@
-"""members, status, health, programs, tools: what a node knows."""
+"""The `members`, `status`, `health`, `programs` and `tools` commands."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def members(releases: bool, node: str | None, as_json: bool) -> None:
         return
     everybody, found = found, [one for one in found if not is_past_client(one)]
     if past := len(everybody) - len(found):
-        say(f"left out: {past} client{'s' if past > 1 else ''} that came and went; --json has them")
+        say(f"omitted {past} departed client{'s' if past > 1 else ''}; --json lists all members")
     if releases:
         rows = ((one["name"], one["state"], one["release"], one["format"], one["app"]) for one in found)
         print_table(("name", "state", "release", "#format", "app"), rows)
@@ -52,7 +52,7 @@ def members(releases: bool, node: str | None, as_json: bool) -> None:
 @node_option
 @json_option
 def status(node: str | None, as_json: bool) -> None:
-    """Show what a node knows: mesh, leader, log, channels."""
+    """Show a node's status: mesh, leader, log, channels."""
     found = _get(node, "/status")
     if as_json:
         print_json(found)
@@ -71,9 +71,9 @@ def status(node: str | None, as_json: bool) -> None:
 @node_option
 @json_option
 def health(node: str | None, as_json: bool) -> None:
-    """Show how the parts of a node are.
+    """Show the health of a node's components.
 
-    Exit 1 if one of them is not well.
+    Exit 1 if any is unhealthy.
     """
     found = _get(node, "/health")
     if as_json:
@@ -122,7 +122,7 @@ def tools(node: str | None, as_json: bool) -> None:
 
 
 def _named(key: str, value: Any, names: dict[str, str]) -> object:
-    """A value of the status, with names beside ids where it tells of nodes."""
+    """Format a status value, adding names to node ids."""
     if key not in ("leader", "voters", "learners", "outdated"):
         return _plain(value)
     ids = value if isinstance(value, list) else [value] if value else []
@@ -130,7 +130,7 @@ def _named(key: str, value: Any, names: dict[str, str]) -> object:
 
 
 def _arguments(schema: dict[str, Any]) -> str:
-    """ "word: string, limit: integer = 3"."""
+    """Format a tool's parameters, for example "word: string, limit: integer = 3"."""
     needed = schema.get("required", [])
     told = []
     for name, about in schema.get("properties", {}).items():
@@ -140,7 +140,7 @@ def _arguments(schema: dict[str, Any]) -> str:
 
 
 def details(component: dict[str, Any]) -> str:
-    """A component's plain figures; what is nested, or zero, only --json shows."""
+    """Format a component's scalar fields. Nested and zero values appear only with --json."""
     shown = ((key, value) for key, value in component.items() if key != "status" and not isinstance(value, dict | list))
     return ", ".join(f"{key}={_plain(value)}" for key, value in shown if value)
 
@@ -154,12 +154,12 @@ def _milliseconds(seconds: float | None) -> str:
 
 
 def is_past_client(member: dict[str, Any]) -> bool:
-    """Scripts, notebooks and commands join as clients; nobody misses them."""
+    """Return whether a member is a departed client, such as a finished script or command."""
     return member.get("role") == "client" and member["state"] in ("left", "dead")
 
 
 def load(member: dict[str, Any]) -> str:
-    """ "2/8": tasks that run, of those it can run at once; one more may be on its way to a worker."""
+    """Format running tasks over capacity, as "2/8". The count is capped because it may include a queued task."""
     if not member.get("slots") or member["state"] in ("left", "dead"):
         return "-"
     return f"{min(member.get('busy', 0), member['slots'])}/{member['slots']}"
@@ -170,7 +170,7 @@ def _tags(tags: dict[str, str]) -> str:
 
 
 def _plain(value: Any) -> object:
-    """What a person reads: lists and objects without brackets, and without what is empty."""
+    """Format a value for display, without brackets or empty items."""
     match value:
         case list():
             return ", ".join(map(str, value)) or None

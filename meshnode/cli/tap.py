@@ -24,11 +24,11 @@ from meshnode.cli.output import print_json, print_line, say_that_it_waits
     help="Show only spans with all these words in name, node, trace or attributes. `error` and `slow>SECONDS` work, "
     "too.",
 )
-@click.option("--count", type=int, metavar="N", help="End after N lines.")
+@click.option("--count", type=int, metavar="N", help="Exit after N lines.")
 def tap(node: str | None, as_json: bool, wanted: str, count: int | None) -> None:
-    """Follow what all nodes do, one operation a line.
+    """Stream operations from all nodes, one per line.
 
-    Each span is printed as it ends, and so is each change of the mesh. Ctrl-C ends it.
+    Prints each finished span and each mesh event. Press Ctrl-C to stop.
     """
     say_that_it_waits("operations")
     for number, line in enumerate(get_lines(node, f"/tap?filter={quote(wanted)}"), 1):
@@ -38,7 +38,7 @@ def tap(node: str | None, as_json: bool, wanted: str, count: int | None) -> None
 
 
 def readable(line: dict[str, Any]) -> str:
-    """One line for people."""
+    """Format a span or event as one line."""
     if line["kind"] == "span":
         when = time.strftime("%H:%M:%S", time.localtime(line["start_ns"] / 1e9))
         more = " ".join(f"{key}={value}" for key, value in line["attributes"].items())
@@ -47,5 +47,5 @@ def readable(line: dict[str, Any]) -> str:
         return f"{when}  {line['trace'][:8]}  {line['node']:<14} {took}  {line['name']}{failed}  {more}".rstrip()
     when = time.strftime("%H:%M:%S")
     if line["kind"] == "dropped":
-        return f"{when}  {line['count']} spans of {line['node']} were dropped: this reader is too slow, or filter them"
+        return f"{when}  {line['count']} spans of {line['node']} were dropped: this reader is too slow; use --filter"
     return f"{when}  {line['what']:<8}  {line['text']}"

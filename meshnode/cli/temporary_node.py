@@ -1,4 +1,4 @@
-"""A node of the command's own, for what is done in this process: alone with an app, or a client of a mesh."""
+"""A temporary in-process node for a command, either standalone with an app or as a client of a mesh."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ if TYPE_CHECKING:
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 
-#: What a client needs as its mesh has it.
+#: Settings that a client must share with its mesh.
 _SHARED = ("key_file", "bind", "insecure", "gossip_profile", "gossip_transport", "direct_links")
 
 
 def own_node_options(to_do: str) -> Callable[[Command], Command]:
-    """Flags of a command that does its work in this process, or as a client of a mesh; see `own_config`."""
+    """Add the flags that configure a temporary node."""
     options = (
         click.option(
             "--app",
@@ -47,7 +47,7 @@ def own_node_options(to_do: str) -> Callable[[Command], Command]:
             "key_file",
             metavar="FILE",
             type=click.Path(path_type=Path),
-            help="The mesh's key. Without it, that of a node of the mesh which runs here is taken.",
+            help="The mesh key. Defaults to the key of a local node in that mesh.",
         ),
     )
 
@@ -60,7 +60,7 @@ def own_node_options(to_do: str) -> Callable[[Command], Command]:
 
 
 def own_config(app: str | None, seeds: tuple[str, ...], key_file: Path | None) -> Config:
-    """Settings of a node that joins by these seeds, or stays alone; how to join is taken from a local node of the mesh.
+    """Build a temporary node's configuration, copying connection settings from a local member of the mesh.
 
     Raises ConfigError.
     """
@@ -76,10 +76,10 @@ def own_config(app: str | None, seeds: tuple[str, ...], key_file: Path | None) -
 
 @asynccontextmanager
 async def own_node(config: Config) -> AsyncIterator[Node]:
-    """A node with these settings. Joining retries quietly; who waits for it is told what for."""
+    """Run a temporary node, reporting progress while it joins."""
 
     def tell(seeds: str, seconds_left: int) -> None:
-        say(f"{seeds} has not let us in yet; trying for {seconds_left} s more")
+        say(f"{seeds} has not accepted the join yet; trying for {seconds_left} s more")
 
     node = Node(config)
     telling = asyncio.create_task(tell_while_joining(config, tell, pause_s=2.0))
@@ -94,7 +94,7 @@ async def own_node(config: Config) -> AsyncIterator[Node]:
 
 
 def settings_of_mesh(seeds: Sequence[str]) -> Mapping[str, Any]:
-    """The settings of a node that runs here and knows one of the seeds as a member; none if there is no such node."""
+    """Return the settings of a local node whose mesh includes one of the seeds, or an empty mapping."""
     if not (nodes := running()):
         return {}
     places = {place for seed in seeds for place in _places_of(seed)}
@@ -104,22 +104,22 @@ def settings_of_mesh(seeds: Sequence[str]) -> Mapping[str, Any]:
                 values: dict[str, Any] = get(node, "/config")["values"]
                 return {**values, "key_file": seen_from_here(values.get("key_file"), node)}
         except MeshError:
-            continue  # it is just going, or too busy to answer: another may know
+            continue  # the node is stopping or busy; try the next
     return {}
 
 
 def _places_of(seed: str) -> set[str]:
-    """As people write it, and as members tell theirs: by number."""
+    """Return a seed as written and as the numeric addresses that members advertise."""
     host, port = split_address(seed)
     try:
         found = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)
     except OSError:
-        return {seed}  # whoever joins by it will say so
+        return {seed}  # the join will report the error
     return {seed, *(join_address(str(info[4][0]), port) for info in found)}
 
 
 def seen_from_here(file: str | None, node: LocalNode) -> str | None:
-    """A file that a node was started with, whose directory need not be ours."""
+    """Resolve a path against a local node's working directory."""
     if file is None or os.path.isabs(file):
         return file
     try:

@@ -1,4 +1,4 @@
-"""top: the mesh in a terminal, as the page shows it."""
+"""The `top` command: a terminal version of the dashboard."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ ENDPOINT_STYLES = {"ok": "green", "busy": "yellow", "failing": "red"}
 
 @click.command()
 @node_option
-@click.option("--once", is_flag=True, help="Watch for two seconds, print one picture, and end.")
+@click.option("--once", is_flag=True, help="Sample for two seconds, print one snapshot and exit.")
 def top(node: str | None, once: bool) -> None:
     """Watch the mesh in the terminal.
 
-    It shows members, agreement, channels, models, ecosystems, variables, evaluations, demo rounds and sessions.
-    Ctrl-C ends it.
+    Shows members, consensus, channels, models, ecosystems, variables, evaluations, demo rounds and sessions. Press
+    Ctrl-C to stop.
     """
     from rich.console import Console
     from rich.live import Live
@@ -53,20 +53,20 @@ def top(node: str | None, once: bool) -> None:
 
 
 def events(node: str | None) -> Iterator[dict[str, Any]]:
-    """The sections of GET /events as they change. Raises Unreachable."""
+    """Yield the changed sections from GET /events. Raises Unreachable."""
     for data in sse.read_data(f"{line}\n".encode() for line in get_text_lines(node, "/events")):
         yield json.loads(data)
 
 
 class View:
-    """The newest of every section; counters become rates by the difference to the glance before."""
+    """The latest value of each section, with rates computed from successive counter values."""
 
     def __init__(self) -> None:
         self.sections: dict[str, Any] = {}
         self.rates: dict[str, dict[str, float]] = {}
 
     def take(self, changed: dict[str, Any]) -> None:
-        """Take in what one event told."""
+        """Apply one event's changes."""
         for name, value in changed.items():
             if value is None:
                 self.sections.pop(name, None)
@@ -86,7 +86,7 @@ class View:
         self.rates[new["node_id"]] = {**rates, "cpu": (new["cpu_s"] - old["cpu_s"]) / passed}
 
     def render(self) -> Group:
-        """All of it, for a terminal."""
+        """Render all sections."""
         from rich.console import Group
         from rich.text import Text
 
@@ -114,7 +114,7 @@ class View:
 
         glances = {one["node_id"]: one for one in self._glances()}
         voters = set((leading or {}).get("voters") or ())
-        # What nodes run is told where it differs: a terminal is narrow.
+        # To save width, show release and app only if they differ between nodes.
         differing = [name for name in ("release", "app") if len(self._told(name)) > 1]
         usual = {name: max(found := self._told(name), key=lambda one: (found[one], one)) for name in differing}
         rows = []
@@ -145,11 +145,11 @@ class View:
         return _table((*columns, *differing), rows)
 
     def _told(self, name: str) -> Counter[str]:
-        """What living members tell of this, and how many tell the same."""
+        """Count the values of a field among live members."""
         return Counter(one[name] for one in self.sections["members"] if one[name] and one["state"] == "alive")
 
     def _unbuilt(self) -> list[RenderableType]:
-        """What members offer and can't build."""
+        """Render the programs that failed to build."""
         rows = [
             (program, glance["name"], why)
             for glance in self._glances()
@@ -189,7 +189,7 @@ class View:
         return [_table(columns, rows)] if rows else []
 
     def _roles(self) -> list[RenderableType]:
-        """Of ecosystems."""
+        """Render the ecosystem roles."""
         from rich.text import Text
 
         rows = [

@@ -1,4 +1,4 @@
-"""vars copy: shared variables from one home to another, with a word on each that does not come along."""
+"""Copies shared variables between state backends and reports the result for each."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from typing import Any, Literal, NamedTuple, TypeAlias
 from meshnode.cli.http_client import get, post
 from meshnode.errors import ConfigError, InvalidInput
 
-Described: TypeAlias = Mapping[str, Any]  # a variable as `Variables.describe` tells it
+Described: TypeAlias = Mapping[str, Any]  # an entry from `Variables.describe`
 REACH_S = 5.0
 
 
 class Copied(NamedTuple):
-    """What became of one variable. why: what it was before, or why it stays behind."""
+    """The result for one variable. `why` gives its previous value, or the reason it was not copied."""
 
     name: str
     value: Any
@@ -24,14 +24,14 @@ class Copied(NamedTuple):
 
 
 class Home(NamedTuple):
-    """One side: `write` registers a variable, and sets its value if that is not the present one."""
+    """A source or target. `write` registers a variable and sets its value if it differs."""
 
     read: Callable[[], list[dict[str, Any]]]
     write: Callable[[Described, bool], None]
 
 
 def copy(source: AbstractContextManager[Home], target: AbstractContextManager[Home]) -> list[Copied]:
-    """Copy every variable that stays; raises MeshError if a home can't be reached."""
+    """Copy all variables except session variables. Raises MeshError if a backend is unreachable."""
     with source as here, target as there:
         before = {one["name"]: one["value"] for one in there.read()}
         return [_copied(one, before, there) for one in here.read()]
@@ -53,7 +53,7 @@ def _copied(one: Described, before: Mapping[str, Any], there: Home) -> Copied:
 
 @contextmanager
 def at_node(node: str | None) -> Iterator[Home]:
-    """Where a running node has them."""
+    """Open the backend of a running node."""
     from urllib.parse import quote
 
     from meshnode.core.host.node_registry import find_any
@@ -64,7 +64,7 @@ def at_node(node: str | None) -> Iterator[Home]:
         known: list[dict[str, Any]] = get(found, "/variables")
         if not known:
             return known
-        # One read that is as new as any write brings all of this node's copy up to date.
+        # One linearizable read brings the node's whole copy up to date.
         get(found, f"/variables/{quote(known[0]['name'], safe='')}?consistency=linearizable")
         return get(found, "/variables")  # type: ignore[no-any-return]
 
@@ -81,15 +81,15 @@ def at_node(node: str | None) -> Iterator[Home]:
 
 @contextmanager
 def at_url(place: str, flag: str) -> Iterator[Home]:
-    """A home by its URL, or by a file that holds it."""
+    """Open a backend from its URL, or from a file containing the URL."""
     from meshnode import variables_at
     from meshnode.core.logs import configure_logs
     from meshnode.core.text.text_files import path_of, read_text
 
     url = place if ":" in place else read_text(path_of(place), called=flag, error=ConfigError).strip()
     if url.startswith("memory:"):
-        raise ConfigError(f"{flag}: what is in {url} ends with this command; name redis://HOST:6379/0")
-    configure_logs("error")  # what keeps it from being reached is told once, at the end
+        raise ConfigError(f"{flag}: the backend {url} ends with this command; use redis://HOST:6379/0")
+    configure_logs("error")  # a connection failure is reported once, at the end
     with variables_at(url, timeout_s=REACH_S) as variables:
 
         def write(one: Described, is_changed: bool) -> None:

@@ -1,4 +1,4 @@
-"""wal inspect: a node's log on disk, for people. It asks no node: the log of one that does not start can be read."""
+"""The `wal inspect` command. It reads the files directly, so it works when a node cannot start."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from meshnode.cli.output import print_json, print_line, say
 
 @click.group()
 def wal() -> None:
-    """Look into a node's log on disk."""
+    """Inspect a node's write-ahead log."""
 
 
 @wal.command()
@@ -21,10 +21,10 @@ def wal() -> None:
 @json_option
 @click.pass_context
 def inspect(context: click.Context, path: Path, first: int, as_json: bool) -> None:
-    """Print what a log holds.
+    """Print the contents of a log.
 
-    PATH is a data directory, a log's directory, or one file. Nothing is changed, and the node may run. Exit 1 if
-    the log is damaged.
+    PATH is a data directory, a log directory or one file. The command is read-only and safe while the node runs. Exit 1
+    if the log is damaged.
     """
     import msgspec
 
@@ -46,7 +46,7 @@ def inspect(context: click.Context, path: Path, first: int, as_json: bool) -> No
             print_line(file)
             print_line(f"{'offset':>10}  {'what':<10} {'index':>10} {'term':>6} {'bytes':>8}")
         index, term = ("" if number is None else number for number in (line.index, line.term))
-        # Line by line, not as a table: a log may be long, and its beginning is of use while the rest is read.
+        # Stream lines instead of building a table, because the log may be long.
         print_line(f"{line.offset:>10}  {line.what:<10} {index:>10} {term:>6} {line.bytes:>8}  {line.text}")
     if as_json:
         print_json(wanted)

@@ -1,4 +1,4 @@
-"""What decoding raises for bytes that others made: named once, for not all of it is msgspec's own."""
+"""The exceptions that decoding untrusted bytes can raise."""
 
 from __future__ import annotations
 
@@ -6,5 +6,5 @@ from typing import Final
 
 import msgspec
 
-#: Of text that is not UTF-8 or can't be, and of nesting without end, msgspec raises Python's own errors.
+#: msgspec raises built-in exceptions for invalid UTF-8 and excessive nesting.
 UNDECODABLE: Final = (msgspec.MsgspecError, UnicodeError, RecursionError)

@@ -1,7 +1,7 @@
-"""Do something once a package is imported, whenever that is: nobody who doesn't use it pays for it.
+"""Post-import hooks, so that an optional integration costs nothing until its package is imported.
 
-The import system asks the finders on `sys.meta_path` in turn (docs.python.org/3/reference/import.html#the-meta-path).
-Ours finds nothing itself: it has the others find the package, and adds a step to its loading.
+A finder on `sys.meta_path` (docs.python.org/3/reference/import.html#the-meta-path) delegates to the other finders and
+wraps the package's loader.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from types import ModuleType
 
 
 def when_imported(package: str, then: Callable[[], None]) -> Callable[[], None]:
-    """Call `then` now if the package is there already, else right after its first import. Returns the way to stop."""
+    """Call `then` after the package's first import, or now if it is imported. Returns a function that cancels this."""
     if package in sys.modules:
         then()
         return lambda: None
@@ -27,19 +27,19 @@ class _Finder:
     def __init__(self, package: str, then: Callable[[], None]) -> None:
         self._package = package
         self._then = then
-        self._is_asking = False  # the others, who ask all finders again
+        self._is_asking = False  # guards against recursion while delegating
 
     def stop(self) -> None:
-        """Wait no longer."""
+        """Remove the hook."""
         if self in sys.meta_path:
             sys.meta_path.remove(self)
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        """The package as the others find it; None for anything else.
+        """Return the package's spec with a wrapped loader, or None for other modules.
 
-        Whoever asks may only want to know whether it is installed: it is waited for until it is loaded.
+        The hook stays until the package loads, because the caller may only be checking that it is installed.
         """
         del path, target
         if fullname != self._package or self._is_asking:
@@ -60,5 +60,5 @@ class _Finder:
             if is_awaited:
                 self._then()
 
-        spec.loader.exec_module = load_and_tell  # type: ignore[method-assign] # the loader is this package's alone
+        spec.loader.exec_module = load_and_tell  # type: ignore[method-assign] # the loader is not shared
         return spec

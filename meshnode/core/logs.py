@@ -1,9 +1,8 @@
-"""Structured logs on stderr: one JSON object a line, or readable lines in a terminal. Secrets never reach either.
+"""Structured, redacted logging to stderr: JSON lines, or readable text in a terminal.
 
-Set up once, by the process that starts a node. Records of the standard library (uvicorn, asyncio) take the same way.
-Every record says where it was made, as far as there is such a thing: the node, Raft's term there, and within an
-operation its trace and span ids (`meshnode tap --filter TRACE` finds the rest of it) and the channel it came over. One
-that tells of an error also says its category and what helps, by `meshnode.recovery`.
+The process that starts a node configures it once. Standard library records (uvicorn, asyncio) use the same pipeline.
+Where available, a record includes the node, the Raft term, the channel, and the trace and span ids (see `meshnode tap
+--filter TRACE`). Errors also get their category and retry advice from `meshnode.recovery`.
 """
 
 from __future__ import annotations
@@ -43,10 +42,9 @@ _setup: _Setup | None = None
 
 
 def configure_logs(level: str, *, form: LogFormat = "auto", stream: TextIO | None = None, keep: bool = False) -> None:
-    """Log to `stream` (stderr) from `level` on. "auto": readable in a terminal, JSON elsewhere.
+    """Log records of `level` and above to `stream` (stderr). "auto" means text in a terminal, otherwise JSON.
 
-    keep: leave the handlers that others have set up for the standard library's records, but for those that would put
-    them on this process's own output.
+    keep: retain existing `logging` handlers, except those that write to stdout or stderr.
     """
     global _setup
     _setup = _Setup(level, form, stream)
@@ -61,9 +59,9 @@ def configure_logs(level: str, *, form: LogFormat = "auto", stream: TextIO | Non
 
 
 def restore_logs() -> None:
-    """Have the log as it was configured, whatever an app that was imported since has set up.
+    """Restore the log configuration after an imported app may have changed it.
 
-    What an app writes into files or sends elsewhere goes on; what it would put on this process's own output is logged.
+    The app's file and network handlers stay. Records for its console handlers go to the node's log.
     """
     if _setup is not None:
         configure_logs(_setup.level, form=_setup.form, stream=_setup.stream, keep=True)
@@ -87,12 +85,12 @@ def _is_shown(handler: logging.Handler) -> bool:
     try:
         return stream is not None and stream.fileno() in (1, 2)
     except (OSError, ValueError, AttributeError):
-        return type(stream).__module__ != "_io"  # a class that hands on to one of them, as DSPy has it
+        return type(stream).__module__ != "_io"  # a wrapper around stdout or stderr, such as DSPy's
 
 
 def _set_up_structlog(setup: _Setup) -> None:
     level, form, stream = setup
-    out: TextIO = stream or sys.stderr or open(os.devnull, "w")  # noqa: SIM115 - for as long as the process
+    out: TextIO = stream or sys.stderr or open(os.devnull, "w")  # noqa: SIM115 - open until the process exits
     for_people = _is_readable(form, out)
     render: list[Any] = (
         [
@@ -118,7 +116,7 @@ def _set_up_structlog(setup: _Setup) -> None:
 
 
 def _as_text(logger: Any, method: str, event: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
-    """What a record says on its one line, and a traceback on its own: nothing in it forges others."""
+    """Escape control characters, so that a record cannot forge other log lines."""
     del logger, method
     for name, value in event.items():
         if name == "exception":
@@ -129,10 +127,9 @@ def _as_text(logger: Any, method: str, event: MutableMapping[str, Any]) -> Mutab
 
 
 def log_as_a_library() -> None:
-    """Hand our events to the standard library's `logging`, unless structlog was set up already.
+    """Route meshnode's events to `logging`, unless structlog is already configured.
 
-    A program that only imports meshnode decides itself what it shows: warnings, if it does nothing. What it logs by
-    structlog itself, without having set that up, looks as before.
+    The importing program then controls the output, which defaults to warnings. Its own structlog output is unchanged.
     """
     if structlog.is_configured():
         return
@@ -152,12 +149,12 @@ def log_as_a_library() -> None:
     def bind(logger: Any, processors: Any, context: Any) -> Any:
         if _is_ours(getattr(logger, "name", "")):
             return structlog.stdlib.BoundLogger(logger, processors, context)
-        # Others than ours are there if the program has set up its own since.
+        # The processors differ from ours if the program has since configured its own.
         return theirs["wrapper_class"](logger, theirs["processors"] if processors == ours else processors, context)
 
     structlog.configure(
         processors=list(ours),
-        wrapper_class=bind,  # type: ignore[arg-type] # what makes one does as well as its class
+        wrapper_class=bind,  # type: ignore[arg-type] # a factory works in place of a class
         logger_factory=make,
         cache_logger_on_first_use=False,
     )
@@ -169,9 +166,9 @@ def _is_ours(name: object = "", *_: object) -> bool:
 
 @contextlib.contextmanager
 def logging_of(where: Where) -> Iterator[None]:
-    """What is logged in this block, and by all tasks and callbacks that begin in it, carries what `where` tells.
+    """Add fields to the records logged in this block and in the tasks and callbacks that it starts.
 
-    where(operation): is asked at each record; the operation is the name of the span that is open, if one is.
+    where(operation): returns the fields for each record, given the name of the open span, if any.
     """
     token = _where.set(where)
     try:
@@ -181,7 +178,7 @@ def logging_of(where: Where) -> Iterator[None]:
 
 
 def the_node_here(where: Where) -> Callable[[], None]:
-    """Until what is returned is called: while only one node runs in this process, all else that is logged is its."""
+    """Use a node's fields as the default while it is the only node in the process. Returns an unregister function."""
     _in_this_process.append(where)
     if _setup is not None:
         form = "text" if _is_readable(_setup.form, _setup.stream or sys.stderr) else "json"
@@ -190,7 +187,7 @@ def the_node_here(where: Where) -> Callable[[], None]:
 
 
 def say_where(logger: Any, method: str, event: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
-    """A structlog processor: the node's words, and the trace; what the record says itself stays."""
+    """Add the node's fields and the trace ids to a record, keeping existing fields."""
     del logger, method
     where, span = _where.get(), current()
     if where is None and len(_in_this_process) == 1:
@@ -206,7 +203,7 @@ def say_where(logger: Any, method: str, event: MutableMapping[str, Any]) -> Muta
 
 
 def _say_what_helps(event: MutableMapping[str, Any]) -> None:
-    """Of the error that a record tells of: its category, and what a second try needs."""
+    """Add the category and retry advice of the record's error."""
     told = event.get("exc_info")
     error = told if isinstance(told, BaseException) else sys.exception()
     if isinstance(error, Exception) and (error is told or event.get("error") in (str(error), repr(error))):
@@ -216,7 +213,7 @@ def _say_what_helps(event: MutableMapping[str, Any]) -> None:
 
 
 class Redacted:
-    """A structlog processor that hides secrets in all that a record says."""
+    """A structlog processor that redacts secrets in every field."""
 
     def __call__(self, logger: Any, method: str, event: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
         """Redact one event."""
@@ -225,7 +222,7 @@ class Redacted:
         for name, value in event.items():
             if name != "exc_info":
                 event[name] = redaction.value(name, value)
-        # Formatted here, so that a secret in an exception's text or a traceback is seen, too.
+        # Format the exception here, so that its message and traceback are redacted too.
         if event.get("exc_info"):
             structlog.processors.format_exc_info(None, "", event)
             event["exception"] = redaction.text(str(event.get("exception", "")))
@@ -234,10 +231,10 @@ class Redacted:
 
 class _ToStructlog(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
-        """Pass a record on, under its logger's name. Never raises: who logs goes on."""
+        """Forward a record under its logger's name. Never raises."""
         log = structlog.get_logger()
         level = max((known for known in _LEVELS if known <= record.levelno), default=logging.DEBUG)
         try:
             log.log(level, record.getMessage(), logger=record.name, exc_info=record.exc_info or None)
         except Exception as error:
-            log.warning("a log record can't be told", logger=record.name, place=record.pathname, error=one_line(error))
+            log.warning("cannot format a log record", logger=record.name, place=record.pathname, error=one_line(error))

@@ -1,7 +1,7 @@
-"""Who a node is: an Ed25519 key, and the id that is its hash.
+"""A node's identity: an Ed25519 key, and the node id derived from it.
 
-With a data directory the key is kept there (`identity.key`, readable by the owner only) and the node is the same one
-at its next start; without one, each start is a new node.
+With a data directory, the key is stored in the owner-only file `identity.key` and survives restarts. Without one, each
+start creates a new identity.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from meshnode.core.host.atomic_files import write_atomic
 from meshnode.core.host.directory_lock import refuse_if_in_use
 from meshnode.errors import ConfigError
 
-# What lies in a data directory beside the state.
+# Metadata files in the data directory.
 KEY_FILE = "identity.key"
 MESH_FILE = "mesh_id"
 FOUNDING_FILE = "founding"
@@ -39,11 +39,11 @@ class Identity:
 
     @cached_property
     def key(self) -> Ed25519PrivateKey:
-        """What signs."""
+        """The private signing key."""
         return Ed25519PrivateKey.from_private_bytes(self.secret)
 
     def sign(self, message: bytes) -> bytes:
-        """64 bytes (RFC 8032)."""
+        """Return the 64-byte signature of a message (RFC 8032)."""
         return self.key.sign(message)
 
 
@@ -62,15 +62,15 @@ def verify(public_key: bytes, signature: bytes, message: bytes) -> bool:
 
 
 def make_identity() -> Identity:
-    """A new node."""
-    return _identity(secrets.token_bytes(32))  # which is how RFC 8032 makes one
+    """Generate a new identity."""
+    return _identity(secrets.token_bytes(32))  # key generation as in RFC 8032
 
 
 def load_identity(data_dir: Path | None) -> Identity:
-    """The identity kept in a data directory, made and kept there at the first start.
+    """Load the identity from a data directory, creating it on the first start.
 
-    Raises ConfigError if the directory can't be used or holds a damaged key, and DirectoryInUse if it has none while
-    a node works there: with another one that node could not start again.
+    Raises ConfigError if the directory is unusable or the key is corrupt. Raises DirectoryInUse if the key is missing
+    while a node runs there, because that node could not restart with a new key.
     """
     if data_dir is None:
         return make_identity()
@@ -86,7 +86,9 @@ def load_identity(data_dir: Path | None) -> Identity:
     except OSError as error:
         raise ConfigError(f"data directory {data_dir}: {error.strerror}; name one you can write to") from None
     if len(secret) != 32:
-        raise ConfigError(f"{path} is damaged ({len(secret)} bytes, not 32); restore it, or remove it to be a new node")
+        raise ConfigError(
+            f"{path} is damaged ({len(secret)} bytes, not 32); restore it, or remove it to start as a new node"
+        )
     return _identity(secret)
 
 
@@ -103,24 +105,24 @@ def load_mesh_id(data_dir: Path | None) -> str | None:
 
 
 def begin_founding(data_dir: Path | None) -> None:
-    """Remember that this node founds a mesh whose log does not exist yet; a restart has to go on with that."""
+    """Record that this node is bootstrapping a mesh, so that a restart resumes the bootstrap."""
     if data_dir is not None:
         write_atomic(data_dir / FOUNDING_FILE, b"")
 
 
 def is_founding(data_dir: Path | None) -> bool:
-    """Whether this node once began to found its mesh, and was ended before its log was there."""
+    """Return whether a bootstrap was interrupted before the log was created."""
     return data_dir is not None and (data_dir / FOUNDING_FILE).exists()
 
 
 def end_founding(data_dir: Path | None) -> None:
-    """The log is there."""
+    """Clear the bootstrap marker once the log exists."""
     if data_dir is not None:
         (data_dir / FOUNDING_FILE).unlink(missing_ok=True)
 
 
 def keep_mesh_id(data_dir: Path | None, mesh_id: str) -> None:
-    """Remember the mesh, so that a restart never slips into another one."""
+    """Persist the mesh id, so that a restarted node cannot join a different mesh."""
     if data_dir is not None and load_mesh_id(data_dir) != mesh_id:
         write_atomic(data_dir / MESH_FILE, mesh_id.encode())
 

@@ -42,45 +42,45 @@ MAX_BYTES = 64 * 1024 * 1024
 MAX_DEPTH = 64
 
 _CARRIED = (
-    "None, bool, numbers, str, bytes, list, dict, tuple, set, dates and times, Decimal, UUID, a numpy array, "
-    "a dataclass, a pydantic model or an enum, or register its type (meshnode.register)"
+    "None, bool, numbers, str, bytes, list, dict, tuple, set, dates and times, Decimal, UUID, a numpy "
+    "array, a dataclass, a pydantic model or an enum, or register its type (meshnode.register)"
 )
 _DATETIME, _DATE, _TIME, _TIMEDELTA, _DECIMAL, _COMPLEX, _INT, _TUPLE, _SET, _FROZENSET, _UUID, _ARRAY = range(1, 13)
 _OBJECT = 13
 _COMPLEX_PARTS = struct.Struct(">dd")
 _ARRAY_KINDS = frozenset("biufcmM")  # numbers, booleans, durations, dates: no objects, no structures
 _CONTAINERS = frozenset({list, dict, tuple, set, frozenset})
-# Any first byte of a map, an array or an extension; text holds some too, so a count of them is only an upper bound. In
-# long data, most of which is text, it takes longer than to look at the value.
+# Counting the bytes that can start a map, array or extension gives an upper bound on depth (strings contain them too).
+# For long data, walking the value is faster.
 _COUNTED_BYTES = 512
 _OPENING_BYTES = bytes((*range(0x80, 0xA0), 0xC7, 0xC8, 0xC9, *range(0xD4, 0xD9), *range(0xDC, 0xE0)))
 
 _check_structure = msgspec.msgpack.Decoder(msgspec.Raw).decode
 
-# Nearly all values hold nothing but MessagePack's own types. They are packed, checked and unpacked in C, in a fifth of
-# the time; what is odd about a value ends that, and it goes the long way, which also says what is wrong with it.
+# Most values contain only native MessagePack types and take a fast path in C, in a fifth of the time. Anything else
+# falls back to the slow path, which also produces the error messages.
 _SIMPLE = frozenset({bytes, str, int, float, bool, type(None)})
 _pack_simple = msgspec.msgpack.Encoder().encode
-_packers: list[Callable[[Any], bytes]] = []  # at rest: each serves one value at a time
-#: What a packer begins with. Its own 256 KiB come from the system each time, which takes longer than the rest.
+_packers: list[Callable[[Any], bytes]] = []  # idle packers; each handles one value at a time
+#: A packer's initial buffer. Allocating the default 256 KiB takes longer than packing.
 _BUFFER_BYTES = 4096
-#: What a packer has grown to for a larger value is given back.
+#: Packers whose buffer grew beyond this are discarded.
 _KEEP_BYTES = 256 * 1024
-#: A header may promise as many items as bytes follow, at each level. For so few bytes that reserves next to nothing.
+#: Smaller data skips the structure check: its headers cannot make the decoder allocate much.
 _SMALL_BYTES = 4096
-#: A dictionary of so few fields, all simple, is told by looking at each, in less time than the rest would take.
+#: For dicts up to this size, checking each field's type is faster than the general path.
 _FEW = 16
 
 
 def _pack_plain(value: Any) -> bytes | None:
-    """None if there is something odd about it."""
+    """Pack a value of native types, or return None if it needs the slow path."""
     try:
         packer = _packers.pop()
     except IndexError:
         packer = msgpack.Packer(strict_types=True, buf_size=_BUFFER_BYTES).pack
     try:
         data = packer(value)
-    except Exception:  # of another type, lone surrogates, more than 64 bits, nested too deep
+    except Exception:  # other types, lone surrogates, integers over 64 bits, or deep nesting
         data = None
     if data is None or len(data) <= _KEEP_BYTES:
         _packers.append(packer)
@@ -95,9 +95,9 @@ class _NotCarried(Exception):
 
 
 def pack(value: Any, *, name: str = "value") -> bytes:
-    """A value as bytes. `name` is what errors call it.
+    """Serialize a value. `name` labels it in error messages.
 
-    Raises InvalidInput naming the path of what can't travel, e.g. `args.items[3].x`, and TooLarge above `MAX_BYTES`.
+    Raises InvalidInput with the path of an unsupported value, e.g. `args.items[3].x`, and TooLarge above `MAX_BYTES`.
     """
     kind = type(value)
     is_simple = kind in _SIMPLE
@@ -113,7 +113,7 @@ def pack(value: Any, *, name: str = "value") -> bytes:
             if len(data) <= MAX_BYTES:
                 return data
         except (UnicodeEncodeError, OverflowError):
-            pass  # lone surrogates, more than 64 bits: the long way
+            pass  # lone surrogates and integers over 64 bits take the slow path
     elif (plain := _pack_plain(value)) is not None and len(plain) <= MAX_BYTES and not _is_deep(plain, value):
         return plain
     try:
@@ -121,25 +121,25 @@ def pack(value: Any, *, name: str = "value") -> bytes:
     except _NotCarried as error:
         path = _find(value, error.value, name)
         culprit = type(error.value).__name__
-        raise InvalidInput(f"{path}: {error.why or f'a {culprit} can not travel; send {_CARRIED}'}") from None
+        raise InvalidInput(f"{path}: {error.why or f'a {culprit} cannot be serialized; send {_CARRIED}'}") from None
     except (
         ValueError,
         OverflowError,
         RecursionError,
-    ) as error:  # msgpack's own: nesting, lengths
+    ) as error:  # msgpack's nesting and length limits
         raise InvalidInput(f"{name}: {_too_deep(error)}") from None
     if len(data) > MAX_BYTES:
-        raise TooLarge(f"{name}: {len(data)} bytes packed, the limit is {MAX_BYTES}; send less at once")
+        raise TooLarge(f"{name}: {len(data)} bytes packed, the limit is {MAX_BYTES}; send a smaller value")
     if _is_deep(data, value):
         raise InvalidInput(f"{name}: nested deeper than {MAX_DEPTH}; flatten it")
     return data
 
 
 def unpack(data: bytes) -> Any:
-    """Reverse of `pack`. Raises InvalidInput for what no `pack` has made, TooLarge above `MAX_BYTES`."""
+    """Deserialize a value. Raises InvalidInput for malformed data, and TooLarge above `MAX_BYTES`."""
     size = len(data)
     if size > MAX_BYTES:
-        raise TooLarge(f"a packed value of {size} bytes, the limit is {MAX_BYTES}; send less at once")
+        raise TooLarge(f"received a packed value of {size} bytes, the limit is {MAX_BYTES}; send a smaller value")
     try:
         if size > _SMALL_BYTES:
             _check_structure(data)
@@ -157,13 +157,13 @@ def unpack(data: bytes) -> Any:
             return value
     except InvalidInput:
         raise
-    except Exception:  # noqa: S110 - lone surrogates, or no packed value: the long way tells
+    except Exception:  # noqa: S110 - the slow path handles lone surrogates and reports malformed data
         pass
     try:
         value = _unpack(data, 0)
     except InvalidInput:
         raise
-    except Exception as error:  # hostile bytes: whatever a decoder makes of them is the sender's mistake
+    except Exception as error:  # untrusted bytes: any decoder failure is the sender's error
         raise InvalidInput(f"not a packed value ({error or type(error).__name__})") from None
     if _is_deep(data, value):
         raise InvalidInput(f"a packed value is nested deeper than {MAX_DEPTH}")
@@ -178,7 +178,7 @@ def _pack(value: Any, level: int) -> bytes:
 
 
 def _unpack(data: bytes | memoryview, level: int) -> Any:
-    # First a pass that builds nothing: a header that promises more items than follow would make msgpack reserve them.
+    # Validate first: msgpack would allocate for a header that claims more items than follow.
     _check_structure(data)
     return msgpack.unpackb(
         data, ext_hook=_HOOKS[level], strict_map_key=False, unicode_errors="surrogatepass", timestamp=3
@@ -220,7 +220,7 @@ def _too_deep_here(*_: Any) -> Any:
 
 
 def _plain(value: Any, level: int) -> Any:
-    """A subclass as what it builds on, numpy's own as well; any other object taken apart."""
+    """Convert a subclass or numpy value to its base type, and encode any other object as a user type."""
     if user_types.is_registered(type(value)):
         return _from_object(value, level)
     if isinstance(value, str):
@@ -240,7 +240,7 @@ def _plain(value: Any, level: int) -> Any:
         return bytes(value)
     if isinstance(value, datetime):
         return msgpack.ExtType(*_from_datetime(value))
-    numpy = sys.modules.get("numpy")  # what made the value has imported it
+    numpy = sys.modules.get("numpy")  # already imported if this is a numpy value
     if numpy is not None:
         if isinstance(value, numpy.ndarray):
             return msgpack.ExtType(*_from_array(value))
@@ -262,7 +262,7 @@ def _from_object(value: Any, level: int) -> Any:
 def _to_object(parts: list[Any]) -> Any:
     name, held = parts
     if type(name) is not str:
-        raise ValueError("an object without its type's name")
+        raise ValueError("object has no type name")
     return user_types.make(name, held)
 
 
@@ -276,7 +276,9 @@ def _from_int(value: int) -> tuple[int, bytes]:
 
 def _from_array(value: Any) -> tuple[int, bytes]:
     if value.dtype.kind not in _ARRAY_KINDS:
-        raise _NotCarried(value, f"an array of {value.dtype} can not travel; send numbers, or a list (`.tolist()`)")
+        raise _NotCarried(
+            value, f"an array of {value.dtype} cannot be serialized; send numbers, or a list (`.tolist()`)"
+        )
     parts = [value.dtype.str, list(value.shape), value.tobytes()]
     return _ARRAY, msgpack.packb(parts)
 
@@ -286,13 +288,13 @@ def _to_array(data: bytes) -> Any:
     try:
         import numpy
     except ImportError:
-        raise InvalidInput("a numpy array came in, but numpy is missing here; `pip install numpy`") from None
+        raise InvalidInput("received a numpy array, but numpy is not installed; run `pip install numpy`") from None
     if type(items) is not bytes or type(dtype_text) is not str or dtype_text[1:2] not in _ARRAY_KINDS:
-        raise ValueError(f"an array of {dtype_text!r}")
+        raise ValueError(f"unsupported array type {dtype_text!r}")
     dtype = numpy.dtype(dtype_text)
     if dtype.kind not in _ARRAY_KINDS or dtype.itemsize * math.prod(shape) != len(items):
-        raise ValueError(f"an array of {dtype_text!r} whose shape does not fit its bytes")
-    return numpy.frombuffer(items, dtype=dtype).reshape(shape).copy()  # a copy, for one may write to it
+        raise ValueError(f"the shape of a {dtype_text!r} array does not match its size")
+    return numpy.frombuffer(items, dtype=dtype).reshape(shape).copy()  # copy to make it writable
 
 
 def _to_timedelta(data: bytes) -> timedelta:
@@ -311,7 +313,7 @@ _ENCODERS: dict[type, Callable[[Any], tuple[int, bytes]]] = {
     timedelta: lambda value: (_TIMEDELTA, msgpack.packb([value.days, value.seconds, value.microseconds])),
     Decimal: lambda value: (_DECIMAL, str(value).encode()),
     complex: lambda value: (_COMPLEX, _COMPLEX_PARTS.pack(value.real, value.imag)),
-    int: _from_int,  # met only beyond 64 bits
+    int: _from_int,  # only reached beyond 64 bits
     UUID: lambda value: (_UUID, value.bytes),
 }
 _DECODERS: dict[int, Callable[[bytes], Any]] = {
@@ -331,14 +333,14 @@ _NESTED: dict[int, Callable[[list[Any]], Any]] = {
     _FROZENSET: frozenset,
     _OBJECT: _to_object,
 }
-# One hook a level: the level is known without keeping state, and nesting ends at a wall.
+# One hook per level tracks the depth without state; the last hook enforces the limit.
 _DEFAULTS = [*map(_make_default, range(MAX_DEPTH)), _too_deep_here]
 _HOOKS = [*map(_make_hook, range(MAX_DEPTH)), _too_deep_here]
 _unpack_plain = msgspec.msgpack.Decoder(ext_hook=_HOOKS[0]).decode
 
 
 def _is_deep(data: bytes, value: Any) -> bool:
-    """Whether containers stand in each other beyond MAX_DEPTH; mostly told without looking at what they hold."""
+    """Return whether containers nest deeper than MAX_DEPTH, usually without walking the value."""
     size = len(data)
     if size <= MAX_DEPTH:
         return False
@@ -353,7 +355,7 @@ def _is_deep(data: bytes, value: Any) -> bool:
 
 
 def _containers_in(value: Any) -> list[Any]:
-    """Those that hold something."""
+    """Return the non-empty containers directly inside a value."""
     if type(value) not in _CONTAINERS:
         return []
     items = value.values() if type(value) is dict else value
@@ -363,7 +365,7 @@ def _containers_in(value: Any) -> list[Any]:
 
 
 def _find(value: Any, culprit: object, path: str) -> str:
-    """Where in `value` the culprit stands, as an expression; `path` if it is not found."""
+    """Return the path of `culprit` within `value`, or `path` if it is not found."""
     todo: list[tuple[Any, str]] = [(value, path)]
     seen: set[int] = set()
     while todo:

@@ -1,4 +1,4 @@
-"""Server-sent events, as models stream them: found in a stream whose pieces end anywhere."""
+"""An incremental parser for server-sent events."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ DONE_EVENT = b"data: [DONE]\n\n"
 
 
 class Events:
-    """Cuts a stream into events: `feed` returns those that are complete, each with its blank line."""
+    """Splits a byte stream into events, each including its terminating blank line."""
 
     __slots__ = ("_rest",)
 
@@ -20,7 +20,7 @@ class Events:
         self._rest = b""
 
     def feed(self, piece: bytes) -> list[bytes]:
-        """What is complete by this piece. Raises RemoteError for an event without end."""
+        """Return the events that this chunk completes. Raises RemoteError for an oversized event."""
         text = self._rest + piece if self._rest else piece
         found = []
         begin = 0
@@ -29,11 +29,11 @@ class Events:
             begin = end
         self._rest = text[begin:]
         if len(self._rest) > MAX_EVENT_BYTES:
-            raise RemoteError("a model server streams an event without end", code="bad_answer")
+            raise RemoteError("the model server sent an event that exceeds the size limit", code="bad_answer")
         return found
 
     def rest(self) -> bytes:
-        """What came after the last complete event."""
+        """Return and clear the bytes after the last complete event."""
         rest, self._rest = self._rest, b""
         return rest
 
@@ -57,7 +57,7 @@ def _data_lines(event: bytes) -> Iterator[bytes]:
 
 
 def _end_of(text: bytes, begin: int) -> int:
-    """Behind the next blank line; 0: there is none. Lines end by \\n or \\r\\n."""
+    """Return the offset after the next blank line, or 0 if there is none. Accepts LF and CRLF."""
     plain = text.find(b"\n\n", begin)
     other = text.find(b"\r\n\r\n", begin, plain if plain >= 0 else len(text))
     return other + 4 if other >= 0 else plain + 2 if plain >= 0 else 0

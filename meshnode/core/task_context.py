@@ -1,6 +1,6 @@
-"""On whose behalf a run of a program is asked for: in which session, and how many calls of tools led to it.
+"""The caller's context for a task: its session and its tool call depth.
 
-Both are known where the code runs that asks, and hold for whatever it asks for, tasks and blocking calls included.
+Both are context variables, so they apply to all tasks and blocking calls that the caller starts.
 """
 
 from __future__ import annotations
@@ -11,58 +11,58 @@ from typing import Any, Protocol
 
 from meshnode.errors import InvalidInput
 
-#: A tool may ask for a run whose program calls tools, and so on: at most so often.
+#: The recursion limit for tools that run programs that call tools.
 MAX_TOOL_DEPTH = 8
 
 
 class OpenSession(Protocol):
-    """A session as those who ask in it see it."""
+    """The session interface needed to submit tasks."""
 
     @property
     def key(self) -> str:
-        """What programs know it by."""
+        """The key that identifies the session to programs."""
         ...
 
     async def catch_up(self) -> None:
-        """Wait until `values` has what this node has written."""
+        """Wait until `values` reflects this node's writes."""
         ...
 
     def values(self) -> bytes | None:
-        """The variables registered in it, a packed mapping; None if there are none."""
+        """Return the session's variables as a serialized mapping, or None if it has none."""
         ...
 
 
 #: The session whose block this code runs in.
 session_here: ContextVar[OpenSession | None] = ContextVar("session_here", default=None)
-#: The same among DSPy's settings, which DSPy gives on to its threads; begins with "_", so it stays here.
+#: The session's key in DSPy's settings, which propagate to its threads. The "_" prefix keeps it local.
 SESSION_SETTING = "_mesh_session"
-#: How many calls of tools led to this code.
+#: The number of nested tool calls above this code.
 tool_depth: ContextVar[int] = ContextVar("tool_depth", default=0)
 _DEPTH = "tool-depth"
 
 
 def one_deeper(tool: str) -> int:
-    """How many calls of tools led to a tool that is called here, with this call. Raises InvalidInput for too many."""
+    """Return the depth of a new tool call. Raises InvalidInput above the limit."""
     depth = tool_depth.get() + 1
     if depth > MAX_TOOL_DEPTH:
-        raise InvalidInput(f"tool {tool!r}: tools lead to tools at most {MAX_TOOL_DEPTH} deep; see what calls it")
+        raise InvalidInput(f"tool {tool!r}: tool calls may nest at most {MAX_TOOL_DEPTH} deep; check for recursion")
     return depth
 
 
 def depth_told() -> dict[str, str] | None:
-    """What a call of a user's handler carries beside its arguments; None where no tool led to it, as nearly always."""
+    """Return the request context that propagates the tool depth, or None outside a tool."""
     depth = tool_depth.get()
     return {_DEPTH: str(depth)} if depth else None
 
 
 def depth_heard(context: Mapping[str, str]) -> int:
-    """How many calls of tools led to a call that came with this."""
+    """Read the tool depth from a request's context."""
     told = context.get(_DEPTH, "")
     return min(int(told), MAX_TOOL_DEPTH) if told.isascii() and told.isdecimal() else 0
 
 
 def answer_at(depth: int, answer: Callable[[], Any]) -> Any:
-    """What `answer` returns (a value, an awaitable or parts), made where so many calls of tools led to."""
+    """Call a handler at the given tool depth, which also applies to an awaitable or stream that it returns."""
     token = tool_depth.set(depth)
     try:
         reply = answer()
@@ -82,13 +82,13 @@ async def _await_at(depth: int, reply: Awaitable[Any]) -> Any:
 
 
 async def _parts_at(depth: int, parts: AsyncIterator[Any]) -> AsyncIterator[Any]:
-    tool_depth.set(depth)  # in the task that the channel reads this stream with, and in no other
+    tool_depth.set(depth)  # affects only the task that consumes this stream
     async for part in parts:
         yield part
 
 
 class Asking:
-    """What tasks are told of whoever asks for them: whoever makes this."""
+    """Captures the current session and tool depth for the tasks that a caller submits."""
 
     __slots__ = ("_depth", "_session")
 
@@ -97,12 +97,12 @@ class Asking:
         self._depth = tool_depth.get()
 
     async def ready(self) -> None:
-        """Wait for what was just set in the session: the first task is to have it."""
+        """Wait for recent session writes, so that the first task sees them."""
         if self._session is not None:
             await self._session.catch_up()
 
     def told(self) -> dict[str, Any]:
-        """The fields of a `RunTask`."""
+        """Return the context as `RunTask` fields."""
         session = self._session
         if session is None:
             return {"depth": self._depth}

@@ -1,4 +1,4 @@
-"""Whose fault an exception is: the user's own file and line, and a traceback without our frames in it.
+"""Locates exceptions in user code, and formats tracebacks without meshnode's frames.
 
 Every message and traceback returned here is redacted.
 """
@@ -15,7 +15,7 @@ from channels.text import kind_of
 from meshnode.core.text.redaction import hide_in_text, redacted_message
 from meshnode.errors import to_fault
 
-#: Of a traceback's text; its end is kept, which says most.
+#: Longer tracebacks are truncated at the start, because the end is the most informative part.
 TRACEBACK_CHARACTERS = 20_000
 
 _OURS = str(Path(__file__).parent.parent) + os.sep  # the whole package
@@ -24,10 +24,7 @@ _INSTALLED = (f"{os.sep}site-packages{os.sep}", f"{os.sep}dist-packages{os.sep}"
 
 
 def where(error: BaseException) -> str:
-    """ "file, line n" of the user's code that raised: the innermost frame that is not ours nor a library's.
-
-    Empty if there is none.
-    """
+    """Return "file, line n" for the innermost frame of user code, or an empty string."""
     if isinstance(error, SyntaxError) and error.filename:
         return f"{error.filename}, line {error.lineno}"
     frames = [(frame.filename, frame.lineno) for frame in _frames(error.__traceback__)]
@@ -38,7 +35,7 @@ def where(error: BaseException) -> str:
 
 
 def one_line(error: BaseException) -> str:
-    """The exception's type and text on one line, without a place."""
+    """Return the exception's type and message on one line."""
     text = " ".join(
         (hide_in_text(str(error.msg)) if isinstance(error, SyntaxError) else redacted_message(error)).split()
     )
@@ -46,10 +43,7 @@ def one_line(error: BaseException) -> str:
 
 
 def tell(error: BaseException) -> tuple[str, str, str]:
-    """An exception of user code as it travels: its type's name, its text, its traceback, all of bounded size.
-
-    Whatever it is and however it was made, this raises nothing.
-    """
+    """Return an exception's type name, message and traceback, each bounded in size. Never raises."""
     return kind_of(error), redacted_message(error), user_traceback(error)[-TRACEBACK_CHARACTERS:]
 
 
@@ -60,9 +54,9 @@ def redacted_fault(error: BaseException) -> Fault:
 
 
 def user_traceback(error: BaseException, *, limit: int = 50) -> str:
-    """The traceback as Python prints it, without our own frames; at most `limit` frames for each cause.
+    """Format a traceback without meshnode's frames, with at most `limit` frames per cause.
 
-    Empty if the exception is made so that Python can't print it.
+    Returns an empty string if the exception cannot be formatted.
     """
     try:
         return hide_in_text(_user_traceback(error, limit))

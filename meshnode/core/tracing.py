@@ -1,17 +1,16 @@
-"""Spans: who did what, for how long, on whose behalf; one trace over all the nodes and workers that take part.
+"""Distributed tracing across nodes and workers.
 
     evaluate qa                 host-a    4.1 s
-      mesh.run_task             host-a    0.21 s    the question to host-b ...
-        mesh.run_task           host-b    0.20 s    ... and its answer there
+      mesh.run_task             host-a    0.21 s    the request to host-b ...
+        mesh.run_task           host-b    0.20 s    ... and its handler there
           task qa               host-b    0.19 s    in worker 1234
 
-A span that goes over the wire travels as the header `traceparent` (W3C Trace Context, level 1) in the envelope's
-context. What arrives without it is not part of a trace, and costs one comparison. What begins here and is not part of
-one begins one, up to ROOTS_PER_S a second: under a flood of calls some are traced, the others only counted, so that
-tracing stays cheap. Finished spans stay in a ring until newer ones push them out; nothing is sent unless asked for.
+Traces propagate in the `traceparent` header (W3C Trace Context, level 1) of the envelope's context. An incoming request
+without it is not traced and costs one comparison. Local operations start up to ROOTS_PER_S traces per second; the rest
+are only counted. Finished spans stay in a ring buffer and are sent only on request.
 
-The span that is open here and now is a context variable, so tasks inherit it. A task that outlives it must not go on
-in its name: a span that has ended no longer counts as open.
+The current span is a context variable, so tasks inherit it. An ended span no longer counts as current, even in a task
+that outlives it.
 """
 
 from __future__ import annotations
@@ -33,14 +32,14 @@ from meshnode.errors import to_fault
 KEPT = 2048
 ROOTS_PER_S = 100
 SPANS_PER_S = 2000
-PASSED_BY = 64  # operations let by, once there were enough, before the clock is asked whether a new second began
+PASSED_BY = 64  # operations to skip at the sampling limit before reading the clock again
 HEADER = "traceparent"
 
 T = TypeVar("T")
 
 
 class Span(msgspec.Struct, array_like=True, frozen=True):
-    """A finished one. Ids are hex; `parent` is "" for a root; `error` is our error's code, "" if all went well."""
+    """A finished span. Ids are hex. `parent` is empty for a root; `error` is an error code, or empty on success."""
 
     trace: str
     id: str
@@ -54,7 +53,7 @@ class Span(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Open:
-    """A span under way. Belongs to the `Spans` that began it."""
+    """A span in progress, owned by the recorder that started it."""
 
     __slots__ = ("attributes", "began", "ended", "id", "name", "owner", "parent", "start_ns", "trace")
 
@@ -71,65 +70,65 @@ class Open:
 
     @property
     def context(self) -> dict[str, str]:
-        """What the envelope carries, so that the other side goes on from here."""
+        """The envelope context that lets the receiver continue this trace."""
         return {HEADER: traceparent(self.trace, self.id)}
 
     def tell_work(self, name: str, seconds: float, **attributes: str) -> None:
-        """A part of this one that a worker measured itself, as far from here as its own clock: it ends now."""
+        """Record a child span that a worker timed, treating it as ending now."""
         part = Open(self.owner, self.trace, self.id, name, attributes)
         part.start_ns -= int(seconds * 1e9)
         part.ended = True
         self.owner.keep(part, seconds, "")
 
     def end(self, error: BaseException | None = None) -> None:
-        """It is over; once."""
+        """End the span. Further calls do nothing."""
         if not self.ended:
             self.ended = True
             self.owner.keep(self, time.perf_counter() - self.began, _code(error))
 
 
 def traceparent(trace: str, span: str) -> str:
-    """How W3C's Trace Context writes that something belongs to this span."""
+    """Format a W3C `traceparent` header."""
     return f"00-{trace}-{span}-01"
 
 
 _current: ContextVar[Open | None] = ContextVar("span", default=None)
 _random = random.Random().getrandbits
-#: The innermost span that was opened here, which may have ended: for who can't afford `current`.
+#: A faster form of `current` for hot paths. The returned span may have ended.
 opened_here: Callable[[], Open | None] = _current.get
 
 
 def current() -> Open | None:
-    """The span that is open here and now."""
+    """Return the current open span, if any."""
     span = _current.get()
     return None if span is None or span.ended else span
 
 
 class Spans:
-    """The finished spans of one node, newest last, and the count of those there was no room for."""
+    """Samples and records a node's spans, newest last, and counts the skipped operations."""
 
     def __init__(self, node: str, *, kept: int = KEPT) -> None:
         self.node = node
         self.ring: deque[Span] = deque(maxlen=kept)
         self.counted = 0
-        self._skipped = 0  # all that were let by, those to come included
+        self._skipped = 0  # includes the pending skips in `passing`
         self._listeners: list[Callable[[Span], None]] = []
         self._second = 0
-        self.passing = 0  # so many more of them are let by
+        self.passing = 0  # operations still to skip
         self._roots_left = ROOTS_PER_S
         self._spans_left = SPANS_PER_S
 
     @property
     def skipped(self) -> int:
-        """Operations that were let by, only counted."""
+        """The number of operations that were not sampled."""
         return self._skipped - self.passing
 
     def begin(
         self, name: str, context: Mapping[str, str] | None = None, attributes: dict[str, str] | None = None
     ) -> Open | None:
-        """Open a span: of the trace that `context` names, else of the one open here, else of a new one.
+        """Start a span in the trace from `context`, else in the current trace, else in a new one.
 
-        None if this second has had its share: then there is nothing to end.
+        Returns None if this second's sampling limit is reached.
         """
         if context is None and self.lets_by():
             return None
@@ -150,7 +149,7 @@ class Spans:
         return Open(self, trace, parent, readable(name), {} if attributes is None else attributes)
 
     def lets_by(self) -> bool:
-        """Whether there were enough of late, so that what begins here is only counted: all that most calls pay."""
+        """Return whether to skip a new root operation. Under load, this is the only tracing cost of most calls."""
         if self.passing > 0 and ((around := _current.get()) is None or around.ended):
             self.passing -= 1
             return True
@@ -174,7 +173,7 @@ class Spans:
             _current.reset(token)
 
     def keep(self, span: Open, seconds: float, error: str) -> None:
-        """Take a finished span in, and tell whoever listens."""
+        """Record a finished span and notify the listeners."""
         self.counted += 1
         done = Span(
             span.trace, span.id, span.parent, span.name, self.node, span.start_ns, seconds, error, span.attributes
@@ -184,14 +183,14 @@ class Spans:
             listener(done)
 
     def listen(self, listener: Callable[[Span], None]) -> Callable[[], None]:
-        """Call `listener` with each span that ends; it must not block. Returns the way to stop."""
+        """Call `listener`, which must not block, with each finished span. Returns an unsubscribe function."""
         self._listeners.append(listener)
         return lambda: self._listeners.remove(listener) if listener in self._listeners else None
 
-    # What a responder returns, in a span of its own.
+    # Tracing of request handlers.
 
     def around_reply(self, span: Open, respond: Callable[[], Any]) -> Any:
-        """Call a responder within a span that ends with its reply: bytes at once, an awaitable, or a stream."""
+        """Call a handler in a span that ends when its response (bytes, an awaitable or a stream) completes."""
         token = _current.set(span)
         try:
             reply = respond()
@@ -209,7 +208,7 @@ class Spans:
 
 
 async def await_within(span: Open, work: Awaitable[T]) -> T:
-    """Await `work` with the span open; it ends with it."""
+    """Await `work` inside the span, then end the span."""
     try:
         return await await_begun(span, work)
     finally:
@@ -217,7 +216,7 @@ async def await_within(span: Open, work: Awaitable[T]) -> T:
 
 
 async def await_begun(span: Open, work: Awaitable[T]) -> T:
-    """Await `work` with the span open, which ends only if it fails: what has begun goes on."""
+    """Await `work` inside the span, ending the span only on failure."""
     token = _current.set(span)
     try:
         return await work
@@ -229,7 +228,7 @@ async def await_begun(span: Open, work: Awaitable[T]) -> T:
 
 
 async def _stream_within(span: Open, reply: AsyncIterator[T]) -> AsyncIterator[T]:
-    _current.set(span)  # in the task that the channel reads this stream with, and in no other
+    _current.set(span)  # affects only the task that consumes this stream
     try:
         async for part in reply:
             yield part
@@ -242,7 +241,7 @@ async def _stream_within(span: Open, reply: AsyncIterator[T]) -> AsyncIterator[T
 
 @contextlib.contextmanager
 def within(spans: Spans | None, name: str) -> Iterator[None]:
-    """A span around a block, if spans are kept."""
+    """Trace a block, if tracing is enabled."""
     if spans is None:
         yield
     else:
@@ -251,7 +250,7 @@ def within(spans: Spans | None, name: str) -> Iterator[None]:
 
 
 def _parse(context: Mapping[str, str] | None) -> tuple[str, str]:
-    """(trace, parent) of a traceparent; ("", "") if there is none we can read: a broken one starts a new trace."""
+    """Return (trace, parent) from `traceparent`, or empty strings if the header is missing or malformed."""
     if not context:
         return "", ""
     parts = context.get(HEADER, "").split("-")

@@ -1,15 +1,14 @@
-"""Users' own types in values: what of an object travels, and what is made of it where it arrives.
+"""Serializes and reconstructs user-defined types.
 
-    dataclass, pydantic model    its fields, by name; no `__init__` and no validator runs again
+    dataclass, pydantic model    its fields by name; `__init__` and validators do not run again
     named tuple                  its items
-    enum                         its member's name
-    Path, Fraction, range, deque, Random, itertools.count and what `register` names
-                                 what its `take` returns, a value that travels; `make` is given it
+    enum                         the member's name
+    Path, Fraction, range, deque, Random, itertools.count and registered types
+                                 the result of `take`, which the receiver passes to `make`
 
-A type's name is its module and its qualified name, `app:Fact`; of the module the last part counts, for an app's file is
-loaded under several names. What arrives is made only of types that are registered, or that a module in which an app
-declares something has under that name (`look_in`).
-Nothing is imported for it. Of any other type it becomes a `StandIn`, which holds the fields and travels on.
+A type is identified as `module:qualname`. Only the module's last component must match, because an app's file is loaded
+under several names. The receiver imports nothing: it constructs only registered types and types found in the app's
+modules (`look_in`). Any other object becomes a `StandIn`, which holds the fields and can be forwarded.
 """
 
 from __future__ import annotations
@@ -40,15 +39,15 @@ class _Kind(NamedTuple):
 
 _by_type: dict[type, _Kind] = {}
 _by_name: dict[str, _Kind] = {}
-_places: dict[str, None] = {}  # modules' names, in the order in which they are looked at
+_places: dict[str, None] = {}  # module names, in search order
 
 
 class StandIn:
-    """Stands for an object that did not travel: its type is not known here, or can't travel at all.
+    """A placeholder for an object whose type is unknown here or cannot be serialized.
 
-    type: the name of its type; name: the same with its module.
-    where: its place, for example `prediction.index`.
-    held: its fields, if they travelled. They can be read as attributes, too.
+    type: the type's name. name: the same, with its module.
+    where: the object's path, for example `prediction.index`.
+    held: its fields, if they were sent. They are also readable as attributes.
     """
 
     __slots__ = ("held", "name", "where")
@@ -71,25 +70,27 @@ class StandIn:
             raise AttributeError(name)
         if isinstance(self.held, Mapping) and name in self.held:
             return self.held[name]
-        raise AttributeError(f"no {name!r} here: {self._what()}")
+        raise AttributeError(f"no attribute {name!r}: {self._what()}")
 
     def __eq__(self, other: object) -> bool:
         mine = self.name, self.where, self.held
         return isinstance(other, StandIn) and mine == (other.name, other.where, other.held)
 
-    __hash__ = None  # type: ignore[assignment]  # as any value that may hold a dict
+    __hash__ = None  # type: ignore[assignment]  # it may hold a dict
 
     def _what(self) -> str:
         if self.held is not None:
-            return f"a {self.type} from elsewhere, a type that is not known here: {self.held!r}"
-        return f"{self.where or 'this'} was a {self.type}, which can not travel; run the program where it is needed"
+            return f"a remote {self.type}, a type that is not known here: {self.held!r}"
+        return (
+            f"{self.where or 'this'} was a {self.type}, which cannot be serialized; run the program where it is needed"
+        )
 
 
 def register(kind: type[T], take: Callable[[T], Any], make: Callable[[Any], T], *, name: str | None = None) -> None:
-    """Let objects of a type of yours travel. Register the type on every node, in the app's module.
+    """Make a custom type serializable. Call this in the app's module, so that it runs on every node.
 
-    take: turns an object into a value that travels. make: turns that value into an object again. Any node of the mesh
-        may have sent the value, so `make` should check it.
+    take: converts an object to a serializable value.
+    make: rebuilds the object. It should validate the value, which may come from any node.
     """
     if not isinstance(kind, type):
         raise InvalidInput(f"register a class, not {kind!r}")
@@ -98,17 +99,17 @@ def register(kind: type[T], take: Callable[[T], Any], make: Callable[[Any], T], 
 
 
 def look_in(module: str) -> None:
-    """From now on dataclasses, models and enums that this module defines or imports are made of what arrives."""
+    """Allow deserializing the dataclasses, models and enums that this module defines or imports."""
     _places.setdefault(module)
 
 
 def is_registered(kind: type) -> bool:
-    """Whether `register` was told of this very type."""
+    """Return whether this exact type is registered."""
     return kind in _by_type
 
 
 def take(value: Any) -> tuple[str, Any] | None:
-    """An object as its type's name and a value that holds what it held; None if it can't be taken apart."""
+    """Return an object's type name and serializable content, or None if its type is unsupported."""
     kind = type(value)
     known = _by_type.get(kind) or (_by_type.get(Path) if isinstance(value, PurePath) else None)
     if known is not None:
@@ -125,7 +126,7 @@ def take(value: Any) -> tuple[str, Any] | None:
 
 
 def make(name: str, held: Any) -> Any:
-    """Reverse of `take`. Raises InvalidInput if the type does not fit what came."""
+    """Reverse `take`. Raises InvalidInput if the data does not match the type."""
     known = _by_name.get(name)
     try:
         if known is not None:
@@ -138,11 +139,11 @@ def make(name: str, held: Any) -> Any:
             return kind[held]
         return make_object(kind, held)
     except (TypeError, ValueError, KeyError, ArithmeticError) as error:
-        raise InvalidInput(f"no {name[:80]}: {type(error).__name__}: {error}") from None
+        raise InvalidInput(f"cannot deserialize {name[:80]}: {type(error).__name__}: {error}") from None
 
 
 def find(name: str) -> type | None:
-    """The dataclass, model or enum of this name in the modules that were named to `look_in`."""
+    """Find a dataclass, model or enum by name in the modules passed to `look_in`."""
     module, _, own = name.rpartition(":")
     nearly = None
     for place in _places:
@@ -158,18 +159,18 @@ def find(name: str) -> type | None:
 
 
 def is_data(kind: type) -> bool:
-    """Whether a class says by itself what its objects hold."""
+    """Return whether a class is an enum, pydantic model, dataclass or named tuple."""
     return issubclass(kind, enum.Enum) or _is_model(kind) or dataclasses.is_dataclass(kind) or _is_named_tuple(kind)
 
 
 def make_object(kind: Any, held: Any) -> Any:
-    """A model, a dataclass or a named tuple with these fields, as they are: they were checked where it was made."""
+    """Build a model, dataclass or named tuple without running validators; the sender already ran them."""
     if _is_named_tuple(kind):
         if type(held) is not list or len(held) != len(kind._fields):
             raise ValueError(f"it has {len(kind._fields)} fields")
         return tuple.__new__(kind, held)
     if type(held) is not dict or not all(type(name) is str for name in held):
-        raise ValueError("its fields are an object by name")
+        raise ValueError("its fields must be a dict with string keys")
     if _is_model(kind):
         return _make_model(kind, held)
     names = {field.name for field in dataclasses.fields(kind)}
@@ -203,12 +204,12 @@ def _make_random(held: Any) -> Random:
 
 
 def _numbers_of(value: Any) -> list[Any]:
-    """Where a count is, and its step: only its text says so in all versions of Python."""
+    """Return a count's position and step, which only its repr exposes in all Python versions."""
     return [literal_eval(part) for part in repr(value)[len("count(") : -1].split(", ")]
 
 
 def _is_model(kind: type) -> bool:
-    pydantic = sys.modules.get("pydantic")  # what made the class has imported it
+    pydantic = sys.modules.get("pydantic")  # already imported if this is a model
     return pydantic is not None and issubclass(kind, pydantic.BaseModel)
 
 
@@ -217,7 +218,7 @@ def _name_of(kind: type) -> str:
 
 
 def _is_nearly(module: str, other: str) -> bool:
-    """Whether two modules' names may be of one file: as a script it is a main module."""
+    """Return whether two module names may refer to one file, which is `__main__` when run as a script."""
     return module.startswith("__") or other.startswith("__") or module.split(".")[-1] == other.split(".")[-1]
 
 

@@ -1,4 +1,4 @@
-"""What `[controllers.NAME]` sections say: how far each kind of controller may go.
+"""The `[controllers.NAME]` sections: the mode and bounds of each controller.
 
 [controllers.workers]
 mode = "act"
@@ -25,7 +25,7 @@ _SIZE = re.compile(r"(\d+(?:\.\d+)?)\s*([kmgt]?)(i?)b?", re.IGNORECASE)
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Of one kind. min, max: bounds of what it turns; None: those that the knob has by itself."""
+    """Settings of one controller. `min` and `max` bound the tuned parameter; None keeps its default bound."""
 
     mode: Mode = "advise"
     min: float | None = None
@@ -33,7 +33,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
 
 def kind_of(name: str) -> Kind:
-    """The kind of that name. Raises ConfigError."""
+    """Return the controller kind with this name. Raises ConfigError."""
     for kind in KINDS:
         if kind == name:
             return kind
@@ -43,21 +43,21 @@ def kind_of(name: str) -> Kind:
 
 
 def checked(kind: Kind, values: Any) -> Settings:
-    """One section as settings. Raises ConfigError that names the section, the setting and the rule."""
+    """Validate one section. Raises ConfigError naming the section, the setting and the rule."""
     if not isinstance(values, Mapping):
-        raise ConfigError(f'controllers.{kind}: this is a section; write [controllers.{kind}], below it mode = "act"')
+        raise ConfigError(f'controllers.{kind}: must be a section; write [controllers.{kind}], then mode = "act"')
     given = {**values, **{name: _number(kind, name, values[name]) for name in ("min", "max") if name in values}}
     settings = parse_section(f"controllers.{kind}", given, Settings)
     least, most = settings.min, settings.max
     if kind == "models" and (least, most) != (None, None):
-        raise ConfigError("controllers.models has no min and max: it chooses among the names that a model lists")
+        raise ConfigError("controllers.models has no min and max: it chooses among the models listed in any_of")
     if least is not None and most is not None and least > most:
         raise ConfigError(f"controllers.{kind}: min {least:g} is above max {most:g}")
     return settings
 
 
 def read(sections: Mapping[str, Any]) -> dict[Kind, Settings]:
-    """All sections. Raises ConfigError."""
+    """Validate all sections. Raises ConfigError."""
     return {kind_of(name): checked(kind_of(name), values) for name, values in sections.items()}
 
 
@@ -68,6 +68,6 @@ def _number(kind: Kind, name: str, value: Any) -> float | None:
         base = 1024 if size[3] else 1000
         value = float(size[1]) * base ** " kmgt".index(size[2].lower() or " ")
     if isinstance(value, bool) or not isinstance(value, int | float) or not 1 <= value < 1e15 or value != int(value):
-        form = '"64MiB"' if kind == "cache" else "a whole number"
-        raise ConfigError(f"controllers.{kind}.{name}: {form}, at least 1, got {value!r}")
+        form = '"64MiB"' if kind == "cache" else "an integer"
+        raise ConfigError(f"controllers.{kind}.{name}: expected {form}, at least 1, got {value!r}")
     return float(value)

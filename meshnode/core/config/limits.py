@@ -1,4 +1,4 @@
-"""What `[limits.user.NAME]` and `[limits.program.NAME]` sections say, beside those of models.
+"""The `[limits.user.NAME]` and `[limits.program.NAME]` sections: rate limits and budgets.
 
 [limits.user.alice]
 requests_per_minute = 60
@@ -17,7 +17,7 @@ from consensus.machines.ledger import LARGEST, NANO, Rules
 from meshnode.core.config.validation import parse_section
 from meshnode.errors import ConfigError
 
-LEAST_TOKENS = 50  # a short question and a word or two
+LEAST_TOKENS = 50  # a short prompt and a response of a word or two
 _SCOPES = ("user", "program")
 
 
@@ -30,15 +30,15 @@ class _Section(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def read_limits(sections: Any) -> dict[str, Rules]:
-    """The rules by account, "user alice". Raises ConfigError that names the section, the setting and the rule."""
+    """Return the limits by account, such as "user alice". Raises ConfigError naming the invalid setting."""
     if not isinstance(sections, Mapping):
-        raise ConfigError("limits: these are sections; write [limits.user.NAME] or [limits.program.NAME]")
+        raise ConfigError("limits: must contain sections; write [limits.user.NAME] or [limits.program.NAME]")
     found = {}
     for scope, named in sections.items():
         if scope not in _SCOPES or not isinstance(named, Mapping):
             raise ConfigError(
-                f"limits.{scope}: limits are for a user or a program: [limits.user.NAME], [limits.program.NAME]; "
-                "those of a model stand in its own section"
+                f"limits.{scope}: limits are for a user or a program: [limits.user.NAME], "
+                "[limits.program.NAME]; put a model's limits in its own section"
             )
         for name, values in named.items():
             found[f"{scope} {name}"] = _rules(f"limits.{scope}.{name}", values)
@@ -47,17 +47,17 @@ def read_limits(sections: Any) -> dict[str, Rules]:
 
 def _rules(where: str, values: Any) -> Rules:
     if not isinstance(values, Mapping) or not values:
-        raise ConfigError(f"{where}: this is a section; write below it what is allowed: requests_per_minute = 60")
+        raise ConfigError(f"{where}: must be a section with at least one limit, such as requests_per_minute = 60")
     given = parse_section(where, values, _Section)
     for field, value in values.items():
         if isinstance(value, int | float) and not 0 < value < LARGEST / NANO:
-            raise ConfigError(f"{where}.{field}: above 0, got {value}; leave it out for no limit")
+            raise ConfigError(f"{where}.{field}: must be above 0, got {value}; leave it out for no limit")
     check_tokens(where, given.tokens_per_minute)
     money = round(given.budget_usd * NANO)
     return Rules(given.requests_per_minute, given.tokens_per_minute, given.parallel, money, given.budget_per)
 
 
 def check_tokens(where: str, tokens: int | None) -> None:
-    """Raise ConfigError for a limit under which no call would ever be let through."""
+    """Raise ConfigError if a token limit is too low to admit any request."""
     if tokens and tokens < LEAST_TOKENS:
         raise ConfigError(f"{where}.tokens_per_minute: one call needs {LEAST_TOKENS} or more, got {tokens}")

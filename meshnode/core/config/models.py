@@ -1,10 +1,10 @@
-"""What `[models.NAME]` sections say: in a node's own configuration, or in the file that `--models` names.
+"""The `[models.NAME]` sections of a node's configuration or of the `--models` file.
 
     [models.small]
     base = "http://127.0.0.1:8000/v1"
     model = "Qwen/Qwen3-8B"
 
-Keys of paid endpoints are never written there, only where they are: in a file, or in an environment variable.
+A section never contains an API key. It names the file or environment variable that does.
 """
 
 from __future__ import annotations
@@ -31,22 +31,22 @@ _OF_A_CHOICE = ("any_of", "floor", "examples", "metric", "second_usd")
 
 
 class ModelSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """One endpoint. Times are seconds.
+    """Settings of one model endpoint. Times are in seconds.
 
-    base: the address below which its interface lies, for most servers http://HOST:PORT/v1; None: the vendor's own.
-    model: what the server itself calls it; None: as the mesh does.
+    base: the API's base URL, usually http://HOST:PORT/v1. None: the vendor's default.
+    model: the model's name on the server. None: the same as in the mesh.
     api: openai (any compatible server), azure, anthropic, gemini, or the name of an installed provider.
-    key_file, key_env: where its key is; a relative file is looked for beside the file that names it.
-    parallel: how many calls it gets at once; the others wait.
-    requests_per_minute, tokens_per_minute, parallel_in_all, budget_usd: what all nodes together may ask of the model;
-    None: as much as they like. budget_per: day, month (both of UTC), or ever.
-    price_input, price_output, price_cached: dollars for a million tokens; None: as vendors list them.
-    any_of: other models of the mesh, the usual one first: this one has no server, one of them answers in its place.
-    floor: the least share of `examples` (a data file with questions and answers) that such a model must answer well, by
-    `metric`. second_usd: what a second of waiting is worth where they are compared.
-    hedge: ask another node's endpoint as well when this model takes unusually long; both may be paid for.
-    connect_timeout_s: to connect. first_token_timeout_s: from a streamed call to its first token. gap_timeout_s:
-    between two of them. timeout_s: for the whole.
+    key_file, key_env: the source of the API key. A relative path starts at the configuration file's directory.
+    parallel: the maximum number of concurrent requests; further requests wait.
+    requests_per_minute, tokens_per_minute, parallel_in_all, budget_usd: mesh-wide limits. None: unlimited.
+    budget_per: day, month (both in UTC), or ever.
+    price_input, price_output, price_cached: dollars per million tokens. None: the vendor's list price.
+    any_of: makes this a model group, served by one of the listed models. The default model comes first.
+    floor: the minimum fraction of `examples` (a data file) that a group member must get right, by `metric`.
+    second_usd: the cost assigned to one second of latency when comparing group members.
+    hedge: also send an unusually slow request to another node's endpoint. Both may be billed.
+    connect_timeout_s, timeout_s: timeouts for connecting, and for the whole request.
+    first_token_timeout_s, gap_timeout_s: timeouts for a stream's first token, and between tokens.
     """
 
     base: str | None = None
@@ -75,13 +75,13 @@ class ModelSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     timeout_s: float = 600.0
 
     def key(self) -> str | None:
-        """The key, read now. Raises ConfigError if it is not where the settings say."""
+        """Read the API key. Raises ConfigError if it is missing or invalid."""
         if self.key_file is not None:
             try:
                 key = Path(self.key_file).read_text().strip()
             except (OSError, UnicodeDecodeError) as error:
                 raise ConfigError(
-                    f"key_file {self.key_file}: {getattr(error, 'strerror', None) or 'no text'}"
+                    f"key_file {self.key_file}: {getattr(error, 'strerror', None) or 'not a text file'}"
                 ) from None
             where = f"key_file {self.key_file}"
         elif self.key_env is not None:
@@ -94,43 +94,43 @@ class ModelSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
 
 
 class Given(Protocol):
-    """Where a node's configuration tells of models: its own sections, another file, and addresses by name."""
+    """The model-related part of a node's configuration."""
 
     @property
     def models(self) -> Mapping[str, Any]:
-        """`[models.NAME]` of its own."""
+        """The node's `[models.NAME]` sections."""
         ...
 
     @property
     def models_file(self) -> Path | None:
-        """A file with more of them."""
+        """A file with additional sections."""
         ...
 
     @property
     def model_urls(self) -> Mapping[str, str]:
-        """The quick way: name and address."""
+        """Base URLs by model name, from `--model`."""
         ...
 
     @property
     def limits(self) -> Mapping[str, Any]:
-        """`[limits.user.NAME]` and `[limits.program.NAME]` of its own."""
+        """The node's `[limits.user.NAME]` and `[limits.program.NAME]` sections."""
         ...
 
     @property
     def data_dir(self) -> Path | None:
-        """Where the node keeps what outlives it; None: nowhere."""
+        """The node's data directory, or None if nothing is persisted."""
         ...
 
     @property
     def discover_models(self) -> bool:
-        """Whether to look for servers that nobody has configured."""
+        """Whether to discover local model servers."""
         ...
 
 
 def settings_of(config: Given) -> dict[str, ModelSettings]:
-    """The endpoints of a node by the mesh's names for them: flags above the file of `--models` above its own sections.
+    """Return a node's endpoints by model name. Flags override the `--models` file, which overrides the configuration.
 
-    Files are read anew. Raises ConfigError.
+    Reads the file on every call. Raises ConfigError.
     """
     given = dict(config.models)
     if config.models_file is not None:
@@ -140,14 +140,14 @@ def settings_of(config: Given) -> dict[str, ModelSettings]:
 
 
 def limits_of(config: Given) -> dict[str, Rules]:
-    """What users and programs may ask, by account: the file of `--models` above the node's own. Raises ConfigError."""
+    """Return user and program limits by account. The `--models` file takes precedence. Raises ConfigError."""
     return read_limits(config.limits) | ({} if config.models_file is None else _read(config.models_file)[1])
 
 
 def read_models(path: Path) -> dict[str, Any]:
-    """The sections `[models.NAME]` of a TOML file.
+    """Return the `[models.NAME]` sections of a TOML file.
 
-    Beside them it may hold `[limits.…]` (`limits/sections.py`); what else there is is refused. Raises ConfigError.
+    The file may also contain `[limits.…]` sections. Raises ConfigError for anything else.
     """
     return _read(path)[0]
 
@@ -168,7 +168,7 @@ def _read(path: Path) -> tuple[dict[str, Any], dict[str, Rules]]:
 
 
 def anchored(models: Mapping[str, Any], folder: Path) -> dict[str, Any]:
-    """The sections with the files that they name seen from the folder of the file that holds them."""
+    """Return the sections with their relative paths resolved against `folder`."""
     return {name: _anchored(one, folder) if isinstance(one, dict) else one for name, one in models.items()}
 
 
@@ -178,48 +178,46 @@ def _anchored(section: Mapping[str, Any], folder: Path) -> dict[str, Any]:
 
 
 def checked(name: str, values: Any) -> ModelSettings:
-    """One section as settings. Raises ConfigError that names the section, the setting and the rule."""
+    """Validate one section. Raises ConfigError naming the section, the setting and the rule."""
     if not _NAME.fullmatch(name):
-        raise ConfigError(f"models: {name!r} is no name; it has up to 64 letters, digits and . _ - : / @")
+        raise ConfigError(f"models: {name!r} is not a valid name; use up to 64 letters, digits and . _ - : / @")
     if not isinstance(values, Mapping):
-        raise ConfigError(f"models.{name}: this is a section; write [models.{name}] and below it base = …")
+        raise ConfigError(f"models.{name}: must be a section; write [models.{name}] and below it base = …")
     for field in values:
         if field in _SECRETS:
-            raise ConfigError(f"models.{name}.{field}: keys are not written here; say where it is: key_file or key_env")
+            raise ConfigError(f"models.{name}.{field}: inline API keys are not allowed; use key_file or key_env")
     settings = parse_section(f"models.{name}", values, ModelSettings)
     if settings.any_of:
         _check_choice(name, settings, values)
     elif settings.base is None and settings.key_file is None and settings.key_env is None:
-        raise ConfigError(
-            f"models.{name}: say where it is: base = …; a vendor's own address needs a key_file or key_env"
-        )
+        raise ConfigError(f"models.{name}: set base = URL, or set key_file or key_env to use the vendor's default URL")
     if settings.parallel < 1:
-        raise ConfigError(f"models.{name}.parallel: at least 1, got {settings.parallel}")
+        raise ConfigError(f"models.{name}.parallel: must be at least 1, got {settings.parallel}")
     for field in _LIMITS:
         if (limit := getattr(settings, field)) is not None and not 0 < limit < _MOST:
-            raise ConfigError(f"models.{name}.{field}: above 0, got {limit}; leave it out for no limit")
+            raise ConfigError(f"models.{name}.{field}: must be above 0, got {limit}; leave it out for no limit")
     check_tokens(f"models.{name}", settings.tokens_per_minute)
     for field in ("price_input", "price_output", "price_cached"):
         if not 0 <= (getattr(settings, field) or 0.0) < _MOST:
-            raise ConfigError(f"models.{name}.{field}: dollars for a million tokens, 0 or more")
+            raise ConfigError(f"models.{name}.{field}: must be 0 or more (dollars per million tokens)")
     for field in ModelSettings.__struct_fields__:
         if field.endswith("_s") and not getattr(settings, field) > 0:
-            raise ConfigError(f"models.{name}.{field}: above 0, got {getattr(settings, field)}")
+            raise ConfigError(f"models.{name}.{field}: must be above 0, got {getattr(settings, field)}")
     return settings
 
 
 def _check_choice(name: str, settings: ModelSettings, values: Mapping[str, Any]) -> None:
-    """What holds for a model that is any of others."""
+    """Validate a model group (`any_of`)."""
     for field in values:
         if field not in _OF_A_CHOICE:
             raise ConfigError(
-                f"models.{name}.{field}: say that of {settings.any_of[0]}: {name} has no server of its own"
+                f"models.{name}.{field}: set this on {settings.any_of[0]}: {name} has no server of its own"
             )
     if name in settings.any_of or len({*settings.any_of}) < len(settings.any_of):
-        raise ConfigError(f"models.{name}.any_of: other models, each once")
+        raise ConfigError(f"models.{name}.any_of: must not contain duplicates or the model itself")
     if settings.floor is not None and not 0 < settings.floor <= 1:
-        raise ConfigError(f"models.{name}.floor: a share above 0 and at most 1, got {settings.floor}")
+        raise ConfigError(f"models.{name}.floor: must be above 0 and at most 1, got {settings.floor}")
     if settings.floor is not None and settings.examples is None:
         raise ConfigError(f"models.{name}.examples: a floor needs examples to be measured on; name a data file")
     if settings.second_usd < 0:
-        raise ConfigError(f"models.{name}.second_usd: dollars, 0 or more, got {settings.second_usd}")
+        raise ConfigError(f"models.{name}.second_usd: must be 0 or more, got {settings.second_usd}")

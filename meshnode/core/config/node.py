@@ -1,9 +1,9 @@
-"""One typed configuration, of four sources:
+"""A node's typed configuration, merged from four sources in increasing precedence:
 
-    defaults < TOML file < `MESHNODE_…` environment < flags, or arguments
+    defaults < TOML file < `MESHNODE_…` environment < flags or arguments
 
-`Config(...)` takes arguments over the environment; `Config.load` takes a file below them as well, as the command line
-does. `Config.sources` says of each setting where its value came from.
+`Config(...)` reads arguments and the environment. `Config.load` also reads a file, as the command line does.
+`Config.sources` reports where each value came from.
 """
 
 from __future__ import annotations
@@ -34,52 +34,50 @@ T = TypeVar("T")
 
 __all__ = ["BASE_PORT", "Config", "join_address", "split_address"]
 
-#: What `Config.load` found in the file, for the Config it makes; what an argument is called there.
+#: Passed from `Config.load` to the constructor: the file's values, and the display name of each argument.
 _file: ContextVar[Mapping[str, Given]] = ContextVar("_file", default=MappingProxyType({}))
 _name_of: ContextVar[Callable[[str], str]] = ContextVar("_name_of", default=lambda _: "argument")
-#: What the Config that is just made takes from file and environment.
+#: The file and environment values for the Config under construction.
 _below: ContextVar[Mapping[str, Given]] = ContextVar("_below", default=MappingProxyType({}))
 _SWITCHES = ("http", "page_edits", "spans", "insecure", "discover_models", "direct_links")
 
 
 class Config(BaseSettings):
-    """Settings of one node. Times are seconds. docs/settings.md has them as a table.
+    """Settings of one node. Times are in seconds. docs/settings.md lists them all.
 
-    name: how people call the node. None: the host's name and the first digits of the node's id.
-    seeds: members to join by, HOST:PORT.
-    bind: the address to listen on. advertise: HOST or HOST:PORT by which others reach the node, if that differs.
-    port: the base port. Gossip uses it (UDP), the four channels the next four, HTTP the fifth. 0 takes free ones.
-    role: a "node" works and votes. A "client" joins, calls and evaluates, but runs no work, and votes only
-        in a mesh that it began, until nodes join.
-    voters: how many nodes vote on shared state; an odd number.
-    bootstrap_expect: how many nodes begin a new mesh together, each with the others as seeds. None: a node without
-        seeds, or the first of its own seeds, begins it.
-    worker_memory_mb: a worker process that holds more is ended, and its work repeated. None: no limit.
-    lm_cache: how much this node holds of the shared cache of models' answers ("64MiB"). 0: it takes no part.
-    lm_cache_timeout_s: how long to wait for that cache before the model is asked.
+    name: the node's display name. None: the host name and the first digits of the node id.
+    seeds: HOST:PORT addresses of members to join through.
+    bind: the address to listen on. advertise: the HOST or HOST:PORT that peers connect to, if different.
+    port: the base port. Gossip uses it (UDP), the channels the next four, HTTP the fifth. 0 picks free ports.
+    role: a "node" runs tasks and votes. A "client" joins, calls and evaluates but runs no tasks. It votes only
+        in a mesh that it bootstrapped, until nodes join.
+    voters: the number of nodes that vote on shared state; must be odd.
+    bootstrap_expect: the number of nodes that bootstrap a mesh together, each with the others as seeds. None: a
+        node bootstraps if it has no seeds or is its own first seed.
+    worker_memory_mb: a worker process above this limit is killed and its tasks are retried. None: no limit.
+    lm_cache: the size of this node's part of the shared response cache ("64MiB"). 0 disables it.
+    lm_cache_timeout_s: how long to wait for that cache before calling the model.
     models: the models that this node offers to the mesh, by name (`meshnode.core.config.models`).
-    models_file: a TOML file with more of them. `meshnode models reload` reads it again.
-    model_urls: the short way: NAME=URL of a server with OpenAI's interface.
-    discover_models: offer what model servers on their usual ports of this host have.
-    limits: what users and programs may ask of models (`meshnode.core.config.limits`).
-    controllers: how far each controller may go, by kind (`meshnode.core.config.controllers`).
-    model_key_file: a file with the key that clients of the models bear at this node. None: the user's own, which stays
-        the same.
-    model_origins: pages that may ask the models from a browser: http://localhost:3000.
-    variables_url: where shared variables and sessions are kept; the same on every node. None: in the mesh itself.
-    accept_apps: the folder for apps that other nodes send (`meshnode app push`). None: no app is accepted.
-    data_dir: the folder for identity and state. None: nothing is kept, and each start is a new node.
-    key_file: the mesh's key (`meshnode keygen`). None: only a loopback address may be bound.
-    certificate_file: this node's certificate, if the mesh asks for one. None: identity.cert in data_dir.
-    insecure: 1: no encryption, even if there is a key. 2: not on a loopback address either.
+    models_file: a TOML file with more models. `meshnode models reload` reads it again.
+    model_urls: NAME=URL shorthand for OpenAI-compatible servers.
+    discover_models: offer the models of servers found on their default ports on this host.
+    limits: rate limits and budgets for users and programs (`meshnode.core.config.limits`).
+    controllers: the mode and bounds of each controller (`meshnode.core.config.controllers`).
+    model_key_file: a file with the API key of this node's model gateway. None: a persistent per-user key.
+    model_origins: browser origins that may call the gateway, such as http://localhost:3000.
+    variables_url: the state backend for variables and sessions; must match on all nodes. None: the mesh itself.
+    accept_apps: the directory for apps deployed with `meshnode app push`. None: pushed apps are rejected.
+    data_dir: the directory for identity and state. None: nothing is persisted, and each start is a new node.
+    key_file: the mesh key (`meshnode keygen`). None: only a loopback address may be bound.
+    certificate_file: this node's certificate, if the mesh requires one. None: identity.cert in data_dir.
+    insecure: 1 disables encryption, even with a key. 2 also allows that on a non-loopback address.
     direct_links: send small calls and replicated writes over direct TCP links, to peers that also enable them.
-    gossip_profile, gossip_transport: how patient gossip is, and "tcp" where UDP is blocked; the same on every node.
-    http_bind: the address on which HTTP listens. Whoever reaches it can read what this node knows. Changes take the
-        token.
-    token_file: a file with that token. None: a new one at each start.
-    page_edits: let the page change variables, with the token.
-    spans: keep a span of each operation, for `meshnode tap` and OpenTelemetry; under load only of some.
-    otlp: the URL of an OpenTelemetry collector to send the spans to; needs the extra otel.
+    gossip_profile, gossip_transport: gossip timing, and "tcp" where UDP is blocked; must match on all nodes.
+    http_bind: the HTTP listen address. Anyone who reaches it can read the node's state; changes need the token.
+    token_file: a file with that token. None: a new token at each start.
+    page_edits: let the dashboard change variables, with the token.
+    spans: record a span per operation for `meshnode tap` and OpenTelemetry; sampled under load.
+    otlp: the URL of an OpenTelemetry collector for the spans; requires the `otel` extra.
     """
 
     model_config = SettingsConfigDict(extra="forbid", frozen=True)
@@ -137,7 +135,7 @@ class Config(BaseSettings):
         below = {**_file.get(), **read_environment(known)}
         name_of = _name_of.get()
         arguments = {name: Given(value, name_of(name)) for name, value in values.items()}
-        # What is given twice is replaced, not merged, as pydantic-settings would do with dictionaries.
+        # An argument replaces the value from other sources; pydantic-settings would merge dictionaries.
         token = _below.set({name: given for name, given in below.items() if name not in arguments})
         try:
             super().__init__(**values)
@@ -153,16 +151,16 @@ class Config(BaseSettings):
         return {name: self._sources.get(name, "default") for name in type(self).model_fields}
 
     @classmethod
-    def settings_customise_sources(  # type: ignore[override] # called by name; the sources not named are not ours
+    def settings_customise_sources(  # type: ignore[override] # called with keywords; other sources are unused
         cls, settings_cls: type[BaseSettings], *, init_settings: PydanticBaseSettingsSource, **_: Any
     ) -> tuple[PydanticBaseSettingsSource, ...]:
-        """Arguments, and below them what `meshnode.core.config.sources` reads, which knows the places of things."""
+        """Use arguments first, then the values from `meshnode.core.config.sources`, which tracks their origin."""
         return init_settings, _Below(settings_cls)
 
     @field_validator("*", mode="before")
     @classmethod
     def _check_kind(cls, value: Any, info: ValidationInfo) -> Any:
-        # To pydantic true is a 1: `port = true` must not pass.
+        # pydantic coerces true to 1, but `port = true` must be rejected.
         if isinstance(value, bool) and info.field_name not in _SWITCHES:
             raise ValueError("input should not be true or false")
         return as_meant(info.field_name or "", value)
@@ -175,21 +173,21 @@ class Config(BaseSettings):
     @field_validator("tags", "model_urls", mode="before")
     @classmethod
     def _split_pairs(cls, value: Any, info: ValidationInfo) -> Any:
-        """K=V,K=V, or a JSON object: what an environment variable can hold. A file may list them: ["K=V", "K=V"]."""
+        """Parse K=V,K=V or a JSON object from the environment, or a list ["K=V", "K=V"] from a file."""
         if isinstance(value, str) and value.lstrip().startswith("{"):
-            return json.loads(value)  # its error is a ValueError
+            return json.loads(value)  # raises a ValueError
         parts = value.split(",") if isinstance(value, str) else value
         if not isinstance(parts, list | tuple) or not all(isinstance(part, str) for part in parts):
             return value
         pairs = [pair.strip().partition("=") for pair in parts if pair.strip()]
         if not all(key and equals for key, equals, _ in pairs):
-            raise ValueError(f"{info.field_name} are K=V,K=V or a JSON object")
+            raise ValueError(f"{info.field_name} must be K=V,K=V or a JSON object")
         return {key: text for key, _, text in pairs}
 
     @field_validator("models", "controllers", "limits", mode="before")
     @classmethod
     def _read_models(cls, value: Any) -> Any:
-        """A JSON object: what an environment variable can hold."""
+        """Parse a JSON object from an environment variable."""
         return json.loads(value) if isinstance(value, str) else value
 
     @field_validator("models", "model_urls")
@@ -224,7 +222,7 @@ class Config(BaseSettings):
     @classmethod
     def _check_variables_url(cls, value: str | None) -> str | None:
         if value is not None and not _as_value(read_url, value).is_redis:
-            raise ValueError("memory: is for scripts without a node; leave it out, and the mesh keeps them")
+            raise ValueError("memory: is for scripts without a node; omit the setting to store variables in the mesh")
         return value
 
     @field_validator("seeds")
@@ -240,9 +238,7 @@ class Config(BaseSettings):
         for origin in value:
             scheme, separator, host = origin.partition("://")
             if not (separator and scheme and host) or "/" in host:
-                raise ValueError(
-                    f"{origin!r} is no origin; write SCHEME://HOST:PORT, as the browser's address bar begins"
-                )
+                raise ValueError(f"{origin!r} is not an origin; write SCHEME://HOST:PORT without a path")
         return value
 
     @field_validator("advertise")
@@ -252,29 +248,28 @@ class Config(BaseSettings):
             return None
         host = _as_value(split_address, value)[0] if has_port(value) else value.strip("[]")
         if not host or any(letter in host for letter in " /@,"):
-            raise ValueError("advertise is HOST or HOST:PORT")
+            raise ValueError("advertise must be HOST or HOST:PORT")
         try:
             nowhere = ipaddress.ip_address(host).is_unspecified
         except ValueError:
             return value
         if nowhere:
-            raise ValueError(f"others can't reach {host}, it stands for all addresses; name one of them")
+            raise ValueError(f"others can't reach {host}, which is a wildcard; use a specific address")
         return value
 
     @field_validator("voters")
     @classmethod
     def _check_voters(cls, value: int) -> int:
         if value % 2 == 0:
-            raise ValueError(f"an even number of voters tolerates no more failures than {value - 1}; take an odd one")
+            raise ValueError(f"an even number of voters tolerates no more failures than {value - 1}; use an odd number")
         return value
 
     @classmethod
     def load(cls, file: Path | None = None, *, name_of: Callable[[str], str] | None = None, **arguments: Any) -> Config:
-        """Read a TOML file, the environment, and arguments; None among the arguments means "not given".
+        """Read a TOML file, the environment and the arguments. Arguments that are None are ignored.
 
-        `file` None: what MESHNODE_CONFIG_FILE names, else ~/.config/meshnode/meshnode.toml or
-        /etc/meshnode/meshnode.toml, if there is one. `name_of` says how an argument is called where it came from:
-        "--port" for `port`.
+        `file` defaults to MESHNODE_CONFIG_FILE, then ~/.config/meshnode/meshnode.toml, then
+        /etc/meshnode/meshnode.toml. `name_of` gives an argument's name for messages, such as "--port" for `port`.
 
         Raises ConfigError naming the setting and its source.
         """
@@ -290,7 +285,7 @@ class Config(BaseSettings):
 
 
 class _Below(PydanticBaseSettingsSource):
-    """What was read of file and environment, as pydantic-settings takes it."""
+    """A pydantic-settings source for the values from the file and the environment."""
 
     def get_field_value(self, field: FieldInfo, field_name: str) -> tuple[Any, str, bool]:
         """The value of one setting."""
@@ -304,23 +299,23 @@ class _Below(PydanticBaseSettingsSource):
 
 
 def _as_value(check: Callable[..., T], *args: Any) -> T:
-    """What `check` returns; what it finds wrong is told as pydantic wants it."""
+    """Call `check`, converting ConfigError to the ValueError that pydantic expects."""
     try:
         return check(*args)
     except ConfigError as error:
         raise ValueError(str(error)) from None
 
 
-#: What pydantic says in Python's words.
+#: Replacements for pydantic messages that use Python's type names.
 _IN_TOML = {
     "tuple_type": 'input should be a list: ["…", "…"]',
     "dict_type": 'input should be a table: {name = "…"}',
-    "string_type": 'input should be a text: "…"',
+    "string_type": 'input should be a string: "…"',
 }
 
 
 def _one_line(error: ValidationError, given: Mapping[str, Given]) -> str:
-    """The setting, the rule it breaks, what was given, and where."""
+    """Format a validation error on one line: setting, rule, value and source."""
     first = error.errors()[0]
     name = str(first["loc"][0]) if first["loc"] else ""
     where = given[name].source if name in given else "default"
@@ -329,9 +324,9 @@ def _one_line(error: ValidationError, given: Mapping[str, Given]) -> str:
     rule = _IN_TOML.get(first["type"]) or first["msg"].removeprefix("Value error, ")
     told = hide_secrets({(last := str(first["loc"][-1])): first.get("input")})[last]
     source = "" if where == "argument" else f"from {where}"
-    if name == "variables_url":  # its password may be what is wrong, and stand where none is looked for
+    if name == "variables_url":  # redaction may miss the password in a malformed URL
         told = HIDDEN
-    if rule.startswith(f"{name}."):  # it names the very place in a section: the whole of that would say less
+    if rule.startswith(f"{name}."):  # the message already names the field, so omit the section's value
         return f"{rule} ({source})" if source else rule
     told_by = ", ".join(filter(None, (f"got {told!r}", source)))
     return f"{'.'.join(str(part) for part in first['loc'])}: {rule[:1].lower()}{rule[1:]} ({told_by})"

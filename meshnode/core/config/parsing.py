@@ -1,4 +1,4 @@
-"""A setting's value as it was meant: what files, environments and flags add to it, or can't write, is mended here."""
+"""Normalizes raw setting values from files, the environment and flags."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ _SIZE = re.compile(r"\d+(\.\d+)?\s*([kmgtpe]i?)?b?", re.IGNORECASE)
 
 
 def as_meant(name: str, value: Any) -> Any:
-    """The value, to be checked by its type next. Raises ValueError for a size that would be read as another."""
+    """Normalize a value before type validation. Raises ValueError for a size that would be misread."""
     if isinstance(value, str):
         value = value.strip()
     if name.endswith(("_file", "_dir")) and isinstance(value, str | Path):
         return path_of(value)
     if name == "lm_cache" and isinstance(value, str) and not _SIZE.fullmatch(value):
-        raise ValueError("a size is a number and a unit, with a point if need be: 64MiB, 1.5GiB")
+        raise ValueError("a size is a number and a unit, with an optional decimal point: 64MiB, 1.5GiB")
     if name == "tags":
         return _tags(value)
     if isinstance(value, list | tuple):
@@ -28,13 +28,13 @@ def as_meant(name: str, value: Any) -> Any:
 
 
 def unquoted(value: str) -> str:
-    """A variable's value without what some readers of environment files leave: quotes around it, and \\r behind it."""
+    """Strip the quotes and trailing \\r that some environment-file loaders leave on a value."""
     bare = value.strip()
     return bare[1:-1] if len(bare) > 1 and bare[0] == bare[-1] and bare[0] in "\"'" else bare
 
 
 def _tags(value: Any) -> Any:
-    """A table's numbers as the text they are."""
+    """Convert numeric and boolean tag values to strings."""
     if isinstance(value, Mapping):
         return {key: str(one).lower() if isinstance(one, bool | int | float) else one for key, one in value.items()}
     return value

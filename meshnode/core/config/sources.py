@@ -1,8 +1,8 @@
-"""Where settings come from: a TOML file and the environment; each value is kept with the place it was found at.
+"""Reads settings from a TOML file and the environment, recording the source of each value.
 
-A setting's environment variable is its name with MESHNODE_ before it: MESHNODE_PORT. Where a secret must not stand in
-the environment, the variable with _FILE behind names a file that holds the value: MESHNODE_OTLP_FILE. What is unknown
-is refused with the nearest known name: a mistyped setting that is ignored is found when it is too late.
+A setting's variable is its name with the prefix MESHNODE_, such as MESHNODE_PORT. To keep a secret out of the
+environment, add the suffix _FILE and name a file: MESHNODE_OTLP_FILE. Unknown names are rejected with a suggestion,
+because an ignored typo is noticed too late.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from meshnode.errors import ConfigError
 
 PREFIX = "MESHNODE_"
 CONFIG_FILE = "MESHNODE_CONFIG_FILE"
-#: Variables of ours that are no settings of a node.
+#: MESHNODE_ variables that are not node settings.
 OTHERS = frozenset({CONFIG_FILE, "MESHNODE_RUNTIME_DIR", "MESHNODE_RUNS"})
-#: What our containers are set up by (docker/README.md): a node may be started where these are in the environment, too.
+#: Container variables (docker/README.md), which may also be set in a node's environment.
 _OF_CONTAINERS = frozenset(f"{PREFIX}{name}" for name in ("APP_DIR", "APP_MOUNT", "IMAGE", "KEY", "PAGE_PORT"))
-#: Settings by the name of their flag, where that is another.
+#: The flag name of each setting whose flag is named differently.
 FLAGS = {
     "join_timeout_s": "join-timeout",
     "seeds": "seed",
@@ -45,14 +45,14 @@ SYSTEM_FILE = Path("/etc/meshnode/meshnode.toml")
 
 @dataclass(frozen=True, slots=True)
 class Given:
-    """A value as it was written, and where: "mesh.toml:3", "MESHNODE_PORT", "--port"."""
+    """A raw value and its source, such as "mesh.toml:3", "MESHNODE_PORT" or "--port"."""
 
     value: Any
     source: str
 
 
 def find_file(given: Path | None) -> Path | None:
-    """The file given, else what MESHNODE_CONFIG_FILE names (empty: none), else the user's, else the system's."""
+    """Return the given file, else MESHNODE_CONFIG_FILE (empty: no file), else the user or system file."""
     if given is not None:
         return path_of(given)
     if (named := os.environ.get(CONFIG_FILE)) is not None:
@@ -62,7 +62,7 @@ def find_file(given: Path | None) -> Path | None:
 
 
 def read_file(path: Path, known: Iterable[str]) -> dict[str, Given]:
-    """The settings of a TOML file. Raises ConfigError naming the file, and the line where it can be told."""
+    """Read the settings in a TOML file. Raises ConfigError naming the file and, if known, the line."""
     text, values = read_toml(path)
     if isinstance(models := values.get("models"), dict):
         values["models"] = anchored(models, path.parent)
@@ -72,13 +72,13 @@ def read_file(path: Path, known: Iterable[str]) -> dict[str, Given]:
     for name, one in given.items():
         if name not in known:
             inside = isinstance(one.value, dict) and one.value.keys() <= set(known)
-            told = f"settings stand at the top, without [{name}]" if inside else no_setting(name, known)
+            told = f"put settings at the top level, without [{name}]" if inside else no_setting(name, known)
             raise ConfigError(f"{one.source}: {told}")
     return given
 
 
 def read_environment(known: Iterable[str]) -> dict[str, Given]:
-    """The settings in the environment; an empty variable is as none. Raises ConfigError naming the variable."""
+    """Read the settings in the environment, ignoring empty variables. Raises ConfigError naming the variable."""
     given = {}
     for variable, written in sorted(os.environ.items()):
         value = unquoted(written)
@@ -101,12 +101,12 @@ def read_environment(known: Iterable[str]) -> dict[str, Given]:
 
 
 def no_setting(name: str, known: Iterable[str]) -> str:
-    """What to say of an unknown setting."""
+    """Return the error message for an unknown setting."""
     return f"there is no setting {name!r}; did you mean {_nearest(name, known)!r}?"
 
 
 def _nearest(name: str, known: Iterable[str]) -> str:
-    """The known name that was meant: by its flag, in another letter case, or misspelt."""
+    """Return the closest known name, also matching flag names and ignoring case."""
     by_flag = {flag.replace("-", "_"): setting for setting, flag in FLAGS.items() if setting in known}
     meant = {**by_flag, **{one.lower(): one for one in known}}
     found = closest_match(name.replace("-", "_").lower(), meant, cutoff=0.0)
@@ -122,7 +122,7 @@ def _content(variable: str, file: str) -> str:
 
 
 def _lines(text: str) -> dict[str, int]:
-    """The line of each setting, as far as a look at the beginnings of lines tells."""
+    """Return the line number of each top-level setting, found by a best-effort scan."""
     lines: dict[str, int] = {}
     in_table = False
     for number, line in enumerate(text.splitlines(), 1):

@@ -1,9 +1,9 @@
-"""What the URL of a home for variables says.
+"""Parses the URL of a state backend.
 
-memory:                                  this process; memory:NAME is shared by all of it that name it so
-redis://USER:PASSWORD@HOST:6379/0        Redis 6.2 or newer, or Valkey; database 0. rediss:// encrypts
-unix:///run/redis/redis.sock?db=0        the same by a socket
-…?prefix=NAME                            what its keys begin with [meshnode]: each mesh wants its own
+memory:                              in-process; all users of memory:NAME in a process share it
+redis://USER:PASSWORD@HOST:6379/0    Redis 6.2 or newer, or Valkey, database 0; rediss:// uses TLS
+unix:///run/redis/redis.sock?db=0    the same over a Unix socket
+…?prefix=NAME                        the key prefix [meshnode]; each mesh needs its own
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _EXAMPLE = "write redis://HOST:6379/0"
 
 @dataclass(frozen=True)
 class HomeUrl:
-    """`name` is for people: no credentials. `server`: the URL without what is ours, credentials included."""
+    """A parsed URL. `name` is safe to display. `server` includes credentials but not meshnode's own options."""
 
     is_redis: bool
     name: str
@@ -32,18 +32,18 @@ class HomeUrl:
 
 
 def read_url(url: str) -> HomeUrl:
-    """The parts. Raises ConfigError, which shows nothing of what may be a secret."""
-    scheme, colon, rest = str(url).partition(":")  # None is what an environment without the variable gives
+    """Parse a backend URL. Raises ConfigError, whose message never includes credentials."""
+    scheme, colon, rest = str(url).partition(":")  # callers may pass None from an unset environment variable
     if scheme == "memory" and colon:
         return HomeUrl(False, "this process", "", rest.strip("/"))
     if scheme not in _REDIS or not colon:
-        raise ConfigError(f"variables have a home at redis://, rediss://, unix:// or memory:, not there; {_EXAMPLE}")
+        raise ConfigError(f"a state backend URL must start with redis://, rediss://, unix:// or memory:; {_EXAMPLE}")
     try:
         parts = urlsplit(url)
         port = parts.port
     except ValueError:
         raise ConfigError(
-            f"that is no address of Redis; {_EXAMPLE}, and what is special in a password as %XX"
+            f"invalid Redis URL; {_EXAMPLE}, and encode special characters in a password as %XX"
         ) from None
     register_secret(*url_secrets(url))
     if "#" in url:
@@ -56,7 +56,7 @@ def read_url(url: str) -> HomeUrl:
         where = f"{scheme}://{host}:{port or 6379}/{parts.path.strip('/') or 0}"
         is_whole = bool(host) and (not parts.path.strip("/") or parts.path.strip("/").isdecimal())
     if not is_whole:
-        raise ConfigError(f"that is no address of Redis; {_EXAMPLE}, or unix:///PATH")
+        raise ConfigError(f"invalid Redis URL; {_EXAMPLE}, or unix:///PATH")
     options = dict(parse_qsl(parts.query, keep_blank_values=True))
     prefix = options.pop("prefix", PREFIX)
     if not _PREFIX.fullmatch(prefix):

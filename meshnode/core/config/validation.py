@@ -15,7 +15,7 @@ _MISFIT = re.compile(r"(?P<what>.*?)(?: - at `\$\.(?P<field>\w+).*`)?", re.S)
 _KINDS = re.compile(r"Expected `(?P<expected>[^`]+)`, got `(?P<got>[^`]+)`")
 _WORDS = {
     "str": "text",
-    "int": "a whole number",
+    "int": "an integer",
     "float": "a number",
     "bool": "true or false",
     "array": "a list",
@@ -40,7 +40,7 @@ def parse_section(where: str, values: Mapping[str, Any], section: type[Section])
 def _describe_error(
     where: str, values: Mapping[str, Any], section: type[msgspec.Struct], error: msgspec.ValidationError
 ) -> str:
-    """ "models.a.parallel: a whole number, got text": setting, rule, and what stands there."""
+    """Format an error, for example "models.a.parallel: expected an integer, got text"."""
     found = _MISFIT.fullmatch(str(error))
     assert found is not None
     field = found["field"]
@@ -49,5 +49,5 @@ def _describe_error(
         return f"{place}: one of {', '.join(map(str, get_args(hint)))}, got {values[field]!r}"
     if (kinds := _KINDS.fullmatch(found["what"])) is not None:
         expected = [_WORDS.get(kind, kind) for kind in kinds["expected"].split(" | ") if kind != "null"]
-        return f"{place}: {' or '.join(expected)}, got {_WORDS.get(kinds['got'], kinds['got'])}"
+        return f"{place}: expected {' or '.join(expected)}, got {_WORDS.get(kinds['got'], kinds['got'])}"
     return f"{place}: {found['what'][:1].lower()}{found['what'][1:]}"

@@ -1,14 +1,15 @@
-"""What a node finds on its machine, and leaves there for others of the same user.
+"""Operating system facilities: files, directories, locks and local sockets.
 
-local_nodes    the nodes that run here: how the command line finds them
-user_places    folders of the user that a node runs as
-socket_places  folders for the sockets between a node and its workers
-local_door     such a socket, for one worker process: frames go in, frames come out
-atomic_files   atomic file replacement
-ready_file     the file that announces a ready server
-private_files  owner-only data files
-failed_writes  background writes that failed: reported in health, and retried
-descriptors    how many a process may hold
-log_setup      how to log, told to worker processes
-printing       standard output that fails nobody
+node_registry       lets the command line find local nodes
+user_directories    the user's home and state directories
+socket_directories  directories for worker sockets
+unix_socket         a framed Unix socket server for workers
+directory_lock      checks whether a data directory is in use
+atomic_files        atomic file replacement
+ready_file          the file that announces a ready server
+private_files       owner-only data files
+failed_writes       reports and retries failed background writes
+file_descriptors    raises and monitors the open-file limit
+worker_log_config   passes log settings to workers
+safe_stdout         standard streams that ignore write errors
 """

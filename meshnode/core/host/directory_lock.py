@@ -1,4 +1,4 @@
-"""Whether a process works on a data directory: it holds a lock there, which the kernel takes back when it ends."""
+"""Checks whether a process holds a data directory's lock. The kernel releases the lock when the process exits."""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ from pathlib import Path
 
 from meshnode.errors import DirectoryInUse
 
-#: That of a node's whole life, and that of its log, the only one which nodes of 0.1.0 hold.
+#: The node's lock, and the log's lock, which is the only one that release 0.1.0 takes.
 _LOCKS = ("lock", "raft/lock")
 
 
 def refuse_if_in_use(data_dir: Path) -> None:
-    """Look at the locks, and change nothing. Raises DirectoryInUse."""
+    """Raise DirectoryInUse if a lock is held. Changes nothing."""
     for name in _LOCKS:
         try:
             descriptor = os.open(data_dir / name, os.O_RDONLY | os.O_CLOEXEC)
-        except OSError:  # nobody ever held it, or it is none of ours to read
+        except OSError:  # the lock file is missing or unreadable
             continue
         try:
             fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
@@ -26,7 +26,7 @@ def refuse_if_in_use(data_dir: Path) -> None:
             raise DirectoryInUse(
                 f"{data_dir}: in use by process {holder or 'unknown'}; stop it or choose another data directory"
             ) from None
-        except OSError:  # a file system without locks: who writes there will say so
+        except OSError:  # the file system has no locks; the writer reports that
             continue
         finally:
             os.close(descriptor)

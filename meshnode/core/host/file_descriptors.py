@@ -1,8 +1,7 @@
-"""File descriptors: a node holds a few for each peer, and without one left it can neither answer nor start a worker.
+"""Raises and monitors the open-file limit. A node needs several descriptors per peer, and more to start a worker.
 
-The soft limit is a default of the shell or of systemd, often 1024, that a process may raise by itself up to the hard
-one. So that is done at the start, and again whenever somebody has lowered it; near the hard one a person has to be told
-while the node can still speak.
+The soft limit is often only 1024, so it is raised at startup and again if it is lowered later. Near the hard limit the
+node logs a warning while it still can.
 """
 
 from __future__ import annotations
@@ -18,8 +17,8 @@ import structlog
 
 log = structlog.get_logger("meshnode.host.descriptors")
 
-ENOUGH = 65_536  # some programs close all that they may have when they fork: not without end
-NEAR = 0.8  # of the limit
+ENOUGH = 65_536  # capped, because some programs close every possible descriptor on fork
+NEAR = 0.8  # fraction of the limit
 LOOK_S = 5.0
 
 
@@ -28,12 +27,12 @@ def raise_limit() -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = ENOUGH if hard == resource.RLIM_INFINITY else min(hard, ENOUGH)
     if soft != resource.RLIM_INFINITY and soft < wanted:
-        with contextlib.suppress(OSError, ValueError):  # somebody lowers it meanwhile: we look again
+        with contextlib.suppress(OSError, ValueError):  # the hard limit was just lowered; the next check retries
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
 def describe() -> dict[str, Any]:
-    """For `/health`: {"status", "open", "limit"}; degraded near the end, off where the system doesn't tell."""
+    """Return {"status", "open", "limit"} for `/health`: degraded near the limit, off if usage is unknown."""
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     used = _open(limit)
     if used is None or limit == resource.RLIM_INFINITY:
@@ -42,7 +41,7 @@ def describe() -> dict[str, Any]:
 
 
 async def watch() -> None:
-    """Raise the limit again when it is near; where it can't be raised, say so once each time it comes near."""
+    """Raise the limit when usage approaches it. If that fails, warn once each time."""
     told = False
     while True:
         await asyncio.sleep(LOOK_S)
@@ -51,7 +50,7 @@ async def watch() -> None:
         now = describe()
         if now["status"] == "degraded" and not told:
             log.warning(
-                "nearly all file descriptors are open; raise the hard limit (ulimit -Hn, LimitNOFILE) and start anew",
+                "nearly all file descriptors are open; raise the hard limit (ulimit -Hn, LimitNOFILE) and restart",
                 open=now["open"],
                 limit=now["limit"],
             )
@@ -60,6 +59,6 @@ async def watch() -> None:
 
 def _open(limit: int) -> int | None:
     try:
-        return len(os.listdir("/proc/self/fd")) - 1  # the listing's own
+        return len(os.listdir("/proc/self/fd")) - 1  # exclude the descriptor that listdir opens
     except OSError as error:
         return limit if error.errno == errno.EMFILE else None

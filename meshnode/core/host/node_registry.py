@@ -1,12 +1,11 @@
-"""The nodes this user runs on this machine, so that the command line finds them and their tokens.
+"""The registry of this user's local nodes, where the command line finds their addresses and tokens.
 
-One JSON file per node, readable by its owner only, in the user's runtime directory:
+Each node has an owner-only JSON file in the runtime directory:
 
     $MESHNODE_RUNTIME_DIR, else $XDG_RUNTIME_DIR/meshnode, else ~/.cache/meshnode/run
 
-It holds what `--ready-file` holds, the token for state-changing requests, the key to the mesh's models, and when the
-process started: a process id alone may belong to somebody else by now. Files whose process is gone are removed by
-whoever comes across them.
+It contains the `--ready-file` record, the token, the gateway's API key, and the process start time, which guards
+against PID reuse. Readers remove the files of dead processes.
 """
 
 from __future__ import annotations
@@ -32,9 +31,9 @@ NO_NODE = "no node is running here; start one: meshnode start"
 
 
 class LocalNode(NamedTuple):
-    """Where to reach a node. `http` is "host:port"; `token` None: only reading will work.
+    """A node's address and credentials. `http` is "host:port". Without `token`, access is read-only.
 
-    model_key: what its door to the mesh's models wants; None: not known here.
+    model_key: the API key of its model gateway, or None if unknown.
     """
 
     http: str
@@ -49,7 +48,7 @@ class LocalNode(NamedTuple):
 
 @contextlib.contextmanager
 def registered(ready: Mapping[str, Any], token: str, model_key: str | None = None) -> Iterator[Path]:
-    """Be found by the command line while the block lasts. `ready` is what `--ready-file` holds."""
+    """Register a node for the duration of the block. `ready` is the `--ready-file` record."""
     path = _nodes_dir() / f"{ready['node_id']}.json"
     secret = {"token": token, "model_key": model_key}
     write_private(path, {**ready, **secret, "started": process_start(int(ready["pid"]))})
@@ -60,7 +59,7 @@ def registered(ready: Mapping[str, Any], token: str, model_key: str | None = Non
 
 
 def running() -> list[LocalNode]:
-    """The nodes that run now, sorted by name; cleans up after those that were killed."""
+    """Return the running nodes sorted by name, removing stale entries."""
     found = []
     for path in sorted(_nodes_dir().glob("*.json")):
         record = read_private(path)
@@ -76,10 +75,10 @@ def running() -> list[LocalNode]:
 
 
 def find(wanted: str | None) -> LocalNode:
-    """The node that `--node` means: a name, an id or HOST:HTTPPORT; None: the only one that runs here.
+    """Resolve `--node`: a name, an id or HOST:HTTPPORT. None selects the only local node.
 
-    The token of a node elsewhere comes from the file that MESHNODE_TOKEN_FILE names, its model key from that of
-    MESHNODE_MODEL_KEY_FILE. Raises MeshError if none or several fit.
+    Credentials for a remote node come from MESHNODE_TOKEN_FILE and MESHNODE_MODEL_KEY_FILE. Raises MeshError unless
+    exactly one node matches.
     """
     nodes = running()
     if wanted is None:
@@ -92,21 +91,21 @@ def find(wanted: str | None) -> LocalNode:
         return fitting[0]
     listed = ", ".join(f"{node.name} ({node.http})" for node in fitting or nodes)
     if fitting:
-        raise MeshError(f"{len(fitting)} nodes fit: {listed}; pick one with --node NAME or --node HOST:HTTPPORT")
+        raise MeshError(f"{len(fitting)} nodes match: {listed}; pick one with --node NAME or --node HOST:HTTPPORT")
     if not nodes:
         raise MeshError(NO_NODE if wanted is None else f"no node named {wanted!r}: {NO_NODE}")
-    raise MeshError(f"no node named {wanted!r} is running here; there is: {listed}")
+    raise MeshError(f"no node named {wanted!r} is running here; running nodes: {listed}")
 
 
 def find_any(wanted: str | None) -> LocalNode:
-    """The node to ask for what is the whole mesh's: any that runs here, if all belong to one mesh; else as `find`."""
+    """Pick a node for a mesh-wide request: any local node if all are in one mesh, otherwise as in `find`."""
     nodes = running() if wanted is None else []
     meshes = {node.mesh_id for node in nodes}
     return nodes[0] if len(meshes) == 1 and None not in meshes else find(wanted)
 
 
 def runtime_dir() -> Path:
-    """The user's runtime directory, made if it is missing. Raises ConfigError if others could read it."""
+    """Return the runtime directory, creating it if needed. Raises ConfigError if it cannot be made private."""
     given = os.environ.get("MESHNODE_RUNTIME_DIR")
     xdg = os.environ.get("XDG_RUNTIME_DIR")
     if given:
@@ -121,24 +120,24 @@ def runtime_dir() -> Path:
         if found.st_uid == os.getuid() and stat.S_IMODE(found.st_mode) & 0o077:
             path.chmod(0o700)
     except OSError as error:
-        raise ConfigError(f"{path}: {error.strerror}; name another place in MESHNODE_RUNTIME_DIR") from None
+        raise ConfigError(f"{path}: {error.strerror}; set MESHNODE_RUNTIME_DIR to another directory") from None
     if found.st_uid != os.getuid():
         raise ConfigError(f"{path} belongs to another user; name a directory of your own in MESHNODE_RUNTIME_DIR")
     return path
 
 
 def cache_dir() -> Path:
-    """Where logs of detached nodes go; may not exist yet. Raises ConfigError."""
+    """Return the directory for logs of detached nodes, which may not exist yet. Raises ConfigError."""
     return Path(os.environ.get("XDG_CACHE_HOME") or home() / ".cache") / "meshnode"
 
 
 def write_private(path: Path, value: Mapping[str, Any]) -> None:
-    """Write a JSON file, readable by the owner only, whole: aside and renamed."""
+    """Atomically write an owner-only JSON file."""
     write_atomic(path, f"{json.dumps(value)}\n".encode(), durable=False)
 
 
 def read_private(path: Path) -> dict[str, Any] | None:
-    """What `write_private` wrote; None if it is gone, damaged, or not ours."""
+    """Read a file from `write_private`. Returns None if it is missing, corrupt or owned by another user."""
     try:
         descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW)
         with os.fdopen(descriptor) as file:
@@ -151,7 +150,7 @@ def read_private(path: Path) -> dict[str, Any] | None:
 
 
 def process_start(pid: int) -> str | None:
-    """When a process started, in whatever unit the system tells it; None if there is no such process."""
+    """Return a process's start time in a system-specific format, or None if there is no such process."""
     try:
         # After the name in parentheses, which may itself hold spaces and parentheses: state is field 3, starttime 22.
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
@@ -163,7 +162,7 @@ def process_start(pid: int) -> str | None:
 
 
 def is_running(pid: object, started: object) -> bool:
-    """Whether the very process that started then still runs."""
+    """Return whether the process with this id and start time is still running."""
     return isinstance(pid, int) and pid > 0 and started is not None and process_start(pid) == started
 
 
@@ -202,7 +201,7 @@ def _told(variable: str) -> str | None:
 
 
 def read_token(path: Path, called: str) -> str:
-    """The token in a file, without the line end; `called` says where the file was named. Raises ConfigError."""
+    """Read a token from a file. `called` labels the file in messages. Raises ConfigError."""
     token = read_text(path, called=called).strip()
     if not token:
         raise ConfigError(f"{called} {path} is empty; put the node's token into it")
@@ -210,13 +209,13 @@ def read_token(path: Path, called: str) -> str:
 
 
 def node_token(path: Path | None, called: str = "token file") -> str:
-    """The token a node demands: of its token file, else a new one. Raises ConfigError for one that could be guessed."""
+    """Read the node's token from its file, or generate one. Raises ConfigError for a weak token."""
     if path is None:
         return secrets.token_urlsafe(32)
     token = read_token(path, called)
     if len(token) < MIN_TOKEN or not token.isascii() or not token.isprintable() or " " in token:
         raise ConfigError(
-            f"{called} {path}: a token has at least {MIN_TOKEN} letters, digits and signs, and no space; make one: "
-            'python3 -c "import secrets; print(secrets.token_urlsafe(32))"'
+            f"{called} {path}: a token has at least {MIN_TOKEN} printable ASCII characters and no "
+            'spaces; generate one: python3 -c "import secrets; print(secrets.token_urlsafe(32))"'
         )
     return token

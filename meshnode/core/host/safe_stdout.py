@@ -1,7 +1,6 @@
-"""Standard output that fails nobody who prints: a handler or a program whose line can't be written has done its work.
+"""Standard streams that never make a handler or program fail on `print`.
 
-Not for half an emoji, not when whoever read has gone or the disk is full, not after somebody else in this process has
-closed it. Lines are written whole.
+They tolerate lone surrogates, a broken pipe, a full disk, and being closed by other code. Output is line-buffered.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from meshnode.core.text.redaction import current_redaction
 
 
 class Printed(io.TextIOWrapper):
-    """Text to a descriptor, a line at a time."""
+    """A line-buffered text stream that ignores write errors."""
 
     def __init__(self, descriptor: int) -> None:
         raw = _Raw(descriptor, "w", closefd=False)
@@ -28,13 +27,13 @@ class Printed(io.TextIOWrapper):
         return len(text)
 
     def close(self) -> None:
-        """Stay open: others print here, too."""
+        """Flush but stay open, because the stream is shared."""
         self.flush()
 
 
 class _Raw(io.FileIO):
     def write(self, data: Any) -> int:
-        """Write what can be written; all of it counts as written."""
+        """Write as much as possible, and report everything as written."""
         view = memoryview(data).cast("B")
         with contextlib.suppress(OSError):
             super().write(view)
@@ -42,14 +41,14 @@ class _Raw(io.FileIO):
 
 
 def open_standard_streams() -> None:
-    """Have descriptors 0 to 2, also where this process was started without them.
+    """Open /dev/null for any of descriptors 0 to 2 that is closed.
 
-    Else the first sockets would get their numbers, and whatever is printed would go there.
+    Otherwise the first sockets would get those numbers and receive printed output.
     """
     for descriptor, name in enumerate(("stdin", "stdout", "stderr")):
         try:
             os.fstat(descriptor)
         except OSError:
-            os.open(os.devnull, os.O_RDWR)  # takes the lowest number that is free: this one
+            os.open(os.devnull, os.O_RDWR)  # gets the lowest free number, which is this one
         if getattr(sys, name) is None:
-            setattr(sys, name, open(descriptor, "w" if descriptor else "r", closefd=False))  # noqa: SIM115 - it stays
+            setattr(sys, name, open(descriptor, "w" if descriptor else "r", closefd=False))  # noqa: SIM115 - kept open

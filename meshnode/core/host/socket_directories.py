@@ -1,6 +1,6 @@
-"""Folders for the sockets by which a node and its workers talk.
+"""Creates directories for the sockets between a node and its workers.
 
-Each says in a file whose it is, so that the next node that starts removes those of nodes that were killed.
+Each directory records its owner process, so that the next node to start can clean up after killed nodes.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _LONGEST_ENDPOINT = 100  # sockaddr_un holds 108 bytes
 
 
 def socket_directory() -> str:
-    """A new directory for a socket, of mode 0700. Raises OSError if there is no place for one."""
+    """Create a socket directory with mode 0700. Raises OSError if no location is usable."""
     refusal = OSError(errno.ENAMETOOLONG, os.strerror(errno.ENAMETOOLONG))
     for place in (tempfile.gettempdir, lambda: "/tmp", runtime_dir):  # noqa: S108 - mkdtemp makes it safe
         try:
@@ -32,7 +32,7 @@ def socket_directory() -> str:
             break
         else:
             if len(f"ipc://{directory}/pool") <= _LONGEST_ENDPOINT:
-                with contextlib.suppress(OSError):  # without it the folder works, and stays if this process is killed
+                with contextlib.suppress(OSError):  # the owner file is only needed for cleanup
                     _remove_left(Path(directory).parent)
                     owner = {"pid": os.getpid(), "started": process_start(os.getpid()), "where": _where()}
                     write_private(Path(directory, _OWNER), owner)
@@ -42,7 +42,7 @@ def socket_directory() -> str:
 
 
 def _remove_left(place: Path) -> None:
-    """Remove folders of this user whose process is certainly gone; of all others nothing."""
+    """Remove this user's socket directories whose owner process has definitely exited."""
     for folder in place.glob(f"{_PREFIX}*"):
         if folder.is_symlink() or (owner := read_private(folder / _OWNER)) is None or owner.get("where") != _where():
             continue
@@ -54,7 +54,7 @@ def _remove_left(place: Path) -> None:
 def _is_gone(pid: int, started: str) -> bool:
     now = process_start(pid)
     if now is not None:
-        return now != started  # its number is another's
+        return now != started  # the PID was reused
     try:
         os.kill(pid, 0)
     except ProcessLookupError:
@@ -65,7 +65,7 @@ def _is_gone(pid: int, started: str) -> bool:
 
 
 def _where() -> str:
-    """Where process ids mean the same: until this machine starts anew, and within this container."""
+    """Identify the scope in which process ids are valid: this boot and this PID namespace."""
     try:
         boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
         return f"{boot} {os.readlink('/proc/self/ns/pid')}"
@@ -74,7 +74,7 @@ def _where() -> str:
 
 
 def door_directory() -> str:
-    """As `socket_directory`, when a node starts. Raises ConfigError."""
+    """Create a socket directory at node startup. Raises ConfigError."""
     try:
         return socket_directory()
     except OSError as error:
@@ -82,7 +82,5 @@ def door_directory() -> str:
 
 
 def no_place(refusal: OSError) -> ConfigError:
-    """What to say where a socket can't be made."""
-    return ConfigError(
-        f"no place for the workers' socket ({refusal.strerror}); name a folder that can be written in TMPDIR"
-    )
+    """Return the error for a socket that cannot be created."""
+    return ConfigError(f"cannot create the workers' socket ({refusal.strerror}); set TMPDIR to a writable directory")

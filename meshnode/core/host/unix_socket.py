@@ -1,7 +1,6 @@
-"""A door for a node's worker processes: a Unix socket in a directory that only this user can enter.
+"""A Unix socket server for a node's workers, in an owner-only directory.
 
-What is said there is the business of whoever opens one. Both ways it goes in frames: their length in 4 bytes,
-big-endian, then so many bytes.
+The caller defines the protocol. Each frame is a 4-byte big-endian length followed by the payload.
 """
 
 from __future__ import annotations
@@ -18,25 +17,25 @@ from meshnode.core.host.socket_directories import door_directory
 
 LENGTH = 4
 
-#: Speaks with one worker until that hangs up; what it raises for a worker that went, or talks nonsense, ends the line.
+#: Serves one worker until it disconnects. Connection and decoding errors close the connection.
 Talk: TypeAlias = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
 
 def framed(text: bytes) -> bytes:
-    """A frame as it travels."""
+    """Prefix a payload with its length."""
     return len(text).to_bytes(LENGTH, "big") + text
 
 
 async def read_frame(reader: asyncio.StreamReader, most: int) -> bytes:
-    """The next frame. Raises IncompleteReadError at the end, ConnectionError for one of more than `most` bytes."""
+    """Read one frame. Raises IncompleteReadError at EOF, and ConnectionError for an oversized frame."""
     length = int.from_bytes(await reader.readexactly(LENGTH), "big")
     if length > most:
-        raise ConnectionAbortedError("nobody says that much")
+        raise ConnectionAbortedError("frame exceeds the size limit")
     return await reader.readexactly(length)
 
 
 class LocalDoor:
-    """Open from `open` to `close`. path: of the socket."""
+    """A server that listens on the socket at `path` between `open` and `close`."""
 
     def __init__(self, talk: Talk) -> None:
         self._talk = talk
@@ -51,12 +50,12 @@ class LocalDoor:
         os.chmod(self.path, 0o600)
 
     async def close(self) -> None:
-        """Hang up."""
+        """Close all connections and remove the socket."""
         if self._server is not None:
             self._server.close()
             for writer in self._lines.values():
                 writer.transport.abort()
-            # Not cancelled: asyncio's streams tell the loop of a cancelled line as of an error.
+            # Do not cancel the handlers: asyncio would log each cancellation as an error.
             await asyncio.gather(*self._lines)
             await self._server.wait_closed()
         shutil.rmtree(self._directory, ignore_errors=True)
@@ -68,7 +67,7 @@ class LocalDoor:
         try:
             await self._talk(reader, writer)
         except (asyncio.IncompleteReadError, ConnectionError, *UNDECODABLE):
-            pass  # the worker went, or user code spoke to its own worker's door: only its own words are spoilt
+            pass  # the worker exited, or user code sent garbage; only this connection is affected
         finally:
             del self._lines[line]
             writer.close()

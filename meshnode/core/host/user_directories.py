@@ -1,4 +1,4 @@
-"""Folders of the user that a node runs as."""
+"""The current user's home and state directories."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from meshnode.errors import ConfigError
 
 
 def home() -> Path:
-    """The user's home directory. Raises ConfigError if there is none, as for an id that no passwd file knows."""
+    """Return the home directory. Raises ConfigError if there is none, as for a uid without a passwd entry."""
     try:
         return Path.home()
     except RuntimeError:
@@ -17,6 +17,6 @@ def home() -> Path:
 
 
 def state_dir() -> Path:
-    """What outlives the user's nodes; may not exist yet. Raises ConfigError."""
+    """Return the directory for persistent per-user state, which may not exist yet. Raises ConfigError."""
     given = os.environ.get("XDG_STATE_HOME")
     return (Path(given) if given else home() / ".local" / "state") / "meshnode"

@@ -1,4 +1,4 @@
-"""How a node logs, told to its worker processes in their environment, so that their lines look as its own do."""
+"""Passes a node's log settings to its workers through the environment."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ _VARIABLE = "_MESHNODE_LOG"
 
 
 class LogSetup(NamedTuple):
-    """level: the lowest that is shown. form: "json" or "text". node: whose log it is."""
+    """Log settings: the minimum level, the format ("json" or "text") and the node's name."""
 
     level: str
     form: str
@@ -18,11 +18,11 @@ class LogSetup(NamedTuple):
 
 
 def tell_workers(setup: LogSetup) -> None:
-    """Processes that this one starts from now on find it."""
+    """Export the settings to child processes started from now on."""
     os.environ[_VARIABLE] = json.dumps(setup)
 
 
 def told_by_node() -> LogSetup | None:
-    """What this worker process was told, if its node has set up a log; what it starts itself is not told."""
+    """Return the node's log settings, if any, and remove them so that the worker's children do not inherit them."""
     told = os.environ.pop(_VARIABLE, None)
     return None if told is None else LogSetup(*json.loads(told))

@@ -1,1 +1,1 @@
-"""How what is ours runs on the event loop: drivers of pure cores, supervised tasks, the loop itself."""
+"""Runtime support: the event loop, state machine drivers, task supervision and zombie reaping."""

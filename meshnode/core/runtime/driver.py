@@ -1,8 +1,8 @@
-"""Runs a pure core on the event loop.
+"""Runs a pure state machine (a core) on the event loop.
 
-A core is a state machine: `tick()` and whatever steps it has return effects. The driver performs effects strictly
-in order, one at a time; a step taken while an effect is still under way (an fsync, say) queues its effects behind it.
-So `Persist` precedes the `Send` that depends on it. The simulator performs the same effects under a virtual clock.
+The core's methods return effects, which the driver performs one at a time, in order. New effects queue behind one that
+is in flight, such as an fsync, so `Persist` precedes the `Send` that depends on it. The simulator performs the same
+effects under a virtual clock.
 """
 
 from __future__ import annotations
@@ -17,21 +17,21 @@ E_co = TypeVar("E_co", covariant=True)
 
 
 class Core(Protocol[E_co]):
-    """A pure state machine: no clock, no socket, no disk. Time is a tick."""
+    """A state machine without I/O or a clock. Time advances in ticks."""
 
     def tick(self) -> Iterable[E_co]:
-        """One tick of time has passed."""
+        """Advance by one tick."""
         ...
 
 
 class Driver(Generic[E]):
     """Ticks a core every `tick_s` seconds and performs its effects in order.
 
-    `perform` returns None when the effect is done, or an awaitable that finishes when it is. An effect that raises
-    stops the driver: `failed` gets the exception, for a core whose effects were skipped can't be trusted.
+    `perform` returns None if the effect is complete, or an awaitable. If it raises, the driver stops and calls
+    `failed`, because a core with skipped effects cannot be trusted.
 
-    rest: how many ticks the core can do without the next one, asked after each; for cores that are told how much time
-    went by. What needs the next tick sooner must `hurry`.
+    rest: called after each tick; returns how many ticks the core can sleep. Such a core must track elapsed time itself.
+    Call `hurry` to wake it earlier.
     """
 
     def __init__(
@@ -62,7 +62,7 @@ class Driver(Generic[E]):
         self._arm(loop, loop.time() + self._tick_s)
 
     def hurry(self, when: float | None = None) -> None:
-        """Let the next tick come by this time of the loop, or after one interval, however long the core was to rest."""
+        """Schedule the next tick no later than the loop time `when`, by default one interval from now."""
         if not self._stopped and self._timer is not None:
             loop = asyncio.get_running_loop()
             if self._due > (when := loop.time() + self._tick_s if when is None else when):
@@ -70,7 +70,7 @@ class Driver(Generic[E]):
                 self._arm(loop, when)
 
     def run(self, effects: Iterable[E]) -> None:
-        """Perform what a step of the core returned, after all that was returned before."""
+        """Perform the effects after all previously queued ones."""
         queue = self._queue
         queue.extend(effects)
         if not queue or self._pending is not None or self._performing:
@@ -88,7 +88,7 @@ class Driver(Generic[E]):
             self._performing = False
 
     async def stop(self) -> None:
-        """Stop ticking and drop what is queued; the effect under way is finished first."""
+        """Stop ticking, drop queued effects, and wait for the effect in flight."""
         self._stopped = True
         self._queue.clear()
         if self._timer is not None:
@@ -97,13 +97,13 @@ class Driver(Generic[E]):
             await asyncio.wait([self._pending])
 
     def _arm(self, loop: asyncio.AbstractEventLoop, when: float) -> None:
-        self._due = when  # the handle can't be asked: what is due at once is no TimerHandle with uvloop
+        self._due = when  # tracked here, because uvloop returns no TimerHandle for an immediate deadline
         self._timer = loop.call_at(when, self._on_tick, loop, when)
 
     def _on_tick(self, loop: asyncio.AbstractEventLoop, due: float) -> None:
         if self._stopped:
             return
-        # A loop that was held up must not fire a burst of ticks: to the core, time simply went slower.
+        # Do not fire a burst of ticks after a stall; the core just sees time pass more slowly.
         due = max(due, loop.time())
         try:
             self.run(self._core.tick())

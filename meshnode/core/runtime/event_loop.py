@@ -1,4 +1,4 @@
-"""Runs a coroutine on the fastest event loop there is."""
+"""Runs a coroutine on the fastest available event loop."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ T = TypeVar("T")
 
 
 def run(work: Coroutine[Any, Any, T]) -> T:
-    """`asyncio.run`, on uvloop where there is one (not on Windows)."""
+    """Run a coroutine like `asyncio.run`, using uvloop if it is installed (not on Windows)."""
     try:
         import uvloop
     except ImportError:

@@ -1,4 +1,4 @@
-"""Long-lived tasks that are never lost: each has a name, a crash is logged and restarted or reported, none leaks."""
+"""Supervises named background tasks: logs crashes, restarts with backoff, and cancels on shutdown."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ log = structlog.get_logger("meshnode.supervision")
 
 
 class Supervisor:
-    """Owns the background tasks of a node; `close` cancels them, the youngest first, and waits for each.
+    """Owns a node's background tasks. `close` cancels them, newest first, and waits for each.
 
-    A task that crashes is started again after `backoff_s`, doubled at each crash up to `backoff_max_s`; after
-    `max_crashes` in a row `gave_up(name, error)` is called instead. Running `healthy_s` seconds forgives the past.
+    A crashed task restarts after `backoff_s`, doubling up to `backoff_max_s`. After `max_crashes` consecutive crashes,
+    `gave_up(name, error)` is called instead. Running for `healthy_s` seconds resets the count.
     `patience_s`: how long a cancelled task may take to clean up before it is cancelled again.
     """
 
@@ -46,7 +46,7 @@ class Supervisor:
         return task
 
     def names(self) -> list[str]:
-        """What runs at this moment."""
+        """Return the names of the running tasks."""
         return sorted(self._tasks.values())
 
     async def close(self) -> None:
@@ -54,8 +54,8 @@ class Supervisor:
         for task, name in reversed(list(self._tasks.items())):
             task.cancel()
             while not (await asyncio.wait([task], timeout=self._patience_s))[0]:
-                # What it awaits may have swallowed the cancellation; without another one it would go on for ever.
-                log.warning("a task goes on though it was cancelled; cancelling it again", task=name)
+                # The awaited code may have swallowed the cancellation and would then run forever.
+                log.warning("task ignored its cancellation; cancelling it again", task=name)
                 task.cancel()
 
     async def _keep(self, name: str, work: Callable[[], Awaitable[None]]) -> None:

@@ -1,16 +1,16 @@
-"""Time in whole ticks, for a core that rests until something is due."""
+"""Converts elapsed time to ticks for a state machine that sleeps between deadlines."""
 
 from __future__ import annotations
 
-#: What part of a tick may lack for it to count: a loop's timers are exact to a millisecond.
+#: The fraction of a tick by which a timer may fire early; loop timers have millisecond resolution.
 _SLACK = 0.25
 
 
 class Ticks:
-    """Counts ticks of `tick_s` seconds from `now` on, a moment of any steady clock.
+    """Counts ticks of `tick_s` seconds from `now` on a monotonic clock.
 
-    For a core that was held up time simply went slower: it must not take those for dead whose answers wait in its
-    inbox. So never more passes at once than it was to rest, and what is overdue waits for one more tick.
+    After a stall, a core must not declare peers dead while their responses wait unread. So it never advances by more
+    than its planned sleep, and overdue deadlines wait one more tick.
     """
 
     def __init__(self, tick_s: float, now: float) -> None:
@@ -18,7 +18,7 @@ class Ticks:
         self._at = now
 
     def passed(self, now: float, rest: int) -> int:
-        """How many ticks the core has to be told of, which needed none for `rest`."""
+        """Return the ticks by which to advance a core that planned to sleep for `rest` ticks."""
         ticks = int((now - self._at) / self._tick_s + _SLACK)
         if ticks <= rest:
             self._at += ticks * self._tick_s
@@ -27,5 +27,5 @@ class Ticks:
         return max(1, rest - 1)
 
     def end(self, rest: int) -> float:
-        """When a rest of so many ticks is over."""
+        """Return the time at which a sleep of `rest` ticks ends."""
         return self._at + rest * self._tick_s

@@ -1,8 +1,8 @@
-"""Process 1 of a container has a second job: every orphan becomes its child, and stays a zombie until it is reaped.
+"""Reaps orphaned processes when the node is PID 1 in a container.
 
-A node can't do that beside its own: whoever waits for all children takes the exit codes that subprocesses' owners wait
-for. So if it is process 1 it goes on in a child, and process 1 only reaps and passes signals on, as tini does. Called
-before anything else is imported, which keeps it small.
+The node cannot reap them itself, because waiting for any child would steal the exit codes of its subprocesses. So it
+continues in a child, and PID 1 only reaps and forwards signals, as tini does. This runs before other imports to keep
+PID 1 small.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ _FROM_TERMINAL = 0x80  # SI_KERNEL, sigaction(2)
 
 
 def leave_first_process() -> None:
-    """Return at once, unless this is process 1: then return in a child of it."""
+    """Continue in a child process if this is PID 1."""
     if os.getpid() == 1:
         go_on_in_a_child()
 
 
 def go_on_in_a_child() -> None:
-    """Return in a new child; this process reaps until that ends, and ends as it did."""
+    """Fork and return in the child. The parent reaps until the child exits, then exits with its status."""
     before = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     child = os.fork()
     if child:
@@ -35,13 +35,13 @@ def _serve(child: int) -> NoReturn:
         told = signal.sigwaitinfo(signal.valid_signals())
         if told.si_signo == signal.SIGCHLD:
             _reap(child)
-        elif told.si_code != _FROM_TERMINAL:  # Ctrl-C reaches the whole foreground by itself
+        elif told.si_code != _FROM_TERMINAL:  # Ctrl-C already reaches the whole foreground group
             with contextlib.suppress(ProcessLookupError):
                 os.kill(child, told.si_signo)
 
 
 def _reap(child: int) -> None:
-    """All that have ended; with the node itself we end, too."""
+    """Reap all exited children, and exit if the node is among them."""
     while True:
         try:
             pid, status = os.waitpid(-1, os.WNOHANG)

@@ -1,10 +1,11 @@
-"""What people write, read as they meant it, and shown so that it does no harm.
+"""Parses user-written text and formats text for safe display.
 
-files        text as people save it: any encoding, any line ends
-code_pages   which code page a text was saved in
-toml_files   TOML, with what is likely wrong in it
-typed        what is typed in a terminal or a form, as a value
-json_text    users' values as JSON
-visible      text in a terminal: nothing in it that a terminal obeys
-redaction    without secrets
+text_files         reads text files in any Unicode encoding and line ending
+code_pages         detects legacy code pages
+toml_files         reads TOML, with hints for common mistakes
+parse_values       parses values from the command line and forms
+json_text          encodes user values as JSON
+money              formats dollar amounts
+terminal_escaping  escapes control characters
+redaction          removes secrets
 """

@@ -1,6 +1,6 @@
-"""JSON of users' values. Half an emoji, which UTF-8 can't carry, stands in it as JSON has it: `\\ud83d`.
+"""JSON encoding of user values. Lone surrogates, which UTF-8 cannot encode, are escaped: `\\ud83d`.
 
-Python reads that back as it was, as do browsers and jq. msgspec writes and reads all the rest, ten times as fast.
+Python, browsers and jq accept these escapes. All other values go through msgspec, which is ten times as fast.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ T = TypeVar("T")
 
 
 def to_json(value: Any, unknown: Callable[[Any], Any] | None = None) -> bytes:
-    """A value as JSON: dates as text, bytes as base64, not-a-number as null, else what `unknown(value)` returns."""
+    """Encode a value: dates as strings, bytes as base64, NaN as null, and other types through `unknown`."""
     try:
         return msgspec.json.encode(value, enc_hook=unknown)
     except UnicodeEncodeError:
@@ -29,7 +29,7 @@ def to_json(value: Any, unknown: Callable[[Any], Any] | None = None) -> bytes:
 def to_common_json(
     value: Any, unknown: Callable[[Any], Any] | None = None, *, order: Literal["sorted"] | None = None
 ) -> bytes:
-    """JSON for readers that take no half emoji, our own consensus among them: there it is `\\\\ud83d`, plain text."""
+    """Encode for readers that reject lone surrogates, such as consensus, by writing them as literal text."""
     try:
         return msgspec.json.encode(value, enc_hook=unknown, order=order)
     except UnicodeEncodeError:
@@ -38,7 +38,7 @@ def to_common_json(
 
 
 def from_json(data: bytes, kind: type[T] | Any = Any) -> T:
-    """The value, checked to be of a kind. Raises what `meshnode.core.decode_errors` lists."""
+    """Decode and validate a value. Raises the exceptions in `meshnode.core.decode_errors`."""
     try:
         value: T = msgspec.json.decode(data, type=kind)
     except msgspec.ValidationError:
@@ -51,7 +51,7 @@ def from_json(data: bytes, kind: type[T] | Any = Any) -> T:
         except ValueError:
             plain = None
         if plain is None:
-            raise  # it was something else: msgspec has said what
+            raise  # not a surrogate problem, so keep msgspec's error
         value = msgspec.convert(plain, kind)
     return value
 
@@ -67,4 +67,4 @@ def _without_nan(value: Any) -> Any:
 
 
 def _refuse(constant: str) -> Any:
-    raise ValueError(f"{constant} is no JSON")
+    raise ValueError(f"{constant} is not valid JSON")

@@ -1,4 +1,4 @@
-"""What people type, as a value of the kind it is for: a shell hands on text, and a variable or a handler wants more."""
+"""Parses strings from the command line or a form into typed values."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 
 from meshnode.errors import InvalidInput
 
-#: As settings take them, too.
+#: The same spellings that settings accept.
 _BOOLEANS = {
     **dict.fromkeys(("true", "t", "yes", "y", "on", "1"), True),
     **dict.fromkeys(("false", "f", "no", "n", "off", "0"), False),
@@ -16,9 +16,9 @@ _BOOLEANS = {
 
 
 def typed(text: str, kind: str, choices: Iterable[str] = ()) -> Any:
-    """The value of a variable of this kind ("float", "int", "bool", "str", "choice", "module"). Raises InvalidInput.
+    """Parse a value of kind "float", "int", "bool", "str", "choice" or "module". Raises InvalidInput.
 
-    Its bounds and choices are the variable's own to check.
+    The variable itself checks bounds and choices.
     """
     bare = text.strip()
     if kind == "str":
@@ -34,28 +34,27 @@ def typed(text: str, kind: str, choices: Iterable[str] = ()) -> Any:
     except (ValueError, OverflowError):
         pointed = bare.replace(",", ".")
         hint = f"; write {pointed}" if bare.count(",") == 1 and _is_number(pointed) else ""
-        raise InvalidInput(f"{text!r} is no {'whole number' if kind == 'int' else 'number'}{hint}") from None
+        raise InvalidInput(f"{text!r} is not {'an integer' if kind == 'int' else 'a number'}{hint}") from None
 
 
 def typed_list(text: str, kind: str, choices: Iterable[str] = ()) -> list[Any]:
-    """The values of `A,B,C`, or of a JSON list, where a text holds a comma itself. Raises InvalidInput."""
+    """Parse `A,B,C`, or a JSON list for values that contain commas. Raises InvalidInput."""
     if text.lstrip().startswith("["):
         try:
             values = json.loads(text)
         except ValueError as error:
-            raise InvalidInput(f"{text!r} is no JSON list ({error})") from None
+            raise InvalidInput(f"{text!r} is not a JSON list ({error})") from None
         return [typed(value, kind, choices) if isinstance(value, str) else value for value in values]
     parts = text.split(",")
     if kind == "str" and any(part != part.strip() or not part for part in parts):
         raise InvalidInput(
-            f"{text!r} may be one text or several; write a JSON list: {json.dumps([text], ensure_ascii=False)}"
+            f"{text!r} may be one string or several; write a JSON list: {json.dumps([text], ensure_ascii=False)}"
         )
     return [typed(part, kind, choices) for part in parts]
 
 
 def json_or_text(text: str) -> Any:
-    """A JSON value, else the text itself; Python's own True, False and None as JSON's. Raises InvalidInput for what was
-    meant as JSON and is none."""
+    """Parse JSON, True, False or None, and return other text unchanged. Raises InvalidInput for malformed JSON."""
     named: Mapping[str, Any] = {"True": True, "False": False, "None": None}
     if text in named:
         return named[text]
@@ -63,7 +62,7 @@ def json_or_text(text: str) -> Any:
         return json.loads(text)
     except ValueError as error:
         if text.lstrip().startswith(("{", "[", '"')):
-            raise InvalidInput(f"{text!r} is no JSON ({error}); write for example '{{\"x\": 1}}'") from None
+            raise InvalidInput(f"{text!r} is not valid JSON ({error}); write for example '{{\"x\": 1}}'") from None
         return text
 
 

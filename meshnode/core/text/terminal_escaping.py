@@ -1,8 +1,7 @@
-"""Text of users in a terminal: it stays text.
+"""Escapes user-supplied text for display in a terminal.
 
-A name, a value or an error may hold what a terminal obeys: a line break that makes a row of its own, an escape sequence
-that sets the window's title or hides all that follows, a mark that turns the order of letters round. Here each is
-written out, as Python writes it. Whatever puts a person's text on a terminal passes it through `visible`.
+Names, values and errors may contain line breaks, escape sequences or bidirectional marks that forge or hide output.
+They are replaced with Python-style escapes. Pass all such text through `visible` before printing it.
 """
 
 from __future__ import annotations
@@ -10,8 +9,8 @@ from __future__ import annotations
 import re
 from functools import cache
 
-# Control characters; what separates lines; marks of direction; invisible spaces; halves of characters. Joiners stay:
-# they belong to emoji and to words.
+# Control characters, line separators, bidirectional marks, zero-width spaces and surrogates. Joiners are allowed
+# because emoji and some scripts need them.
 _OBEYED = (
     r"[\x00-\x1f\x7f-\x9f\u061c\u200b\u200e\u200f\u2028-\u202e\u2060-\u2064\u2066-\u206f"
     r"\ufeff\ufff9-\ufffb\ud800-\udfff]"
@@ -21,17 +20,17 @@ _SHORT = {"\n": "\\n", "\r": "\\r", "\t": "\\t"}
 
 @cache
 def _obeyed() -> re.Pattern[str]:
-    """To compile it takes 0.2 MB, which a node that logs JSON does without."""
+    """Compile the pattern lazily; a node that logs JSON saves 0.2 MB."""
     return re.compile(_OBEYED)
 
 
 def visible(value: object) -> str:
-    """The value's text on one line, with nothing in it that a terminal obeys."""
+    """Return the value as one line with control characters escaped."""
     return _obeyed().sub(_written_out, str(value))
 
 
 def visible_json(text: str) -> str:
-    """The same for encoded JSON, which stays the same JSON; its own line breaks are kept."""
+    """Escape control characters in encoded JSON, preserving its value and its line breaks."""
     return _obeyed().sub(lambda found: "\n" if found[0] == "\n" else f"\\u{ord(found[0]):04x}", text)
 
 

@@ -1,8 +1,7 @@
-"""Text as people save it: the one way in which files of text are read.
+"""Reads user-written text files.
 
-Notepad, Excel and PowerShell put a byte order mark before their text, and the last writes UTF-16; Windows ends lines
-with two characters, old Macs with another. All that says nothing, so it is taken away here. What is no Unicode at all
-is refused with the line that converts it: to guess a code page would change letters without a word.
+Handles byte order marks (Notepad, Excel), UTF-16 (PowerShell), and CRLF or CR line endings. A non-Unicode file is
+rejected with a conversion command, because guessing its code page could silently corrupt it.
 """
 
 from __future__ import annotations
@@ -15,8 +14,8 @@ from meshnode.core.text.code_pages import likely_pages
 from meshnode.errors import ConfigError, MeshError
 
 MAX_BYTES = 16 * 2**20
-#: Most files are shorter. To ask for MAX_BYTES at once makes room for so much, by which the C library sees that much is
-#: needed here: from then on it gives less back to the system.
+#: Most files fit in this first read. Allocating MAX_BYTES up front would make malloc return less memory to the system
+#: from then on.
 _MOSTLY = 64 * 1024
 
 _MARKS = (  # the longer ones first: UTF-32's begins with UTF-16's
@@ -29,11 +28,11 @@ _MARKS = (  # the longer ones first: UTF-32's begins with UTF-16's
 
 
 def encoding_of(head: bytes) -> tuple[str, int]:
-    """Which Unicode the first bytes of a text tell, and the length of its mark; without one it is UTF-8."""
+    """Return the encoding and BOM length indicated by the first bytes. Defaults to UTF-8."""
     for mark, encoding in _MARKS:
         if head.startswith(mark):
             return encoding, len(mark)
-    # Two plain letters in UTF-16 that lost its mark: in UTF-8 no text begins so.
+    # Detect UTF-16 without a BOM by two leading ASCII characters.
     match [byte == 0 for byte in head[:4]]:
         case [False, True, False, True]:
             return "utf-16-le", 0
@@ -43,9 +42,9 @@ def encoding_of(head: bytes) -> tuple[str, int]:
 
 
 def read_text(path: Path, *, called: str = "", error: type[MeshError] = ConfigError) -> str:
-    """A whole file, its lines ended by "\\n". `called` says what it is for, "--state" or "token file".
+    """Read a file and normalize its line endings. `called` labels it in messages, such as "--state".
 
-    Raises `error` on one line, which quotes nothing of the content: it may be a secret.
+    Raises `error` without quoting the content, which may be a secret.
     """
     where = f"{called} {path}".lstrip()
     try:
@@ -61,7 +60,7 @@ def read_text(path: Path, *, called: str = "", error: type[MeshError] = ConfigEr
 
 
 def decode(data: bytes, where: str, *, error: type[MeshError] = ConfigError) -> str:
-    """The text of a file's bytes; see `read_text`."""
+    """Decode a file's bytes; see `read_text`."""
     encoding, mark = encoding_of(data)
     try:
         text = data[mark:].decode(encoding)
@@ -74,7 +73,7 @@ def decode(data: bytes, where: str, *, error: type[MeshError] = ConfigError) -> 
 
 
 def not_unicode(file: str, data: bytes) -> str:
-    """What to say of text in a code page, and the line that converts it; from which page is told by its letters."""
+    """Return the error message for a non-Unicode file, with an iconv command for its likely code page."""
     pages = likely_pages(data)
     doubt = f" (or is it {pages[1]}?)" if len(pages) > 1 else ""
     line = f"iconv -f {pages[0].upper() if pages else 'CODEPAGE'} -t UTF-8 {file} > utf8-{Path(file).name}"
@@ -82,7 +81,7 @@ def not_unicode(file: str, data: bytes) -> str:
 
 
 def path_of(text: str | Path) -> Path:
-    """A path as people write it in settings and after `--flag=`, where no shell looks: `~` and `$HOME` are replaced."""
+    """Expand `~` and `$VARIABLE` in a path that no shell has expanded, as in settings or after `--flag=`."""
     written = os.fspath(text)
     if "$" in written and not os.path.exists(written):
         written = os.path.expandvars(written)

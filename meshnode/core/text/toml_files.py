@@ -1,4 +1,4 @@
-"""TOML as people write it: what they know of other formats is named, not only the place where TOML ends."""
+"""Reads TOML files and explains common syntax mistakes."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from meshnode.errors import ConfigError
 
 
 def read_toml(path: Path) -> tuple[str, dict[str, Any]]:
-    """A file's text, and what stands in it. Raises ConfigError naming the file, the place and what is likely wrong."""
+    """Return a file's text and parsed content. Raises ConfigError with the position and likely cause."""
     text = read_text(path)
     try:
         return text, tomllib.loads(text)
@@ -21,7 +21,7 @@ def read_toml(path: Path) -> tuple[str, dict[str, Any]]:
 
 
 def _likely_cause(text: str, error: str) -> str:
-    """What people write who know other formats, if the line that the error names is such; else nothing."""
+    """Return a hint if the failing line matches a common mistake, otherwise an empty string."""
     where = re.search(r"at line (\d+)", error)
     line = text.splitlines()[int(where[1]) - 1] if where else ""
     causes = (
@@ -31,7 +31,7 @@ def _likely_cause(text: str, error: str) -> str:
         (r".*=\s*(True|False)\b", "TOML writes true and false"),
         (r".*=\s*[\u201c\u201d\u201e\u2018\u2019«]", "write plain quotes"),
         (r".*=\s*\d+,\d", "write a decimal point"),
-        (r".*=\s*\"[^\"]*\\", "a path with \\ stands in single quotes"),
-        (r".*=\s*[^\W\d]", "a text stands in quotes"),
+        (r".*=\s*\"[^\"]*\\", "put a path with \\ in single quotes"),
+        (r".*=\s*[^\W\d]", "put strings in quotes"),
     )
     return next((f"; {cause}" for pattern, cause in causes if re.match(pattern, line.strip())), "")

@@ -1,4 +1,4 @@
-"""Runs the command line as a process, with a runtime directory of its own; a long-running one as users start it."""
+"""Runs the command line as a subprocess with an isolated runtime directory."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Outcome:
 
 @dataclass(frozen=True)
 class CommandLine:
-    """`directory` is where commands run; the registry lives below it. `close` ends what a failed test left behind."""
+    """Runs commands in `directory`, which also holds the registry. `close` kills leftover processes."""
 
     directory: Path
     started: list[asyncio.subprocess.Process] = field(default_factory=list)
@@ -71,7 +71,7 @@ class CommandLine:
         return process
 
     async def run(self, *arguments: str, **environment: str) -> Outcome:
-        """A command to its end, without its imports' time."""
+        """Run a command to completion in a process with preloaded imports."""
         run = partial(
             COMMANDS.run, *arguments, env={**self.environment, **environment}, cwd=self.directory, timeout_s=150
         )

@@ -1,4 +1,4 @@
-"""Commands as they look in a terminal of 80 columns."""
+"""Runs commands in a fake 80-column terminal."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ class Terminal(io.StringIO):
 
 
 def in_a_terminal(command: click.Command, monkeypatch: pytest.MonkeyPatch, *arguments: str) -> str:
-    """What the command prints."""
+    """Return the command's output."""
     out = Terminal()
     with monkeypatch.context() as patched:
         patched.setattr("sys.stdout", out)
