@@ -4,7 +4,7 @@
 
 Of each node: processor time, and its resident memory (RSS) in MB of 10^6 bytes, of which so much is its own (private)
 and the rest are pages of libraries, which processes share. Then, as medians of the time that passes and of processor
-time: a node from its start until it serves, with the child that reads its settings, and until it has answered over
+time: a node from its start until it serves, and until it has answered over
 HTTP; `import meshnode`, and `meshnode members`. Last, the memory of a node that was asked over HTTP.
 """
 

@@ -189,8 +189,7 @@ class BlockingMesh:
 
         `dspy.LM("mesh/NAME")` is the same but for its retries: the mesh has its own, so this one tries once.
         """
-        self._dspy("lm_serialization")
-        return import_module("dspy").LM(f"mesh/{name}", **{"num_retries": 0, **options})
+        return self._dspy("default_lm").mesh_lm(name, **options)
 
     def remote(self, name: str, program: Any = None) -> Any:
         """The app's program `name`, a `dspy.Module`, with its forward run by the mesh; here while there are no peers.

@@ -91,3 +91,8 @@ def _traits(lm: Any) -> Any:
     told = {name: value for name, value in plain.items() if name not in _BESIDE and not name.startswith("_")}
     scripts = {name: value.__reduce__()[1] for name, value in told.items() if type(value) is _SCRIPT}
     return type(lm), {name: value for name, value in told.items() if isinstance(value, _PLAIN)}, scripts
+
+
+def mesh_lm(name: str, **options: Any) -> Any:
+    """A `dspy.LM` for a model of the mesh. Its retries are off by default, because the mesh has its own."""
+    return dspy.LM(f"mesh/{name}", **{"num_retries": 0, **options})

@@ -231,7 +231,6 @@ def _preferences(scope: Scope) -> frozenset[str]:
 
 
 def _store() -> str:
-    # Imported when first asked for: an idle node should stay small.
     return default_url()
 
 

@@ -5,7 +5,6 @@ import json
 import pytest
 from click.testing import CliRunner
 
-from meshnode.cli import http_client
 from meshnode.cli.demos import select
 
 ALONE = {
@@ -24,7 +23,7 @@ ALONE = {
 def test_data_without_answers_is_the_reason_that_is_told(tmp_path, monkeypatch, column, told, not_told):
     file = tmp_path / "dev.jsonl"
     file.write_text(json.dumps({"question": "abc", column: "ABC"}) + "\n")
-    monkeypatch.setattr(http_client, "post_for_lines", lambda *_, **__: [{"result": ALONE}])
+    monkeypatch.setattr("meshnode.cli.demos.post_for_lines", lambda *_, **__: [{"result": ALONE}])
     said = CliRunner().invoke(select, ["qa", str(file)]).output
     assert told in said
     assert not_told not in said
@@ -33,7 +32,7 @@ def test_data_without_answers_is_the_reason_that_is_told(tmp_path, monkeypatch, 
 def test_a_choice_without_a_proof_says_that_no_file_was_written_and_why(tmp_path, monkeypatch):
     data, out = tmp_path / "dev.jsonl", tmp_path / "proof.json"
     data.write_text('{"question": "abc", "answer": "ABC"}\n')
-    monkeypatch.setattr(http_client, "post_for_lines", lambda *_, **__: [{"result": ALONE}])
+    monkeypatch.setattr("meshnode.cli.demos.post_for_lines", lambda *_, **__: [{"result": ALONE}])
     done = CliRunner().invoke(select, ["qa", str(data), "--out", str(out)])
     (told,) = [line for line in done.stderr.splitlines() if str(out) in line]
     assert told.startswith("nothing was written")

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from meshnode.cli import doctor, doctor_models, http_client
+from meshnode.cli import doctor, doctor_models
 from meshnode.core.host import node_registry
 from meshnode.core.host.node_registry import LocalNode
 from meshnode.errors import Unreachable
@@ -28,7 +28,7 @@ def test_silent_nodes_are_asked_at_once_and_named_once(monkeypatch: pytest.Monke
         raise Unreachable(f"{node.http} gave no answer within 5 s; see its log")
 
     monkeypatch.setattr(node_registry, "running", lambda: nodes)
-    monkeypatch.setattr(http_client, "get", get)
+    monkeypatch.setattr(doctor, "get", get)
     found = list(doctor._local(None, None))
     assert [(one.check, one.ok) for one in found] == [("a", False), ("b", False), ("c", False)]
     assert "kill -CONT 2" in found[1].advice

@@ -16,7 +16,7 @@ from meshnode.cli.vars import variables
 
 def test_where_nothing_is_there_yet_the_next_step_is_told(monkeypatch):
     monkeypatch.setattr(http_client, "get", lambda *_, **__: [])
-    monkeypatch.setattr(http_client, "post", lambda *_, **__: {"answers": [], "asked": 1})
+    monkeypatch.setattr("meshnode.cli.gossip.post", lambda *_, **__: {"answers": [], "asked": 1})
     assert "meshnode vars register NAME TYPE INITIAL" in CliRunner().invoke(variables, ["list"]).output
     assert CliRunner().invoke(variables, ["list", "--json"]).stdout == "[]\n"
     assert "@app.on_query('free')" in CliRunner().invoke(query, ["free"]).output
