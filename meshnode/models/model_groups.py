@@ -1,8 +1,8 @@
-"""A model that is any of several others: who asks for it is answered by one of them.
+"""Model groups (`any_of`): one name whose requests are served by any of several models.
 
-Which one is `preferred` is decided elsewhere (`meshnode.node.controllers.model_choice`), by what is measured here; as
-configured it is the first. If it can't answer, the others are asked in their order. Now and then a call goes to another
-one, so that its figures are not those of yesterday: that is how a model which was slow once gets its calls back.
+`meshnode.node.controllers.model_choice` sets the `preferred` model from the statistics collected here; initially it is
+the first. On failure, the others are tried in order. An occasional request explores another model to refresh its
+statistics, so that a once-slow model can regain traffic.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ from meshnode.models.endpoint_statistics import Figures, with_figures
 from meshnode.models.request_types import Answer, Call, Usage
 from meshnode.models.upstream_errors import may_do_better_elsewhere
 
-TRY_S = 20.0  # a model is tried again so long after its last call
-TRY_ONE_IN = 20  # calls; never more than this share goes to another than the preferred one
-FIRST = 3  # so many calls are tried sooner: one alone tells nothing
-WEIGHT = 0.15  # of the newest call in a smoothed figure
-OLD_WEIGHT = 0.5  # and where the call before was long ago
+TRY_S = 20.0  # explore a model this long after its last request
+TRY_ONE_IN = 20  # at most one in this many requests explores
+FIRST = 3  # explore sooner until a model has this many samples
+WEIGHT = 0.15  # weight of the newest sample in a moving average
+OLD_WEIGHT = 0.5  # weight when the previous sample is old
 
 
 class Seen:
-    """What calls to one of the models were like. took_s: the usual time; usd: the usual price; failed: a share."""
+    """Moving averages for one group member: latency (`took_s`), cost (`usd`) and failure rate (`failed`)."""
 
     def __init__(self) -> None:
         self.calls = 0
@@ -37,12 +37,12 @@ class Seen:
         self._under_way: deque[float] = deque()
 
     def began(self, at: float) -> None:
-        """A call was made."""
+        """Record the start of a request."""
         self.at = at
         self._under_way.append(at)
 
     def ended(self, began: float, at: float, *, well: bool | None, usd: float = 0.0) -> None:
-        """It is over. well: None if nothing can be told of it."""
+        """Record the end of a request. `well` is None if the outcome says nothing about the model."""
         self._under_way.remove(began)
         if well is None:
             return
@@ -54,12 +54,12 @@ class Seen:
             self.usd += weight * (usd - self.usd)
 
     def took(self, now: float) -> float:
-        """The same, but at least as long as a call that is under way has taken by now, if it is longer than usual."""
+        """Return the average latency, or the age of the oldest in-flight request if that is higher."""
         return max(self.took_s, now - self._under_way[0]) if self._under_way else self.took_s
 
 
 class Chooser:
-    """One such model of this node. ask: asks each endpoint of a model once. price_of: dollars for a call's tokens."""
+    """A local model group. ask: tries each endpoint of a model once. price_of: converts usage to dollars."""
 
     def __init__(
         self,
@@ -75,7 +75,7 @@ class Chooser:
         self.settings = settings
         self.figures = Figures(changed)
         self.preferred = settings.any_of[0]
-        self.tries = False  # whether others may be tried, which costs some calls time or money
+        self.tries = False  # whether to explore other models, at some cost in time or money
         self.seen = {model: Seen() for model in settings.any_of}
         self.on_call: Callable[[], None] | None = None
         self._ask = ask
@@ -85,7 +85,7 @@ class Chooser:
         self._backend = with_figures(self._answer, self.figures)
 
     def answer(self, call: Call) -> Awaitable[Answer]:
-        """Have one of the models answer."""
+        """Send a request to the group's models until one responds."""
         return self._backend(call)
 
     async def _answer(self, call: Call) -> Answer:
@@ -104,7 +104,7 @@ class Chooser:
         return outcome
 
     async def ask_one(self, model: str, call: Call) -> Answer:
-        """Have this model answer, and see how it does. Raises as `Models.ask` does."""
+        """Send a request to one model and record the outcome. Raises the same errors as `Models.ask`."""
         seen, began = self.seen[model], monotonic()
         seen.began(began)
         self._looked_at()
@@ -130,7 +130,7 @@ class Chooser:
             self.on_call()
 
     def _order(self) -> list[str]:
-        """Whom to ask, one after the other."""
+        """Return the models in the order to try them."""
         others = [model for model in self.settings.any_of if model != self.preferred]
         self._since_try += 1
         if self.tries and others and self._since_try >= TRY_ONE_IN:
@@ -143,20 +143,20 @@ class Chooser:
 
     @property
     def state(self) -> OfferState:
-        """It has no server that could fail."""
+        """Always "ok", since a group has no server of its own."""
         return "ok"
 
     @property
     def is_free(self) -> bool:
-        """Whether it takes a call."""
+        """Always True, since a group has no concurrency limit."""
         return True
 
     def try_again(self) -> bool:
-        """It keeps no call away."""
+        """Return False, since a group has no cooldown to clear."""
         return False
 
     def offer(self) -> Offer:
-        """What the mesh is told of it."""
+        """Return a fresh advertisement for this group."""
         figures = self.figures
         self._version = next_version(self._version)
         return Offer(
@@ -172,12 +172,12 @@ class Chooser:
         )
 
     def is_as(self, other: object) -> bool:
-        """Whether the two choose among the same models in the same way."""
+        """Return whether both groups have the same settings."""
         return isinstance(other, Chooser) and self.settings == other.settings
 
     async def retire(self) -> None:
-        """It is no longer offered: wait for the calls it has."""
+        """Wait for in-flight requests after the group is removed."""
         await self.figures.idle()
 
     async def aclose(self) -> None:
-        """It holds nothing."""
+        """Do nothing, since a group holds no resources."""

@@ -1,6 +1,6 @@
-"""Questions in Python's own values, for whoever has no body of a vendor's interface at hand.
+"""Chat, streaming and embeddings with plain Python values instead of vendor request bodies.
 
-Each function takes `ask`, a backend: a node's models, or those of a mesh as a worker process or blocking code has them.
+Each function takes a backend, `ask`: a node's model service, or a worker's or client's connection to one.
 """
 
 from __future__ import annotations
@@ -18,15 +18,15 @@ from meshnode.models.json_bodies import encode
 from meshnode.models.request_types import Answer, Backend, Call, Form, Usage
 from meshnode.models.upstream_errors import RETRY_AFTER_MS, TRIED_S, error_of, is_busy
 
-#: One question, or all messages so far: {"role": "user", "content": "…"}.
+#: A single prompt, or a conversation of messages like {"role": "user", "content": "…"}.
 Messages: TypeAlias = str | Sequence[Mapping[str, Any]]
 
-_GIVE = "give a question as text, or a list of messages: [{'role': 'user', 'content': 'Why?'}]"
-_NO_MESSAGE = (str, bytes, int, float, list, tuple, type(None))  # any other object may become one
+_GIVE = "pass a string or a list of messages: [{'role': 'user', 'content': 'Why?'}]"
+_NO_MESSAGE = (str, bytes, int, float, list, tuple, type(None))  # other objects may serialize to a message
 
 
 class Said(msgspec.Struct, frozen=True):
-    """An answer. body: all that the server said, as OpenAI's interface has it; endpoint: who answered, "node/model"."""
+    """A chat response. body: the full response in OpenAI's format. endpoint: the "node/model" that served it."""
 
     text: str
     usage: Usage | None
@@ -46,7 +46,7 @@ async def chat(
     reuse: bool | None = None,
     **fields: Any,
 ) -> Said:
-    """Ask a model and wait for the whole answer."""
+    """Send a chat request and return the complete response."""
     answer = await ask(
         _call(model, "chat", {"messages": _listed(messages), **fields}, timeout_s=timeout_s, reuse=reuse)
     )
@@ -54,7 +54,7 @@ async def chat(
     try:
         text = said["choices"][0]["message"].get("content") or ""
     except (KeyError, IndexError, TypeError, AttributeError):
-        raise RemoteError(f"{answer.endpoint} answered with no message", code="bad_answer") from None
+        raise RemoteError(f"the response from {answer.endpoint} has no message", code="bad_answer") from None
     return Said(text, answer.usage, answer.endpoint, said)
 
 
@@ -67,7 +67,7 @@ async def stream(
     reuse: bool | None = None,
     **fields: Any,
 ) -> AsyncIterator[str]:
-    """Ask a model and have the text as it comes."""
+    """Send a chat request and yield the response text as it arrives."""
     body = {"messages": _listed(messages), **fields, "stream": True}
     answer = await ask(_call(model, "chat", body, timeout_s=timeout_s, reuse=reuse, stream=True))
     if answer.status >= 400:
@@ -86,10 +86,10 @@ async def stream(
 async def embed(
     ask: Backend, model: str, texts: str | Sequence[str], *, timeout_s: float | None = None, **fields: Any
 ) -> list[list[float]]:
-    """A vector for each text, in their order."""
+    """Return one embedding per text, in order."""
     several = [texts] if isinstance(texts, str) else _as_list(texts)
     if several is None:
-        raise InvalidInput(f"the texts are a {type(texts).__name__}; give a text, or a list of them")
+        raise InvalidInput(f"the texts are a {type(texts).__name__}; pass a string or a list of strings")
     body = {"input": several, "encoding_format": "float", **fields}
     answer = await ask(_call(model, "embeddings", body, timeout_s=timeout_s))
     said = await _read(answer)
@@ -97,11 +97,11 @@ async def embed(
         found = sorted(said["data"], key=lambda one: one["index"])
         return [list(one["embedding"]) for one in found]
     except (KeyError, TypeError):
-        raise RemoteError(f"{answer.endpoint} answered with no vectors", code="bad_answer") from None
+        raise RemoteError(f"the response from {answer.endpoint} has no embeddings", code="bad_answer") from None
 
 
 def refusal_of(answer: Answer, body: bytes) -> MeshError:
-    """What a server refused with, as the error that Python code gets."""
+    """Convert an error response to an exception."""
     error = error_of(body)
     busy, headers = is_busy(answer.status), answer.headers
     again_s = float(headers.get(RETRY_AFTER_MS, 0)) / 1000 if busy else 0.0
@@ -110,7 +110,7 @@ def refusal_of(answer: Answer, body: bytes) -> MeshError:
     match answer.status:
         case 400 | 413 | 422:
             return InvalidInput(message)
-        case 402 if error.get("reason") == BudgetUsedUp.code:  # the mesh's own; a vendor's 402 is about its account
+        case 402 if error.get("reason") == BudgetUsedUp.code:  # a mesh budget, not a vendor's billing error
             return BudgetUsedUp(message)
         case 404:
             return UnknownMethod(message)
@@ -127,7 +127,9 @@ async def _read(answer: Answer) -> dict[str, Any]:
     try:
         said: dict[str, Any] = msgspec.json.decode(body, type=dict)
     except UNDECODABLE as error:
-        raise RemoteError(f"{answer.endpoint} answered with no JSON object: {error}", code="bad_answer") from None
+        raise RemoteError(
+            f"the response from {answer.endpoint} is not a JSON object: {error}", code="bad_answer"
+        ) from None
     return said
 
 
@@ -140,17 +142,17 @@ def _call(
     reuse: bool | None = None,
     stream: bool = False,
 ) -> Call:
-    """Raises InvalidInput for what no model can be asked with."""
+    """Build a request. Raises InvalidInput for invalid arguments."""
     if not isinstance(model, str):
-        raise InvalidInput(f"the model is a {type(model).__name__}; give its name, a text such as 'small'")
+        raise InvalidInput(f"the model is a {type(model).__name__}; pass its name as a string, such as 'small'")
     if not isinstance(timeout_s, SupportsFloat | None):
         raise InvalidInput(f"timeout_s is {timeout_s!r}; give a number of seconds, or leave it out")
-    if isinstance(reuse, str):  # it would be a yes, whatever it says
+    if isinstance(reuse, str):  # even "false" would be truthy
         raise InvalidInput(f"reuse is {reuse!r}; give True or False, or leave it out")
     try:
         encoded = encode({"model": model, **body})
     except (TypeError, ValueError, OverflowError, msgspec.MsgspecError) as error:
-        raise InvalidInput(f"a call to a model has to become JSON: {error}") from None
+        raise InvalidInput(f"a model request must be JSON-serializable: {error}") from None
     return Call(model, form, encoded, stream=stream, timeout_s=timeout_s, reuse=reuse)
 
 
@@ -176,7 +178,7 @@ def _text_of(data: bytes) -> str:
     try:
         said = msgspec.json.decode(data)
     except UNDECODABLE:
-        raise RemoteError("a model server streams what is no JSON", code="bad_answer") from None
+        raise RemoteError("the model server streamed invalid JSON", code="bad_answer") from None
     if isinstance(said, dict) and said.get("error"):
         raise RemoteError(str(error_of(data).get("message")), code="broken_off")
     choices = said.get("choices") if isinstance(said, dict) else None

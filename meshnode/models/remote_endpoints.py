@@ -1,4 +1,4 @@
-"""The models of other nodes: asked over the inference channel, their answers streamed back part by part."""
+"""Remote endpoints: other nodes' models, called over the inference channel with streaming support."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from meshnode.mesh import Mesh, Request
 from meshnode.models.advertisements import Offer, Told
 from meshnode.models.request_types import Answer, Call, Usage
 
-MAX_PLACES = 4096  # of all nodes together; whoever tells of more invents them
-PAUSE_S = 1.0  # a node that could not be reached is the last choice for so long; gossip finds out more
+MAX_PLACES = 4096  # cap on tracked endpoints, against bogus advertisements
+PAUSE_S = 1.0  # an unreachable node is deprioritized this long; gossip handles longer outages
 TIMEOUT_S = 600.0
 
 
 class Part(msgspec.Struct, array_like=True, frozen=True):
-    """A whole answer, or a part of a streamed one: the first has its status and headers, the last its tokens.
+    """A complete response or one stream part. The first part has the status and headers, the last the usage.
 
-    in_flight: calls that the endpoint has now, with a whole answer and the last part.
+    in_flight: the endpoint's current load, sent with a complete response or the last part.
     """
 
     body: bytes = b""
@@ -33,7 +33,7 @@ class Part(msgspec.Struct, array_like=True, frozen=True):
 
 
 class AskModel(Request[Part], array_like=True, frozen=True):
-    """A call to a model that the peer offers itself; it hands it to no other. With `stream` the reply is streamed."""
+    """Request to a peer's local endpoint; never forwarded. The reply is streamed if `call.stream` is set."""
 
     command: ClassVar[str] = "mesh.models.ask"
     reply: ClassVar[Any] = Part
@@ -42,31 +42,31 @@ class AskModel(Request[Part], array_like=True, frozen=True):
 
 
 class HasHeard(Request[bool], array_like=True, frozen=True):
-    """Answered behind all that was sent to the peer before it."""
+    """Barrier request: the peer replies after receiving everything sent before it."""
 
     command: ClassVar[str] = "mesh.models.heard"
     reply: ClassVar[Any] = bool
 
 
 class Elsewhere:
-    """One model at one other node. `told`: what that node says of it. names: of living members, by node id."""
+    """A model on another node, with its last advertisement. names: returns live members' names by node id."""
 
     def __init__(self, mesh: Mesh, node_id: str, told: Offer, names: Callable[[], Mapping[str, str]]) -> None:
         self.node_id = node_id
         self._names = names
         self.told = told
         self._mesh = mesh
-        self._in_flight = 0  # of this node's calls
+        self._in_flight = 0  # requests from this node
         self._unreachable_until = 0.0
 
     @property
     def is_free(self) -> bool:
-        """Whether it is well and has a free place, as far as is known here."""
+        """Whether the endpoint appears healthy and has a free slot."""
         offer = self.offer()
         return offer.state == "ok" and offer.in_flight < offer.places
 
     def offer(self) -> Offer:
-        """What it tells, set right by what this node sees."""
+        """Return the advertisement, corrected by local observations."""
         told = self.told
         failing = self._unreachable_until and asyncio.get_running_loop().time() < self._unreachable_until
         return msgspec.structs.replace(
@@ -76,9 +76,9 @@ class Elsewhere:
         )
 
     async def answer(self, call: Call) -> Answer:
-        """Ask it."""
+        """Send a request to the peer."""
         self._in_flight += 1
-        name = self._names().get(self.node_id, "")  # when the call ends, it may be gone from the members
+        name = self._names().get(self.node_id, "")  # look it up now: the member may be gone by the end
         try:
             answer = await (self._streamed(call, name) if call.stream else self._whole(call))
         except BaseException as error:
@@ -107,7 +107,7 @@ class Elsewhere:
         except BaseException as error:
             await _close(parts)
             if isinstance(error, StopAsyncIteration):
-                raise RemoteError("the peer answered with nothing", code="broken_off") from None
+                raise RemoteError("the peer sent an empty response", code="broken_off") from None
             raise
         if first.whole:
             await _close(parts)
@@ -121,9 +121,9 @@ class Elsewhere:
 
 
 class Peers:
-    """All models of all other nodes, as they tell of them. A newer version replaces an older one.
+    """Registry of other nodes' advertised models. Newer versions replace older ones.
 
-    names: of living members, by node id.
+    names: returns live members' names by node id.
     """
 
     def __init__(self, mesh: Mesh, names: Callable[[], Mapping[str, str]]) -> None:
@@ -133,7 +133,7 @@ class Peers:
         self._count = 0
 
     def hear(self, node_id: str, offers: Iterable[Offer]) -> set[str]:
-        """Take in what a node tells of itself, or another of it. Returns the models that take calls there again."""
+        """Merge a node's offers, and return the models that became available there."""
         well: set[str] = set()
         for offer in offers:
             places = self._by_model.get(offer.model, {})
@@ -141,7 +141,7 @@ class Peers:
             if known is not None and offer.version <= known.told.version:
                 continue
             if offer.state == "gone":
-                # Old news may bring it back; whoever took it away tells so again and again.
+                # Stale gossip may re-add it, but its node keeps repeating the removal.
                 self._remove(offer.model, node_id)
                 continue
             if offer.state == "ok" and (known is None or known.told.state != "ok"):
@@ -155,7 +155,7 @@ class Peers:
         return well
 
     def forget(self, node_id: str) -> None:
-        """That node is gone, and what it offered with it."""
+        """Remove all endpoints of a departed node."""
         for model in list(self._by_model):
             self._remove(model, node_id)
 
@@ -167,11 +167,11 @@ class Peers:
                 del self._by_model[model]
 
     def of(self, model: str) -> Mapping[str, Elsewhere]:
-        """Where it is offered, by node id."""
+        """Return a model's endpoints by node id."""
         return self._by_model.get(model, {})
 
     def told(self) -> list[Told]:
-        """Everything, by node, as it was told."""
+        """Return all offers as advertised, grouped by node."""
         by_node: dict[str, list[Offer]] = {}
         for places in self._by_model.values():
             for node_id, place in places.items():
@@ -179,12 +179,12 @@ class Peers:
         return [Told(node_id, offers) for node_id, offers in sorted(by_node.items())]
 
     def offers(self) -> list[tuple[str, Offer]]:
-        """What can be asked, as it is seen from here: node ids and offers."""
+        """Return (node id, offer) pairs, corrected by local observations."""
         return [(place.node_id, place.offer()) for places in self._by_model.values() for place in places.values()]
 
 
 class _Parts:
-    """The chunks of an answer that a peer streams."""
+    """The chunks of a response streamed by a peer."""
 
     def __init__(self, first: Part, parts: AsyncIterator[Part], place: Elsewhere, name: str) -> None:
         self._name = name
@@ -205,7 +205,7 @@ class _Parts:
                 part = await self._parts.__anext__()
             except MeshError as error:
                 by_name(error, self._place.node_id, self._name)
-                raise RemoteError(f"the node that answered broke off: {error}", code="broken_off") from error
+                raise RemoteError(f"the stream from the serving node broke off: {error}", code="broken_off") from error
             if part.usage is not None:
                 self.usage = part.usage
                 self._place._heard(part)
@@ -213,14 +213,14 @@ class _Parts:
                 return part.body
 
     async def aclose(self) -> None:
-        """Tell the peer to stop."""
+        """Cancel the stream on the peer."""
         await _close(self._parts)
 
 
 async def told(answer: Answer, in_flight: Callable[[], int] = lambda: -1) -> AsyncGenerator[Part, None]:
-    """A streamed answer as a peer is told of it. Closed early, the model server is hung up on.
+    """Yield a response as parts for a peer. Closing early aborts the upstream request.
 
-    in_flight: how many calls the endpoint has; asked when this one is over.
+    in_flight: returns the endpoint's load; called when the response ends.
     """
     if answer.body is not None:
         yield Part(answer.body, answer.status, answer.headers, answer.usage, True, in_flight())
@@ -237,7 +237,7 @@ async def told(answer: Answer, in_flight: Callable[[], int] = lambda: -1) -> Asy
 
 
 def by_name(error: MeshError, node_id: str, name: str) -> None:
-    """Have an error call a node by its name: people know no ids."""
+    """Replace a node's id with its name in an error message."""
     if name and node_id in str(error):
         error.args = (str(error).replace(node_id, name),)
 

@@ -1,14 +1,14 @@
-"""A call to a model as its client made it, and what comes back.
+"""Model requests (`Call`), responses (`Answer`) and the `Backend` interface.
 
-The body stays the JSON that the client sent: a field that nobody here has heard of reaches the server. A `Backend`
-answers a call; an endpoint is one, a guard around an endpoint is one, and so is the whole mesh. So they compose:
+The body remains the client's JSON, so unknown fields reach the server. Endpoints, middleware and the whole mesh are all
+backends, so they compose:
 
     backend = with_breaker(with_throttle(endpoint, places=32))
     answer = await backend(call)
     async for chunk in answer.chunks: ...
 
-A backend returns once the first bytes of the answer are there, and not before. So whatever is done until then (asking
-another endpoint, asking twice) is done around one `await`, and nothing can be repeated after the first token.
+A backend returns when the first response bytes arrive. Failover and hedging therefore wrap a single `await`, and
+nothing is retried after the first token.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import Literal, Protocol, TypeAlias
 
 import msgspec
 
-#: Which of the vendors' interfaces a call speaks; the path below /v1 follows from it.
+#: A request's API format, which determines its path under /v1.
 Form: TypeAlias = Literal["chat", "responses", "messages", "embeddings"]
 PATHS: Mapping[Form, str] = {
     "chat": "chat/completions",
@@ -29,10 +29,10 @@ PATHS: Mapping[Form, str] = {
 
 
 class Usage(msgspec.Struct, array_like=True):
-    """Tokens as the server counted them. cached: of `prompt`, read from the server's own cache.
+    """Token usage reported by the server. cached: the part of `prompt` served from its prompt cache.
 
-    estimated: the answer broke off before the server told them; what went by was counted instead. money: what that
-    cost, in billionths of a dollar; None: nobody knows.
+    estimated: the response ended before usage was reported, so tokens were counted in transit. money: the cost in
+    nanodollars, or None if unknown.
     """
 
     prompt: int = 0
@@ -43,10 +43,10 @@ class Usage(msgspec.Struct, array_like=True):
 
 
 class Origin(msgspec.Struct, array_like=True, frozen=True):
-    """On whose behalf a model is asked: what limits hold for, and what spending is told by. Empty: not known.
+    """A request's attribution, used for limits and spend reports. Empty fields are unknown.
 
-    trace: the traceparent of what asks, so that the call belongs to it. mark: the run of a program that asks, as its
-    node knows it (`meshnode.programs.tasks.abandoned`).
+    trace: the caller's traceparent. mark: identifies the calling task on its node
+    (`meshnode.programs.tasks.abandoned`).
     """
 
     node: str = ""
@@ -58,13 +58,12 @@ class Origin(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Call(msgspec.Struct, array_like=True, frozen=True):
-    """One question.
+    """A request to a model.
 
-    model: the mesh's name for it. body: JSON. stream: whether the answer is asked for as server-sent events.
-    headers: those of the client that mean something to a model server (anthropic-version, anthropic-beta, …).
-    timeout_s: how long the whole may take; None: what the endpoint's settings say.
-    reuse: whether an answer to an equal call will do. None: only where that can't be told apart: embeddings, and
-    temperature 0.
+    model: its name in the mesh. body: JSON. stream: whether to respond with server-sent events.
+    headers: client headers to forward upstream (anthropic-version, anthropic-beta, …).
+    timeout_s: total timeout; None uses the endpoint's setting.
+    reuse: whether an identical request's response may be reused; None allows it for embeddings and temperature 0.
     """
 
     model: str
@@ -78,27 +77,27 @@ class Call(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Pieces(Protocol):
-    """Bytes as they arrive; to be read to their end, or closed: then the server is told to stop."""
+    """A byte stream that must be read to the end or closed. Closing it stops the server."""
 
     def __aiter__(self) -> AsyncIterator[bytes]:
-        """Itself."""
+        """Return self."""
         ...
 
     async def __anext__(self) -> bytes:
-        """What has arrived since; waits for some."""
+        """Wait for and return the next bytes."""
         ...
 
     async def aclose(self) -> None:
-        """Hang up. Safe to call twice, and after the end."""
+        """Close the stream. Safe to call repeatedly and after the end."""
         ...
 
 
 class Chunks(Pieces, Protocol):
-    """The body of an answer as it arrives."""
+    """A streamed response body with token usage."""
 
     @property
     def usage(self) -> Usage | None:
-        """The tokens that have gone by, as far as it can be told by now."""
+        """Token usage so far, if known."""
         ...
 
 
@@ -106,11 +105,10 @@ Tell: TypeAlias = Callable[[BaseException | None, Usage | None], None]
 
 
 class Answer:
-    """What the server says: its status, and its body.
+    """A model's response.
 
-    body: the whole of it; None if it comes bit by bit, as `chunks`. Only a call with `stream` may be answered so, and
-    even that has a whole body where the server refuses. `usage` is final once all is read. endpoint: who
-    answered, "node/model".
+    body: the complete body, or None if it is streamed as `chunks`. Only successful responses to `stream` requests are
+    streamed. `usage` is final once the body is read. endpoint: the "node/model" that served it.
     """
 
     __slots__ = ("_read", "_usage", "body", "endpoint", "headers", "status")
@@ -125,7 +123,7 @@ class Answer:
         usage: Usage | None = None,
         endpoint: str = "",
     ) -> None:
-        assert (body is None) != (chunks is None), "an answer is whole, or comes in chunks"
+        assert (body is None) != (chunks is None), "pass exactly one of body and chunks"
         self.status = status
         self.body = body
         self.headers = headers if headers is not None else {}
@@ -135,7 +133,7 @@ class Answer:
 
     @property
     def chunks(self) -> Chunks:
-        """The body as it arrives; a whole one in a single piece."""
+        """The body as a stream; a buffered body is a single chunk."""
         if self._read is None:
             assert self.body is not None
             return _Once(self.body, self._usage)
@@ -143,30 +141,30 @@ class Answer:
 
     @property
     def usage(self) -> Usage | None:
-        """The tokens, as far as they are known by now."""
+        """Token usage so far, if known."""
         return self._usage if self._read is None else self._read.usage
 
     async def read(self) -> bytes:
-        """The whole body, once it is there."""
+        """Read and return the complete body."""
         if self.body is None:
             self.body = b"".join([chunk async for chunk in self.chunks])
         return self.body
 
     async def aclose(self) -> None:
-        """Read no more: the server is told to stop. Safe to call twice, and after the end."""
+        """Stop reading and abort the upstream request. Safe to call repeatedly and after the end."""
         if self._read is not None:
             await self._read.aclose()
 
     def through(self, wrap: Callable[[Chunks], Chunks]) -> None:
-        """Have the chunks of an answer that is not whole go through something on their way to the reader."""
+        """Pass a streamed response's chunks through a wrapper."""
         assert self._read is not None
         self._read.source = wrap(self._read.source)
 
     def when_read(self, tell: Tell) -> None:
-        """Call `tell(error, usage)` once this is over: read to its end, broken off (by `error`), closed, or dropped.
+        """Call `tell(error, usage)` once the response is fully read, fails, is closed or is garbage-collected.
 
-        A whole answer is over now. So a guard gives back what it took for a call, whatever becomes of the answer.
-        `tell` must not hold the answer itself, or nobody notices that it is dropped.
+        For a buffered response the call is immediate. Middleware uses this to release resources. The callback must not
+        reference the response, or an abandoned response would stay alive.
         """
         if self._read is None or self._read.over:
             tell(None, self.usage)
@@ -175,7 +173,7 @@ class Answer:
 
 
 class Read:
-    """The chunks of an answer on their way to its reader, and who waits for their end."""
+    """A response stream that runs callbacks when it ends."""
 
     __slots__ = ("over", "source", "tells")
 
@@ -186,7 +184,7 @@ class Read:
 
     @property
     def usage(self) -> Usage | None:
-        """As the source counts it."""
+        """The source's token usage."""
         return self.source.usage
 
     def __aiter__(self) -> AsyncIterator[bytes]:
@@ -203,7 +201,7 @@ class Read:
             raise
 
     async def aclose(self) -> None:
-        """Hang up."""
+        """Close the source and run the callbacks."""
         try:
             await self.source.aclose()
         finally:
@@ -235,11 +233,11 @@ class _Once:
         return body
 
     async def aclose(self) -> None:
-        """Nothing is held."""
+        """Do nothing, since there is nothing to release."""
 
 
-#: Answers a call once its first bytes are there, or raises a MeshError: Unreachable, Overloaded, MeshTimeout,
-#: InvalidInput, or RemoteError for what is no answer. Cancelled, it hangs up.
+#: Returns when the first response bytes arrive, or raises Unreachable, Overloaded, MeshTimeout, InvalidInput, or
+#: RemoteError for an invalid response. Cancellation aborts the request.
 Backend: TypeAlias = Callable[[Call], Awaitable[Answer]]
-#: Puts something around a backend.
+#: Middleware: wraps one backend in another.
 Guard: TypeAlias = Callable[[Backend], Backend]

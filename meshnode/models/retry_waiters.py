@@ -1,4 +1,4 @@
-"""The calls that wait until a model takes them again: why, and a word that ends the wait."""
+"""Tracks requests in retry backoff, to report why they wait and to wake them early."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from meshnode.models.error_messages import LONG_S
 
 
 class Refusing(Request[dict[str, int]], array_like=True, frozen=True):
-    """Which servers refuse what a node's programs and people ask, and how many calls wait for that to end."""
+    """Request for the number of a node's calls in retry backoff, by reason."""
 
     command: ClassVar[str] = "mesh.models.refusing"
     channel: ClassVar[ChannelName] = "coordination"
@@ -27,13 +27,13 @@ class _Wait(NamedTuple):
 
 
 class Waits:
-    """Of one node's callers."""
+    """The requests in retry backoff on one node."""
 
     def __init__(self) -> None:
         self._waiting: dict[asyncio.Future[None], _Wait] = {}
 
     async def pause(self, model: str, why: str, pause_s: float) -> None:
-        """Wait for so long; less if it is long, and somebody says meanwhile that the model takes calls."""
+        """Sleep for `pause_s`. A long sleep ends early if the model becomes available."""
         loop = asyncio.get_running_loop()
         woken = loop.create_future()
         self._waiting[woken] = _Wait(model, why, loop.time() + pause_s, pause_s >= LONG_S)
@@ -43,17 +43,17 @@ class Waits:
             del self._waiting[woken]
 
     def reasons(self, model: str) -> dict[str, float]:
-        """Why calls of this model wait, and for how many seconds at most."""
+        """Return the longest remaining wait for this model in seconds, by reason."""
         now_s = asyncio.get_running_loop().time()
         found = [one for one in self._waiting.values() if one.model == model]
         return {one.why: one.until_s - now_s for one in sorted(found, key=lambda one: one.until_s)}
 
     def count(self) -> dict[str, int]:
-        """Why calls wait, and how many do."""
+        """Return the number of waiting requests, by reason."""
         return dict(Counter(one.why for one in self._waiting.values()))
 
     def wake(self, models: Collection[str]) -> None:
-        """These take calls again."""
+        """End long waits for these models, which are available again."""
         for woken, wait in self._waiting.items():
             if wait.is_long and wait.model in models and not woken.done():
                 woken.set_result(None)

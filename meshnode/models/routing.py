@@ -1,11 +1,11 @@
-"""Which endpoint of the mesh a call goes to.
+"""Load balancing across a model's endpoints.
 
-    where its conversation was before: that server still has the beginning in its prompt cache
-    else the better of two at random, by places and time to the first token (power of two choices: Mitzenmacher 2001)
-    but this host's own, if it is well, has a free place, and is hardly busier than that
+1. A conversation stays on its previous endpoint, which has its prefix in the prompt cache.
+2. Otherwise pick the better of two random endpoints by load and latency (power of two choices: Mitzenmacher 2001).
+3. Prefer the local endpoint to that one if it is healthy, has a free slot and is barely busier.
 
-At random, for all nodes decide at once and by news that is old: if each took the best, all would take the same. So two
-hosts with a server each do twice the work for a client that knows only one of them.
+The choice is random because nodes decide concurrently on stale data, and would otherwise all pick the same endpoint.
+Two hosts thus give twice the throughput to a client that knows only one of them.
 """
 
 from __future__ import annotations
@@ -25,33 +25,33 @@ from meshnode.models.request_types import Answer, Call
 MAX_CONVERSATIONS = 4096
 SLOWER = 4
 OWN = 1.25
-CROWDED = 1.5  # calls a place; where more wait, a prompt cache is worth less than the wait
+CROWDED = 1.5  # requests per slot above which queueing outweighs the prompt cache
 
 
 class Place(Protocol):
-    """An endpoint that may be asked: of this node, or of another."""
+    """A local or remote endpoint that requests can be routed to."""
 
     @property
     def node_id(self) -> str:
-        """Whose it is."""
+        """The id of the endpoint's node."""
         ...
 
     @property
     def is_free(self) -> bool:
-        """Whether it is well and has a free place."""
+        """Whether the endpoint is healthy and has a free slot."""
         ...
 
     def answer(self, call: Call) -> Awaitable[Answer]:
-        """Ask it."""
+        """Send a request to the endpoint."""
         ...
 
     def offer(self) -> Offer:
-        """How it is, as far as is known here."""
+        """Return the endpoint's last known health and load."""
         ...
 
 
 class Routes:
-    """Chooses among this node's own endpoint of a model, if it has one, and those of others, by node id."""
+    """Chooses between a model's local and remote endpoints."""
 
     def __init__(self, own: Callable[[str], Place | None], others: Callable[[str], Mapping[str, Place]]) -> None:
         self._own = own
@@ -59,7 +59,7 @@ class Routes:
         self._conversations: OrderedDict[bytes, str] = OrderedDict()
 
     def choose(self, call: Call, failed: Collection[Place]) -> Place | None:
-        """Whom to ask, but for those that have just failed; None if there is nobody else."""
+        """Return an endpoint that is not in `failed`, or None if there is none."""
         own, others = self._own(call.model), self._others(call.model)
         if own is not None and not others:
             return own if own not in failed else None
@@ -83,7 +83,7 @@ class Routes:
         return chosen
 
     def may_hedge(self, model: str) -> bool:
-        """Whether there are several to ask, and those who offer it want that."""
+        """Return whether a remote endpoint of the model enables hedging."""
         others = self._others(model)
         return bool(others) and any(place.offer().hedge for place in others.values())
 
@@ -108,9 +108,9 @@ Conversation: TypeAlias = tuple[bytes | None, bool]
 
 
 def conversation_of(call: Call) -> Conversation:
-    """What tells a conversation from others, all up to its first question, and whether it goes on from an earlier call.
+    """Return a conversation's key and whether the request continues an earlier one.
 
-    None for a call that is no conversation.
+    The key hashes all messages through the first user message. It is None if the request is not a conversation.
     """
     if call.form not in ("chat", "messages"):
         return None, False
@@ -131,9 +131,9 @@ def _load(offer: Offer) -> float:
 
 
 def _wait(offer: Offer, fastest_ms: float) -> float:
-    """What a call may expect there, in no unit.
+    """Return a unitless score for the expected wait.
 
-    A slow server is busy for longer with each call, so its load tells already; its time to the first token counts only
-    where that is so much worse than the best that nobody should wait for it while others are idle.
+    Load already reflects a slow server, whose requests last longer. Time to first token only counts when it is so much
+    worse than the best that the server should be avoided while others are idle.
     """
     return _load(offer) * max(1.0, offer.first_token_ms / (SLOWER * fastest_ms + 1.0))

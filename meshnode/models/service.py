@@ -1,10 +1,10 @@
-"""A node's models: those it offers itself, and those of all others, as one place to ask.
+"""A node's model service: one interface to all local and remote models.
 
     async with Node(config) as node:
         answer = await node.models.chat("small", "Why is the sky blue?")
         async for text in node.models.stream("small", "And at dusk?"): ...
 
-Whoever has a body of a vendor's interface at hand asks with it: `await node.models.ask(Call("small", "chat", body))`.
+To send a raw vendor request body, use `await node.models.ask(Call("small", "chat", body))`.
 """
 
 from __future__ import annotations
@@ -50,18 +50,18 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger("meshnode.models")
 
-TELL_S = 0.5  # between two tellings of what changed, in a small mesh
+TELL_S = 0.5  # minimum interval between advertisements, in a small mesh
 REFRESH_S = 15.0
-LEARN_S = 5.0  # for one member to tell what all offer
+LEARN_S = 5.0  # timeout for fetching all offers from a member
 DISCOVER_S = 15.0
 MAX_LEFT = 1000
-OF_THE_MESH = "mesh/"  # before the names of its models, as DSPy's programs ask them
+OF_THE_MESH = "mesh/"  # prefix of mesh model names in DSPy programs
 
 
 class Models:
-    """`node.models`. node_id: this node's. shout: gossips a payload to all nodes. cache: what the mesh has paid for.
+    """The model service behind `node.models`.
 
-    spans: where calls are traced; None: nowhere.
+    shout: broadcasts a payload by gossip. cache: the shared response cache. spans: the trace sink, or None.
     """
 
     def __init__(
@@ -81,18 +81,18 @@ class Models:
         self._spans = spans
         self._cache = cache
         self._endpoints: dict[str, Endpoint | Chooser] = {}
-        self._limited: dict[str, Rules] = {}  # users and programs, as it is configured here
-        self._gone: dict[str, Offer] = {}  # offered before; the others may still believe it
+        self._limited: dict[str, Rules] = {}  # locally configured user and program limits
+        self._gone: dict[str, Offer] = {}  # withdrawn offers that peers may still hold
         self._retiring: set[asyncio.Task[None]] = set()
         self._peers = Peers(mesh, lambda: self._names)
-        self._names: dict[str, str] = {}  # of living members, by node id
-        self._left: set[str] = set()  # node ids of those who were, until they come back or there are too many
+        self._names: dict[str, str] = {}  # live members' names by node id
+        self._left: set[str] = set()  # ids of departed members; bounded by MAX_LEFT
         self._leaving = False
         self.in_flight = 0  # requests made through this node, until their responses are fully read
         self.admits: Callable[[Origin], bool] = lambda _: True  # whether the gateway accepts a request
         self._changed = asyncio.Event()
-        self._learned = asyncio.Event()  # what the others offered when this node came
-        self._answering: Counter[str] = Counter()  # calls now, by the id of each node that has asked
+        self._learned = asyncio.Event()  # set after the initial fetch of peers' offers
+        self._answering: Counter[str] = Counter()  # in-flight requests by calling node id
         self.spending = Spending(config.data_dir)
         self.limits = Limits(mesh, node_id, Remains(self.spending.book, self.spending.write))
         mesh.serve(Spent, lambda asked, _: self.spending.sums(asked.by, asked.since, asked.only))
@@ -104,14 +104,14 @@ class Models:
         mesh.serve(HasHeard, lambda _, __: True)
         mesh.serve(WhatIsOffered, self._tell_all)
 
-    # Asking.
+    # Requests.
 
     @cached_property
     def _ways(self) -> Ways:
         return Ways(self._endpoints.get, self._peers.of, lambda: self._names, self._cache, self._spans)
 
     async def ask(self, call: Call) -> Answer:
-        """Answer a call from wherever in the mesh there is an endpoint of its model.
+        """Send a request to any endpoint of its model in the mesh.
 
         Raises UnknownMethod (no such model), Unreachable, Overloaded, MeshTimeout, InvalidInput, RemoteError.
         """
@@ -129,7 +129,7 @@ class Models:
 
     async def _ask(self, call: Call) -> Answer:
         if not self._is_known(call.model):
-            with contextlib.suppress(TimeoutError):  # a node that has just joined has yet to hear what there is
+            with contextlib.suppress(TimeoutError):  # a node that has just joined may not have the offers yet
                 async with asyncio.timeout(LEARN_S):
                     await self._learned.wait()
             if not self._is_known(call.model):
@@ -139,60 +139,60 @@ class Models:
         if call.timeout_s is None:
             return await answering
         try:
-            async with asyncio.timeout(call.timeout_s):  # however long it waits where, and how often it is tried
+            async with asyncio.timeout(call.timeout_s):  # covers all queueing and retries
                 return await answering
         except TimeoutError as error:
             if isinstance(error, MeshTimeout):
                 raise
-            raise MeshTimeout(f"the model {call.model!r} gave no answer within {call.timeout_s:g} s") from None
+            raise MeshTimeout(f"the model {call.model!r} did not respond within {call.timeout_s:g} s") from None
 
     def _is_known(self, model: str) -> bool:
         return model in self._endpoints or bool(self._peers.of(model))
 
     async def chat(self, model: str, messages: Messages, **fields: Any) -> Said:
-        """Ask a model, with one question or all messages so far; `fields` are those of OpenAI's interface.
+        """Send a prompt or conversation to a model. `fields` are OpenAI chat completion parameters.
 
-        timeout_s, reuse: see `Call`. Raises as `ask` does, BudgetUsedUp, and for a server's refusal InvalidInput,
-        Overloaded or RemoteError with what it said.
+        For timeout_s and reuse, see `Call`. Raises BudgetUsedUp and the errors of `ask`. An error response becomes
+        InvalidInput, Overloaded or RemoteError with the server's message.
         """
         return await python_api.chat(self.ask, model, messages, **fields)
 
     def stream(self, model: str, messages: Messages, **fields: Any) -> AsyncIterator[str]:
-        """The same, as the text comes. Closed or dropped early, the model stops."""
+        """Like `chat`, but yield the text as it arrives. Closing or dropping the iterator stops generation."""
         return python_api.stream(self.ask, model, messages, **fields)
 
     async def embed(self, model: str, texts: str | Sequence[str], **fields: Any) -> list[list[float]]:
-        """A vector for each text; raises as `chat` does."""
+        """Return one embedding per text. Raises the same errors as `chat`."""
         return await python_api.embed(self.ask, model, texts, **fields)
 
     def offers(self) -> list[tuple[str, Offer]]:
-        """What the mesh offers, this node included: the node's id and its offer, by model."""
+        """Return (node id, offer) for every local and remote endpoint, sorted by model."""
         mine = [(self._node_id, endpoint.offer()) for endpoint in self._endpoints.values()]
         return sorted([*mine, *self._peers.offers()], key=lambda one: (one[1].model, one[0]))
 
     def asked_by(self) -> dict[str, int]:
-        """Calls that this node answers for others now, by the id of each node that asks."""
+        """Return the number of in-flight requests from each peer, by node id."""
         return {node_id: calls for node_id, calls in self._answering.items() if calls}
 
     def waits(self, model: str) -> dict[str, float]:
-        """Why calls of this node wait for a model, and for how many seconds."""
+        """Return the remaining backoff for a model in seconds, by reason."""
         return self._ways.waits.reasons(model) if "_ways" in vars(self) else {}
 
     def _ask_each(self, call: Call) -> Awaitable[Answer]:
         return self._ways.ask_each(call, self._unknown)
 
     def _price_of(self, model: str, usage: Usage) -> float:
-        """Dollars for these tokens; 0 where nobody knows the price."""
+        """Return the cost in dollars, or 0 if the price is unknown."""
         return self._known_price_of(model, usage) or 0.0
 
     def _known_price_of(self, model: str, usage: Usage) -> float | None:
-        """The same as who offers the model tells it; None: nobody does."""
+        """Return the cost in dollars at the advertised price, or None if there is none."""
         offers = (place.offer() for place in self._ways.places_of(model))
         priced = next((offer for offer in offers if offer.usd_in >= 0), None)
         return (usage.prompt * priced.usd_in + usage.completion * priced.usd_out) / 1e6 if priced is not None else None
 
     def price(self, uses: Iterable[Use]) -> None:
-        """Note what it cost that DSPy's programs asked models of the mesh: they know the tokens, and no prices."""
+        """Fill in the cost of mesh models used by DSPy programs, which only report tokens."""
         for use in uses:
             if use.model.startswith(OF_THE_MESH) and not use.priced:
                 tokens = Usage(use.prompt_tokens, use.completion_tokens)
@@ -200,25 +200,25 @@ class Models:
                 if usd is not None:
                     use.priced, use.money = use.answered, round(usd * NANO)
 
-    # What this node offers.
+    # Local endpoints.
 
     @property
     def own(self) -> Mapping[str, Endpoint | Chooser]:
-        """By the models' names."""
+        """This node's endpoints by model name."""
         return self._endpoints
 
     async def reload(self, *, try_again: bool = True) -> dict[str, list[str]]:
-        """Offer from now on what the configuration's files say now; the names that were added, changed and removed.
+        """Reload models from the config files, and return the added, changed and removed names.
 
-        try_again: ask also those servers at once that refused or failed; if there are such, they are told as "retried".
-        Calls under way come to their end at the endpoints that have them. Raises ConfigError: nothing has changed then.
+        try_again: also clear cooldowns and circuit breakers, listing the affected models as "retried". In-flight
+        requests finish on their old endpoints. Raises ConfigError without changing anything.
         """
         wanted = settings_of(self._config)
         if self._config.discover_models:
             wanted = {**await discovery.discover(discovery.USUAL.values()), **wanted}
         before = dict(self._endpoints)
         limited = limits_of(self._config)
-        made = self._made(wanted)  # all, before anything is replaced
+        made = self._made(wanted)  # build all endpoints before replacing any
         for account in limited.keys() | self._limited.keys():
             rules = limited.get(account, NONE)
             if rules != self._limited.get(account) or self.limits.lacks(account, rules):
@@ -245,12 +245,12 @@ class Models:
         }
 
     def _wake(self, models: Collection[str]) -> None:
-        """These take calls again: who waits for them is to ask now."""
-        if models and "_ways" in vars(self):  # else nobody has asked yet
+        """Wake requests that are waiting for these models."""
+        if models and "_ways" in vars(self):  # the dispatcher only exists after the first request
             self._ways.waits.wake(models)
 
     def _made(self, wanted: dict[str, ModelSettings]) -> dict[str, Endpoint | Chooser]:
-        """New endpoints for all that is not offered in just this way already."""
+        """Build endpoints for new or changed models."""
         if not wanted:
             return {}
         made: dict[str, Endpoint | Chooser] = {}
@@ -273,22 +273,22 @@ class Models:
         return made
 
     def _configures(self, account: str) -> bool:
-        """Whether this node's configuration limits it."""
+        """Return whether this node's config limits the account."""
         scope, _, name = account.partition(" ")
         endpoint = self._endpoints.get(name) if scope == "model" else None
         return account in self._limited or (endpoint is not None and configured_rules(endpoint.settings) != NONE)
 
     async def keep_found(self) -> None:
-        """Look now and then for model servers that have come or gone, until cancelled."""
+        """Rediscover local model servers periodically, until cancelled."""
         while True:
             await asyncio.sleep(DISCOVER_S)
             try:
                 await self.reload(try_again=False)
             except ConfigError as error:
-                log.warning("models not read again", error=str(error))
+                log.warning("could not reload models", error=str(error))
 
     async def aclose(self) -> None:
-        """Hang up on all model servers."""
+        """Close all endpoints, the limit service and the spend database."""
         retiring = list(self._retiring)
         for task in retiring:
             task.cancel()
@@ -298,19 +298,19 @@ class Models:
         await self.limits.aclose()
         self.spending.close()
 
-    # Telling and hearing.
+    # Advertisements.
 
     def hear(self, node_id: str, payload: bytes) -> None:
-        """A node shouted what it offers. Some hear it when that node is gone already."""
+        """Handle a gossiped advertisement, ignoring late ones from departed nodes."""
         if node_id == self._node_id or node_id in self._left:
             return
         try:
             self._wake(self._peers.hear(node_id, unpacked(payload)))
         except UNDECODABLE:
-            log.debug("a node's offers can't be read", peer=node_id)
+            log.debug("cannot decode a model advertisement", peer=node_id)
 
     async def keep_heard(self) -> None:
-        """Learn from one member what all others offer, and forget those who go, until cancelled."""
+        """Fetch all offers from one member, then track membership changes until cancelled."""
         changes = self._mesh.watch()
         self._names = {member.node_id: member.name for member in self._mesh.members()}
         try:
@@ -331,16 +331,16 @@ class Models:
             self._names[member.node_id] = member.name
             self._left.discard(member.node_id)
             if change.before != member.state and member.state == "alive":
-                self._changed.set()  # it knows nothing of us, or has forgotten it
+                self._changed.set()  # a new or returning member needs our offers
 
     async def keep_told(self) -> None:
-        """Tell all others what this node offers, when it changes and now and then, until cancelled."""
+        """Advertise this node's models on change and periodically, until cancelled."""
         while True:
             self._changed.clear()
             if self._endpoints or self._limited:
                 self.limits.declare()
             self._tell()
-            # All nodes' news together take the same share of each one's traffic at any size of the mesh.
+            # Scale the interval so that traffic per node stays constant as the mesh grows.
             await asyncio.sleep(TELL_S * max(1, len(self._names) // 10))
             try:
                 async with asyncio.timeout(REFRESH_S if self._endpoints or self._gone else None):
@@ -362,14 +362,14 @@ class Models:
                     await endpoint.figures.idle()
                 await self.limits.give_back()
         except TimeoutError:
-            log.warning("calls to models were cut off", calls=self._answering.total())
+            log.warning("timed out draining model requests", calls=self._answering.total())
 
     def _tell(self) -> None:
         try:
             for payload in packed(self._news()):
                 self._shout(payload)
         except MeshError as error:
-            log.debug("offers not told", error=str(error))  # gossip is full; they are told again soon
+            log.debug("could not advertise models", error=str(error))  # gossip queue is full; retried soon
 
     def _news(self) -> list[Offer]:
         own = [endpoint.offer() for endpoint in self._endpoints.values()]
@@ -383,7 +383,7 @@ class Models:
             try:
                 known = await self._mesh.request(member.node_id, WhatIsOffered(), timeout_s=LEARN_S)
             except MeshError:
-                continue  # an older node, or one that goes: another knows as much
+                continue  # an older or departing node; try the next
             for one in known:
                 if one.node_id != self._node_id:
                     self._peers.hear(one.node_id, one.offers)
@@ -393,7 +393,7 @@ class Models:
         mine = [endpoint.offer() for endpoint in self._endpoints.values()]
         return [*self._peers.told(), Told(self._node_id, mine)]
 
-    # Answering peers.
+    # Peer request handlers.
 
     def _answer_peer(self, message: AskModel, caller: Caller) -> Any:
         endpoint = self._endpoints.get(message.call.model)

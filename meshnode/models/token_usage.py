@@ -1,10 +1,10 @@
-"""Tokens as servers tell them, each vendor otherwise: in whole answers, and in streams on their way to the client.
+"""Extracts token usage from each vendor's buffered and streamed responses.
 
-| form | where |
+| format | location |
 |---|---|
-| chat | `usage`, in a stream in its last event, or, with some servers, in one that has text as well |
-| responses | `usage`, in a stream within the `response` of the last event |
-| messages | `usage`; in a stream input in `message_start`, output so far in `message_delta`; cached come on top |
+| chat | `usage`; when streaming, in the last event, which on some servers also has text |
+| responses | `usage`; when streaming, in the last event's `response` |
+| messages | `usage`; when streaming, input in `message_start`, output in `message_delta`; cached tokens are extra |
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class _Holder(msgspec.Struct):
 
 
 class _Said(msgspec.Struct):
-    """As much of an answer, or of an event, as tells its tokens."""
+    """The usage-related fields of a stream event."""
 
     usage: _Usage | None = None
     response: _Holder | None = None
@@ -47,7 +47,7 @@ class _Said(msgspec.Struct):
 
 
 class _Whole(msgspec.Struct):
-    """As much of a whole answer. Its message is no holder of anything."""
+    """The usage field of a buffered response."""
 
     usage: _Usage | None = None
 
@@ -57,13 +57,13 @@ _whole = msgspec.json.Decoder(_Whole).decode
 
 
 def usage_in(body: bytes) -> Usage | None:
-    """The tokens of a whole answer; None if it doesn't tell. Raises one of UNDECODABLE for what is no JSON object."""
+    """Return a buffered response's usage, if any. Raises one of UNDECODABLE unless it is a JSON object."""
     usage = _whole(body).usage
     return _added(Usage(), usage) if usage is not None else None
 
 
 def _added(known: Usage, told: _Usage) -> Usage:
-    """What was known, with what is told now in its place."""
+    """Return `known`, updated with the newly reported counts."""
     details = told.prompt_tokens_details or told.input_tokens_details
     cached = told.cache_read_input_tokens or (details.cached_tokens if details is not None else None)
     prompt = told.prompt_tokens if told.prompt_tokens is not None else told.input_tokens
@@ -78,9 +78,9 @@ def _added(known: Usage, told: _Usage) -> Usage:
 
 
 class Counted:
-    """A stream on its way to the client, whose tokens are counted as they go by.
+    """A stream that counts tokens in transit.
 
-    show: whether the client asked for them; if not, an event of a chat that has nothing else is kept from it.
+    show: whether the client requested usage. If not, usage-only chat events are dropped.
     """
 
     def __init__(self, source: Pieces, *, show: bool) -> None:
@@ -104,11 +104,11 @@ class Counted:
                 return passing
 
     async def aclose(self) -> None:
-        """Hang up."""
+        """Close the source."""
         await self._source.aclose()
 
     def _take(self, event: bytes) -> bool:
-        """Count an event; whether the client is to see it."""
+        """Count an event's tokens, and return whether to forward it."""
         if b'"usage"' in event:
             try:
                 said = _said(data_of(event))
@@ -116,11 +116,11 @@ class Counted:
                 return True
             holder = said if said.usage is not None else said.response or said.message
             if holder is not None and holder.usage is not None:
-                # What message_start tells of the output is only its beginning.
+                # The output count in message_start is not final.
                 estimated = said.message is not None
                 self.usage = _added(self.usage, holder.usage)
                 self.usage.estimated = estimated
                 return self._show or bool(said.choices) or said.choices is None
         if self.usage.estimated and b'"delta"' in event:
-            self.usage.completion += 1  # nearly every server sends a token an event
+            self.usage.completion += 1  # nearly every server sends one token per event
         return True

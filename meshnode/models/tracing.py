@@ -1,7 +1,7 @@
-"""Spans of calls to models, by OpenTelemetry's conventions for generative AI (the span `gen_ai.client.inference`).
+"""Traces model requests using OpenTelemetry's generative AI conventions (`gen_ai.client.inference`).
 
-A call that a program makes belongs to the trace of its run, and so to that of its evaluation. Never with what was asked
-or answered: spans are shown to whoever may look at the mesh.
+A program's requests join the trace of its run and evaluation. Prompts and responses are never recorded, because anyone
+with read access to the mesh can see spans.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _OPERATIONS: dict[Form, str] = {"embeddings": "embeddings"}  # all others are ch
 
 
 class _Asked(msgspec.Struct):
-    """What a body tells of how the answer is to be, by the names of all interfaces."""
+    """The sampling parameters of a request, in all API formats."""
 
     max_tokens: int | None = None
     max_completion_tokens: int | None = None
@@ -34,7 +34,7 @@ class _Choice(msgspec.Struct):
 
 
 class _Said(msgspec.Struct):
-    """What a whole answer tells of itself."""
+    """The metadata of a buffered response."""
 
     id: str | None = None
     model: str | None = None
@@ -47,7 +47,7 @@ _said = msgspec.json.Decoder(_Said).decode
 
 
 def begin_span(spans: Spans, call: Call) -> Open | None:
-    """A span for a call; None if this second has had its share."""
+    """Start a span for a request, or return None if the per-second span limit is reached."""
     origin = call.origin
     if not origin.trace and spans.lets_by():
         return None
@@ -58,7 +58,7 @@ def begin_span(spans: Spans, call: Call) -> Open | None:
         return None
     told: dict[str, Any] = {
         "gen_ai.operation.name": operation,
-        # Whose interface is spoken, which is all that a client knows of who answers.
+        # Derived from the API format, since the client does not know the actual provider.
         "gen_ai.provider.name": "anthropic" if call.form == "messages" else "openai",
         "gen_ai.request.model": call.model,
         "gen_ai.request.stream": "true" if call.stream else None,
@@ -69,7 +69,7 @@ def begin_span(spans: Spans, call: Call) -> Open | None:
     try:
         asked = _asked(call.body)
     except UNDECODABLE:
-        asked = _Asked()  # the server will say what is wrong with it
+        asked = _Asked()  # let the server report the invalid body
     most = asked.max_completion_tokens or asked.max_output_tokens or asked.max_tokens
     told |= {
         "gen_ai.request.max_tokens": most,
@@ -82,7 +82,7 @@ def begin_span(spans: Spans, call: Call) -> Open | None:
 
 
 async def answer_within(span: Open, backend: Backend, call: Call) -> Answer:
-    """Ask within a span, which ends with the answer's last chunk."""
+    """Send a request within a span that ends with the last response chunk."""
 
     def over(error: BaseException | None, usage: Usage | None) -> None:
         if usage is not None:
@@ -122,5 +122,5 @@ def _told_by(body: bytes) -> dict[str, Any]:
 
 
 def _tell(span: Open, told: dict[str, Any]) -> None:
-    """Put what is known among the span's attributes, as the text that all of them are."""
+    """Set the non-empty values as string attributes of the span."""
     span.attributes.update((name, str(value)) for name, value in told.items() if value not in (None, ""))

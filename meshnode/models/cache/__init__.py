@@ -12,7 +12,7 @@ from __future__ import annotations
 
 ENTRY_BYTES = 1024 * 1024  # a larger value is not shared
 KEY_BYTES = 32
-#: A node that holds a part of the cache says so by this tag; its value is the size of that part in bytes.
+#: Member tag of nodes that hold a cache shard. The value is the shard size in bytes.
 TAG = "lm-cache"
 #: Internal environment variable with the cache timeout of workers, in seconds; unset if the node has no cache.
 WAIT_VARIABLE = "_MESHNODE_LM_CACHE_WAIT_S"

@@ -1,4 +1,4 @@
-"""The embedded model's server as a process or on a running loop; what it answers is api.py's."""
+"""Runs the embedded model's API (`api`) as a process or on a running event loop."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from meshnode.models.embedded.rate_limits import Settings, Statistics
 
 
 class Running(msgspec.Struct, frozen=True):
-    """A server at work: `base` is what LM_BASE or `api_base` takes; `statistics` counts on."""
+    """A running server. `base` is the URL for LM_BASE or `api_base`; `statistics` holds live counters."""
 
     base: str
     statistics: Statistics
@@ -31,7 +31,7 @@ class Running(msgspec.Struct, frozen=True):
 async def running(
     settings: Settings | None = None, *, host: str = "127.0.0.1", port: int = 0
 ) -> AsyncIterator[Running]:
-    """Serve on the running loop while the block lasts. Raises ConfigError if the address can't be had."""
+    """Serve on the running loop for the duration of the block. Raises ConfigError if binding fails."""
     app = application(settings)
     with _listen(host, port) as listener:
         server = AsgiServer(app, listener, close_timeout_s=5)
@@ -43,9 +43,9 @@ async def running(
 
 
 async def serve(host: str, port: int, settings: Settings, on_ready: Callable[[str], object]) -> None:
-    """Serve until SIGTERM or SIGINT; tell `on_ready` the base address, "http://HOST:PORT/v1". Port 0 takes a free one.
+    """Serve until SIGTERM or SIGINT, calling `on_ready` with "http://HOST:PORT/v1". Port 0 picks a free port.
 
-    Only for the main thread, as signals are; elsewhere, and where signals have another use, there is `running`.
+    Installs signal handlers, so it needs the main thread. Use `running` otherwise.
     """
     loop = asyncio.get_running_loop()
     signalled = asyncio.Event()
@@ -68,10 +68,10 @@ def run_server(
     announce: Callable[[str], object] | None = None,
     ready_file: Path | None = None,
 ) -> None:
-    """Serve in this process until SIGTERM or SIGINT, then return; the answers in work are sent first.
+    """Serve in this process until SIGTERM or SIGINT, then finish in-flight responses and return.
 
-    announce is called with the base address once it serves (None: it is printed); ready_file is written, whole, at the
-    same moment: {"base", "pid"}. Raises ConfigError if the address can't be had.
+    Once listening, pass the base URL to `announce` (default: print it) and atomically write {"base", "pid"} to
+    `ready_file`. Raises ConfigError if binding fails.
     """
 
     def ready(base: str) -> None:
@@ -92,7 +92,7 @@ def _listen(host: str, port: int) -> socket.socket:
     with contextlib.ExitStack() as stack:
         try:
             family, kind, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
-            # The protocol is named: asyncio sets TCP_NODELAY on no other, and each answer would wait 40 ms for an ACK.
+            # asyncio only sets TCP_NODELAY with IPPROTO_TCP; without it each response waits 40 ms for an ACK.
             listener = stack.enter_context(socket.socket(family, kind, socket.IPPROTO_TCP))
             listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             listener.bind(address)

@@ -1,20 +1,20 @@
-"""What one node may use of the mesh's limits now, and what it asks for next. Pure: it is told the time.
+"""One node's quota and budget leases on the mesh's limits. No I/O: callers pass in the time.
 
-A call states what it may need at most, a `Charge`. If this node's shares have that, it passes at once, and nobody is
-asked. Else it waits in turn, and a `Take` asks the replicated ledger (consensus/machines/ledger.py) for all that wait,
-and for about what the next seconds will need.
+A request declares its worst-case usage as a `Charge`. If the node's leases cover it, it is admitted without a network
+round trip. Otherwise it queues, and a `Take` requests quota from the replicated ledger for the whole queue plus the
+demand expected in the next few seconds.
 
-    entered = shares.enter(now_s, charge)           True: it may go; False: it waits here
-    take = shares.next_take(now_s)                  to be proposed when `due_s` has come; one at a time
-    freed, refused = shares.taken(now_s, answer)    who may go now, and who never will; None: its outcome is not known
-    freed = shares.leave(now_s, charge, …)          a call is over, or gave up waiting
+    entered = shares.enter(now_s, charge)           True: admitted; False: queued
+    take = shares.next_take(now_s)                  propose it at `due_s`, one at a time
+    freed, refused = shares.taken(now_s, answer)    admitted and rejected charges; answer None: outcome unknown
+    freed = shares.leave(now_s, charge, …)          a request finished or stopped waiting
 
-Invariants: what is used of a slice was asked for less than SLICE_S ago; `spent + reserved <= held`; while a call waits,
-a Take is under way or due.
+Invariants: quota is used within SLICE_S of requesting it; `spent + reserved <= held`; while a request is queued, a Take
+is in flight or scheduled.
 
-What a node holds of a budget outlives it. `Kept` is told beforehand how much of it may be spent, an eighth of what is
-left at a time, so that hardly a call writes. The node's next process goes on from there as the same life: calls that
-were under way count at their worst price, and the rest goes back.
+Budget leases outlive the process. An upper bound on spending is checkpointed in advance, an eighth of the remaining
+lease at a time, so that few requests cause a write. After a restart the node resumes in the same epoch: interrupted
+requests count at their worst-case price, and the rest is released.
 """
 
 from __future__ import annotations
@@ -26,17 +26,17 @@ from typing import Protocol
 from consensus.machines.ledger import SILENT_MS, SLICE_MS, Given, Kind, Per, Rules, Take, Taken, Want
 
 SLICE_S = SLICE_MS / 1000
-SOON_S = 0.02  # between two Takes, while each gives what is wanted
-AGAIN_S = 0.25  # else; so a busy node writes up to four times a second
-LONGEST_S = 1.0  # where there is too little for all: whatever was said, a limit may be raised meanwhile
-TELL_S = SILENT_MS / 3000  # between two words of a node whose calls cost money
-IDLE_S = 2.0  # without a call until places and money are given back
-MONEY_S = 4.0  # a share of a budget is to last so long
-EARLY_S = 0.5  # before a slice ends, the next is asked for
-_FIRST_S = 0.25  # what a call or two tell of the demand
-_AHEAD = 8  # what may be spent is kept in so many steps
+SOON_S = 0.02  # minimum interval between Takes while they are fully granted
+AGAIN_S = 0.25  # interval otherwise, so a busy node writes up to four times a second
+LONGEST_S = 1.0  # interval when quota is scarce; kept short because the limit may be raised
+TELL_S = SILENT_MS / 3000  # heartbeat interval while budget is reserved
+IDLE_S = 2.0  # idle time after which slots and budget are released
+MONEY_S = 4.0  # a budget lease is sized to last this long
+EARLY_S = 0.5  # renew a lease this long before it expires
+_FIRST_S = 0.25  # shortest window for estimating demand
+_AHEAD = 8  # each checkpoint covers 1/8 of the remaining lease
 _MAX_PURSES = 64
-#: Further than any Take of an ended process that may still be on its way.
+#: Serial number jump that exceeds any Take still in flight from a previous process.
 _BEYOND = 1 << 20
 
 _NOTHING: frozenset[str] = frozenset()
@@ -44,19 +44,19 @@ _WINDOWED: tuple[Kind, ...] = ("requests", "tokens")
 
 
 class Kept(Protocol):
-    """Where it is written what a node may have spent. It holds what it was told when the process is killed."""
+    """Storage for an upper bound on a node's spending. Writes must survive a process crash."""
 
     def keep(self, account: str, period: int, money: int) -> bool:
-        """Of this budget in this period no more than so much is spent. False: that could not be written."""
+        """Record the upper bound for an account and period. Return False if the write fails."""
         ...
 
     def drop(self, account: str) -> None:
-        """The limit has ended."""
+        """Delete the records of an account whose limit was removed."""
         ...
 
 
 class Charge:
-    """What one call may need at most of each of its accounts. money: in billionths of a dollar."""
+    """A request's worst-case usage, charged to each of its accounts. `money` is in nanodollars."""
 
     __slots__ = ("accounts", "entered", "lacks", "money", "purses", "tokens")
 
@@ -66,18 +66,18 @@ class Charge:
         self.money = money
         self.entered: list[_Share] | None = None
         self.purses: list[_Purse | None] = []
-        self.lacks: tuple[str, Kind] | None = None  # why it waits
+        self.lacks: tuple[str, Kind] | None = None  # the limit it is waiting for
 
 
 class _Slice:
-    """Requests or tokens that may be used for a while."""
+    """Time-limited quota of requests or tokens."""
 
     __slots__ = ("_parts", "given", "owed", "used")
 
     def __init__(self) -> None:
-        self._parts: list[tuple[float, int]] = []  # until when, how many
+        self._parts: list[tuple[float, int]] = []  # (expiry time, amount)
         self.given = self.used = 0
-        self.owed = 0  # tokens that calls had above their charge
+        self.owed = 0  # tokens used beyond those reserved
 
     def left(self, now_s: float) -> int:
         parts = self._parts
@@ -106,7 +106,7 @@ class _Slice:
 
 
 class _Purse:
-    """What this node holds of a budget in one period. Invariants: spent + reserved <= held, and <= kept."""
+    """This node's budget lease for one period. Invariant: spent + reserved <= min(held, checkpointed)."""
 
     __slots__ = ("held", "kept", "period", "reserved", "spent", "told")
 
@@ -117,7 +117,7 @@ class _Purse:
 
 
 class _Share:
-    """What this node has of one account."""
+    """This node's leases for one account."""
 
     __slots__ = (
         "account", "fresh_s", "gives_back", "most", "most_of", "most_s", "not_before_s", "places", "purse", "purses",
@@ -128,18 +128,18 @@ class _Share:
         self.account = account
         self.slices: dict[Kind, _Slice] = {"requests": _Slice(), "tokens": _Slice()}
         self.running = self.places = 0
-        self.fresh_s = 0.0  # until then a call may begin in a place
-        self.purse: _Purse | None = None  # of today
-        self.purses: dict[int, _Purse] = {}  # a clock may be set back, and calls of yesterday may still cost something
-        self.most_of: Rules | None = None  # the rules when it was told
-        self.most = 0  # what it could hold of the budget at best, as it was told then
+        self.fresh_s = 0.0  # expiry of the concurrency lease
+        self.purse: _Purse | None = None  # for the current period
+        self.purses: dict[int, _Purse] = {}  # by period: clocks can go back, and requests can span periods
+        self.most_of: Rules | None = None  # the rules at the time of that grant
+        self.most = 0  # the largest possible budget lease, as of the last partial grant
         self.most_s = -math.inf
-        self.gives_back = False  # what it holds is too little for anybody here; others may have use for it
-        self.not_before_s = -math.inf  # there is too little for all: no use in asking
+        self.gives_back = False  # the lease is too small for any local request; release it
+        self.not_before_s = -math.inf  # quota is scarce: back off until then
         self.used_s = 0.0
 
     def lacks(self, now_s: float, rules: Rules, charge: Charge, period: int) -> Kind | None:
-        """What a call has to wait for."""
+        """Return the kind of limit that blocks the charge, if any."""
         if rules.requests and self.slices["requests"].left(now_s) < 1:
             return "requests"
         if rules.tokens and self.slices["tokens"].left(now_s) < charge.tokens:
@@ -155,7 +155,7 @@ class _Share:
         return None
 
     def purse_of(self, period: int, spent: int = 0) -> _Purse:
-        """The purse of this period, which is that of today from now on."""
+        """Return this period's budget lease and make it the current one."""
         purse = self.purses.get(period)
         if purse is None:
             purse = self.purses[period] = _Purse(period, spent)
@@ -165,7 +165,7 @@ class _Share:
         return purse
 
     def is_low(self, now_s: float, rules: Rules) -> bool:
-        """Whether more should be asked for before anybody has to wait."""
+        """Return whether a lease is low enough to renew ahead of demand."""
         for kind in _WINDOWED:
             part = self.slices[kind]
             if getattr(rules, kind) and (
@@ -181,10 +181,10 @@ class _Share:
 
 
 class Shares:
-    """All shares of one node. rules: what holds for an account now. period: the number of its day or month.
+    """All leases of one node. rules: returns an account's limits. period: returns its current budget period.
 
-    life: greater than that of every earlier process of this node; or that of the last one, if `kept` tells what it may
-    have spent at most, by account and period: `before`. longest_call_s: after that, a call is over for sure.
+    The epoch (`life`) must exceed that of the node's earlier processes, unless it resumes the last one. In that case
+    `before` is the spending checkpointed in `kept`, by account and period. longest_call_s: maximum request duration.
     """
 
     def __init__(
@@ -199,7 +199,7 @@ class Shares:
         before: Mapping[tuple[str, int], int] | None = None,
     ) -> None:
         self.waiting: dict[Charge, None] = {}
-        self.due_s = math.inf  # when `next_take` has something to ask
+        self.due_s = math.inf  # when to call `next_take`
         self.longest_call_s = longest_call_s
         self._node = node
         self._life = life
@@ -212,14 +212,14 @@ class Shares:
         self._kept = kept
         for (account, number), spent in sorted((before or {}).items()):
             self._shares.setdefault(account, _Share(account)).purse_of(number, spent)
-            self.due_s = -math.inf  # what was left goes back at once
+            self.due_s = -math.inf  # release the unspent remainder immediately
 
     def limited(self, accounts: Iterator[str] | Sequence[str]) -> list[str]:
-        """Those of these accounts that have a limit."""
+        """Return the accounts that have a limit."""
         return [account for account in accounts if self._rules(account) is not None]
 
     def enter(self, now_s: float, charge: Charge) -> bool:
-        """Let a call pass, or have it wait for its turn, behind those who lack what it needs."""
+        """Admit a request and return True, or queue it behind others waiting for the same accounts."""
         short = {each.lacks[0] for each in self.waiting if each.lacks is not None} if self.waiting else _NOTHING
         if short.isdisjoint(charge.accounts) and self._enters(now_s, charge):
             return True
@@ -228,7 +228,7 @@ class Shares:
         return False
 
     def used_up(self, now_s: float, charge: Charge) -> str | None:
-        """The account whose budget has too little left for this call, if that was found out just now."""
+        """Return an account whose budget cannot cover the charge, according to a recent grant."""
         for account in charge.accounts:
             share = self._shares.get(account)
             if share is None or now_s >= share.most_s + LONGEST_S or self._rules(account) is not share.most_of:
@@ -238,12 +238,12 @@ class Shares:
         return None
 
     def left(self, account: str) -> int:
-        """What the budget had left, when this node was told last."""
+        """Return the last known remainder of an account's budget."""
         share = self._shares.get(account)
         return 0 if share is None or share.purse is None else max(0, share.most - share.purse.spent)
 
     def leave(self, now_s: float, charge: Charge, *, tokens: int = 0, money: int = 0) -> list[Charge]:
-        """A call is over, and this is what it used; or it waits no more. Returns who may go now."""
+        """Settle a finished or abandoned request, and return the charges admitted as a result."""
         if charge.entered is None:
             self.waiting.pop(charge, None)
         else:
@@ -260,12 +260,12 @@ class Shares:
             self._hurry(now_s + IDLE_S)
         freed = self._admit(now_s) if self.waiting else []
         if self.waiting and self._asked is None and self.due_s == math.inf:
-            self._hurry(self._may_ask_s(now_s, next(iter(self.waiting))))  # who is first now may have stood behind it
+            self._hurry(self._may_ask_s(now_s, next(iter(self.waiting))))  # the queue may have a new head
         return freed
 
     def next_take(self, now_s: float) -> Take | None:
-        """What to ask for now; its answer goes to `taken` before the next one. None: nothing, so `look`."""
-        assert self._asked is None, "one at a time"
+        """Return the next lease request, whose result must go to `taken`. If None, call `look` instead."""
+        assert self._asked is None, "a Take is already in flight"
         self.due_s = math.inf
         waiting: dict[str, list[Charge]] = {}
         for charge in self.waiting:
@@ -276,7 +276,7 @@ class Shares:
             rules = self._rules(share.account)
             if rules is None:
                 if not share.running and share.account not in waiting:
-                    del self._shares[share.account]  # its limit has ended
+                    del self._shares[share.account]  # its limit was removed
                     if share.purses and self._kept is not None:
                         self._kept.drop(share.account)
                 continue
@@ -290,28 +290,28 @@ class Shares:
         return self._asked
 
     def overtake(self, life: int, serial: int) -> None:
-        """The mesh has heard later words of this node than the last Take, so that one did not count; the next will."""
+        """Advance past the ledger's newest epoch and serial for this node, so that the next Take is accepted."""
         if life > self._life:
             self._life = life + 1
         elif life == self._life:
             self._serial = max(self._serial, serial + _BEYOND)
 
     def end(self) -> None:
-        """This node stops: the next Take gives back all that nobody has used."""
+        """Make the next Take release all unused quota, for shutdown."""
         for share in self._shares.values():
             share.used_s = -math.inf
 
     def look(self, now_s: float) -> list[Charge]:
-        """Who may go now though nothing was to be asked: limits may have ended."""
+        """Admit and return the queued charges that need no new grant, e.g. because a limit was removed."""
         freed = self._admit(now_s)
         if self.waiting:
             self._hurry(now_s + LONGEST_S)
         return freed
 
     def taken(self, now_s: float, answer: Taken | None) -> tuple[list[Charge], list[Charge]]:
-        """What became of the last Take; None: nobody knows. Returns who may go now, and whose budget is used up."""
+        """Apply the last Take's result (None if unknown). Return the admitted and the over-budget charges."""
         take, self._asked = self._asked, None
-        assert take is not None, "nothing was asked"
+        assert take is not None, "no Take is in flight"
         for want, given in zip(take.wants, answer.given if answer is not None else (), strict=False):
             share = self._shares.get(want.account)
             if share is not None:
@@ -322,7 +322,7 @@ class Shares:
             for charge in spent:
                 del self.waiting[charge]
             refused += spent
-            freed += self._admit(now_s)  # who stood behind them has its turn, or says now what it lacks
+            freed += self._admit(now_s)  # re-evaluate the charges queued behind them
         if self.waiting:
             pause_s = 0.0 if answer is not None and answer.given else AGAIN_S
             self._hurry(max(now_s + pause_s, min(self._may_ask_s(now_s, charge) for charge in self.waiting)))
@@ -349,7 +349,7 @@ class Shares:
             share.not_before_s = max(share.not_before_s, now_s + AGAIN_S)
 
     def _may_ask_s(self, now_s: float, charge: Charge) -> float:
-        """When to ask for what a waiting call lacks; never for one behind others, who lack the same."""
+        """Return when to request quota for a charge; infinity if it is only queued behind another."""
         if charge.lacks is None:
             return math.inf
         return max(now_s, self._asked_s + SOON_S, self._shares[charge.lacks[0]].not_before_s)
@@ -390,18 +390,18 @@ class Shares:
         return True
 
     def _keep(self, share: _Share, purse: _Purse) -> None:
-        """Write down what may be spent from now on."""
+        """Checkpoint a new upper bound on spending."""
         covered = purse.spent + purse.reserved
         purse.kept = covered + max(0, purse.held - covered) // _AHEAD
         if self._kept is not None and not self._kept.keep(share.account, purse.period, purse.kept):
-            # What stands there is too little, and must not be believed: that life ends with all that it held.
+            # The stored bound is now too low to trust: start a new epoch and forfeit the old leases.
             self._kept = None
             self._life += 1
             for one in [one for each in self._shares.values() for one in each.purses.values()]:
                 one.spent = one.held = one.told = 0
 
     def _admit(self, now_s: float) -> list[Charge]:
-        """Those who may go now, each in its turn. Who waits for one account holds up only those who need that, too."""
+        """Admit queued charges in order. A blocked charge only delays those that share the blocking account."""
         freed: list[Charge] = []
         short: set[str] = set()
         for charge in self.waiting:
@@ -448,13 +448,13 @@ class Shares:
             wants = covered if is_idle or share.gives_back else queued + ahead
             share.gives_back = False
             if wants < purse.held:
-                purse.held = wants  # given back from now on, whatever becomes of the answer
+                purse.held = wants  # treat it as released, whatever the outcome of the Take
             if covered < purse.kept:
                 self._keep(share, purse)
             yield Want(account, "money", need, wants, purse.spent, purse.period)
 
 
 def _has_spare(share: _Share) -> bool:
-    """Whether it holds what others could use."""
+    """Return whether the leases hold unused budget or slots."""
     purse = share.purse
     return (purse is not None and purse.held > purse.spent + purse.reserved) or share.places > share.running

@@ -1,9 +1,9 @@
-"""What a node may have spent of the budgets it holds, for its next process to go on from: a killed one tells nobody.
+"""Checkpoints an upper bound on this node's spending, to recover its budget leases after a crash.
 
-Only while the machine runs on: of one that lost power the newest words may be missing, so all that the node held counts
-as spent then.
+A checkpoint is only trusted within the same boot. A power loss can drop recent writes, so after a reboot the node's
+entire lease counts as spent.
 
-What the budget counts for calls that were cut off is also noted as spent, so that both tell the same.
+Amounts charged for interrupted requests are also added to the spend records, so that reports match the budget.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _BOOT = Path("/proc/sys/kernel/random/boot_id")
 
 
 def boot() -> str:
-    """What tells this run of the machine from all others; empty where the system does not say."""
+    """Return the machine's boot id, or "" if it is unavailable."""
     try:
         return _BOOT.read_text().strip()
     except OSError:
@@ -31,15 +31,15 @@ def boot() -> str:
 
 
 class Remains:
-    """A `shares.Kept` on the disk. write: has the book hold all that was spent by now."""
+    """A `shares.CheckpointStore` in the spend database. write: flushes pending spend records."""
 
     def __init__(self, book: Book, write: Callable[[], None]) -> None:
         self._book = book
         self._write_spent = write
-        self._begun: set[tuple[str, int]] = set()  # budgets of which it is known what was noted before
+        self._begun: set[tuple[str, int]] = set()  # budgets whose baseline spend is recorded
 
     def before(self) -> tuple[int, dict[tuple[str, int], int]] | None:
-        """The last process' life, and what it spent at most, by account and period; None if that can't be relied on."""
+        """Return the previous process's epoch and spend bounds by account and period, or None if unreliable."""
         if not self._book.is_kept or self._book.is_empty or not (now := boot()):
             return None
         try:
@@ -52,17 +52,17 @@ class Remains:
                 _note_cut_off(database, held)
             return known[0], held
         except sqlite3.Error as error:
-            log.warning("what this node held of budgets is not known any more", why=str(error))
+            log.warning("cannot recover this node's budget leases", why=str(error))
             return None
 
     def begin(self, life: int) -> None:
-        """A new life that has spent nothing yet."""
+        """Start a new epoch with nothing spent."""
         if self._book.is_kept:
             forget = ("DELETE FROM held",), ("DELETE FROM noted",), ("DELETE FROM life",)
             self._write(*forget, ("INSERT INTO life VALUES (?, ?)", boot(), life))
 
     def keep(self, account: str, period: int, money: int) -> bool:
-        """Of this budget in this period no more than so much is spent. False: that could not be written."""
+        """Record the upper bound for an account and period. Return False if the write fails."""
         if not self._book.is_kept:
             return True
         if (account, period) not in self._begun:
@@ -74,7 +74,7 @@ class Remains:
         return self._write(("INSERT OR REPLACE INTO held VALUES (?, ?, ?)", account, period, money))
 
     def drop(self, account: str) -> None:
-        """The limit has ended."""
+        """Delete the records of an account whose limit was removed."""
         if self._book.is_kept:
             self._begun = {one for one in self._begun if one[0] != account}
             self._write(*((f"DELETE FROM {table} WHERE account = ?", account) for table in ("held", "noted")))  # noqa: S608 - ours
@@ -85,22 +85,22 @@ class Remains:
                 for statement, *values in statements:
                     database.execute(statement, values)
         except sqlite3.Error as error:
-            log.warning("what this node spends of budgets can't be kept", why=str(error))
+            log.warning("cannot write the spend checkpoint", why=str(error))
             return False
         return True
 
 
 def _noted(scope: str) -> str:
-    """Selects all money that was ever noted for one name; takes that twice."""
+    """Return SQL for the total recorded spend of one name, which must be bound twice."""
     assert scope in SCOPES, "an account begins with its scope"
     parts = (f"(SELECT coalesce(sum(money), 0) FROM {table} WHERE {scope} = ?)" for table in ("spent", "cut_off"))  # noqa: S608
     return f"SELECT {' + '.join(parts)}"
 
 
 def _note_cut_off(database: sqlite3.Connection, held: Mapping[tuple[str, int], int]) -> None:
-    """Note what the budgets count beyond the calls that have come to their end.
+    """Record the amount that budgets were charged for interrupted requests.
 
-    A call counts for each account that it falls under; so only those of one scope are looked at.
+    A request is charged to all its accounts, so only one scope is used, to avoid double counting.
     """
     newest = dict(sorted(held))
     for scope in SCOPES:
@@ -109,7 +109,7 @@ def _note_cut_off(database: sqlite3.Connection, held: Mapping[tuple[str, int], i
             name = account.partition(" ")[2]
             before = database.execute("SELECT money FROM noted WHERE (account, period) = (?, ?)", (account, period))
             if (begun := before.fetchone()) is None:
-                continue  # an earlier release kept it
+                continue  # written by an earlier release
             (noted,) = database.execute(_noted(scope), (name, name)).fetchone()
             if (money := held[account, period] - (noted - begun[0])) > 0:
                 columns = [name if column == scope else "" for column in ("model", "program", "run", "node", "user")]

@@ -1,7 +1,6 @@
-"""The file in a node's data directory that remembers what models have cost: one SQLite database, opened when needed.
+"""The SQLite database of model spending in a node's data directory, opened lazily.
 
-What is written there survives the process, but not a machine that loses power: nothing is synced to the disk, so that
-writing takes microseconds.
+Writes survive a process crash but not a power loss: there is no fsync, so they take microseconds.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from meshnode.core.host.private_files import create_database_file
 log = structlog.get_logger("meshnode.models.limits")
 
 FILE = "spending.db"
-#: What limits are for, and what spending is told by.
+#: The scopes that limits apply to and spending is grouped by.
 SCOPES = ("model", "user", "program", "run", "node")
 
 _TABLES = """
@@ -35,7 +34,7 @@ CREATE TABLE IF NOT EXISTS life (boot TEXT, life INTEGER);
 
 
 class Book:
-    """folder: where it is kept; None: in memory."""
+    """The spend database, stored in `folder`, or in memory if that is None."""
 
     def __init__(self, folder: Path | None) -> None:
         self._path = None if folder is None else folder / FILE
@@ -43,7 +42,7 @@ class Book:
 
     @property
     def is_kept(self) -> bool:
-        """Whether it outlives the process."""
+        """Whether the database is on disk."""
         return self._path is not None
 
     @property
@@ -54,7 +53,7 @@ class Book:
         )
 
     def opened(self) -> sqlite3.Connection:
-        """The database. One that can't be read is set aside, and a new one begun. Raises sqlite3.Error."""
+        """Return the connection. A corrupt file is moved aside and replaced. Raises sqlite3.Error."""
         if self._database is None:
             try:
                 self._database = self._open()
@@ -66,12 +65,12 @@ class Book:
                     number += 1
                     aside = self._path.with_suffix(f".damaged-{number}")
                 self._path.replace(aside)
-                log.warning("what models have cost can't be read; a new book is begun", kept=str(aside), why=str(error))
+                log.warning("spend database is corrupt; starting a new one", kept=str(aside), why=str(error))
                 self._database = self._open()
         return self._database
 
     def close(self) -> None:
-        """Let go of the file."""
+        """Close the connection."""
         if self._database is not None:
             self._database.close()
             self._database = None
@@ -82,7 +81,7 @@ class Book:
         database = sqlite3.connect(self._path or ":memory:", timeout=0.5)
         try:
             database.execute("PRAGMA journal_mode = WAL")
-            database.execute("PRAGMA synchronous = OFF")  # a killed process loses nothing by it
+            database.execute("PRAGMA synchronous = OFF")  # still safe against a process crash
             database.executescript(_TABLES)
         except sqlite3.Error:
             database.close()

@@ -1,6 +1,6 @@
-"""What calls to this node's models have cost, by the hour and by whom they were for; kept in its data directory.
+"""Records the cost of requests to this node's models, per hour and caller, in the data directory.
 
-Each node notes what it asked its own endpoints; `Spent` asks it for the sums, and who wants those of the mesh asks all.
+Each node records its own endpoints only. Mesh-wide totals come from sending `Spent` to every node.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from meshnode.mesh import Request
 from meshnode.models.limits.spend_database import Book
 from meshnode.models.request_types import Origin, Usage
 
-WRITE_S = 1.0  # so much is lost at most if the process is killed
+WRITE_S = 1.0  # flush interval, and so the most that a crash can lose
 LARGEST_ANSWER = 1000
 
 By: TypeAlias = Literal["model", "program", "run", "node", "user"]
@@ -37,9 +37,9 @@ _ALL = """(SELECT *, 0 AS cut FROM spent
 
 
 class Sum(msgspec.Struct, array_like=True, frozen=True):
-    """Of all calls that have one name. money: billionths of a dollar; unpriced: calls whose price nobody knew.
+    """Totals for one name. money: in nanodollars. unpriced: requests with an unknown price.
 
-    cut_off: the part of the money that budgets count for calls which ended with their node, at their highest price.
+    cut_off: the part of `money` charged, at worst-case price, for requests interrupted by a node crash.
     """
 
     name: str
@@ -51,7 +51,7 @@ class Sum(msgspec.Struct, array_like=True, frozen=True):
     cut_off: int = 0
 
     def plus(self, other: Sum) -> Sum:
-        """Both together."""
+        """Return the combined totals."""
         return Sum(
             self.name,
             self.calls + other.calls,
@@ -64,7 +64,7 @@ class Sum(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Spent(Request[list[Sum]], array_like=True, frozen=True):
-    """What a node's endpoints have cost since then (seconds since 1970), the dearest first. only: of this name."""
+    """Request for a node's spending since a Unix time, highest cost first. only: a name to filter by."""
 
     command: ClassVar[str] = "mesh.models.spent"
     channel: ClassVar[ChannelName] = "coordination"
@@ -76,7 +76,7 @@ class Spent(Request[list[Sum]], array_like=True, frozen=True):
 
 
 class Spending:
-    """One node's book. folder: where it is kept; None: in memory."""
+    """A node's spend records, stored in `folder`, or in memory if that is None."""
 
     def __init__(self, folder: Path | None) -> None:
         self.book = Book(folder)
@@ -86,7 +86,7 @@ class Spending:
         self._writing: asyncio.TimerHandle | None = None
 
     def note(self, model: str, origin: Origin, usage: Usage, money: int | None) -> None:
-        """One call. money: what it cost; None: nobody knows."""
+        """Record one request. money: its cost in nanodollars, or None if unknown."""
         one = Sum(model, 1, usage.prompt, usage.completion, money or 0, int(money is None))
         self.totals[model] = one if (known := self.totals.get(model)) is None else known.plus(one)
         key = (int(time.time() // 3600), model, origin.program, origin.run, origin.node, origin.user)
@@ -123,7 +123,7 @@ class Spending:
         return [Sum(*row) for row in rows]
 
     def write(self) -> None:
-        """Keep what is new. It is a row for each hour and caller, not for each call."""
+        """Flush pending records, as one row per hour and caller."""
         if self._writing is not None:
             self._writing.cancel()
             self._writing = None
@@ -138,6 +138,6 @@ class Spending:
             self._failed_writes.clear(self)
 
     def close(self) -> None:
-        """Keep what is new, and let go of the file."""
+        """Flush pending records and close the database."""
         self.write()
         self.book.close()

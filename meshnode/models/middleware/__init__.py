@@ -1,13 +1,13 @@
-"""Backends around a backend: each adds one care, and people can put their own in between.
+"""Composable middleware for model backends. Each layer has one concern, and users can add their own.
 
-    throttle     so many calls at once, fewer when the server says it is too much
-    patience     time limits: to the first token, between tokens, for the whole
-    breaker      a server that fails is asked rarely until it answers again
-    retry        asks again, or elsewhere, when that may help; never after the first token
-    hedging      asks a second time when the first takes unusually long
-    sharing      equal calls are one, while under way and from the mesh's cache
-    redaction    removes secrets from a provider's errors; wraps the provider directly
+    throttle          adaptive concurrency limit
+    timeouts          first-token, inter-token and total timeouts
+    circuit_breaker   stops sending requests to a failing server until it recovers
+    retry             retry and failover, never after the first token
+    hedging           sends a second request when the first is unusually slow
+    single_flight     deduplicates and caches identical requests
+    redaction         removes secrets from a provider's errors; wraps the provider directly
 
-An endpoint has the first three about it, at its own node, so that they hold for all who ask. Retrying is done in one
-layer only, by the node that was asked first: `meshnode.models.routing`.
+The first three run on the endpoint's node, so they apply to all callers. Retries happen only on the node where the
+request originated (`meshnode.models.dispatch`).
 """

@@ -1,8 +1,7 @@
-"""A server that fails again and again is left alone for a while, but for a call now and then that finds out.
+"""Circuit breaker: blocks requests to a repeatedly failing server, except for occasional probes.
 
-Only failures count: no connection, no answer in time, a broken one, 5xx. A call that the server finds wrong (4xx) is
-none, and 429 and 503 mean busy, which `throttle` heeds. Who is refused hears when the next try is due, so a caller that
-has no other endpoint waits for it: the last one is never shut out.
+Failures are connection errors, timeouts, broken responses and 5xx. A 4xx does not count, and `throttle` handles 429 and
+503. A rejection includes the time of the next probe, so a caller with no other endpoint can wait for it.
 """
 
 from __future__ import annotations
@@ -22,10 +21,10 @@ PAUSE_MAX_S = 10.0
 
 
 class Breaker:
-    """Of one endpoint. Open after `failures` in a row; then one call is let through each `pause_s`, which doubles.
+    """An endpoint's circuit breaker, which opens after `failures` consecutive failures.
 
-    opened: called when it opens. Whoever has another endpoint sends no calls to this one then, so somebody must find
-    out when it is well again, and say so by `seems_well`.
+    While open, it allows one probe per `pause_s`, doubling each time. opened: called when it opens. Routing then avoids
+    the endpoint, so the owner must detect recovery and call `half_open`.
     """
 
     def __init__(
@@ -42,16 +41,16 @@ class Breaker:
         self._pause_max_s = pause_max_s
         self._pause_now_s = pause_s
         self._next_try = 0.0
-        self.failures = 0  # in a row
-        self.reason = ""  # of the last
+        self.failures = 0  # consecutive
+        self.reason = ""  # of the last failure
 
     @property
     def is_open(self) -> bool:
-        """Whether the server fails."""
+        """Whether the circuit is open."""
         return self.failures >= self._most
 
     def check(self) -> None:
-        """Raise Unreachable if this call is to be kept away; its `retry_after_s` leads to the next try."""
+        """Raise Unreachable if the request is blocked, with `retry_after_s` set to the next probe."""
         if not self.is_open:
             return
         now = asyncio.get_running_loop().time()
@@ -62,7 +61,7 @@ class Breaker:
         self._pause_now_s = backoff_delay(self._pause_now_s, self._pause_max_s)
 
     def failed(self, reason: str) -> None:
-        """It did not answer as it should."""
+        """Record a failure."""
         self.failures += 1
         self.reason = reason
         if self.failures == self._most:
@@ -71,23 +70,23 @@ class Breaker:
                 self._opened()
 
     def seems_well(self) -> None:
-        """The server is there again; if the next call fails all the same, this opens at once."""
+        """Allow requests again, but reopen on the next failure."""
         self.failures = min(self.failures, self._most - 1)
 
     def forget(self) -> bool:
-        """Let the next call through at once, as if it had never failed; whether it was kept away."""
+        """Close the circuit, and return whether it was open."""
         was_open = self.is_open
         self.answered()
         return was_open
 
     def answered(self) -> None:
-        """It works."""
+        """Record a success."""
         self.failures = 0
         self._pause_now_s = self._pause_s
 
 
 def with_breaker(backend: Backend, breaker: Breaker | None = None) -> Backend:
-    """Spare a server that fails, and those who would wait for it."""
+    """Wrap a backend in a circuit breaker."""
     guard = breaker or Breaker()
 
     def over(error: BaseException | None, _: Usage | None) -> None:
@@ -108,7 +107,7 @@ def with_breaker(backend: Backend, breaker: Breaker | None = None) -> Backend:
             guard.failed(f"the model server answers with status {answer.status}")
             return answer
         if guard.is_open:
-            guard.answered()  # its first token is proof enough for those who wait
+            guard.answered()  # close on the first token, so that waiting callers can proceed
         answer.when_read(over)
         return answer
 

@@ -1,7 +1,6 @@
-"""Asks a second time when the first takes unusually long, and takes whichever answers first (Dean and Barroso 2013).
+"""Hedged requests: if a request is unusually slow, send another and use the faster (Dean and Barroso 2013).
 
-Both may be paid for, so this is done only where it was asked for, for at most a twentieth of all calls, and not before
-enough answers have shown what is usual.
+Both may be billed, so hedging is opt-in, capped at 5% of requests, and starts only with enough latency samples.
 """
 
 from __future__ import annotations
@@ -13,14 +12,14 @@ from collections.abc import Awaitable, Callable
 from meshnode.models.request_types import Answer
 
 SHARE = 0.05
-USUAL = 0.95  # the part of all answers that the first is given as much time as
-MARGIN = 1.1  # where all take the same, none is slow
+USUAL = 0.95  # hedge after this latency quantile
+MARGIN = 1.1  # avoids hedging when latency is uniform
 MIN_KNOWN = 20
 KEPT = 200
 
 
 class Hedges:
-    """What is usual, and how many second calls may still be made."""
+    """Latency history and remaining hedge budget of one model."""
 
     def __init__(self, *, share: float = SHARE) -> None:
         self._share = share
@@ -31,18 +30,18 @@ class Hedges:
 
     @property
     def after_s(self) -> float | None:
-        """When to ask again; None: not at all."""
+        """Delay before hedging, or None if hedging is not currently allowed."""
         return self._usual_s if self._left >= 1 else None
 
     def answered(self, took_s: float) -> None:
-        """An answer began after so long."""
+        """Record a response latency."""
         self._left = min(10.0, self._left + self._share)
         self._took_s.append(took_s)
         if len(self._took_s) >= MIN_KNOWN:
             self._usual_s = sorted(self._took_s)[int(len(self._took_s) * USUAL)] * MARGIN
 
     def made_one(self) -> None:
-        """A second call was made."""
+        """Record a hedged request."""
         self._left -= 1
         self.made += 1
 
@@ -50,7 +49,7 @@ class Hedges:
 async def hedged(
     first: Callable[[], Awaitable[Answer]], second: Callable[[], Awaitable[Answer] | None], hedges: Hedges
 ) -> Answer:
-    """The answer of the first, or of the second if that is sooner; None from `second`: there is nobody else to ask."""
+    """Return the earliest successful response. `second` returns None if no other endpoint is available."""
     loop = asyncio.get_running_loop()
     began = loop.time()
     calls = [asyncio.ensure_future(first())]
@@ -68,7 +67,7 @@ async def hedged(
                 answer = await (well or calls[0])
                 hedges.answered(loop.time() - began)
                 return answer
-        raise AssertionError("one of them was the last")
+        raise AssertionError("the loop returns when the last request completes")
     finally:
         for one in calls:
             one.cancel()

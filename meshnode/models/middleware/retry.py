@@ -1,10 +1,9 @@
-"""Asks again, or somebody else, when that may help. The one layer that does: two of them would multiply.
+"""Retry and failover. Only this layer retries, because nested retries would multiply.
 
-What counts against `attempts` is what may have been paid for: a server that broke, broke off, or was too slow. One that
-can't be reached, or says that it is busy, has done nothing, so a call waits for it, as long as it says, up to the
-limits of time below. Final refusals are handed on at once, but for those that are about the endpoint's settings: a
-refused key, or an address where no model server is. Another node may have better ones. After the first token nothing is
-repeated: a backend returns then, and this loop is over.
+Only possibly billed failures count against `attempts`: server errors, broken responses and timeouts. An unreachable or
+busy server did no work, so the request honours its retry delay, within the policy's time limits. Permanent errors are
+returned immediately, unless they come from endpoint settings (a rejected API key, a wrong URL), which may differ on
+another node. Nothing is retried after the first token.
 """
 
 from __future__ import annotations
@@ -25,11 +24,11 @@ from meshnode.recovery import Category, Helps
 
 
 class Patience(msgspec.Struct, frozen=True, kw_only=True):
-    """How much one call tries. Times are seconds.
+    """Retry policy for one request. Times are in seconds.
 
-    attempts: tries that may have cost something. outage_s: how long it waits while no endpoint answers at all.
-    total_s: for the whole, if the call itself does not say; also how long it waits for one that is busy.
-    first_pause_s, longest_pause_s: between tries where the server does not say when; the pauses double.
+    attempts: maximum possibly billed attempts. outage_s: maximum wait while no endpoint is reachable.
+    total_s: overall deadline, including waits for busy servers, unless the request sets its own.
+    first_pause_s, longest_pause_s: bounds of the exponential backoff used when the server gives no retry delay.
     """
 
     attempts: int = 4
@@ -40,10 +39,10 @@ class Patience(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Asked(Protocol):
-    """Somebody to ask."""
+    """An endpoint that a request can be retried on."""
 
     def answer(self, call: Call) -> Awaitable[Answer]:
-        """As a backend does."""
+        """Send a request, like a `Backend`."""
         ...
 
 
@@ -56,19 +55,19 @@ async def ask_until_answered(
     patience: Patience,
     pause: Callable[[float], Awaitable[None]] = asyncio.sleep,
 ) -> tuple[Answer, A]:
-    """The answer of the first that gives one, and who that was.
+    """Retry a request, and return the final response and its endpoint, or raise the last error.
 
-    choose: whom to ask, given those who have just failed; None: they are all there are, so it is time to wait. pause:
-    waits for so many seconds, or until it is worth another try. Raises what the last of them raised.
+    choose: picks an endpoint other than the failed ones, or returns None to back off. pause: sleeps for the backoff,
+    and may return early.
     """
     loop = asyncio.get_running_loop()
     began = loop.time()
     ends = began + (call.timeout_s or patience.total_s)
-    outage_ends: float | None = None  # None: somebody was reached at the last try
+    outage_ends: float | None = None  # None if the last attempt reached an endpoint
     failed: list[A] = []
-    useless: list[tuple[Answer | MeshError, A]] = []  # refused for their settings: the same call gets the same again
+    useless: list[tuple[Answer | MeshError, A]] = []  # misconfigured endpoints, which are not retried
     attempts, rounds = 0, 0
-    wait_s: float | None = None  # the shortest that anybody asked for
+    wait_s: float | None = None  # the shortest retry delay that a server requested
     outcome: Answer | MeshError | None = None
     while True:
         one = choose([*failed, *(place for _, place in useless)])
@@ -76,7 +75,7 @@ async def ask_until_answered(
             if useless and not failed:
                 return _handed_on(*useless[0])
             if outcome is None:
-                raise Unreachable(f"nobody offers the model {call.model!r} any more")
+                raise Unreachable(f"no node offers the model {call.model!r} any more")
             pause_s = _pause_s(patience, rounds) if wait_s is None else wait_s + chance.uniform(0, 0.1) * (wait_s + 0.1)
             if loop.time() + pause_s > min(ends, outage_ends or ends):
                 return _given_up(outcome, failed, loop.time() - began)
@@ -87,7 +86,7 @@ async def ask_until_answered(
         try:
             answer = await one.answer(call)
         except MeshError as error:
-            # What broke in a server's or a node's own code may not break in another's.
+            # An internal error on one server or node may not occur on another.
             if error.helps in (Helps.NEVER, Helps.PERSON) and error.category is not Category.PROGRAM:
                 raise
             if error.code in ("bad_answer", NoLeader.code):  # fail over, but do not wait for this endpoint
@@ -119,7 +118,7 @@ def _given_up(outcome: Answer | MeshError, failed: list[A], tried_s: float) -> t
     if isinstance(outcome, MeshError):
         outcome.args = (f"{outcome}{tried(tried_s)}",)
     answer, one = _handed_on(outcome, failed[-1])
-    # The vendors' clients repeat by themselves what we have repeated already.
+    # Stop vendor SDKs from adding their own retries to ours.
     answer.headers = {**answer.headers, SHOULD_RETRY: "false", TRIED_S: f"{tried_s:.1f}"}
     return answer, one
 

@@ -1,8 +1,7 @@
-"""Equal calls are one call while it is under way, and their answer is found again in the mesh's cache.
+"""Single flight and caching: identical requests share one upstream request and its cached response.
 
-Only where nobody can tell the difference: for embeddings and at temperature 0, or where the caller says so
-(`Call.reuse`). Whoever asks the same twice at another temperature wants two samples. The key is a hash of the whole
-request, not of a list of fields: what nobody here has heard of may change the answer, too.
+This applies only to embeddings, to temperature 0, or when the caller opts in (`Call.reuse`); at other temperatures
+callers expect independent samples. The key hashes the whole request, because unknown fields may affect the response.
 """
 
 from __future__ import annotations
@@ -23,14 +22,14 @@ FROM_CACHE = "x-meshnode-cache"
 
 
 class Cache(Protocol):
-    """Answers that others have paid for; `meshnode.models.cache.service.LmCache` is one."""
+    """A response cache, such as `meshnode.models.cache.service.LmCache`."""
 
     def get(self, key: bytes) -> Awaitable[bytes | None]:
-        """The value under a key of 32 bytes; None: not there, or not in time."""
+        """Return the value for a 32-byte key, or None on a miss or timeout."""
         ...
 
     def put(self, key: bytes, value: bytes) -> None:
-        """Keep it; what is too large is not kept."""
+        """Store a value, unless it is too large."""
         ...
 
 
@@ -50,7 +49,7 @@ _sampling = msgspec.json.Decoder(_Sampling).decode
 
 
 def is_repeatable(call: Call) -> bool:
-    """Whether an answer to an equal call will do."""
+    """Return whether the response to an identical request may be reused."""
     if call.reuse is not None:
         return call.reuse
     if call.form == "embeddings":
@@ -62,7 +61,7 @@ def is_repeatable(call: Call) -> bool:
 
 
 def key_of(call: Call) -> bytes:
-    """32 bytes that stand for all that can change the answer."""
+    """Return a 32-byte hash of everything that can affect the response."""
     digest = blake2b(digest_size=32, person=b"meshnode.models")
     kind = f"{call.form} {call.stream}".encode()
     for part in (call.model.encode(), kind, call.body, _encode(sorted(call.headers.items()))):
@@ -72,7 +71,7 @@ def key_of(call: Call) -> bytes:
 
 
 class _Flight:
-    """A call under way, and how many wait for it. The last that stops waiting cancels it."""
+    """An in-flight request and its waiter count. The last waiter to leave cancels it."""
 
     __slots__ = ("task", "waiting")
 
@@ -82,7 +81,7 @@ class _Flight:
 
 
 def with_sharing(backend: Backend, cache: Cache | None = None) -> Backend:
-    """Ask once for all that ask the same, and not at all if the mesh knows the answer."""
+    """Wrap a backend to deduplicate identical requests and serve them from the cache."""
     flights: dict[bytes, _Flight] = {}
 
     def keep(key: bytes, headers: Mapping[str, str], body: bytes, usage: Usage | None) -> None:
@@ -94,7 +93,7 @@ def with_sharing(backend: Backend, cache: Cache | None = None) -> Backend:
             try:
                 found = _decode(kept)
             except UNDECODABLE:
-                pass  # of another version
+                pass  # cached by another version
             else:
                 return Answer(200, found.body, headers={**found.headers, FROM_CACHE: "hit"}, usage=found.usage)
         answer = await backend(call)
@@ -112,7 +111,7 @@ def with_sharing(backend: Backend, cache: Cache | None = None) -> Backend:
 
     def begun(key: bytes, task: asyncio.Task[Answer | Fanout]) -> None:
         if task.cancelled() or task.exception() is not None or isinstance(task.result(), Answer):
-            flights.pop(key, None)  # a streamed one goes on
+            flights.pop(key, None)  # a stream stays registered until it ends
 
     async def answer_shared(call: Call) -> Answer:
         if not is_repeatable(call):
@@ -128,14 +127,14 @@ def with_sharing(backend: Backend, cache: Cache | None = None) -> Backend:
             shared = await asyncio.shield(flight.task)
         except asyncio.CancelledError:
             if flight.waiting == 1:
-                flights.pop(key, None)  # who comes now asks anew
+                flights.pop(key, None)  # later callers start a new request
                 flight.task.cancel()
             raise
         finally:
             flight.waiting -= 1
         if isinstance(shared, Fanout):
             return shared.reader()
-        # Each has an answer of its own: whoever waits may change its headers.
+        # Give each waiter a copy, because it may change the headers.
         own = Answer(shared.status, shared.body, headers=shared.headers, usage=shared.usage, endpoint=shared.endpoint)
         if not call.stream or own.status != 200:
             return own

@@ -1,4 +1,4 @@
-"""One streamed answer for several readers: each has all of it, from its first chunk, at its own pace."""
+"""Shares one streamed response between readers, each reading from the start at its own pace."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from meshnode.models.request_types import Answer, Usage
 
 
 class Fanout:
-    """Reads an answer to its end for whoever asks for `reader()`. Once the last of them has gone, it is closed.
+    """Buffers a stream for its readers, and closes it when the last one leaves.
 
-    over: called with the whole body once the answer has ended, with None if it broke off or nobody wanted the rest.
+    The callback receives the full body at the end, or None if the stream failed or was abandoned.
     """
 
     def __init__(self, answer: Answer, over: Callable[[bytes | None, Usage | None], None]) -> None:
@@ -25,18 +25,18 @@ class Fanout:
         self._reading = asyncio.get_running_loop().create_task(self._read())
 
     def reader(self) -> Answer:
-        """The same answer for one more."""
+        """Return a copy of the response for a new reader."""
         self._readers += 1
         answer = self._answer
         return Answer(answer.status, chunks=_Reader(self), headers=answer.headers, endpoint=answer.endpoint)
 
     @property
     def usage(self) -> Usage | None:
-        """As counted so far."""
+        """Token usage so far."""
         return self._answer.usage
 
     async def chunk(self, at: int) -> bytes | None:
-        """The chunk at this place, once it is there; None behind the last."""
+        """Wait for the chunk at this index. Return None past the end."""
         while at >= len(self._chunks):
             if self._error is not None:
                 raise self._error
@@ -46,7 +46,7 @@ class Fanout:
         return self._chunks[at]
 
     def left(self) -> None:
-        """A reader has gone."""
+        """Unregister a reader."""
         self._readers -= 1
         if not self._readers:
             self._reading.cancel()
@@ -92,7 +92,7 @@ class _Reader:
         return chunk
 
     async def aclose(self) -> None:
-        """Read no more; the others go on."""
+        """Close this reader without affecting the others."""
         self._leave()
 
     def __del__(self) -> None:

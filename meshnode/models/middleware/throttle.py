@@ -1,4 +1,4 @@
-"""So many calls at once, the others in turn; and fewer, or none for a while, when the server says it is too much."""
+"""Adaptive concurrency limit with a FIFO queue. Backs off when the server reports overload."""
 
 from __future__ import annotations
 
@@ -11,21 +11,21 @@ from meshnode.models.error_messages import again, rest
 from meshnode.models.request_types import Answer, Backend, Call
 from meshnode.models.upstream_errors import RETRY_AFTER_MS, SHOULD_RETRY, is_busy, said_in
 
-WAITING = 4096  # calls that may wait for a place; what comes beyond is refused at once
-WAIT_S = 600.0  # and no longer than this
-KEPT = 0.7  # of the places that are used when a server refuses
-KNOWN = 0.8  # of those that were too much the last time: up to there they come back fast
-FIRST_REST_S, LONGEST_REST_S = 0.05, 8.0  # after a refusal, if it does not say longer
-RECOVERS = 0.8  # what an answer leaves of that time
+WAITING = 4096  # queue capacity; further requests are rejected immediately
+WAIT_S = 600.0  # longest time in the queue
+KEPT = 0.7  # fraction of the concurrency that remains after an overload
+KNOWN = 0.8  # recover quickly up to this fraction of the last overload level
+FIRST_REST_S, LONGEST_REST_S = 0.05, 8.0  # cooldown bounds, unless the server requests longer
+RECOVERS = 0.8  # each success multiplies the cooldown by this
 
 
 class Throttle:
-    """The places of one endpoint.
+    """An endpoint's concurrency slots.
 
-    A refusal lowers how many are used, once for all that were under way together; answers give them back, fast up to
-    near where it was too much the last time, and slowly beyond (as TCP does: RFC 9438, sections 4.4 to 4.6). Where the
-    server says how long to wait, nobody is let through before. Where it does not, or says too little, it is left alone
-    for a moment that doubles with each refusal in a row. So nodes find their parts of a limit that none of them knows.
+    An overload response lowers the limit, once per round of concurrent requests. Successes raise it quickly to near the
+    last overload level and slowly beyond (like TCP: RFC 9438, sections 4.4 to 4.6). Requests pause for the server's
+    retry delay, or at least for a cooldown that doubles with each consecutive overload. Nodes thus converge on their
+    shares of an unknown limit.
     """
 
     def __init__(self, places: int, *, waiting: int = WAITING) -> None:
@@ -36,40 +36,40 @@ class Throttle:
         self._waiting: deque[asyncio.Future[None]] = deque()
         self._waiting_max = waiting
         self._round = 0
-        self._too_much = float(places)  # were used when the server refused after an answer
-        self._has_answered = True  # since it refused
+        self._too_much = float(places)  # concurrency when the last overload began
+        self._has_answered = True  # since the last overload
         self._rest_s = 0.0
-        self._reason = ""  # the server's own, of its last refusal
+        self._reason = ""  # the server's last overload message
 
     @property
     def round(self) -> int:
-        """Grows with each refusal that was heeded; to be handed to `refused`."""
+        """Number of limit reductions so far; pass it to `record_overload`."""
         return self._round
 
     @property
     def is_paused(self) -> bool:
-        """Whether the server wants no calls now."""
+        """Whether a cooldown is active."""
         return self._paused_s() > 0
 
     @property
     def waiting(self) -> int:
-        """Calls that wait for a place."""
+        """Number of requests waiting for a slot."""
         return len(self._waiting)
 
     def resize(self, places: int) -> None:
-        """Have so many places from now on; what runs goes on. Fewer are used still where the server refused more."""
+        """Set the maximum concurrency. Running requests and a lower adaptive limit are unaffected."""
         self.allowed = float(places) if self.allowed >= self.places else min(self.allowed, places)
         self.places = places
         self._admit()
 
     async def enter(self) -> None:
-        """Wait for a place. Raises Overloaded while the server wants none, or if too many wait."""
+        """Wait for a slot. Raises Overloaded during a cooldown, if the queue is full, or on timeout."""
         self._check_pause()
         if self.running < int(self.allowed) and not self._waiting:
             self.running += 1
             return
         if len(self._waiting) >= self._waiting_max:
-            raise Overloaded(f"{len(self._waiting)} calls wait for this model already", retry_after_s=1.0)
+            raise Overloaded(f"{len(self._waiting)} calls are already queued for this model", retry_after_s=1.0)
         place: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiting.append(place)
         try:
@@ -77,18 +77,18 @@ class Throttle:
                 await place
         except BaseException as error:
             if place.done() and not place.cancelled() and place.exception() is None:
-                self.leave()  # it had been given the place already
+                self.leave()  # the slot was already granted
             if isinstance(error, TimeoutError):
-                raise Overloaded(f"this model had no free place for {WAIT_S:g} s", retry_after_s=10.0) from None
+                raise Overloaded(f"this model had no free slot for {WAIT_S:g} s", retry_after_s=10.0) from None
             raise
 
     def leave(self) -> None:
-        """Give a place back."""
+        """Release a slot."""
         self.running -= 1
         self._admit()
 
     def answered(self) -> None:
-        """The server keeps up."""
+        """Record a success and raise the limit."""
         self._has_answered = True
         self._rest_s *= RECOVERS
         if self.allowed < self.places:
@@ -97,13 +97,13 @@ class Throttle:
             self._admit()
 
     def forget_rest(self) -> bool:
-        """Let calls through at once, whatever the server said; whether it rested."""
+        """Clear the cooldown, and return whether one was active."""
         was_paused = self.is_paused
         self.paused_until = self._rest_s = 0.0
         return was_paused
 
     def refused(self, began: int, wait_s: float, reason: str = "") -> None:
-        """The server says it is too much, to a call that entered in round `began`. wait_s: until when; 0: not said."""
+        """Back off after an overload response to a request from round `began`. wait_s: its retry delay, or 0."""
         self._reason = reason or self._reason
         if began == self._round:
             self._round += 1
@@ -115,7 +115,7 @@ class Throttle:
             wait_s = max(wait_s, self._rest_s)
         if wait_s > 0:
             self.paused_until = max(self.paused_until, asyncio.get_running_loop().time() + wait_s)
-            # They may find a place elsewhere meanwhile.
+            # Reject queued requests, so that they can fail over.
             waiting, self._waiting = self._waiting, deque()
             for place in waiting:
                 if not place.done():
@@ -145,7 +145,7 @@ class Throttle:
 
 
 def with_throttle(backend: Backend, places: int | Throttle) -> Backend:
-    """Let at most so many calls through at once."""
+    """Wrap a backend in a concurrency limit."""
     throttle = places if isinstance(places, Throttle) else Throttle(places)
 
     async def answer_in_turn(call: Call) -> Answer:

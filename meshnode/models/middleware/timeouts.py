@@ -1,4 +1,4 @@
-"""Time limits of a call: to its first token, between two tokens, and for the whole."""
+"""Request timeouts: to the first token, between tokens, and in total."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from meshnode.models.request_types import Answer, Backend, Call, Chunks, Usage
 
 
 def with_time_limits(backend: Backend, *, first_token_s: float, gap_s: float, total_s: float) -> Backend:
-    """Hang up on a server that is too slow. The first token's limit holds for streamed calls only.
+    """Wrap a backend to abort slow requests. The first-token timeout applies only to streams.
 
-    `Call.timeout_s` stands above `total_s`. Raises MeshTimeout, also while the answer is read.
+    `Call.timeout_s` overrides `total_s`. Raises MeshTimeout, including while the response is being read.
     """
 
     async def answer_in_time(call: Call) -> Answer:
@@ -25,7 +25,7 @@ def with_time_limits(backend: Backend, *, first_token_s: float, gap_s: float, to
         except TimeoutError as error:
             if isinstance(error, MeshTimeout):
                 raise
-            what = "began no answer" if call.stream else "gave no answer"
+            what = "did not start responding" if call.stream else "did not respond"
             raise MeshTimeout(f"the model server {what} within {first_s:g} s") from None
         if answer.body is None:
             answer.through(lambda chunks: _Timed(chunks, gap_s, ends))
@@ -35,7 +35,7 @@ def with_time_limits(backend: Backend, *, first_token_s: float, gap_s: float, to
 
 
 class _Timed:
-    """Chunks, each within `gap_s`, the last before `ends`."""
+    """A stream with a timeout per chunk (`gap_s`) and an overall deadline."""
 
     def __init__(self, chunks: Chunks, gap_s: float, ends: float) -> None:
         self._chunks = chunks
@@ -44,7 +44,7 @@ class _Timed:
 
     @property
     def usage(self) -> Usage | None:
-        """As counted below."""
+        """The source's token usage."""
         return self._chunks.usage
 
     def __aiter__(self) -> AsyncIterator[bytes]:
@@ -59,9 +59,9 @@ class _Timed:
             await self._chunks.aclose()
             if isinstance(error, MeshTimeout):
                 raise
-            what = f"sent nothing for {self._gap_s:g} s" if due <= self._ends else "was not done in time"
+            what = f"sent nothing for {self._gap_s:g} s" if due <= self._ends else "exceeded the request timeout"
             raise MeshTimeout(f"the model server {what}, in the middle of its answer") from None
 
     async def aclose(self) -> None:
-        """Hang up."""
+        """Close the source."""
         await self._chunks.aclose()

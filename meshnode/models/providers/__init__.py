@@ -1,11 +1,11 @@
-"""How to speak to a model server: one protocol, and a provider for each vendor's interface.
+"""The `Provider` protocol and its adapters for vendor APIs.
 
-    openai       OpenAI, Azure, and the many servers that are compatible: bodies pass through as they are
-    anthropic    messages pass through, chats are translated
-    gemini       chats and embeddings are translated
+    openai       OpenAI, Azure and compatible servers: bodies pass through unchanged
+    anthropic    Messages requests pass through; chat completions are translated
+    gemini       chat completions and embeddings are translated
 
-Others come with installed packages: an entry point in the group `meshnode.providers` names a function that takes the
-endpoint's `ModelSettings` and its key, and returns a `Provider`; `api = "its name"` in a section chooses it.
+A plugin registers an entry point in the group `meshnode.providers`: a function that takes the endpoint's
+`ModelSettings` and API key and returns a `Provider`. Select it with `api = "NAME"` in the model's config section.
 """
 
 from __future__ import annotations
@@ -25,36 +25,36 @@ GROUP = "meshnode.providers"
 
 
 class Provider(Protocol):
-    """One endpoint. Each of the three answers as a `Backend` does. forms: the interfaces it speaks."""
+    """Adapter for one model server. `generate`, `stream` and `embed` each behave like a `Backend`."""
 
     @property
     def forms(self) -> Collection[Form]:
-        """A call in another form is translated to "chat" before it comes here."""
+        """The supported API formats. Requests in other formats are translated to "chat" first."""
         ...
 
     async def generate(self, call: Call) -> Answer:
-        """A whole answer."""
+        """Return a complete response."""
         ...
 
     async def stream(self, call: Call) -> Answer:
-        """An answer as it comes."""
+        """Return a streamed response."""
         ...
 
     async def embed(self, call: Call) -> Answer:
-        """Vectors of texts."""
+        """Return embeddings for the input texts."""
         ...
 
     async def aclose(self) -> None:
-        """Hang up."""
+        """Close all connections."""
         ...
 
 
 @runtime_checkable
 class Findable(Protocol):
-    """A provider that can tell whether its server answers, at no cost. Of another a call now and then finds out."""
+    """A provider with a free health check. Other providers are probed with occasional real requests."""
 
     async def is_there(self) -> bool:
-        """Ask it. Raises nothing."""
+        """Return whether the server responds. Never raises."""
         ...
 
 
@@ -63,12 +63,12 @@ _OURS: dict[str, Make] = {"openai": OpenAI, "azure": OpenAI, "anthropic": Anthro
 
 
 def provider_of(settings: ModelSettings, key: str | None = None) -> Provider:
-    """The provider that an endpoint's settings ask for. Raises ConfigError."""
+    """Create the provider selected by an endpoint's settings. Raises ConfigError."""
     make = _OURS.get(settings.api)
     if make is None:
         others = entry_points(group=GROUP)
         if settings.api not in others.names:
             known = ", ".join(sorted({*_OURS, *others.names}))
-            raise ConfigError(f"api {settings.api!r}: there is no such provider; there is {known}")
+            raise ConfigError(f"api {settings.api!r}: there is no such provider; available: {known}")
         make = others[settings.api].load()
     return make(settings, key)

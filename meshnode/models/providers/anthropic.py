@@ -1,4 +1,4 @@
-"""Anthropic's interface: messages pass through as they are, a chat is translated there and back."""
+"""Anthropic provider: Messages requests pass through, and chat completions are translated."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _API = "anthropic"
 
 
 class Anthropic:
-    """One endpoint that speaks Anthropic's interface."""
+    """Provider for the Anthropic API."""
 
     forms: Collection[Form] = ("messages", "chat")
 
@@ -33,7 +33,7 @@ class Anthropic:
         self._server = Server(settings.base or BASE, headers, connect_timeout_s=settings.connect_timeout_s)
 
     async def generate(self, call: Call) -> Answer:
-        """A whole answer."""
+        """Return a complete response."""
         answer = whole(await self._ask(call), _API)
         if call.form == "messages":
             return answer
@@ -43,7 +43,7 @@ class Anthropic:
         return Answer(answer.status, said, headers=answer.headers, usage=answer.usage)
 
     async def stream(self, call: Call) -> Answer:
-        """An answer as it comes."""
+        """Return a streamed response."""
         reply = await self._ask(call)
         said = await begun(reply, _API)
         if isinstance(said, Answer):
@@ -54,15 +54,15 @@ class Anthropic:
         return Answer(reply.status, chunks=Counted(chunks, show=asks_usage(call.body)), headers=passed(reply.headers))
 
     async def embed(self, call: Call) -> Answer:
-        """They have none; never asked, for `forms` says so."""
+        """Unsupported, and never called because `forms` excludes embeddings."""
         raise NotImplementedError
 
     async def is_there(self) -> bool:
-        """Whether the server answers."""
+        """Return whether the server responds."""
         return await self._server.is_there()
 
     async def aclose(self) -> None:
-        """Hang up."""
+        """Close all connections."""
         await self._server.aclose()
 
     async def _ask(self, call: Call) -> Reply:
@@ -83,7 +83,7 @@ class _Streamed(msgspec.Struct):
 
 
 def asks_usage(body: bytes | Mapping[str, Any]) -> bool:
-    """Whether the client of a streamed chat wants to see its tokens."""
+    """Return whether a streaming chat request sets `include_usage`."""
     try:
         options = msgspec.json.decode(body, type=_Streamed).stream_options  # type: ignore[arg-type]
     except msgspec.MsgspecError:

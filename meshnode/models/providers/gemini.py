@@ -1,4 +1,4 @@
-"""Gemini's interface, for calls in OpenAI's: chats and embeddings are translated there and back."""
+"""Gemini provider: translates OpenAI chat completions and embeddings."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _API = "gemini"
 
 
 class Gemini:
-    """One endpoint that speaks Gemini's interface."""
+    """Provider for the Gemini API."""
 
     forms: Collection[Form] = ("chat", "embeddings")
 
@@ -31,7 +31,7 @@ class Gemini:
         self._server = Server(settings.base or BASE, headers, connect_timeout_s=settings.connect_timeout_s)
 
     async def generate(self, call: Call) -> Answer:
-        """A whole answer."""
+        """Return a complete response."""
         answer = whole(await self._ask(call, "generateContent"), _API)
         if answer.status >= 400:
             return as_openai(answer)
@@ -39,7 +39,7 @@ class Gemini:
         return Answer(answer.status, said, headers=answer.headers, usage=usage_in(said))
 
     async def stream(self, call: Call) -> Answer:
-        """An answer as it comes."""
+        """Return a streamed response."""
         reply = await self._ask(call, "streamGenerateContent?alt=sse")
         said = await begun(reply, _API)
         if isinstance(said, Answer):
@@ -48,7 +48,7 @@ class Gemini:
         return Answer(reply.status, chunks=Counted(chunks, show=asks_usage(call.body)), headers=passed(reply.headers))
 
     async def embed(self, call: Call) -> Answer:
-        """Vectors of texts."""
+        """Return embeddings for the input texts."""
         asked, model = object_of(call.body), self._name(call)
         body = encode(to_embeddings(asked, model))
         answer = whole(await self._server.post(f"models/{quote(model)}:batchEmbedContents", body), _API)
@@ -58,11 +58,11 @@ class Gemini:
         return Answer(answer.status, encode(said), headers=answer.headers)
 
     async def is_there(self) -> bool:
-        """Whether the server answers."""
+        """Return whether the server responds."""
         return await self._server.is_there()
 
     async def aclose(self) -> None:
-        """Hang up."""
+        """Close all connections."""
         await self._server.aclose()
 
     def _name(self, call: Call) -> str:

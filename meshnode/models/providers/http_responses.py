@@ -1,4 +1,4 @@
-"""What model servers reply over HTTP, as answers: refusals explained, and what no client could read as errors."""
+"""Converts upstream HTTP responses to `Answer`s, adding retry hints and rejecting unreadable bodies."""
 
 from __future__ import annotations
 
@@ -13,24 +13,24 @@ from meshnode.models.request_types import Answer, Pieces
 from meshnode.models.token_usage import usage_in
 from meshnode.models.upstream_errors import error_of, explained, refusal_in
 
-#: What an answer's headers tell its client; the others are about the connection, or the vendor's own business.
+#: Response headers forwarded to the client. The rest are connection-level or vendor-internal.
 _PASSED = frozenset({"content-type", "retry-after", "retry-after-ms", "x-should-retry", "x-request-id", "request-id"})
 _PASSED_FAMILIES = ("x-ratelimit-", "anthropic-ratelimit-", "openai-")
 
 
 def whole(reply: Reply, api: str) -> Answer:
-    """A reply that is all there. Raises RemoteError for what is no JSON."""
+    """Convert a buffered response. Raises RemoteError if it is not JSON."""
     headers = passed(reply.headers)
     if reply.body is None:
-        raise RemoteError("the model server answered with a stream that nobody asked for", code="bad_answer")
+        raise RemoteError("the model server sent a stream in response to a non-streaming request", code="bad_answer")
     if reply.status >= 400:
-        has_reached(a_model=False)  # who refuses takes no money
+        has_reached(a_model=False)  # error responses are not billed
         return Answer(reply.status, reply.body, headers=explained(api, reply.status, headers, reply.body))
     try:
         return Answer(reply.status, reply.body, headers=headers, usage=usage_in(reply.body))
     except UNDECODABLE:
         kind = reply.headers.get("content-type", "nothing").partition(";")[0]
-        has_reached(a_model="json" in kind)  # a web page or a proxy's login is none
+        has_reached(a_model="json" in kind)  # a web page or proxy login is not a model
         raise RemoteError(
             f"the model server answered with {kind} instead of JSON; is its address right? Most end in /v1",
             code="bad_answer",
@@ -38,16 +38,16 @@ def whole(reply: Reply, api: str) -> Answer:
 
 
 async def begun(reply: Reply, api: str) -> Answer | Begun:
-    """A reply that comes bit by bit; an answer, if it is whole after all.
+    """Read the first chunk of a stream, or return an `Answer` if the response is not a stream.
 
-    One that begins with an error is a refusal, though its status was 200. Raises RemoteError for an empty one.
+    A stream that starts with an error becomes an error response despite its 200. Raises RemoteError if it is empty.
     """
     if reply.stream is None:
         return whole(reply, api)
     try:
         first = await anext(reply.stream)
     except StopAsyncIteration:
-        raise RemoteError("the model server answered with nothing", code="broken_off") from None
+        raise RemoteError("the model server sent an empty response", code="broken_off") from None
     if b'"error"' in first and (refused := refusal_in(first)) is not None:
         await reply.stream.aclose()
         status, body = refused
@@ -57,7 +57,7 @@ async def begun(reply: Reply, api: str) -> Answer | Begun:
 
 
 class Begun(Pieces):
-    """A stream of which the first piece was read already."""
+    """A stream whose first chunk has already been read."""
 
     def __init__(self, first: bytes, stream: Stream) -> None:
         self._first = first
@@ -71,18 +71,18 @@ class Begun(Pieces):
         return first or await self._stream.__anext__()
 
     async def aclose(self) -> None:
-        """Hang up."""
+        """Close the stream."""
         self._first = b""
         await self._stream.aclose()
 
 
 def passed(headers: Mapping[str, str]) -> dict[str, str]:
-    """The headers of an answer that concern its client."""
+    """Return the response headers to forward to the client."""
     return {name: value for name, value in headers.items() if name in _PASSED or name.startswith(_PASSED_FAMILIES)}
 
 
 def as_openai(answer: Answer) -> Answer:
-    """Another vendor's refusal in the form that OpenAI's clients read."""
+    """Convert another vendor's error response to OpenAI's format."""
     error = error_of(answer.body or b"")
     told = {
         "message": str(error.get("message") or f"the model server refused with status {answer.status}"),

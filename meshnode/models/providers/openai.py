@@ -1,8 +1,7 @@
-"""OpenAI's interface, and that of the many servers compatible with it: what a client sends passes through as it is.
+"""Provider for OpenAI and compatible servers. Requests pass through almost unchanged.
 
-Only two fields are ours: `model`, where the server calls it otherwise than the mesh, and, in a streamed chat,
-`stream_options.include_usage`. Without that no server tells the tokens of a streamed answer; the event that brings them
-is kept from a client that did not ask for it.
+Only two fields are set: `model`, to the upstream name, and `stream_options.include_usage` for streaming chats, without
+which servers omit token usage. The usage event is hidden from clients that did not request it.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ BASE = "https://api.openai.com/v1"
 
 
 class OpenAI:
-    """One endpoint that speaks OpenAI's interface."""
+    """Provider for an OpenAI-compatible API."""
 
     forms: Collection[Form] = ("chat", "embeddings", "responses", "messages")
 
@@ -37,34 +36,34 @@ class OpenAI:
         self._server = Server(settings.base or BASE, headers, connect_timeout_s=settings.connect_timeout_s)
 
     async def generate(self, call: Call) -> Answer:
-        """A whole answer."""
+        """Return a complete response."""
         return whole(await self._ask(call, {}), self._api)
 
     async def stream(self, call: Call) -> Answer:
-        """An answer as it comes."""
+        """Return a streamed response."""
         if call.form != "chat" or not self._tells_usage:
             return await self._stream(call, {}, show=True)
         given = fields_of(call.body).get("stream_options")
         options = msgspec.json.decode(given) if given is not None else None
         if options is not None and not isinstance(options, dict):
-            return await self._stream(call, {}, show=True)  # the server says what is wrong
+            return await self._stream(call, {}, show=True)  # let the server report the invalid value
         show = bool(options and options.get("include_usage"))
         answer = await self._stream(call, {"stream_options": {**(options or {}), "include_usage": True}}, show=show)
         if not show and answer.status in (400, 422) and b"stream_options" in (answer.body or b""):
-            self._tells_usage = False  # a server that does not know the option
+            self._tells_usage = False  # the server does not support the option
             return await self._stream(call, {}, show=True)
         return answer
 
     async def embed(self, call: Call) -> Answer:
-        """Vectors of texts."""
+        """Return embeddings for the input texts."""
         return await self.generate(call)
 
     async def is_there(self) -> bool:
-        """Whether the server answers."""
+        """Return whether the server responds."""
         return await self._server.is_there()
 
     async def aclose(self) -> None:
-        """Hang up."""
+        """Close all connections."""
         await self._server.aclose()
 
     async def _stream(self, call: Call, changes: dict[str, Any], *, show: bool) -> Answer:

@@ -1,13 +1,14 @@
-"""From one vendor's form to another's, where an endpoint does not speak the one that was asked.
+"""Translation between API formats, for endpoints that do not support the requested one.
 
-All go by way of OpenAI's chat, which every client and most servers know:
+Everything goes through OpenAI chat completions. Modules are named for the request direction and also translate the
+responses back:
 
-    anthropic    chat -> Anthropic's messages, for an endpoint that speaks those, and back
-    gemini       chat -> Gemini's generateContent and embeddings, and back
-    messages     a client's messages -> chat, and back
-    responses    a client's responses -> chat, and back
-    stream       the same for answers that come bit by bit
+    chat_to_anthropic    for Anthropic endpoints
+    chat_to_gemini       for Gemini endpoints, including embeddings
+    anthropic_to_chat    for clients of the Messages API
+    responses_to_chat    for clients of the Responses API
+    stream               applies a translator to a streamed response
 
-A field that has no like in the other form is left out if it only tunes the answer, and refused if the answer would not
-be what was asked for. One that nobody here has heard of is handed on.
+A field with no equivalent is dropped if it only tunes the response, and rejected if dropping it would change the
+request's meaning. Unknown fields pass through.
 """
