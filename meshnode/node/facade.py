@@ -1,4 +1,4 @@
-"""The node's side of the facade: `Mesh`, put together from the directory of members and the dispatch of messages."""
+"""Implements the `Mesh` interface on top of the member directory and message dispatch."""
 
 from __future__ import annotations
 
@@ -18,10 +18,7 @@ from meshnode.node.member_directory import Directory
 
 
 class NodeMesh:
-    """Implements `meshnode.mesh.Mesh` for one node; `node_id` is its own.
-
-    Of a peer that is gone the channels know no more than that it is none of theirs; who asks it is told what happened.
-    """
+    """The `meshnode.mesh.Mesh` of one node. Unreachable errors say whether the peer died or left."""
 
     def __init__(self, node_id: str, directory: Directory, dispatch: Dispatch) -> None:
         self._node_id = node_id
@@ -31,11 +28,11 @@ class NodeMesh:
         self._variables: State | None = None
 
     def attach(self, state: State) -> None:
-        """Give it the replicated state, once that exists."""
+        """Attach the replicated state."""
         self._state = state
 
     def keep_variables_in(self, state: State) -> None:
-        """Have the tasks that this node asks for see what it has written there."""
+        """Make tasks requested by this node see its earlier writes to `state`."""
         self._variables = state
 
     @property
@@ -61,7 +58,7 @@ class NodeMesh:
         return self._directory.watch()
 
     async def request(self, peer: str, message: Request[R], *, timeout_s: float = 30.0) -> R:
-        """Ask a peer, by id or name, and await its reply."""
+        """Send a request to a peer, by id or name, and await the reply."""
         if isinstance(message, RunTask) and self._variables is not None and self._variables.written_index:
             task: Any = message
             message = replace(task, after=self._variables.written_index)
@@ -73,9 +70,9 @@ class NodeMesh:
             raise
 
     async def call(self, peer: str, method: str, args: Any, *, timeout_s: float = 30.0) -> Any:
-        """Ask a user's handler on a peer, by id or name."""
+        """Call a user handler on a peer, by id or name."""
         if not isinstance(method, str):
-            raise InvalidInput(f"a handler's name is a text, not a {type(method).__name__}")
+            raise InvalidInput(f"a handler's name must be a string, not a {type(method).__name__}")
         directory = self._directory
         node_id = peer if directory.has(peer) else directory.resolve(peer)
         context = depth_told() if tool_depth.get() else None
@@ -86,7 +83,7 @@ class NodeMesh:
             raise
 
     async def stream(self, peer: str, message: Request[R], *, timeout_s: float = 30.0) -> AsyncIterator[R]:
-        """Ask a peer and iterate over its streamed reply."""
+        """Send a request and iterate over the streamed reply."""
         node_id = self._directory.resolve(peer)
         try:
             async with aclosing(self._dispatch.stream(node_id, message, timeout_s=timeout_s)) as parts:
@@ -97,7 +94,7 @@ class NodeMesh:
             raise
 
     async def cast(self, peer: str, message: Event) -> None:
-        """Send without an answer, as the message's channel promises."""
+        """Send a one-way message with its channel's delivery guarantees."""
         node_id = self._directory.resolve(peer)
         try:
             await self._dispatch.cast(node_id, message)
@@ -110,9 +107,9 @@ class NodeMesh:
         self._dispatch.publish(message)
 
     def subscribe(self, kind: type[E], receive: Callable[[str, E], None]) -> Callable[[], None]:
-        """Call `receive(peer, event)` for each event of a kind; returns the way to stop."""
+        """Call `receive(peer, event)` for each event of a kind. Return a function that unsubscribes."""
         return self._dispatch.subscribe(kind, receive)
 
     def serve(self, kind: type[Request[Any]] | type[Event], responder: Responder) -> None:
-        """Answer a kind of message on this node."""
+        """Register the handler for a message type."""
         self._dispatch.serve(kind, responder)

@@ -13,7 +13,7 @@ from meshnode.server.node_protocol import Served
 
 
 def server_of(node: Served, listener: socket.socket, *, token: str, model_key: str) -> HttpServer:
-    """A server of all that, to be started."""
+    """Return the node's HTTP server, not yet started."""
     door = Door(
         node.models,
         model_key,

@@ -1,4 +1,4 @@
-"""What to tell who waits for a node to join: it tries its seeds quietly, for half a minute where nobody answers."""
+"""Reports progress while a node retries its seeds."""
 
 from __future__ import annotations
 
@@ -10,21 +10,21 @@ import structlog
 
 from meshnode.core.backoff import backoff_delay
 
-if TYPE_CHECKING:  # a node keeps nothing of what read its settings
+if TYPE_CHECKING:  # avoids importing the config parser at run time
     from meshnode.core.config.node import Config
 
 log = structlog.get_logger("meshnode.start")
 
 
 def log_that_it_tries(seeds: str, seconds_left: int) -> None:
-    """For the log."""
-    log.warning("no seed has let us in yet, trying on", seeds=seeds, seconds_left=seconds_left)
+    """Log that the node is still trying to join."""
+    log.warning("no seed has accepted this node yet; retrying", seeds=seeds, seconds_left=seconds_left)
 
 
 async def tell_while_joining(
     config: Config, tell: Callable[[str, int], None] = log_that_it_tries, pause_s: float = 1.0
 ) -> None:
-    """Tell the seeds, and for how many seconds more they are tried; first after `pause_s`. To be cancelled."""
+    """Report the seeds and the remaining time at growing intervals, until cancelled."""
     if not config.seeds:
         return
     loop = asyncio.get_running_loop()

@@ -1,6 +1,6 @@
-"""What a node listens on: its four channels, gossip's socket, HTTP's; and what it tells others of that.
+"""Binds a node's channels, gossip socket and HTTP listener, and builds its membership record.
 
-All is bound before anyone is told of the node, so that a port that is taken is found first.
+Everything is bound before the node is announced, so port conflicts surface first.
 """
 
 from __future__ import annotations
@@ -38,19 +38,19 @@ _CHANNEL_OFFSETS: dict[ChannelName, int] = {"inference": 1, "coordination": 2, "
 
 
 class Bound(msgspec.Struct, frozen=True):
-    """What is open."""
+    """A node's bound sockets."""
 
     channels: Channels
     gossip: socket.socket
     link_listener: socket.socket | None  # None: this node accepts no direct links
     http_listener: socket.socket | None  # None: this node serves no HTTP
-    http: str | None  # "host:port" of that, for this machine
+    http: str | None  # the local "host:port" of the HTTP listener
 
 
 async def bind(
     node_id: str, config: Config, dispatch: Dispatch, secured: Secured | None, stack: AsyncExitStack
 ) -> Bound:
-    """Open everything, closed again by `stack`. What arrives goes to `dispatch`. Raises ConfigError."""
+    """Bind all sockets and register their cleanup on `stack`. Raises ConfigError."""
     base = config.port
     with _as_config_error():
         channels = await open_channels(
@@ -95,7 +95,7 @@ def _gossip_and_link_listener(config: Config) -> tuple[socket.socket, socket.soc
 def record_of(
     node_id: str, node_name: str, config: Config, bound: Bound, *, programs: tuple[str, ...], public_key: bytes
 ) -> Record:
-    """What this node tells the others of itself when it joins. `public_key`: of its channels; empty without a key."""
+    """Return the record that this node announces on joining. `public_key` is empty in an unencrypted mesh."""
     host = host_of(config)
 
     def advertised(name: ChannelName, address: str) -> str:

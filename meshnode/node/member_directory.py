@@ -1,4 +1,4 @@
-"""Who is in the mesh, looked up by id or name in one step; kept up to date from membership's changes."""
+"""An index of mesh members by id and name, updated from membership changes."""
 
 from __future__ import annotations
 
@@ -15,25 +15,24 @@ from meshnode.mesh import Member, MemberChange, MemberState
 _PREFERENCE: dict[MemberState, int] = {"alive": 0, "suspect": 1, "left": 2, "dead": 3}
 
 
-EACH = 8  # changes of one member that wait for a slow reader
+EACH = 8  # buffered changes per member
 
 
 class Watch(AsyncIterator[MemberChange]):
-    """Changes since it was made, in order. Dropping it is enough to end it.
+    """An ordered stream of membership changes, which ends when it is garbage-collected.
 
-    What waits for a slow reader is bounded by the members there are. Nodes tell their load with each task: where only
-    that has changed, a member's newest change stands for the one that waits. Of its other changes the last EACH are
-    told, and the first of them says in which state the reader knew it. Who came and was forgotten unread is not told.
+    The buffer is bounded per member: updates without a state change are coalesced, and only the latest state changes
+    are retained, starting from the state the reader last saw. A member that is added and removed unread is omitted.
     """
 
     def __init__(self) -> None:
         self._waiting: OrderedDict[int, MemberChange] = OrderedDict()  # in the order in which they came
-        self._of: dict[str, list[int]] = {}  # by member: which of them are its own, the oldest first
+        self._of: dict[str, list[int]] = {}  # pending sequence numbers by member, oldest first
         self._numbers = 0
         self._news = asyncio.Event()
 
     def put(self, change: MemberChange) -> None:
-        """Hand over one change."""
+        """Queue a change."""
         member = change.member
         self._numbers = number = self._numbers + 1
         own = self._of.get(member.node_id)
@@ -51,7 +50,7 @@ class Watch(AsyncIterator[MemberChange]):
         self._news.set()
 
     def forget(self, node_id: str) -> None:
-        """This member is not listed any more: it need not be told of to who never heard of it."""
+        """Drop a removed member's changes if the reader has never seen it."""
         own = self._of.get(node_id)
         if own and self._waiting[own[0]].before is None:
             for number in self._of.pop(node_id):
@@ -72,18 +71,18 @@ class Watch(AsyncIterator[MemberChange]):
 
 
 class Directory:
-    """Members by id and by name. When several share a name, one that is alive is meant, then the newest."""
+    """Members by id and name. A shared name resolves to a live member, then to the newest."""
 
     def __init__(self) -> None:
         self._by_id: dict[str, Member] = {}
         self.has: Callable[[str], bool] = self._by_id.__contains__  # whether this is the id of a member
         self._by_name: dict[str, dict[str, Member]] = {}
-        self._sorted: list[tuple[str, str]] = []  # name and id of each: many ask for all whenever one changes
+        self._sorted: list[tuple[str, str]] = []  # (name, id), kept sorted because listing is frequent
         self._watches: WeakSet[Watch] = WeakSet()
-        self._gone_at: dict[str, float] = {}  # monotonic; not of those that were gone before we knew them
+        self._gone_at: dict[str, float] = {}  # monotonic time of each observed departure
 
     def take(self, change: MemberChange) -> None:
-        """Take in what membership learned, and tell the watchers."""
+        """Apply a membership change and notify watchers."""
         member = change.member
         known = self._by_id.get(member.node_id)
         if known is None or known.name != member.name:
@@ -99,7 +98,7 @@ class Directory:
             watch.put(change)
 
     def forget(self, node_id: str) -> None:
-        """Drop a member whose time has run out."""
+        """Remove an expired member."""
         self._unname(node_id)
         self._by_id.pop(node_id, None)
         self._gone_at.pop(node_id, None)
@@ -123,7 +122,7 @@ class Directory:
         return best.node_id
 
     def refuse_if_gone(self, node_id: str) -> None:
-        """Raise Unreachable, in words for people, if this member is dead or has left."""
+        """Raise a descriptive Unreachable if the member is dead or has left."""
         member = self._by_id.get(node_id)
         if member is None or member.state in ("alive", "suspect"):
             return
@@ -133,11 +132,11 @@ class Directory:
         raise Unreachable(f"{member.name} {what}{when}; start it again, or call another node") from None
 
     def members(self) -> list[Member]:
-        """All, sorted by name, then id."""
+        """Return all members, sorted by name and id."""
         return [self._by_id[node_id] for _, node_id in self._sorted]
 
     def watch(self) -> Watch:
-        """The changes from this call on, in order; see `Watch` for who reads slowly."""
+        """Return a stream of future changes; see `MemberWatch` for buffering."""
         watch = Watch()
         self._watches.add(watch)
         return watch

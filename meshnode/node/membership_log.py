@@ -1,4 +1,4 @@
-"""Tells the log who died, left, joined and came back: one line for all of whom that is heard within a moment."""
+"""Logs membership changes, batching those that occur close together."""
 
 from __future__ import annotations
 
@@ -13,26 +13,26 @@ from meshnode.mesh import Member, MemberChange
 log = structlog.get_logger("meshnode.members")
 
 GATHER_S = 1.0
-NAMED = 8  # in a line; of the others it tells how many they are
+NAMED = 8  # names listed per line; the rest are counted
 
 What: TypeAlias = Literal["died, or can't be reached", "left", "joined", "came back"]
 
 
 class RollCall:
-    """Told of each change of membership. `members` are all known ones, `me` this node's id.
+    """Logs nodes that join, leave, die or return. `me` is this node's id.
 
-    Clients come and go with every command, so they are told at the level "debug" only.
+    Clients join and leave with every command, so they are logged at debug level.
     """
 
     def __init__(self, me: str, members: Callable[[], list[Member]]) -> None:
         self._me = me
         self._members = members
         self._since = 0  # incarnations begin with the moment of the start, so a younger node joined after this one
-        self._heard: dict[What, dict[str, str]] = {}  # names by id; what was heard of last comes last
+        self._heard: dict[What, dict[str, str]] = {}  # names by id, most recent last
         self._timer: asyncio.TimerHandle | None = None
 
     def take(self, change: MemberChange) -> None:
-        """Take in one change."""
+        """Record a membership change."""
         member = change.member
         if member.node_id == self._me:
             self._since = self._since or member.incarnation
@@ -47,7 +47,7 @@ class RollCall:
             self._timer = asyncio.get_running_loop().call_later(GATHER_S, self.tell)
 
     def tell(self) -> None:
-        """Log what has been heard up to now."""
+        """Log the pending changes."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

@@ -1,9 +1,8 @@
-"""One node of the mesh, as programs hold it: its life, what it knows, what it does.
+"""`Node`: the lifecycle and public asyncio API of a mesh member.
 
-    identity -> parts (assembly.py) -> HTTP -> join -> serving -> leave -> everything closed, in reverse
+    identity -> components (assembly.py) -> HTTP -> join -> serving -> leave -> close in reverse order
 
-Everything that decides stands elsewhere: membership's core, the pool, dispatch, the evaluation's plan. A growing
-`match` in this file belongs in one of those.
+Decision logic belongs in the components, not here.
 """
 
 from __future__ import annotations
@@ -75,14 +74,14 @@ log = structlog.get_logger("meshnode.node")
 class Node:
     """A member of the mesh, for asyncio: `async with Node(Config(seeds=["host-a:7700"]), app=app) as node`.
 
-    To start it raises ConfigError (a port is taken, a setting is wrong), AppError (the app does not load) or JoinError
-    (no seed let the node in). Nothing stays open then. `mesh` is what other parts of meshnode see of the node.
+    Starting raises ConfigError (a port is taken or a setting is invalid), AppError (the app does not load) or JoinError
+    (no seed accepted the node), and leaves nothing open. `mesh` is the interface for internal components.
     """
 
     def __init__(
         self, config: Config | None = None, *, app: App | str | None = None, identity: Identity | None = None
     ) -> None:
-        """app: also where it is, "app:app". identity: who it is, for who has read that already (`load_identity`)."""
+        """Create a node. app: an App or its location, "app:app". identity: a preloaded identity."""
         log_as_a_library()
         if config is None:
             config = Config()
@@ -146,7 +145,7 @@ class Node:
         log.info("serving", node=self.name, node_id=self.node_id, mesh=self.mesh_id, gossip=self.ready["gossip"])
 
     async def _load_app(self, location: str) -> None:
-        """It may take long, run a loop of its own, and set up logging: none of that is to reach this node."""
+        """Load the app in a thread, then undo any changes it made to logging."""
         try:
             self.app = await load_accepted(self.config, location)
         finally:
@@ -184,22 +183,22 @@ class Node:
         self._left.set()
 
     async def wait_left(self) -> None:
-        """Until somebody asked this node to leave; raises what made it impossible to go on."""
+        """Wait until the node has left. Raises its fatal error, if any."""
         await self._left.wait()
         if self._failure is not None:
             raise self._failure
 
     def fail(self, error: Exception) -> None:
-        """A part can't go on: serve no more, and let who waits for `wait_left` stop the node."""
+        """Stop serving after a fatal error, and wake `wait_left`."""
         self._serving = False
         if self._failure is None:
-            # Told now: ending takes a while, and may be cut short.
-            log.error("can't go on", error=str(error), exc_info=None if isinstance(error, MeshError) else error)
+            # Log now, because shutdown may be slow or cut short.
+            log.error("fatal error", error=str(error), exc_info=None if isinstance(error, MeshError) else error)
             self._failure = error
         self._left.set()
 
     async def stop(self) -> None:
-        """Leave, and close everything in reverse order. Safe to call twice; cancelled, it still runs to its end."""
+        """Leave and close all components. Idempotent and shielded from cancellation."""
         if self._stopping is None:
             with logging_of(self._where), self._failed_writes.active():
                 self._stopping = asyncio.get_running_loop().create_task(self._stop())
@@ -214,7 +213,7 @@ class Node:
     ) -> None:
         await self.stop()
 
-    # What a node is and knows.
+    # Properties and status.
 
     @property
     def node_id(self) -> str:
@@ -223,7 +222,7 @@ class Node:
 
     @property
     def mesh_id(self) -> str:
-        """The mesh it belongs to."""
+        """The id of the node's mesh."""
         return self._running().membership.mesh_id or ""
 
     @property
@@ -233,17 +232,17 @@ class Node:
 
     @property
     def standing(self) -> Literal["joining", "serving", "leaving"]:
-        """Where it is in its life."""
+        """The node's lifecycle phase."""
         return "leaving" if self._left.is_set() or self._leaving else "serving" if self._joined else "joining"
 
     @property
     def failure(self) -> Exception | None:
-        """What made it impossible to go on, as `wait_left` raises it; None: nothing did."""
+        """The fatal error that `wait_left` raises, if any."""
         return self._failure
 
     @property
     def ready(self) -> dict[str, Any]:
-        """What `--ready-file` holds."""
+        """The content of `--ready-file`."""
         me = self.mesh.me
         return {
             "name": self.name,
@@ -288,13 +287,13 @@ class Node:
         }
 
     def _is_outdated(self, node_id: str) -> bool:
-        """Whether the shared state waits for this node to be upgraded before it takes what is new."""
+        """Whether a node must be upgraded before the shared state can use the newest format."""
         member = self.directory.get(node_id)
         return member is not None and member.format < formats.NEWEST
 
     @property
     def events(self) -> NodeEvents:
-        """Short messages to every node: `send` tells them, `query` asks them."""
+        """Broadcast events (`send`) and queries (`query`)."""
         return self._running().events
 
     def round_trips(self) -> Mapping[str, float]:
@@ -315,19 +314,19 @@ class Node:
         return self.under_way.describe()
 
     def security(self) -> dict[str, Any]:
-        """How this node is protected: ids of keys, never keys."""
+        """Return the node's security status, with key ids but no keys."""
         secured = self._running().secured
         return secured.describe() if secured is not None else {"encrypted": False}
 
     def reload_keys(self) -> dict[str, Any]:
-        """Read the mesh key file again and use it from now on; returns what `security` does, and who was shut out.
+        """Reload the mesh key file. Return the security status and the peers that lost access.
 
-        Raises ConfigError if it can't be used: nothing has changed then.
+        Raises ConfigError, and changes nothing, if the file is invalid.
         """
         return self._secured().reload()
 
     def revoke(self, statement: bytes) -> dict[str, Any]:
-        """Tell the mesh what its certificate authority has revoked. Raises ConfigError for anything else."""
+        """Broadcast a revocation from the mesh's certificate authority. Raises ConfigError if it is invalid."""
         return self._secured().revoke(statement)
 
     @property
@@ -359,16 +358,14 @@ class Node:
         """
         return self._running().sessions.make(ttl_s, metadata)
 
-    # What a node does.
+    # Operations.
 
     def call(
         self, peer: str, method: str, args: Any = None, *, timeout_s: float | None = None
     ) -> Coroutine[Any, Any, Any]:
-        """Call an `@app.handler` of a peer. `peer` is a name or an id; `args` and the answer are any values that
-        travel.
+        """Call an `@app.handler` on a peer, given by name or id. `args` and the result must be serializable.
 
-        Raises Unreachable, Overloaded, MeshTimeout, UnknownMethod, InvalidInput, or RemoteError with what the handler
-        raised.
+        Raises Unreachable, Overloaded, MeshTimeout, UnknownMethod, InvalidInput, or RemoteError if the handler raises.
         """
         return self.mesh.call(peer, method, args, timeout_s=timeout_s or self.config.call_timeout_s)
 
@@ -394,14 +391,14 @@ class Node:
         keep: bool = True,
         **options: Any,
     ) -> EvaluationResult:
-        """Run every example through a program, on the mesh or here, and score the predictions.
+        """Run every example through a program, on the mesh or locally, and score the predictions.
 
-        See `meshnode.evaluation.coordinator.evaluate` for the options, the result and the errors. An example that runs
-        out of its time is a failed row; with `retry_timeouts=True` other nodes try it first. keep: keep the rows in the
-        user's store, to be looked at by the page, `meshnode runs` and `meshnode.runs`; the oldest go by themselves.
+        See `meshnode.evaluation.coordinator.evaluate` for the options, result and errors. An example that times out is
+        a failed row; `retry_timeouts=True` retries it on other nodes first. keep: save the rows for the dashboard,
+        `meshnode runs` and `meshnode.runs`; old runs are pruned automatically.
         """
         if self._left.is_set():
-            raise Closed("this node is leaving; ask another")
+            raise Closed("this node is leaving; use another node")
         check_asked(program, metric)
         check_options(EVALUATE, {"distributed": distributed, "on_progress": on_progress, "keep": keep, **options})
         if (state := options.get("state")) is not None:
@@ -442,7 +439,7 @@ class Node:
         See `meshnode.optimisation.optimizer.optimize` for the options, the result and the errors.
         """
         if self._left.is_set():
-            raise Closed("this node is leaving; ask another")
+            raise Closed("this node is leaving; use another node")
         check_asked(program, options.get("metric", "exact"))
         check_options(OPTIMIZE, {"keep": keep, **options})
         if wanted := by_name(variables):
@@ -462,12 +459,12 @@ class Node:
         return await pipeline.run(self.mesh, inputs, **{"span": lambda name, _: within(self.spans, name), **options})
 
     def _task_time(self, program: str) -> float:
-        """How long one run may take if the caller does not say: as the app declares it, else as it is set."""
+        """Return the default task timeout: the program's own, or else the configured one."""
         declared = self.app.time_limits.get(program) if self.app is not None else None
         return (declared.timeout_s if declared is not None else None) or self.config.task_timeout_s
 
     def _described(self) -> list[dict[str, Any]]:
-        """The variables that this node's app declares, and the mesh's; of one name the latter counts."""
+        """Describe the app's variables, followed by the mesh's, which take precedence."""
         declared = [{"type": one.kind, **asdict(one)} for one in self.variables.declared.values()]
         return [*declared, *self.variables.describe()]
 
@@ -478,7 +475,7 @@ class Node:
         return secured
 
     def _where(self, operation: str | None) -> dict[str, Any]:
-        """What each log record tells of this node."""
+        """Return this node's fields for a log record."""
         where: dict[str, Any] = {"node": self.name}
         if self._parts is not None and (term := self._parts.replication.status().term):
             where["term"] = term

@@ -1,4 +1,4 @@
-"""Why a mesh has no leader, where too few of those who vote are there."""
+"""Explains a lost quorum."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from meshnode.mesh import Member
 
 
 def lost_quorum(status: Mapping[str, Any], member: Callable[[str], Member | None]) -> str | None:
-    """What is missing and whom to bring back; None while there is a leader, or voters enough to elect one.
+    """Return a message that names the missing voters, or None if there is a leader or a quorum.
 
-    status: as `Node.status` tells it. member: looks a member up by its id.
+    status: the result of `Node.status`. member: looks up a member by id.
     """
     voters: list[str] = status.get("voters") or []
     if status.get("leader") is not None or not voters:

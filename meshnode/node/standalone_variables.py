@@ -40,9 +40,7 @@ T = TypeVar("T")
 
 
 def open_home(url: str) -> LogState:
-    """The shared state at a URL (`meshnode.core.config.state_url`), reached when it is first asked. Raises
-    ConfigError.
-    """
+    """Open the state backend at a URL, connecting lazily. Raises ConfigError."""
     return LogState(_log_at(read_url(url)))
 
 
@@ -59,7 +57,7 @@ def _log_at(home: HomeUrl) -> Log:
 
 
 class VariablesAt:
-    """What `variables_at` gives: to be entered once, by `with` or by `async with`."""
+    """The single-use context manager, sync or async, that `variables_at` returns."""
 
     def __init__(self, url: str, app: App | None, writer: str, timeout_s: float) -> None:
         # Left to itself, structlog prints tracebacks with all local variables: the URL's password would be among them.
@@ -143,7 +141,7 @@ class VariablesAt:
 
 
 class _Shared(Mapping[str, Any]):
-    """The values as they are at the moment that somebody reads them."""
+    """A live view of the shared variables."""
 
     def __init__(self, variables: Variables) -> None:
         self._variables = variables
@@ -167,10 +165,10 @@ _MISSING = object()
 def variables_at(
     url: str = "memory:", *, app: App | None = None, writer: str | None = None, timeout_s: float = 10.0
 ) -> VariablesAt:
-    """Shared variables at a URL, for a `with` (blocking code) or an `async with`; no node is needed.
+    """Open shared variables without a node, for `with` or `async with`.
 
-    url: "memory:", for this process alone, or "redis://HOST:6379/0"; see docs/variables-homes.md. app: its declared
-    variables are registered. writer: what changes are signed with; None: the host's name and the process's number.
-    Entering raises ConfigError, or NoLeader if the home can't be reached within `timeout_s`.
+    url: "memory:" (this process only) or "redis://HOST:6379/0". app: registers its declared variables. writer: the
+    author recorded for changes; defaults to host:pid. Entering raises ConfigError, or NoLeader if the backend is
+    unreachable for `timeout_s`.
     """
     return VariablesAt(url, app, writer or f"{os.uname().nodename.split('.')[0]}:{os.getpid()}", timeout_s)

@@ -1,7 +1,6 @@
-"""Where a node keeps shared variables and sessions: in the mesh, or in a home elsewhere that its settings name.
+"""Selects where shared variables and sessions are stored: in the mesh or in an external backend.
 
-All nodes of a mesh must name the same one, or what is set on some is not seen on others. So each tells in gossip where
-it keeps them, and one that differs from others says so in its log and in /health.
+All nodes must use the same backend. Each gossips its own, and reports a mismatch in its log and in /health.
 """
 
 from __future__ import annotations
@@ -24,12 +23,12 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger("meshnode.home")
 
-REACH_S = 5.0  # how long a start waits for a home that is not there
+REACH_S = 5.0  # how long startup waits for the backend
 LOOK_S = 1.0
 
 
 class Home:
-    """`state` is where variables and sessions are; `elsewhere` the same, if that is not the mesh."""
+    """A node's state backend. `state` is the active state; `external` is also set if that is outside the mesh."""
 
     def __init__(self, url: str | None, mesh: Mesh, spans: Spans | None) -> None:
         self.elsewhere: LogState | None = None
@@ -41,19 +40,19 @@ class Home:
             self.elsewhere.spans = spans
 
     async def open(self) -> None:
-        """Reach it; while it is not there, the node works without. Raises ConfigError if it can't be used."""
+        """Connect, continuing without the backend if it is unreachable. Raises ConfigError if it is unusable."""
         if self.elsewhere is not None:
             with contextlib.suppress(NoLeader):  # it is in the log, and in /health
                 await self.elsewhere.synced(REACH_S)
 
     async def watch(self, tell: Callable[[str], None]) -> None:
-        """Tell the others where it is, and notice those that keep theirs elsewhere."""
+        """Advertise this node's backend and detect peers that use a different one."""
         told = ""
         while True:
-            if self.elsewhere is not None and self.elsewhere.home != told:  # reached, or begun anew
+            if self.elsewhere is not None and self.elsewhere.home != told:  # connected, or the backend was reset
                 told = self.elsewhere.home
                 tell(told)
-            changes = self._mesh.watch()  # a new one: what changed before is all in the members
+            changes = self._mesh.watch()  # earlier changes are already reflected in the members
             self._compare(self._mesh.members())
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(None if self.elsewhere is None else LOOK_S):
@@ -70,7 +69,7 @@ class Home:
         found = [one.name for one in members if one.state == "alive" and one.role == "node" and one.home not in known]
         if found and not self._differing:
             log.warning(
-                "other nodes keep shared variables elsewhere, so what is set here they do not see; "
+                "other nodes store shared variables elsewhere and will not see changes made here; "
                 "start all with the same --variables",
                 here=self.name,
                 others=", ".join(found),
@@ -79,20 +78,23 @@ class Home:
 
     @property
     def name(self) -> str:
-        """For people."""
+        """The backend's display name."""
         return "the mesh" if self.elsewhere is None else self.elsewhere.name
 
     def health(self) -> dict[str, Any]:
-        """The component of `/health`; empty where variables are in the mesh, and so are those of all others."""
+        """Return the `/health` component; empty if all nodes store variables in the mesh."""
         trouble = None if self.elsewhere is None or self.elsewhere.trouble is None else str(self.elsewhere.trouble)
         if self.elsewhere is None and not self._differing:
             return {}
         if trouble is None and self._differing:
-            trouble = f"not the home of {', '.join(self._differing)}; start all nodes with the same --variables"
+            trouble = (
+                f"state backend differs from that of {', '.join(self._differing)}; start all nodes with the "
+                "same --variables"
+            )
         told = {"status": "ok" if trouble is None else "degraded", "home": self.name, "problem": trouble}
         return {"variables": {**told, "elsewhere": self._differing}}
 
     async def close(self) -> None:
-        """Let go of it."""
+        """Close the external backend."""
         if self.elsewhere is not None:
             await self.elsewhere.close()

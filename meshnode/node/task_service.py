@@ -1,4 +1,4 @@
-"""This node's own workers: answers `RunTask`, `CallTool` and `Reload`, and tells the mesh what they can do."""
+"""Serves `RunTask`, `CallTool` and `Reload` from the local workers, and advertises their capacity."""
 
 from __future__ import annotations
 
@@ -38,10 +38,7 @@ log = structlog.get_logger("meshnode.work")
 
 
 class Work:
-    """The pool of one node. A client has none until it runs a task itself: then one is started.
-
-    Tools that programs call are answered over `mesh` by whoever asked for the run.
-    """
+    """Owns a node's worker pool. A client starts one lazily, when it first runs a task itself."""
 
     def __init__(self, app: App | None, config: Config, mesh: Mesh, spans: Spans | None) -> None:
         self._app = app
@@ -52,33 +49,33 @@ class Work:
         self._price: Callable[[Iterable[Use]], None] = lambda _: None
         self._tell_version: Callable[[str], None] | None = None
         self._withdrawn = False
-        self._version = ""  # of the app, as the mesh was told
-        # Workers that are threads of this process run what it declares at any time; others what they have loaded.
+        self._version = ""  # the advertised app version
+        # Thread workers see the current declarations; processes see those they loaded.
         self._runs_own = app is not None and (config.workers == 0 or app.location is None)
         self._offered: frozenset[str] = frozenset(app.offered) if app is not None else frozenset()
         self._environment: Mapping[str, str] = {}
         self._tools = ToolRouter(mesh, self.call_tool)
         self._kept = open_kept(config)
         self._folder = self._kept.folder if self._kept is not None else None
-        self._hosts: WeakSet[ProcessHost] = WeakSet()  # where the app may be replaced by one that is sent
+        self._hosts: WeakSet[ProcessHost] = WeakSet()  # hosts that follow pushed apps
         self._hosting = Hosting(mesh, self._kept, self._load_from, self._folders)
         self._hosting.serve()
         self._mesh = mesh
         self._variables: State | None = None
         self._read_variables: Callable[[], Mapping[str, Any]] = dict
-        self._pushing: Pushing | None = None  # the variables to the workers
+        self._pushing: Pushing | None = None  # pushes variables to the workers
         self._pool: WorkerPool | None = None
         self._starting: asyncio.Task[WorkerPool] | None = None
         self._resizing: asyncio.Task[None] | None = None
-        self._own: asyncio.Task[WorkerPool] | None = None  # of threads here, beside worker processes
+        self._own: asyncio.Task[WorkerPool] | None = None  # fallback thread pool
         self._pushing_beside: Pushing | None = None
         mesh.serve(Reload, self.reload)
         self._offers = config.role == "node" and app is not None and config.workers > 0
-        self.workers = config.workers  # as many as there are to be
+        self.workers = config.workers  # the target count
 
     @property
     def programs(self) -> tuple[str, ...]:
-        """What this node offers to the mesh, sorted."""
+        """The programs that this node advertises, sorted."""
         return tuple(sorted(self._offered)) if self._offers else ()
 
     async def start(
@@ -88,10 +85,10 @@ class Work:
         *,
         offer: Callable[[Iterable[str]], None] | None = None,
     ) -> None:
-        """Start the workers, if this node offers any. Raises AppError if they can't load the app.
+        """Start the workers, if this node offers programs. Raises AppError if the app does not load.
 
-        load: told (slots, busy) whenever they change; clients offer nothing. environment: for worker processes, beside
-        this one's. offer: told the programs when a reload has changed them.
+        load: receives (slots, busy) on each change. environment: extra variables for workers. offer: receives the
+        programs when a reload changes them.
         """
         self._load, self._environment, self._offer = load, environment, offer
         if self._offers and not self._is_awaited():
@@ -103,12 +100,12 @@ class Work:
         return isinstance(self._app, Awaited)
 
     def tell_version(self, tell: Callable[[str], None]) -> None:
-        """Call `tell` with the version of the app that the workers have, now and whenever it is another one."""
+        """Register a callback for the workers' app version, called now and on each change."""
         self._tell_version = tell
         self.tell()
 
     def tell(self) -> None:
-        """Tell the mesh the load as it is, and the programs and the app's version if they have changed."""
+        """Advertise the current load, and the programs and app version if they changed."""
         if self._load is None or not self._offers or self._pool is None:
             return
         self._load(0 if self._withdrawn else self._pool.slots, self._pool.taken)
@@ -118,14 +115,14 @@ class Work:
                 try:
                     self._offer(self._offered)
                 except MeshError as error:
-                    log.error("the mesh can't be told of this node's programs", error=str(error))
+                    log.error("failed to advertise this node's programs", error=str(error))
         versions = self._pool.versions  # several only while new workers take over, none while there is no worker
         if self._tell_version is not None and len(versions) == 1 and versions[0] != self._version:
             self._version = versions[0]
             self._tell_version(self._version)
 
     async def reload(self, _: Reload, __: Caller) -> Reloaded:
-        """Load the app anew in all workers; raises what `Reload` says."""
+        """Reload the app in all workers. See `Reload` for errors."""
         if not self._offers or self._app is None:
             raise InvalidInput("this node runs no programs; start one with --app and workers")
         if self._app.location is None:
@@ -135,7 +132,7 @@ class Work:
         return Reloaded(pool.version, sorted(pool.programs()))
 
     async def _load_from(self, folder: Path | None) -> Reloaded:
-        """Load the app from this folder from now on; if it does not load there, all stays as it was."""
+        """Switch to the app in a folder, rolling back if it does not load."""
         before = self._folder
         self._look_in(folder)
         try:
@@ -159,7 +156,7 @@ class Work:
         return {folder for host in self._hosts for folder in host.folders()}
 
     def new_host(self) -> ProcessHost | None:
-        """Where workers live that follow the app when another is sent; None where none can be."""
+        """Return a worker host that follows pushed apps, or None if pushes are disabled."""
         if self._kept is None or self._app is None or self._app.location is None:
             return None
         host = ProcessHost(self._app.location, self._environment, folder=self._folder)
@@ -168,7 +165,7 @@ class Work:
 
     @property
     def ecosystems(self) -> Mapping[str, Group]:
-        """What the app declares, by name, as the workers have loaded it."""
+        """The ecosystems that the workers have loaded, by name."""
         if self._pool is not None and not self._runs_own:
             return self._pool.ecosystems
         return self._app.ecosystems if self._app is not None else {}
@@ -180,17 +177,17 @@ class Work:
 
     @property
     def may_resize(self) -> bool:
-        """Whether its workers are processes, of which there can be more or fewer."""
+        """Whether the pool consists of processes and can be resized."""
         return self._offers and not self._runs_own and self._pool is not None
 
     def resize(self, workers: int) -> None:
-        """Have so many worker processes soon."""
+        """Resize the pool in the background."""
         self.workers = workers
         if self._resizing is None or self._resizing.done():
             self._resizing = asyncio.get_running_loop().create_task(self._resize())
 
     async def _resize(self) -> None:
-        assert self._pool is not None, "asked only where `may_resize`"
+        assert self._pool is not None, "requires `may_resize`"
         had = 0
         while had != self.workers:  # it may have changed while a reload was waited for
             had = self.workers
@@ -200,8 +197,8 @@ class Work:
                 return  # this node leaves
 
     async def run(self, message: RunTask, caller: Caller) -> TaskReply:
-        """Answer one task; raises what `RunTask` says."""
-        # A client runs what its app declares now; a node what it has told the mesh.
+        """Run one task. See `RunTask` for errors."""
+        # A client runs its current declarations; a node runs those it advertised.
         is_live = self._app is not None and (self._runs_own or not self._offers)
         programs = self._app.offered if self._app is not None and is_live else self._offered
         if self._app is None or message.program not in programs:
@@ -229,7 +226,7 @@ class Work:
             trace=None if span is None else {"trace": span.trace, "span": span.id},
         )
         running = asyncio.ensure_future(pool.run(task))
-        asyncio.get_running_loop().call_soon(self.tell)  # once it has taken its slot, as have all of one moment
+        asyncio.get_running_loop().call_soon(self.tell)  # after this tick's tasks have taken their slots
         try:
             result = await (running if span is None else await_within(span, running))
         except NoWorker as error:
@@ -261,7 +258,7 @@ class Work:
         )
 
     async def _beside(self) -> WorkerPool:
-        """Threads of this process, which run whatever the app declares."""
+        """Return the fallback thread pool, for declarations that worker processes cannot import."""
         if self._own is None:
             self._own = asyncio.get_running_loop().create_task(self._open_beside())
         return await asyncio.shield(self._own)
@@ -275,20 +272,20 @@ class Work:
         return pool
 
     async def call_tool(self, name: str, args: Mapping[str, Any], *, timeout_s: float = 30.0) -> Any:
-        """Call one of this node's own tools in a worker; raises what `WorkerPool.call_tool` says."""
+        """Call a local tool in a worker. See `WorkerPool.call_tool` for errors."""
         live = self._app.tools if self._app is not None else {}
         tools = self._pool.tools() if self._pool is not None and not self._runs_own else frozenset(live)
         if self._app is None or name not in tools:
             known = ", ".join(sorted(tools)) if self._app else "none, it was started without --app"
             raise UnknownMethod(f"this node has no tool {name!r}; its tools: {known or 'none'}")
         if self._runs_own:
-            live[name].check(args)  # here already: what is refused costs no worker
+            live[name].check(args)  # reject invalid arguments without using a worker
         pool = self._pool or await self._started()
         with within(self._spans, f"tool {name}"):
             return await pool.call_tool(name, args, timeout_s=timeout_s)
 
     def price_by(self, price: Callable[[Iterable[Use]], None]) -> None:
-        """Have this note what programs asked of the mesh's models has cost."""
+        """Set the callback that prices a task's model usage."""
         self._price = price
 
     def follow(self, state: State, read: Callable[[], Mapping[str, Any]]) -> None:
@@ -298,12 +295,12 @@ class Work:
             self._pushing = Pushing(state, read, self._pool.set_variables)
 
     def statistics(self) -> dict[str, Any]:
-        """The pool's figures, and how it is; empty while there is none.
+        """Return the pool's statistics and health; empty if there is no pool.
 
-        `trouble`: why it takes no work at present; `problem`: what it can't run though it takes work.
+        trouble: why it accepts no work. problem: build errors of individual programs.
         """
         if self._pool is None:
-            waits = "no app runs here yet; `meshnode app push` brings one"
+            waits = "no app runs here yet; deploy one with `meshnode app push`"
             return {"status": "degraded", "problem": waits} if self._is_awaited() else {}
         figures, trouble = self._pool.statistics(), self._pool.trouble
         figures["unbuilt"] = {name: hide_in_text(why) for name, why in figures["unbuilt"].items()}
@@ -312,7 +309,7 @@ class Work:
         return {"status": status, "trouble": trouble or None, "problem": problem or None, **figures}
 
     def models(self) -> list[dict[str, Any]]:
-        """What this node's programs asked of models so far."""
+        """Return the cumulative model usage of this node's programs."""
         return self._pool.models.describe() if self._pool is not None else []
 
     def withdraw(self) -> None:
@@ -332,7 +329,7 @@ class Work:
             if pushing is not None:
                 pushing.stop()
         if self._own is not None:
-            with suppress(MeshError):  # it could not be opened, as was said
+            with suppress(MeshError):  # the startup failure was already reported
                 await (await self._own).close()
         for task in (self._starting, self._resizing):
             if task is not None:
@@ -373,5 +370,5 @@ class Work:
 
 
 def _works_for_itself(config: Config) -> bool:
-    """Whether no other node will ask this one: it is a client, or alone and not to be found."""
+    """Whether the node serves only itself: a client, or a standalone node that peers cannot find."""
     return config.role == "client" or not (config.seeds or config.port or config.http)

@@ -1,4 +1,4 @@
-"""What a user declares: programs, handlers, tools, metrics, the LM, variables. Loaded by name on every node.
+"""`App`: a user's programs, handlers, tools, metrics, LM and variables, loaded by name on every node.
 
     app = App()
 
@@ -8,20 +8,17 @@
 
     temperature = app.variable("temperature", float, 0.7, ge=0.0, le=2.0)
 
-A program may have a state, a JSON object, by which an optimiser improves it without touching its code:
+A program may have a state, a JSON object through which an optimiser tunes it:
 
-    {"instructions": "Name the module.", "demos": [{"docstring": "…", "answer": "json"}], "variables": {"warmth": 0.3}}
+    {"instructions": "Name the module.", "demos": [{"answer": "json"}], "variables": {"warmth": 0.3}}
 
-It takes one by a method `load_state(state: dict)`, called once after it is built (as `dspy.Module` has it), or by an
-argument `state` of its call, with a default for when there is none. What stands under "variables" is also set in its
-session, over the mesh's own values, so a program that only reads variables needs neither. Other keys mean what the
-program says.
+It receives the state through `load_state(state: dict)`, called once after the build, or an optional `state` argument.
+Entries under "variables" override the shared values in its session, so a program that only reads variables needs
+neither. Other keys are up to the program.
 
-A program may be an object with `init(session)` and `forward(inputs, session=None)`: `init` prepares what is slow to
-build, once for the values of the variables that it reads; see `meshnode.workers.program_lifecycle`.
+For programs with `init(session)` and `forward`, see `meshnode.workers.program_lifecycle`.
 
-An `App` holds declarations and nothing that runs. Worker processes load it again by its `location`; what crosses the
-network is a name, never code.
+An `App` holds only declarations. Workers import it by its `location`; calls carry names, never code.
 """
 
 from __future__ import annotations
@@ -72,9 +69,9 @@ _SHAPES = {
 
 
 class App:
-    """A set of declarations, each kind under names of its own.
+    """A set of declarations, with one namespace per kind.
 
-    Each declaring method raises AppError for a bad name, a name declared twice, or a function of the wrong shape.
+    Declaring raises AppError for an invalid or duplicate name, or a wrong function signature.
     """
 
     def __init__(self) -> None:
@@ -103,14 +100,16 @@ class App:
     ) -> Callable[[F], F]:
         """Declare a program by its builder: a function without arguments that each worker calls once.
 
-        The builder returns a callable `(inputs: dict, session=None) -> dict`, plain or async, an object with
+        The builder returns a sync or async callable `(inputs: dict, session=None) -> dict`, an object with
         `init(session)` and `forward`, or a `dspy.Module`.
 
-        timeout_s: how long one run may take. None: as long as the caller allows.
-        build_timeout_s: how long the builder may take. None: 120.
-        keeps: who finds again what a run changes in the program. "nothing": nobody, each call has the program as it was
-            built. "caller": the caller, with its next calls; for a `dspy.Module`. "worker": all calls of the same
-            worker, whoever makes them; for counters, caches, and what is too large to copy.
+        timeout_s: the timeout of one run; defaults to the caller's.
+
+        build_timeout_s: the timeout of the builder; defaults to 120.
+
+        keeps: where a run's changes to the program persist. "nothing": each call gets a fresh copy. "caller": across
+        that caller's calls (`dspy.Module` only). "worker": across all calls in a worker, for counters, caches and data
+        too large to copy.
         """
         if keeps not in KEEPS:
             raise AppError(f"program {name!r}: keeps={keeps!r}; it is one of {', '.join(map(repr, KEEPS))}")
@@ -122,11 +121,9 @@ class App:
         return declare
 
     def handler(self, name: str) -> Callable[[F], F]:
-        """Declare what `node.call(peer, name, args)` reaches: `async (args, context)`. It runs on the node's loop and
-        never blocks.
-        """
+        """Declare an `async (args, context)` handler for `node.call`. It runs on the node's loop and must not block."""
         if isinstance(name, str) and name.startswith("mesh."):
-            raise AppError(f"handler {name!r}: names that begin with 'mesh.' are the mesh's own; choose another")
+            raise AppError(f"handler {name!r}: names that begin with 'mesh.' are reserved; choose another")
         return self._declare("handler", name, self._handlers, arguments=2)
 
     def on_event(self, name: str) -> Callable[[F], F]:
@@ -137,7 +134,7 @@ class App:
         return self._declare("on_event", name, self._event_listeners, arguments=2)
 
     def on_query(self, name: str) -> Callable[[F], F]:
-        """Declare who answers `node.events.query(name, payload)`. It is called as a listener is; None: no answer."""
+        """Declare a `(payload, context)` responder for `node.events.query`. Returning None sends no response."""
         return self._declare("on_query", name, self._query_listeners, arguments=2)
 
     def metric(self, name: str) -> Callable[[F], F]:
@@ -147,7 +144,7 @@ class App:
     def tool(self, function: F) -> F:
         """Declare a tool under the function's own name; its schema comes from its signature and docstring."""
         if not callable(function):
-            raise AppError("@app.tool stands above a function; write it without parentheses")
+            raise AppError("@app.tool decorates a function; write it without parentheses")
         declared = Tool(function)
         self._add("tool", declared.name, self._tools, declared)
         return function
@@ -183,9 +180,9 @@ class App:
         return variable
 
     def add(self, ecosystem: Ecosystem) -> None:
-        """Declare an ecosystem, as `meshnode.ecosystem` makes it: it can be called and evaluated as a program.
+        """Declare an ecosystem, which can be called and evaluated like a program.
 
-        Programs that its roles name are declared before.
+        Programs that its roles refer to must be declared first.
         """
         if not isinstance(ecosystem, Ecosystem):
             raise AppError(f"app.add takes what meshnode.ecosystem(...) makes, not a {type(ecosystem).__name__}")
@@ -208,7 +205,7 @@ class App:
 
     @property
     def offered(self) -> frozenset[str]:
-        """What a node offers to run: programs and ecosystems, but no role by itself."""
+        """The names advertised to the mesh: programs and ecosystems, but not individual roles."""
         groups = self.ecosystems
         roles = {path for group in groups.values() for path, _ in leaves(group)}
         return frozenset({*self.programs, *groups} - roles)
@@ -220,12 +217,12 @@ class App:
 
     @property
     def time_limits(self) -> Mapping[str, Declared]:
-        """How long programs may be built and run, by name."""
+        """Build and run timeouts by program name."""
         return self._newest(self._time_limits, lambda app: app._time_limits)
 
     @property
     def keeps(self) -> Mapping[str, Keeps]:
-        """By a program's name: whose is what a run changes in it."""
+        """The `keeps` setting by program name."""
         return MappingProxyType(self._keeps)
 
     @property
@@ -235,12 +232,12 @@ class App:
 
     @property
     def event_listeners(self) -> Mapping[str, Callable[[Any, Any], Any]]:
-        """What hears events, by the event's name."""
+        """Event listeners by event name."""
         return self._newest_called(self._event_listeners, lambda app: app._event_listeners)
 
     @property
     def query_listeners(self) -> Mapping[str, Callable[[Any, Any], Any]]:
-        """What answers queries, by the query's name."""
+        """Query responders by query name."""
         return self._newest_called(self._query_listeners, lambda app: app._query_listeners)
 
     @property
@@ -260,14 +257,14 @@ class App:
 
     @property
     def lm_builder(self) -> Callable[[], Any] | None:
-        """What makes the language model, if one is declared."""
+        """The language model's builder, if declared."""
         return self._successor()._lm or self._lm
 
     @property
     def location(self) -> str | None:
-        """What `load_app` finds this app by in another process of this machine: "module:attr" or "/path/file.py:attr".
+        """The import location for `load_app`: "module:attr" or "/path/file.py:attr".
 
-        None if it can't be loaded again: made in a notebook, a shell or a function.
+        None if the app was created in a notebook, a shell or a function.
         """
         if self._loaded_from is not None:
             return self._loaded_from
@@ -300,12 +297,11 @@ class App:
             raise AppError(f"{kind} {name!r} is declared twice{f' ({places})' if places else ''}; rename one")
         known[name] = value
 
-    # In a notebook a cell is run again and again: there the newest declaration counts, also in a mesh that was given
-    # this app before, and also where the cell makes the app itself anew, under the same name.
+    # Notebook cells are rerun, so the latest declaration wins, even in a running mesh or if the cell recreates the app.
 
     @property
     def is_interactive(self) -> bool:
-        """Whether it was made in a notebook or a shell, where what it declares may be declared anew."""
+        """Whether the app was created in a notebook or shell, where redeclaring is allowed."""
         main = sys.modules.get("__main__")
         return self._module == "__main__" and not hasattr(main, "__file__")
 
@@ -323,7 +319,7 @@ class App:
         return MappingProxyType(own if successor is self else {**own, **of(successor)})
 
     def _newest_called(self, own: dict[str, F], of: Callable[[App], dict[str, F]]) -> Mapping[str, F]:
-        """What a node takes once, at its start: each finds the newest of its name when it is called."""
+        """Return callbacks that resolve to the latest declaration at call time."""
         if not self.is_interactive:
             return MappingProxyType(own)
 
@@ -334,12 +330,10 @@ class App:
 
 
 def load_app(location: str, folder: Path | None = None) -> App:
-    """The app at "module:attr", looked for in the folder, too; or at "path/to/file.py:attr", as seen from there.
+    """Load the app at "module:attr" or "path/to/file.py:attr", relative to `folder` (default: the current one).
 
-    folder: None: the current directory.
-
-    Raises AppError, on one line: no such module or attribute, not an App, or the module raised (its file and line).
-    Blocks for as long as the import takes; on a running event loop `load_app_aside` is the better choice.
+    Raises AppError if it is missing, is not an App or fails to import. This blocks; prefer `load_app_aside` in async
+    code.
     """
     if _runs_a_loop():
         return _begin_to_load(location, folder).result()
@@ -358,18 +352,18 @@ def load_app(location: str, folder: Path | None = None) -> App:
             raise AppError(f"app {location!r}: {module_name} has no attribute {attribute!r}; {hint}")
         found = getattr(found, part)
     if not isinstance(found, App):
-        what = f"it is no meshnode.App but of type {type(found).__name__}"
-        raise AppError(f"app {location!r}: {what}; `meshnode init DIR` writes an app, in which a program is declared")
+        what = f"expected a meshnode.App, got {type(found).__name__}"
+        raise AppError(f"app {location!r}: {what}; `meshnode init DIR` creates an example app")
     found._loaded_from = location
     return found
 
 
 def check_app(given: Any) -> None:
-    """Raise AppError, with what to pass, unless this is an app, none, or where one is."""
+    """Raise AppError unless the value is an App, a location or None."""
     if given is None or isinstance(given, App | str):
         return
     apps = [name for name, value in vars(given).items() if isinstance(value, App)] if inspect.ismodule(given) else []
-    what = f"{given.__name__}.{apps[0]}" if apps else "a meshnode.App, or where it is: 'app:app'"
+    what = f"{given.__name__}.{apps[0]}" if apps else "a meshnode.App or its location: 'app:app'"
     raise AppError(f"app is a {type(given).__name__}; pass {what}")
 
 
@@ -382,7 +376,7 @@ def _likely_meant(location: str) -> str:
 
 
 async def load_app_aside(location: str, folder: Path | None = None) -> App:
-    """The same on a thread of its own, while the running loop goes on."""
+    """Run `load_app` in a thread, without blocking the event loop."""
     return await asyncio.wrap_future(_begin_to_load(location, folder))
 
 
@@ -392,7 +386,7 @@ def _runs_a_loop() -> bool:
 
 
 def _begin_to_load(location: str, folder: Path | None) -> Future[App]:
-    """Load an app on a thread without a running loop, for it may run one while it is imported."""
+    """Load an app in a thread with no running loop, because the import may start one."""
     loaded: Future[App] = Future()
 
     def load() -> None:
@@ -408,7 +402,7 @@ def _begin_to_load(location: str, folder: Path | None) -> Future[App]:
         finally:
             own.close()
 
-    loaded.set_running_or_notify_cancel()  # an import can't be taken back
+    loaded.set_running_or_notify_cancel()  # an import cannot be cancelled
     threading.Thread(target=load, name="load-app", daemon=False).start()  # the app's threads inherit that
     return loaded
 
@@ -430,8 +424,7 @@ def _signals_left_alone() -> Iterator[None]:
 
 
 def _load_module(location: str, name: str, folder: Path | None) -> ModuleType:
-    # Python knows old bytecode by its source's size and second: an app that is edited and loaded again within that
-    # second would be the one it was. So none is kept of apps.
+    # Bytecode is validated by size and mtime in whole seconds, so a quick edit could load stale code. Write none.
     kept, sys.dont_write_bytecode = sys.dont_write_bytecode, True
     try:
         if name.endswith(".py"):
@@ -484,7 +477,7 @@ def _check_shape(kind: str, name: str, function: Callable[..., Any], arguments: 
     try:
         signature = inspect.signature(function)
     except (TypeError, ValueError):
-        return  # a builtin that doesn't tell
+        return  # a builtin without a signature
     try:
         signature.bind(*[None] * arguments)
     except TypeError:

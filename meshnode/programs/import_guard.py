@@ -1,4 +1,4 @@
-"""What must not happen while a script is loaded as an app: what the script does when it is run."""
+"""Guards against a script running its main code while it is imported as an app."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ loading_files: list[str] = []
 
 
 def refuse_while_loading(what: str) -> None:
-    """Raises AppError if a script is loaded as an app now, and so must not do what a script does."""
+    """Raise AppError if a script is currently being imported as an app."""
     if loading_files:
         raise AppError(
             f"{Path(loading_files[-1]).name} would {what} each time that a worker loads it; "

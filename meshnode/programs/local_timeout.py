@@ -1,4 +1,4 @@
-"""Holds a program that runs in this process to the time that its app declares for it, as a node does."""
+"""Enforces a program's declared timeout when it runs in the calling process."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ T = TypeVar("T")
 
 
 class _Late(SystemExit):
-    """Raised in a program that nobody waits for any more; of all exceptions a thread ends with this one silently."""
+    """Raised in an abandoned program. A SystemExit, so that its thread exits silently."""
 
 
 def run_in_time(app: App | None, program: str, run: Callable[[], T]) -> T:
-    """What `run()` returns or raises; in a thread of its own if its time is limited. Raises MeshTimeout."""
+    """Call `run()`, in a separate thread if the program has a timeout. Raises MeshTimeout."""
     declared = UNDECLARED if app is None else app.time_limits.get(program, UNDECLARED)
     if declared.timeout_s is None:
         return run()
@@ -47,7 +47,7 @@ def run_in_time(app: App | None, program: str, run: Callable[[], T]) -> T:
 
 
 async def await_in_time(app: App | None, program: str, run: Awaitable[T]) -> T:
-    """The same for one that is awaited."""
+    """Await `run` within the program's timeout. Raises MeshTimeout."""
     declared = UNDECLARED if app is None else app.time_limits.get(program, UNDECLARED)
     limit = asyncio.timeout(declared.timeout_s)
     try:

@@ -1,6 +1,6 @@
-"""What code reaches by its global names: in a notebook each of them may mean something else after the next cell.
+"""Tracks the globals that code refers to, to detect when a notebook cell rebinds them.
 
-Followed are functions and classes, as far as they are the user's own: neither Python's, nor of an installed package.
+Only the user's own functions and classes are followed.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ _NOTHING = object()
 
 
 class Reached:
-    """What these functions and classes reach, as it is now. `functions`: all that may run, the given ones included."""
+    """A snapshot of the globals reachable from some functions and classes. `functions`: all reachable functions."""
 
     def __init__(self, *starts: Any) -> None:
         self.functions: list[types.FunctionType] = []
-        self._names: list[tuple[dict[str, Any], str, Any]] = []  # a module's names, one of them, what it means
+        self._names: list[tuple[dict[str, Any], str, Any]] = []  # (namespace, name, value)
         self._seen: set[int] = set()
         # An app that is installed is the user's own, too.
         self._homes = {str(getattr(start, "__module__", "")).partition(".")[0] for start in starts} - _NOT_THEIRS
@@ -33,11 +33,11 @@ class Reached:
         self._names = [each for each in self._names if (id(each[0]), each[1]) not in written]
 
     def is_current(self) -> bool:
-        """Whether all names still mean what they did. What the code itself sets anew does not count."""
+        """Whether no global was rebound, ignoring those that the code assigns itself."""
         return all(space.get(name, _NOTHING) is value for space, name, value in self._names)
 
     def _follow(self, value: Any, *, makes: bool = False) -> None:
-        """makes: it runs once, when a program is made, so that what it reads stays in the program."""
+        """Visit a function or class. makes: it runs at build time, so the data it reads is tracked too."""
         if isinstance(value, functools.partial):
             value = value.func
         value = inspect.unwrap(getattr(value, "__func__", value)) if callable(value) else value

@@ -1,22 +1,21 @@
-"""Ecosystems as people declare them: parts that work together on one call, each with a process of its own.
-
-    app.add(
-        meshnode.ecosystem(
-            "inference",
-            coordinator=answer,                                # takes the call, and asks the others
-            validator=check,                                   # a function: inputs -> dict
-            processor="qa",                                    # a program of the app
-            cache=meshnode.role("store", by="question"),       # with settings of its own
-            monitor=watch,                                     # told of each call once it is over
-        )
-    )
+"""Declares ecosystems: roles that cooperate on one call, each in its own process.
 
     async def answer(inputs, session):
         found = await session.roles.cache(question=inputs["question"])
         ...
 
-What a node needs to know of it is a `Group` of `Role`s: plain values. How they are supervised stands in
-`meshnode.workers.ecosystems.supervisor`, what becomes of a call in `meshnode.workers.ecosystems.calls`.
+    app.add(
+        meshnode.ecosystem(
+            "inference",
+            coordinator=answer,                           # receives the call and calls the other roles
+            validator=check,                              # a function: inputs -> dict
+            processor="qa",                               # a program of the app
+            cache=meshnode.role("store", by="question"),  # with its own settings
+            monitor=watch,                                # notified after each call
+        )
+    )
+
+Nodes use the serializable form, a `Group` of `Role`s. `meshnode.workers.ecosystems` supervises and runs them.
 """
 
 from __future__ import annotations
@@ -36,22 +35,20 @@ Strategy: TypeAlias = Literal["one_for_one", "rest_for_one", "one_for_all"]
 
 COORDINATOR = "coordinator"
 MONITOR = "monitor"
-#: Roles without which a call can be answered, unless `role(needed=True)` says otherwise.
+#: Roles that are optional by default.
 SPARED = ("cache", MONITOR)
-SPARED_TIMEOUT_S = 5.0  # a call does not wait longer for what it can do without
-COORDINATED = 64  # calls that one coordinator has under way: it mostly waits for others
+SPARED_TIMEOUT_S = 5.0  # default timeout of an optional role
+COORDINATED = 64  # default concurrency of a coordinator, which mostly waits
 
 _NAME = re.compile(r"[A-Za-z][A-Za-z0-9_-]{0,63}")
 _ROLE = re.compile(r"[A-Za-z][A-Za-z0-9_]{0,63}")
 
 
 class Role(msgspec.Struct, frozen=True, kw_only=True):
-    """One part, as nodes know it.
+    """The serializable form of a role; see `role` for the fields.
 
-    program: what it runs, by its name in the app. needed: whether a call fails without it. tags: of the nodes that may
-    run it. timeout_s: for one call of it; 0: what the whole call has left. by: the input whose value decides which node
-    is asked, so that the same question finds the same cache. parallel: calls at once in its process; 0: as many as a
-    worker takes. group: the ecosystem that it is, if it is one.
+    A `timeout_s` of 0 means the call's remaining time, and a `parallel` of 0 the worker default. `group` is set for a
+    nested ecosystem.
     """
 
     name: str
@@ -65,7 +62,7 @@ class Role(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Group(msgspec.Struct, frozen=True, kw_only=True):
-    """An ecosystem, as nodes know it: its roles in the order of their declaration, and how they are started again."""
+    """The serializable form of an ecosystem: its roles in declaration order, and its restart policy."""
 
     name: str
     roles: tuple[Role, ...] = ()
@@ -80,7 +77,7 @@ class Group(msgspec.Struct, frozen=True, kw_only=True):
 
 @dataclass(frozen=True, kw_only=True)
 class Part:
-    """What `role` declares."""
+    """A role declaration, as returned by `role`."""
 
     run: str | Callable[..., Any] | Ecosystem
     needed: bool | None = None
@@ -92,7 +89,7 @@ class Part:
 
 @dataclass(frozen=True, kw_only=True)
 class Ecosystem:
-    """What `ecosystem` declares; `App.add` takes it."""
+    """An ecosystem declaration, as returned by `ecosystem` and passed to `App.add`."""
 
     name: str
     parts: Mapping[str, Part]
@@ -110,21 +107,21 @@ def role(
     by: str = "",
     parallel: int = 0,
 ) -> Part:
-    """A role with settings of its own, for `ecosystem`.
+    """Declare a role with its own settings, for use in `ecosystem`.
 
-    run: the name of a program, a function `(inputs, session=None) -> dict`, plain or async, or another ecosystem.
-    needed: False lets a call go on without it, and says so; by default only "cache" and "monitor" are spared.
-    tags: only nodes that carry all of them run it. timeout_s: for one call of it. by: the name of an input; equal
-    values go to the same node while it lives. parallel: how many calls its process takes at once.
+    run: a program name, a sync or async function `(inputs, session=None) -> dict`, or another ecosystem. needed: False
+    lets calls skip the role if it fails; only "cache" and "monitor" are optional by default. tags: required node tags.
+    timeout_s: per call. by: an input name; equal values are routed to the same node. parallel: concurrent calls per
+    process.
     """
     if not isinstance(run, str | Ecosystem) and not callable(run):
         raise AppError(f"a role is a program's name, a function or an ecosystem, not a {type(run).__name__}")
     if callable(run) and not inspect.isclass(run) and not (_takes(run, 1) or _takes(run, 2)):
         raise AppError(f"role {getattr(run, '__name__', run)!r}: the function must take (inputs) or (inputs, session)")
     if timeout_s is not None and not 0 < timeout_s < math.inf:
-        raise AppError(f"a role's timeout_s is above 0, not {timeout_s}")
+        raise AppError(f"a role's timeout_s must be above 0, not {timeout_s}")
     if parallel < 0:
-        raise AppError(f"a role's parallel is how many calls it takes at once, not {parallel}")
+        raise AppError(f"a role's parallel must be at least 0, not {parallel}")
     return Part(run=run, needed=needed, tags=dict(tags or {}), timeout_s=timeout_s, by=by, parallel=parallel)
 
 
@@ -133,7 +130,7 @@ def _takes(function: Callable[..., Any], arguments: int) -> bool:
         inspect.signature(function).bind(*[None] * arguments)
     except TypeError:
         return False
-    except ValueError:  # a builtin that doesn't tell
+    except ValueError:  # a builtin without a signature
         return True
     return True
 
@@ -147,13 +144,13 @@ def ecosystem(
     within_s: float = 60.0,
     **roles: str | Callable[..., Any] | Ecosystem | Part,
 ) -> Ecosystem:
-    """Roles that work together under one name, to be declared by `app.add(...)`. One of them is the coordinator.
+    """Group roles, including a coordinator, into an ecosystem for `app.add(...)`.
 
-    strategy: what is started again when a role's process ends: "one_for_one" it alone, "rest_for_one" also those that
-    are declared after it, "one_for_all" all. restarts, within_s: if more are needed within so many seconds, the whole
-    ecosystem ends here, and whatever it is a role of decides; the outermost rests for a while and begins anew.
+    strategy: which roles restart when one exits: that role ("one_for_one"), also those declared after it
+    ("rest_for_one"), or all ("one_for_all"). After more than `restarts` restarts in `within_s` seconds, the ecosystem
+    stops on that node and escalates to its parent; the outermost restarts after a cooldown.
 
-    Raises AppError, naming what is wrong.
+    Raises AppError for an invalid declaration.
     """
     if strategy not in get_args(Strategy):
         allowed = ", ".join(map(repr, get_args(Strategy)))
@@ -172,7 +169,7 @@ def ecosystem(
 
 
 def group_of(declared: Ecosystem, path: str | None = None) -> Group:
-    """The same as nodes know it; functions stand there by the names that `builders_of` gives them."""
+    """Convert a declaration to its serializable form. Functions are named as in `builders_of`."""
     path = path or declared.name
     return Group(
         name=path,
@@ -219,7 +216,7 @@ def _builder_of(function: Callable[..., Any]) -> Callable[[], Any]:
 
 
 def leaves(group: Group) -> Iterator[tuple[str, Role]]:
-    """All roles that are no ecosystems themselves, by their paths."""
+    """Yield (path, role) for each role, descending into nested ecosystems."""
     for one in group.roles:
         if one.group is None:
             yield f"{group.name}.{one.name}", one

@@ -1,6 +1,6 @@
-"""Whether a program's state is one: what nobody would read is refused, not left out.
+"""Validates a program's state.
 
-A state that is misspelt, or wrapped in something, would run the program as it was, with the score of that.
+A misspelled or wrongly nested state would otherwise be ignored, and the unmodified program would be scored.
 """
 
 from __future__ import annotations
@@ -14,15 +14,15 @@ from meshnode.core.text.suggestions import closest_match
 from meshnode.errors import AppError, InvalidInput
 from meshnode.state.variable_declarations import Variable, declared_as
 
-#: How a node of any release refuses a state for a program that has no place for one.
+#: The error text, in every release, for a program that accepts no state.
 TAKES_NONE = "it was sent a state but takes none"
 _OURS = ("variables", "instructions", "demos")
 
 
 def variables_of(state: Mapping[str, Any], declared: Mapping[str, Variable[Any]]) -> dict[str, Any]:
-    """The variables that a state sets, checked by the rules of those that the app declares.
+    """Return the variables that a state sets, validated against their declarations.
 
-    Raises AppError for a state that is none, InvalidInput for a value that breaks a variable's rule.
+    Raises AppError for a malformed state and InvalidInput for an invalid value.
     """
     variables = state.get("variables", {})
     if not isinstance(variables, Mapping):
@@ -34,16 +34,16 @@ def variables_of(state: Mapping[str, Any], declared: Mapping[str, Variable[Any]]
 
 
 def check_values(state: bytes, described: Iterable[Mapping[str, Any]]) -> None:
-    """Before a run begins: refuse a state whose variables break a rule of the mesh's. Raises InvalidInput.
+    """Validate a state's variables before a run starts. Raises InvalidInput.
 
-    described: as `Variables.describe` does. What else is wrong with it only who builds the program can tell.
+    described: the result of `Variables.describe`. Other keys are checked when the program is built.
     """
     if not isinstance(state, bytes | bytearray | memoryview):
         raise InvalidInput(f"the state is a {type(state).__name__}; give its JSON as bytes: json.dumps(…).encode()")
     try:
         values: dict[str, Any] = from_json(state, dict[str, Any])
     except UNDECODABLE as error:
-        raise InvalidInput(f"the state is no JSON object ({error})") from None
+        raise InvalidInput(f"the state is not a JSON object ({error})") from None
     variables = values.get("variables")
     if isinstance(variables, Mapping):
         for one in described:
@@ -52,18 +52,15 @@ def check_values(state: bytes, described: Iterable[Mapping[str, Any]]) -> None:
 
 
 def check_keys(state: Mapping[str, Any], declared: Mapping[str, Variable[Any]]) -> None:
-    """Refuse keys that can only be meant for us and are not as we read them. Raises AppError.
-
-    Other keys mean what the program says.
-    """
+    """Raise AppError for misspelled or misplaced reserved keys. Other keys are up to the program."""
     if {"state", "score"} <= state.keys():
-        raise AppError("this is what `meshnode optimize --json` prints; the state is what stands in it under 'state'")
+        raise AppError("this is the output of `meshnode optimize --json`; pass the value under 'state'")
     for key in state:
         if key in _OURS:
             continue
         if key in declared:
             raise AppError(f"its state has {key!r} at the top; it belongs under 'variables'")
         near = closest_match(key.strip().lower(), _OURS, cutoff=0.85)
-        # A program may well have a key "instruction" of its own; what is like "variables" is nobody else's.
+        # A program may have its own key "instruction", but a near miss of "variables" is a typo.
         if near and (near == "variables" or key.strip().lower() == near):
             raise AppError(f"its state has {key!r}; did you mean {near!r}?")

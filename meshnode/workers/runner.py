@@ -1,7 +1,6 @@
-"""Inside a worker: takes the pool's messages, runs programs, metrics and tools, and sends back what came of them.
+"""Runs programs, metrics and tools inside a worker, and sends the results to the pool.
 
-Plain functions run in threads, coroutines on the worker's loop. All bookkeeping is done on that loop; a thread hands
-its outcome over and wakes the loop once for all that ended meanwhile.
+Synchronous functions run in threads; coroutines and all bookkeeping run on the worker's loop.
 """
 
 from __future__ import annotations
@@ -58,7 +57,7 @@ from meshnode.workers.protocol import (
 from meshnode.workers.threads import Interrupted, Job, Threads
 
 STUCK_AFTER_S = 1.0  # how long an interrupted run may take to end
-ENDS_S = 1.0  # how long a run may go on by itself that nobody waits for any more
+ENDS_S = 1.0  # grace period before a cancelled run is interrupted
 TOOL_THREADS = 32
 
 #: prediction -> score; raises what the user's metric raises
@@ -72,7 +71,7 @@ _NOTHING: Mapping[str, Any] = MappingProxyType({})
 
 
 class _Running:
-    """One job under way. `outcome` is what will be sent when it ends; `calls` are its tool calls without an answer."""
+    """A running job. outcome: the message to send when it ends. calls: its pending tool calls."""
 
     __slots__ = ("calls", "dropped", "is_built", "job", "outcome", "program", "task", "thread", "timer", "work")
 
@@ -85,7 +84,7 @@ class _Running:
         self.thread: Job | None = None
         self.task: asyncio.Task[None] | None = None
         self.timer: asyncio.TimerHandle | None = None
-        self.dropped = False  # it timed out or was cancelled: nobody waits for what comes of it
+        self.dropped = False  # timed out or cancelled: discard the result
         self.calls: dict[int, Future[bytes]] = {}
 
 
@@ -110,7 +109,7 @@ class Runner:
         self._tool_threads = Threads(TOOL_THREADS, "tool")
         self._variables = _NOTHING
         self._free_slots = threads
-        self._ahead: OrderedDict[int, Task] = OrderedDict()  # given before there was a slot for them
+        self._ahead: OrderedDict[int, Task] = OrderedDict()  # prefetched tasks
         self._running: dict[int, _Running] = {}
         self._calls: dict[int, _Running] = {}
         self._next_call = 0
@@ -119,7 +118,7 @@ class Runner:
         self._heard_at = loop.time()
 
     def take(self, message: ToWorker) -> None:
-        """Act on one message. One that can't be acted on is told, and does not keep those behind it."""
+        """Handle one message. A failure is reported and does not block later messages."""
         self._heard_at = self._loop.time()
         try:
             self._act(message)
@@ -187,14 +186,14 @@ class Runner:
             running.thread = self._tool_threads.submit(work, partial(self._hand_over, running))
 
     def _begin(self, running: _Running) -> None:
-        """Its program is built: its own time begins."""
+        """Start a job's run timeout once its program is built."""
         if running.job in self._running and not running.dropped:
             running.is_built = True
             self._send(Built(running.job))
             self._arm(running)
 
     def _arm(self, running: _Running) -> None:
-        """Let the time begin that it has for what it does now."""
+        """Start the timeout for the job's current phase."""
         if running.timer is not None:
             running.timer.cancel()
         work = running.work
@@ -213,9 +212,9 @@ class Runner:
         return (ran_late if running.is_built else built_late)(work.program, work.timeout_s, declared)
 
     def unblock(self) -> None:
-        """End what blocks the loop, if its time is over; called by a signal in the midst of it, so by raising there.
+        """Interrupt a timed-out job that blocks the loop. Called from a signal handler.
 
-        All others had to wait for it: that is not to count as their time.
+        The deadlines of other jobs are extended by the time they were blocked.
         """
         running = _here.get()
         if running is None or running.outcome is not None or running.timer is None:
@@ -236,7 +235,7 @@ class Runner:
     def _expire(self, running: _Running) -> None:
         late = self._late(running)
         self._send(TimedOut(running.job, late.code, str(late)))
-        self._drop(running, MeshTimeout("the run that called this tool is out of time"))
+        self._drop(running, MeshTimeout("the run that called this tool timed out"))
         if running.thread is not None:
             self._threads.interrupt(running.thread)
         running.timer = self._loop.call_later(STUCK_AFTER_S, self._give_up, running)
@@ -252,7 +251,7 @@ class Runner:
                 self._loop.call_later(ENDS_S, self._interrupt, running)
 
     def _interrupt(self, running: _Running) -> None:
-        """End what a thread still does though nobody waits for it. Some code catches that once, or more often."""
+        """Interrupt a cancelled job's thread, repeatedly, because user code may catch the exception."""
         if running.job in self._running and running.thread is not None:
             self._threads.interrupt(running.thread)
             self._loop.call_later(ENDS_S, self._interrupt, running)
@@ -293,7 +292,7 @@ class Runner:
             self._send(Asked(uses))
 
     def _hand_over(self, running: _Running) -> None:
-        """In a thread: it is done with this job."""
+        """Pass a finished job from its thread to the loop."""
         self._ended.append(running)
         if not self._collecting:
             self._collecting = True
@@ -321,7 +320,7 @@ class Runner:
             self._build_and_run(running, task)
         except Interrupted:
             raise
-        except BaseException as error:  # by what the builder returned, say, when it is looked at
+        except BaseException as error:  # e.g. raised while inspecting the builder's result
             running.outcome = Done(running.job, TaskReply(error=describe(error), worker=self._name))
 
     def _build_and_run(self, running: _Running, task: Task) -> None:
@@ -333,7 +332,7 @@ class Runner:
                 running.outcome = Declined(running.job, error.code, str(error))
                 return
             if running.dropped:
-                return  # building took longer than anybody waited
+                return  # timed out or cancelled during the build
             with contextlib.suppress(RuntimeError):  # the loop was closed meanwhile: nobody waits for it
                 self._loop.call_soon_threadsafe(self._begin, running)
             if program.is_async:
@@ -344,7 +343,7 @@ class Runner:
         except MeshError as error:
             running.outcome = Declined(running.job, error.code, str(error))
             return
-        # A context of its own: what the program sets in it does not reach the next run in this thread.
+        # A fresh context keeps context variables from leaking into the next run.
         running.outcome = Context().run(self._call_sync, running, program, inputs, metric)
 
     def _call_sync(self, running: _Running, program: Program, inputs: Any, metric: Metric | None) -> FromWorker:
@@ -398,20 +397,20 @@ class Runner:
             self._finish(running)
 
     def _prepare(self, task: Task) -> tuple[Any, Metric | None, bool]:
-        """The inputs, what scores a prediction, and whether that may be done on the loop.
+        """Return the inputs, the metric, and whether the metric may run on the loop.
 
         Raises InvalidInput or UnknownMethod.
         """
         inputs = unpack(task.inputs)
         if not isinstance(inputs, Mapping):
             kind = type(inputs).__name__
-            raise InvalidInput(f"program {task.program!r}: its inputs are a mapping by name, not a {kind}")
+            raise InvalidInput(f"program {task.program!r}: inputs must be a mapping by name, not a {kind}")
         if task.metric is None:
             return inputs, None, True
         from meshnode.evaluation import metric_arguments, metrics
 
         metric = metrics.find(task.metric, metrics.of_app(self._app))
-        # Unpacked anew, for the program may have changed its inputs.
+        # Unpack again, because the program may mutate its inputs.
         example = metric_arguments.as_fields(unpack(task.example if task.example is not None else task.inputs))
 
         def score(prediction: Any) -> float:
@@ -477,9 +476,9 @@ class Runner:
         return session
 
     def _ask(self, running: _Running, name: str, args: dict[str, Any]) -> Any:
-        """From a program, in whatever thread it runs."""
+        """Call a tool on behalf of a program, from any thread."""
         if os.getpid() != self._pid:
-            raise Closed("a forked child can't call tools: what answers runs in its parent; call them there")
+            raise Closed("a forked child can't call tools; call them from the parent process")
         future: Future[bytes] = Future()
         packed = pack(args, name=f"{name}'s arguments")
         if threading.get_ident() == self._loop_thread:
@@ -509,12 +508,12 @@ class Runner:
 
 
 def _sink(running: _Running) -> None:
-    """Let what this code asks the mesh for be known to come from as deep."""
+    """Propagate the job's tool call depth to the calls it makes."""
     tool_depth.set(running.work.depth)
 
 
 def describe(error: BaseException) -> TaskError:
-    """An exception as it travels."""
+    """Convert an exception to its serializable form."""
     return TaskError(*tell(error))
 
 

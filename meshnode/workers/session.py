@@ -1,4 +1,4 @@
-"""`ProgramSession`, by the name that programs of the first release annotate their argument `session` with."""
+"""Backward-compatible alias of `ProgramSession`, for programs written against the first release."""
 
 from meshnode.workers.program_session import ProgramSession as Session
 from meshnode.workers.program_session import Tools

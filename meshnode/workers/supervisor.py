@@ -1,16 +1,13 @@
-"""Keeps the workers of a pool alive: starts, watches, kills, replaces them. It knows no task.
+"""Starts, monitors, kills and replaces the workers of a pool.
 
-a worker dies        it is started again: at once if it was at work, else after a back-off that doubles
-it can't be started  the same; after `CRASH_LOOP` failures in a row its place is given up: that is reported, nothing is
-                     promised for it any more, and it is tried again now and then, for what was missing may come back
-it is silent         for `liveness_s`, and does not compute: killed as hung
-its memory           above `memory_limit_bytes`: killed
-a run is stuck       it works on beside that, for most such runs wait for a server and end by themselves; after
-                     `STUCK_S` another worker loads the app, and takes over once it has
-it is replaced       (by that one, or by a reload), or one too many (`resize`): it retires, that is, ends when what it
-                     holds does
+    worker exits      restart it: immediately if it was busy, otherwise with exponential backoff
+    start fails       likewise; after `CRASH_LOOP` failures, withdraw its capacity and retry slowly
+    unresponsive      kill it after `liveness_s` without CPU use
+    too much memory   kill it above `memory_limit_bytes`
+    a run is stuck    replace the worker after `STUCK_S`; most such runs only wait for a server
+    replaced/surplus  retire it: it exits when its jobs finish
 
-Workers come into service together, at the start and at a reload: none takes a task before all have loaded the app.
+At startup and on reload, no new worker takes a task until all have loaded the app.
 """
 
 from __future__ import annotations
@@ -34,10 +31,10 @@ log = structlog.get_logger("meshnode.workers")
 
 PING_S = 1.0
 CRASH_LOOP = 5
-LAUNCH_TRIES = 8  # 13 s with the back-off below: a package that is upgraded, a burst that took all descriptors
+LAUNCH_TRIES = 8  # 13 s with backoff: outlasts a package upgrade or a brief descriptor shortage
 BACKOFF_S = 0.1
 BACKOFF_MAX_S = 10.0
-LOADING_SHARE = 0.1  # of its time, at most, a place that was given up may spend on trying again
+LOADING_SHARE = 0.1  # maximum fraction of time spent on retries in a crash loop
 RENEWALS = 3
 STUCK_S = 5.0  # how long a run that can't be stopped may hold its slot before its worker is replaced
 STOP_S = 1.0
@@ -45,23 +42,22 @@ STOP_S = 1.0
 
 @dataclass(slots=True, eq=False)
 class Place:
-    """One of the workers that the pool should have.
+    """A position in the pool, filled by successive workers.
 
-    worker: who stands there, or stood there last. failures: how often in a row its worker ended without work or could
-    not be started. trouble: why no worker came up there, the last time; empty once one did.
+    worker: the latest one. failures: consecutive idle exits or failed starts. trouble: the last startup error.
     """
 
     number: int
     worker: str = ""
     failures: int = 0
     trouble: str = ""
-    gave_up: str = ""  # why nothing is promised for it any more
+    gave_up: str = ""  # the error, while in a crash loop
     retry: asyncio.TimerHandle | None = None
 
 
 @dataclass(slots=True, eq=False)
 class Member:
-    """A worker and what is known of it."""
+    """A worker and its supervision state."""
 
     place: Place
     worker: Worker
@@ -69,24 +65,24 @@ class Member:
     started_at: float
     heard_at: float
     pinged_at: float = -math.inf
-    disturbed_at: float | None = None  # since when it is told to end what blocks it, and does not speak
+    disturbed_at: float | None = None  # time of the first unanswered interrupt
     cpu_ticks: int = -1
-    serving: bool = False  # it was given to the pool to work with
+    serving: bool = False  # handed to the pool
     retiring: bool = False
     stuck: set[int] = field(default_factory=set)  # its jobs that can't be stopped
-    stuck_at: float = 0.0  # since when there are any
+    stuck_at: float = 0.0  # when the first job got stuck
     built: set[tuple[str, bytes | None]] = field(default_factory=set)  # programs it has run, with their states
     doom: str = ""  # why we killed it
     innocent: frozenset[int] | None = None  # of its jobs, those known not to have caused that
 
     @property
     def name(self) -> str:
-        """The worker's, unique in its pool."""
+        """The worker's name, unique in its pool."""
         return self.worker.name
 
     @property
     def version(self) -> str:
-        """Of the app, as it has loaded it; empty before, and where none is known."""
+        """The loaded app version; empty if unknown."""
         return self.ready.result().version if self.is_up else ""
 
     @property
@@ -96,35 +92,35 @@ class Member:
 
 
 class Employer(Protocol):
-    """What the staff asks of, and tells, the pool."""
+    """The supervisor's callbacks into the pool."""
 
     def may_leave(self, member: Member) -> bool:
-        """Whether it holds nothing but what is stuck."""
+        """Whether the worker has only stuck jobs left."""
         ...
 
     def work_of(self, member: Member) -> int:
-        """How many jobs it runs."""
+        """Return the number of jobs running on the worker."""
         ...
 
     def on_serving(self, member: Member) -> None:
-        """It takes work from now on."""
+        """Start assigning jobs to the worker."""
         ...
 
     def on_retiring(self, member: Member) -> None:
-        """It takes no more work."""
+        """Stop assigning jobs to the worker."""
         ...
 
     def on_left(self, member: Member, why: str) -> bool:
-        """It is gone; True if it was at work."""
+        """Handle a worker's exit, and return whether it was busy."""
         ...
 
     def on_crash_loop(self, why: str) -> None:
-        """One place is given up."""
+        """Handle a position entering a crash loop."""
         ...
 
 
 class Staff:
-    """All workers by name. on_ended(why): told when one is gone; who takes that has others started, by `renew`."""
+    """Supervises a pool's workers. If given, `on_ended(why)` replaces automatic restarts; the owner calls `renew`."""
 
     def __init__(
         self,
@@ -151,22 +147,22 @@ class Staff:
 
     @property
     def places(self) -> int:
-        """How many workers stand, or will soon: a place counts while its worker is replaced, until it is given up."""
+        """The number of positions that are not in a crash loop."""
         return sum(not place.gave_up for place in self._places)
 
     @property
     def gave_up(self) -> list[str]:
-        """For each place that was given up, why."""
+        """The error of each position in a crash loop."""
         return [place.gave_up for place in self._places if place.gave_up]
 
     @property
     def broken(self) -> bool:
-        """Whether every place is given up."""
+        """Whether every position is in a crash loop."""
         return not self.places
 
     @property
     def trouble(self) -> str:
-        """Why no worker takes work and none is known to come up; empty while one does, or is on its way."""
+        """The reason no worker is available; empty if one is serving or starting."""
         if any(member.serving and not member.retiring for member in self.members.values()):
             return ""
         reasons = [place.gave_up or place.trouble for place in self._places]
@@ -174,7 +170,7 @@ class Staff:
 
     @property
     def versions(self) -> list[str]:
-        """The app's versions that take work now: one, as long as versions are known."""
+        """The app versions of the serving workers."""
         return sorted({one.version for one in self.members.values() if one.serving and not one.retiring})
 
     async def start(self) -> None:
@@ -183,9 +179,9 @@ class Staff:
         await self.renew()
 
     async def renew(self) -> None:
-        """Start as many new ones; when all are ready they take over and the old ones retire.
+        """Start a new set of workers, and retire the old set once all are ready.
 
-        Raises AppError, or MeshError if no process can be started; then the old ones stay.
+        Raises AppError, or MeshError if a process cannot be started. The old workers then keep running.
         """
         async with self._renewing:
             new = await self._new_set()
@@ -203,10 +199,7 @@ class Staff:
                 self.retire(member)
 
     async def resize(self, places: int) -> None:
-        """Have so many places from now on. New workers join as they get ready; who is too many ends with its work.
-
-        It waits while workers are renewed, and for no worker.
-        """
+        """Set the number of workers, without waiting for them to start or drain."""
         async with self._renewing:
             while len(self._places) > places:
                 self._give_up_a_place()
@@ -216,7 +209,7 @@ class Staff:
                 self._place_worker(place)
 
     def _give_up_a_place(self) -> None:
-        """The one that is missed least: without a worker, else with the least work."""
+        """Remove an empty position, or else the least busy one."""
 
         def work(place: Place) -> float:
             member = self.members.get(place.worker)
@@ -230,11 +223,11 @@ class Staff:
             self.retire(member)
 
     async def _new_set(self) -> list[Member]:
-        """One worker for each place, all ready, and of one version unless the app's files change without end."""
+        """Start one worker per position, retrying if they load different app versions."""
         for further in reversed(range(RENEWALS)):
             new: list[Member] = []
             try:
-                new.extend(self._launch(place) for place in self._places)  # those before a failure are in it
+                new.extend(self._launch(place) for place in self._places)  # keeps those launched before a failure
                 await self._all_ready(new)
             except BaseException as error:
                 for member in new:
@@ -244,7 +237,7 @@ class Staff:
                 raise
             if len({member.version for member in new}) == 1 or not further:
                 break
-            log.warning("the app's files changed while they were loaded; loading them anew")
+            log.warning("app files changed during loading; reloading")
             for member in new:
                 self.retire(member)
         return new
@@ -274,11 +267,11 @@ class Staff:
             self._host.close()
 
     def ready(self, member: Member, message: Ready) -> None:
-        """It has loaded the app."""
+        """Handle a worker that has loaded the app."""
         if not member.ready.done():
             member.ready.set_result(message)
         if member.retiring or member.serving or member.place.worker != member.name:
-            return  # those of a new set begin together
+            return  # a new set starts serving together
         member.place.trouble = ""
         if self.versions in ([], [member.version]):
             self._serve(member)
@@ -286,11 +279,11 @@ class Staff:
                 if relieved is not member:
                     self.retire(relieved)
         elif self._following is None or self._following.done():
-            log.warning("the app was changed since it was loaded; all workers load it anew", version=member.version)
+            log.warning("app changed on disk; reloading all workers", version=member.version)
             self._following = self._loop.create_task(self._follow(member))
 
     async def _follow(self, changed: Member) -> None:
-        """One worker came back with another version of the app than the others have: let all have that."""
+        """Reload all workers after one restarted with a different app version."""
         try:
             await self.renew()
         except MeshError as error:
@@ -298,18 +291,18 @@ class Staff:
             self.kill(changed, f"has another version of the app than the others, which do not load it ({error})")
 
     def retire(self, member: Member) -> None:
-        """No more work for it; it ends when it holds none."""
+        """Stop assigning jobs to a worker, and kill it once idle."""
         member.retiring = True
         self._employer.on_retiring(member)
         self.end_if_idle(member)
 
     def end_if_idle(self, member: Member) -> None:
-        """End it if it retires and holds nothing."""
+        """Kill a retiring worker that has no jobs left."""
         if member.retiring and not member.doom and self._employer.may_leave(member):
             self.kill(member, "retired")
 
     def stuck(self, member: Member, job: int) -> None:
-        """A job in it can't be stopped. It works on if it has other work, else another worker takes its place."""
+        """Record an uninterruptible job, and replace the worker if it has no other work."""
         if not member.stuck:
             member.stuck_at = self._loop.time()
         member.stuck.add(job)
@@ -318,7 +311,7 @@ class Staff:
         self.end_if_idle(member)
 
     def came_loose(self, member: Member, job: int) -> None:
-        """A job that could not be stopped has ended: a successor that still loads the app is not needed."""
+        """Record that a stuck job finished, and cancel a replacement that is still loading."""
         member.stuck.discard(job)
         place, successor = member.place, self.members.get(member.place.worker)
         if member.stuck or member.retiring or (successor is not None and successor.is_up):
@@ -331,10 +324,10 @@ class Staff:
             self.retire(successor)
 
     def _relieve(self, member: Member) -> None:
-        """Find a successor for a worker with a stuck job: beside it, or where memory has no room for both, after it."""
+        """Start a replacement for a stuck worker: now if memory allows, otherwise once it is idle."""
         place = member.place
         if member.retiring or place.worker != member.name or place.retry is not None:
-            return  # there is one, or will be
+            return  # a replacement exists or is scheduled
         vitals, free = member.worker.vitals(), free_bytes()
         if vitals is None or free is None or vitals.rss_bytes < free:
             log.warning("a run can't be stopped; its worker is replaced once another is ready", worker=member.name)
@@ -348,27 +341,27 @@ class Staff:
         self.retire(member)
 
     def _standing_at(self, place: Place) -> list[Member]:
-        """Who works there, or will: two while one relieves the other."""
+        """Return a position's active workers; two during a replacement."""
         return [member for member in self.members.values() if member.place is place and not member.retiring]
 
     def worked(self, member: Member) -> None:
-        """It has done something: its place's past is forgiven."""
+        """Reset the failure count after a completed job."""
         member.place.failures = 0
 
     def failed(self, member: Member, why: str) -> None:
-        """It can't load the app."""
+        """Kill a worker that failed to load the app."""
         if not member.ready.done():
             member.ready.set_exception(AppError(why))
         self.kill(member, f"can't load the app ({why})")
 
     def kill(self, member: Member, why: str, innocent: frozenset[int] | None = None) -> None:
-        """End it now."""
+        """Kill a worker and record the reason."""
         member.doom = why
         member.innocent = innocent
         member.worker.kill()
 
     def exited(self, name: str, how: str) -> None:
-        """A worker has ended, for whatever reason."""
+        """Handle a worker's exit, restarting it if needed."""
         member = self.members.pop(name, None)
         self._gone.set()
         if member is None:
@@ -394,7 +387,7 @@ class Staff:
             self._failed(place, why, self._loop.time() - member.started_at)
 
     def _failed(self, place: Place, why: str, took_s: float, *, tries: int | None = None) -> None:
-        """Its worker brought nothing about: wait longer each time, and say so when that does not end."""
+        """Schedule a restart with backoff, and report a crash loop after repeated failures."""
         if self._on_ended is not None:
             self._on_ended(why)
             return
@@ -404,7 +397,7 @@ class Staff:
             return
         again_s = max(BACKOFF_MAX_S, took_s / LOADING_SHARE)
         if not place.gave_up:
-            log.error("no worker stays alive here; it is tried again now and then", why=why, every_s=round(again_s))
+            log.error("worker is in a crash loop; retrying periodically", why=why, every_s=round(again_s))
             place.gave_up = why
             self._employer.on_crash_loop(why)
         place.gave_up = why
@@ -412,13 +405,11 @@ class Staff:
 
     @property
     def is_settled(self) -> bool:
-        """Whether all have loaded the app, and none is on its way out."""
+        """Whether every worker is ready and none is stuck or retiring."""
         return all(member.is_up and not (member.stuck or member.retiring) for member in self.members.values())
 
     def look(self, now: float, paused_s: float = 0.0, *, calm: bool = False) -> None:
-        """Look after all; `meshnode.workers.health_timer` says when. calm: nothing runs, so a word now and then will
-        do.
-        """
+        """Check the health of all workers. calm: the pool is idle, so ping less often."""
         if paused_s > 0:
             for member in self.members.values():
                 member.heard_at += paused_s
@@ -432,7 +423,7 @@ class Staff:
                     self._relieve(member)
 
     def _judge(self, member: Member, now: float, ping_s: float) -> str:
-        """Why it must be killed; empty if it need not."""
+        """Return the reason to kill a worker, or "" if it is healthy."""
         limits = self._limits
         if not member.ready.done():
             late = now - member.started_at > limits.start_timeout_s
@@ -452,14 +443,13 @@ class Staff:
         if silent_s < limits.liveness_s / 2:
             return ""
         if vitals.cpu_ticks != member.cpu_ticks or vitals.state in "RD":
-            # It computes, in C code that keeps the interpreter, or waits for a core or a disk: not hung, and bounded by
-            # its task's time.
+            # Holding the GIL in C code, or waiting for CPU or disk: not hung, and bounded by the task timeout.
             member.cpu_ticks = vitals.cpu_ticks
             member.heard_at = max(member.heard_at, now - limits.liveness_s / 2)
             return ""
         if silent_s < limits.liveness_s:
             return ""
-        reason = "stopped" if vitals.state in "tT" else "blocked (in an async program, await what waits)"
+        reason = "stopped" if vitals.state in "tT" else "blocked (avoid blocking calls in async programs)"
         return f"did not answer for {limits.liveness_s:g} s: it was {reason}"
 
     def _serve(self, member: Member) -> None:
@@ -468,7 +458,7 @@ class Staff:
         self._employer.on_serving(member)
 
     def _launch(self, place: Place) -> Member:
-        """Raises OSError if it can't be started."""
+        """Start a worker. Raises OSError on failure."""
         self._made += 1
         worker = self._host.launch(f"worker-{self._made}", self._threads)
         now = self._loop.time()

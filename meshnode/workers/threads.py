@@ -1,7 +1,7 @@
-"""Threads that run jobs one after another and can be interrupted in the midst of Python code.
+"""A thread pool whose jobs can be interrupted.
 
-An interrupt raises `Interrupted` in the thread at its next byte code (PyThreadState_SetAsyncExc). A thread that waits
-inside C code (a socket, a lock, `time.sleep`) only sees it when that returns; whoever interrupts must look again.
+`Interrupted` is raised at the thread's next bytecode (PyThreadState_SetAsyncExc). A thread blocked in C code sees it
+only when the call returns, so callers must check that the job ended.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from meshnode.core.runtime.thread_interrupt import raise_in_thread
 
 
 class Interrupted(BaseException):
-    """Raised in user code that ran out of its time; not an Exception, so that `except Exception` lets it pass."""
+    """Raised in user code on timeout. A BaseException, so that `except Exception` does not catch it."""
 
 
 class Job:
@@ -65,12 +65,12 @@ class Threads:
                 raise_in_thread(job.thread, Interrupted)
 
     def close(self) -> None:
-        """Let the threads end after what they run."""
+        """Stop the threads after their current jobs."""
         for _ in range(self._made):
             self._queue.put(None)
 
     def serve(self, thread: _Thread) -> None:
-        """What each thread does."""
+        """Run queued jobs until the pool is closed."""
         job: Job | None = None
         while True:
             try:
@@ -82,7 +82,7 @@ class Threads:
                         job.thread = thread
                     job.work()
                     if os.getpid() != self._pid:
-                        os._exit(0)  # user code forked, and this is the child coming back: it has no loop to answer to
+                        os._exit(0)  # a child forked by user code; it has no loop to report to
                 finally:
                     self._end(job, thread)
             except Interrupted:  # it came late, after the work or while we were ending it
@@ -92,7 +92,7 @@ class Threads:
     def _end(self, job: Job, thread: _Thread) -> None:
         with self._lock:
             if job.interrupted:
-                raise_in_thread(thread, None)  # takes back what has not been delivered: from here on none can come
+                raise_in_thread(thread, None)  # clears any pending interrupt
             job.thread = None
             self._pending -= 1
         job.ended()

@@ -1,10 +1,8 @@
-"""Frees workers that something in them blocks beyond its time.
+"""Enforces timeouts on workers that are too blocked to do so themselves.
 
-A worker says itself when a job's time is over. One that does not is too busy to notice: a coroutine blocks its loop, or
-C code keeps the interpreter (a regular expression that backtracks without end), and all that runs there has to wait.
-First it is disturbed, which ends that coroutine alone. If that changes nothing the worker is ended, and the others
-begin anew as if nothing had been. Who blocked it is the job whose thread computes, as the kernel tells. If none does,
-those that are late run alone next, where it is found out.
+A coroutine may block the loop, or C code may hold the GIL (a backtracking regex). The worker is first signalled, which
+ends only the blocking coroutine. If that fails, it is killed and its other jobs are retried. The culprit is the job
+whose thread uses CPU; if there is none, the overdue jobs are retried in isolation.
 """
 
 from __future__ import annotations
@@ -23,7 +21,7 @@ LEAST_TICKS = 3
 
 
 class Overdue:
-    """Looks after the jobs of one pool."""
+    """Detects and ends the overdue jobs of one pool."""
 
     def __init__(
         self, jobs: Mapping[int, Job], assignment: Assignment, staff: Staff, time_limits: Mapping[str, Declared]
@@ -32,13 +30,13 @@ class Overdue:
         self._assignment = assignment
         self._staff = staff
         self._time_limits = time_limits
-        self._ticks: dict[Member, dict[int, int]] = {}  # of silent workers' threads, at the last look
+        self._ticks: dict[Member, dict[int, int]] = {}  # CPU ticks per job at the last check
 
     def look(self, now: float, *, patience_s: float) -> int:
-        """Call it often; returns how many jobs were ended as late. patience_s: for each of the two steps."""
+        """Interrupt or kill blocked workers; return the number of jobs failed. patience_s: the delay per step."""
         late: dict[Member, set[int]] = {}
         for job in self._jobs.values():
-            # Also those that nobody waits for any more: they block their worker all the same.
+            # Include cancelled jobs: they still block their worker.
             if not job.sent_at or now < job.sent_at + job.timeout_s + patience_s:
                 continue
             member = self._staff.members.get(job.worker or self._assignment.holder(job.number) or "")
@@ -60,7 +58,7 @@ class Overdue:
         return ended
 
     def _computing(self, member: Member) -> int | None:
-        """The job that nearly alone has computed since the last look, if there is such a one."""
+        """Return the job that dominated CPU use since the last check, if any."""
         pid = member.worker.pid
         ticks = read_jobs(pid) if pid is not None else {}
         before, self._ticks[member] = self._ticks.get(member), ticks
@@ -82,7 +80,7 @@ class Overdue:
         return ended
 
     def _time_of(self, job: Job, member: Member) -> float:
-        """How long a job may take in this worker, which may have to build the program first."""
+        """Return a job's timeout, or its build timeout if this worker has not built the program."""
         if isinstance(job.message, RunTool):
             return job.timeout_s
         task = job.message.task

@@ -1,4 +1,4 @@
-"""The tools that programs call: each call goes to the node's seam, and its outcome back to the worker that asked."""
+"""Forwards tool calls from workers to the node's router and returns the results."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ OnToolCall: TypeAlias = Callable[[str, dict[str, Any], Task], Awaitable[Any]]
 
 
 class ToolCalls:
-    """Calls under way. Each ends with its run at the latest; `depth` bounds how far tools lead to tools."""
+    """Tool calls in flight. Each is cancelled when its run ends."""
 
     def __init__(self, on_tool_call: OnToolCall) -> None:
         self._on_tool_call = on_tool_call
         self._under_way: dict[int, set[asyncio.Task[None]]] = {}  # by the job whose program calls
 
     def start(self, worker: Worker, job: Job | None, message: ToolCall) -> None:
-        """A program calls a tool."""
+        """Start a tool call for a program."""
         if job is None or not isinstance(job.message, Run) or job.future.done():
             worker.send(ToolAnswer(message.call, b"", Closed.code, "the run that called this tool is over"))
             return
@@ -38,13 +38,13 @@ class ToolCalls:
         call.add_done_callback(lambda _: self._over(job.number, call))
 
     def leave(self, job: Job) -> None:
-        """Nobody waits for this program any more, though it may go on: what it asks ends, of models too."""
+        """Cancel the tool calls and model requests of an abandoned run."""
         if job.mark:
             unwanted.add(job.mark)
         self.cancel(job.number)
 
     def cancel(self, job: int) -> None:
-        """The program that called is over."""
+        """Cancel a job's tool calls."""
         for call in self._under_way.pop(job, ()):
             call.cancel()
 
@@ -63,16 +63,13 @@ class ToolCalls:
     async def _answer(self, worker: Worker, task: Task, message: ToolCall) -> None:
         try:
             tool_depth.set(task.depth)
-            async with asyncio.timeout(task.timeout_s):  # the run's own end comes first, unless its worker is lost
+            async with asyncio.timeout(task.timeout_s):  # a backstop in case the worker is lost
                 value = await self._on_tool_call(message.name, unpack(message.args), task)
             answer = ToolAnswer(message.call, pack(value, name=f"{message.name}'s value"))
         except TimeoutError as error:
-            text = (
-                redacted_message(error)
-                or f"tool {message.name!r} did not answer within the time of the run that called it"
-            )
+            text = redacted_message(error) or f"tool {message.name!r} did not respond within the calling run's timeout"
             answer = ToolAnswer(message.call, b"", MeshTimeout.code, text)
-        except Exception as error:  # whatever goes wrong, the program that called is told
+        except Exception as error:  # every failure is reported to the program
             fault = redacted_fault(error)
             answer = ToolAnswer(message.call, b"", fault.code, fault.message)
         worker.send(answer)

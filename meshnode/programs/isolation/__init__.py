@@ -1,7 +1,7 @@
-"""Each call of a program has a copy of its own, and what it changed there can be told and sent.
+"""Isolates calls by giving each its own copy of the program.
 
-built         a program as it was built, and copies of it
-differences   what of a copy is not as it was: as data, and put into another copy
-records       data within a program that is copied and compared in one go
-arrays        large numpy arrays whose bytes all copies share until one writes
+program_copies        copies a built program
+state_diff            computes and applies the changes that a call made
+bulk_data             fast copying and comparison of plain data
+copy_on_write_arrays  shares large numpy arrays between copies
 """

@@ -1,8 +1,7 @@
-"""Data within a program that is copied and compared in one go: documents, examples, tables of ten thousand rows.
+"""Fast path for copying and comparing bulk data in a program: documents, examples, large tables.
 
-It is lists and dicts of what can't be changed, of each other, and of objects that hold only such; and nothing else in
-the program refers to a part of it, so that no two copies of one object can come of it. That is found out once, by the
-counts of references, for a program as it was built never changes.
+It applies to nested lists, dicts and simple objects with immutable leaves and no aliasing. Aliasing is detected once,
+from reference counts, because a built program never changes.
 """
 
 from __future__ import annotations
@@ -22,15 +21,15 @@ def _references(items: Any) -> int:
     return 0
 
 
-_ONE = _references([[]])  # to an item that only its container has; how many a loop adds depends on Python's version
+_ONE = _references([[]])  # refcount of an unaliased item; depends on the Python version
 
 
 class Shape(enum.IntEnum):
-    """What a value is made of. OTHER: something else, or something that is referred to from elsewhere."""
+    """The structure of a value. OTHER: unsupported or aliased."""
 
     OTHER = 0
-    FLAT = 1  # a list or a dict of what can't be changed: Python copies it itself
-    PLAIN = 2  # lists and dicts only: Python compares them itself
+    FLAT = 1  # a list or dict of immutable values: a shallow copy suffices
+    PLAIN = 2  # nested lists and dicts: == suffices
     RECORD = 3  # an object whose attributes are plain
     TABLE = 4  # lists and dicts that hold records
 
@@ -39,10 +38,10 @@ _COMPARED = (Shape.FLAT, Shape.PLAIN)
 
 
 class Records:
-    """The data of one program.
+    """Caches the shapes of one program's values.
 
-    is_record: whether a class' objects are their `__dict__` and nothing else. shared: those of a program that this one
-    shares much with.
+    is_record: whether a class's state is only its `__dict__`. shared: the cache of a program that shares values with
+    this one.
     """
 
     def __init__(self, is_record: Callable[[type], bool], shared: Records | None = None) -> None:
@@ -51,7 +50,7 @@ class Records:
         self._shapes: dict[int, Shape] = {}  # by the values' ids: they live as long as the program
 
     def shape(self, value: Any) -> Shape:
-        """Of a value in the program; of any other it would be remembered wrongly."""
+        """Return a value's shape. It must belong to the program, because results are cached by id."""
         known = self._known(id(value))
         return self._look(value) if known is None else known
 
@@ -104,7 +103,7 @@ def copied(value: Any) -> Any:
 
 
 def are_equal(shape: Shape, before: Any, now: Any) -> bool:
-    """Whether a value of this shape, not OTHER, still is what it was."""
+    """Compare two values whose shape is not OTHER."""
     if type(before) is not type(now):
         return False
     if shape in _COMPARED:

@@ -1,6 +1,6 @@
-"""Large numpy arrays that many copies of a program have: their bytes are in memory once, and each copy may write.
+"""Shares large numpy arrays between program copies through copy-on-write mappings.
 
-A copy maps the bytes copy-on-write. So the kernel knows whether it was written to, which spares comparing it.
+The kernel's page map shows whether a copy was modified, which avoids comparing its content.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _THERE_SHIFT = 62  # this bit and the next: swapped out, present
 
 
 def share(array: Any) -> SharedArray:
-    """An array's bytes as they are shared; equal ones, as a builder makes them again and again, are there once."""
+    """Return the shared storage for an array, deduplicated by content."""
     if (known := untouched(array)) is not None:
         return known
     digest = hashlib.blake2b(repr((array.dtype, array.shape, array.flags.f_contiguous)).encode(), digest_size=16)
@@ -33,7 +33,7 @@ def share(array: Any) -> SharedArray:
 
 
 class SharedArray:
-    """An array's bytes in a file without a name."""
+    """An array's content in an anonymous file."""
 
     def __init__(self, array: Any) -> None:
         self._file = _new_file()
@@ -45,7 +45,7 @@ class SharedArray:
             (array.T if self._order == "F" else array).tofile(file)
 
     def map(self) -> Any:
-        """The array; what is written to it stays in it."""
+        """Return a private copy-on-write view."""
         import numpy
 
         mapping = _Mapping(self._file, 0, access=mmap.ACCESS_COPY)
@@ -53,7 +53,7 @@ class SharedArray:
         return numpy.frombuffer(mapping, self._dtype).reshape(self._shape, order=self._order)
 
     def is_like(self, array: Any) -> bool:
-        """Whether it has all of these bytes in their order."""
+        """Whether an array has the same shape, dtype and strides."""
         return bool(array.shape == self._shape and array.dtype == self._dtype and array.strides == self.map().strides)
 
 
@@ -74,7 +74,7 @@ _known: weakref.WeakValueDictionary[bytes, SharedArray] = weakref.WeakValueDicti
 
 
 def untouched(array: Any) -> SharedArray | None:
-    """What an array maps, if it maps all of it and nobody has written to it; None also where no kernel tells."""
+    """Return an array's shared storage if it maps all of it and is known to be unmodified."""
     base = array
     while base is not None and not isinstance(base, memoryview):
         base = getattr(base, "base", None)

@@ -1,17 +1,15 @@
-"""Programs as they were built: each call gets a copy of its own, so that nothing one caller leaves reaches the next.
+"""Copies a built program for each call, so that no data leaks between callers.
 
-What a call may change is copied: lists, dicts and other containers, the program's own objects, functions with what they
-enclose, numpy arrays. What can't be changed is shared, and so is what can't be copied or belongs to a library: a
-connection, a lock, a language model, an index of FAISS. An array of `LARGE` bytes or more lies in a file without a name
-and each copy maps it copy-on-write, so that a hundred copies of an index take the memory of one.
+Mutable data is copied: containers, the program's own objects, closures and numpy arrays. Immutable, uncopyable and
+library objects (connections, locks, language models) are shared. Arrays of at least `LARGE` bytes are mapped
+copy-on-write.
 
-    built = Built(program, home="app")
+    built = BuiltProgram(program, home="app")
     built.fresh()              a copy for one call
-    built.variant(change)      the program with other demos, say: it shares all that `change` leaves alone
+    built.variant(change)      a modified program that shares everything `change` leaves alone
 
-A class is the program's own if it was defined outside of Python's library and of installed packages, or in `home`, the
-package that builds the program; `copied_also` adds others, as DSPy's modules. One with a `__del__` is shared, for it
-holds something that must be closed once.
+A class is the program's own if it is defined in the package `home`, or outside the standard library and installed
+packages. `copied_also` registers others. Objects with `__del__` are shared, because they must be closed only once.
 """
 
 from __future__ import annotations
@@ -34,7 +32,7 @@ from meshnode.core import user_types
 from meshnode.programs.isolation.bulk_data import ATOMIC, Records, Shape, copied
 from meshnode.programs.isolation.copy_on_write_arrays import SharedArray, share
 
-LARGE = 1024 * 1024  # bytes of an array from which on it is mapped
+LARGE = 1024 * 1024  # minimum size in bytes for copy-on-write mapping
 
 _INSTALLED = ("/site-packages", "/dist-packages", "\\site-packages")
 _HEAP_TYPE = 1 << 9  # Py_TPFLAGS_HEAPTYPE: a class that a class statement made
@@ -43,15 +41,15 @@ _copied_also: set[type] = {types.SimpleNamespace}
 
 
 def copied_also(*kinds: type) -> None:
-    """Objects of these classes and their subclasses are copied though a library defines them."""
+    """Register library classes whose instances are copied instead of shared."""
     _copied_also.update(kinds)
     _way.cache_clear()
 
 
 class Built:
-    """A program as it was built; nobody may change it. `home`: the package that builds it.
+    """The read-only original of a program. home: the package that builds it.
 
-    is_changeless: nothing in it can be changed, so `fresh` is the program itself.
+    is_changeless: it has no mutable state, so `fresh` need not copy.
     """
 
     _origin: Built
@@ -69,20 +67,20 @@ class Built:
         return self.program if self.is_changeless else _Copying(self).copy(self.program)
 
     def variant(self, change: Callable[[Any], None], *parts: type) -> Built:
-        """The program after `change`, which sets attributes of objects of the classes `parts` and changes nothing else.
+        """Return a variant modified by `change`, which may only set attributes on instances of `parts`.
 
-        It shares with this one what refers to no such object.
+        Everything that does not refer to such an instance stays shared.
         """
         program = _Copying(self, only=parts).copy(self.program)
         change(program)
         return self.around(program)
 
     def around(self, program: Any) -> Built:
-        """Another program that holds this one, or parts of it; large arrays stay shared."""
+        """Wrap a program that contains this one or parts of it, keeping large arrays shared."""
         made = object.__new__(Built)
         made.home, made.arrays, made.is_changeless = self.home, self.arrays, False
         made.program = program
-        made._origin = self  # what is shared must live as long
+        made._origin = self  # keeps the shared objects alive
         made._look_for_records(self.records)
         return made
 
@@ -94,10 +92,9 @@ class Built:
 
 
 class _Copying:
-    """One copy, in which what was one object is one object again.
+    """One deep copy operation, which preserves aliasing.
 
-    maps: large arrays are moved into files first; only: nothing is copied but objects of these classes, and what
-    refers to one.
+    maps: move large arrays to shared storage. only: copy just instances of these classes and their referrers.
     """
 
     def __init__(self, built: Built, *, maps: bool = False, only: tuple[type, ...] = ()) -> None:
@@ -105,7 +102,7 @@ class _Copying:
         self._maps = maps
         self._only = only
         self._memo: dict[int, Any] = {}
-        self._alive: list[Any] = []  # made on the way: while it lives, nothing else has its id
+        self._alive: list[Any] = []  # keeps temporaries alive, so their ids are not reused
         self._records = built.records
 
     def copy(self, value: Any) -> Any:
@@ -152,7 +149,7 @@ class _Copying:
         return value if all(map(is_, items, value)) else tuple(items)
 
     def copy_function(self, value: types.FunctionType) -> Any:
-        """A function with variables of its own in what it encloses, and with defaults of its own."""
+        """Copy a function with its closure and defaults."""
         if value.__closure__ is None:
             held = [*(value.__defaults__ or ()), *(value.__kwdefaults__ or {}).values(), *value.__dict__.values()]
             if all(self.copy(item) is item for item in held):
@@ -193,7 +190,7 @@ class _Copying:
         return value.copy(order="K")
 
     def copy_object(self, value: Any) -> Any:
-        """An object that a class statement's class made: its attributes, by `__dict__` or by slots."""
+        """Copy a pure-Python object's `__dict__` and slots."""
         kind: Any = type(value)
         made = object.__new__(kind)
         self._memo[id(value)] = made
@@ -218,12 +215,12 @@ class _Copying:
         return value if self._only else user_types.make(*user_types.take(value) or ("", None))
 
     def copy_by_reduction(self, value: Any) -> Any:
-        """As `copy.deepcopy`, for what is built on a type of Python's own."""
+        """Copy through `__reduce_ex__`, for built-in types and their subclasses."""
         if self._only:
             return value
         reduced = value.__reduce_ex__(4)
         self._alive.append(reduced)
-        records, self._records = self._records, None  # what is made for the moment is none of the program's
+        records, self._records = self._records, None  # temporaries must not enter the shape cache
         parts: tuple[Any, ...] = (*reduced, None, None, None)
         make, args, state, items, pairs = parts[:5]
         made = make(*map(self.copy, args))
@@ -266,7 +263,7 @@ _BY_TYPE: dict[type, Callable[[_Copying, Any], Any]] = {
 
 @functools.lru_cache(maxsize=10_000)
 def _way(kind: Any, home: str) -> Callable[[_Copying, Any], Any] | None:
-    """How objects of a class are copied; None if they are shared."""
+    """Return the copy function for a class, or None if its instances are shared."""
     if kind in _BY_TYPE:
         return _BY_TYPE[kind]
     if kind.__module__ == "numpy" and kind.__name__ == "ndarray":
@@ -293,7 +290,7 @@ def slots_of(kind: Any) -> list[Any]:
 
 
 def _is_own(module: str, home: str) -> bool:
-    """Whether a module is the program's: neither Python's nor installed, unless it is of the package at home."""
+    """Whether a module is user code or belongs to the package `home`."""
     root = module.partition(".")[0]
     if root in sys.stdlib_module_names or root in ("meshnode", "channels", "consensus"):
         return False

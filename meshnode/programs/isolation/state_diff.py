@@ -1,16 +1,15 @@
-"""What of a program is not as it was: told as data, sent, and made so in another copy of the program.
+"""Computes the changes to a program as data, and applies them to another copy.
 
-A difference is a way from the program to a value, and what to do there:
+A difference is a path to a value and an operation:
 
-    [["attribute", "turns"]]                            ["more", [{"question": "…"}]]    a list went on
-    [["attribute", "seen"]]                             ["some", {"a": 1}, ["b"]]        a dict has these, not those
-    [["attribute", "agent"], ["attribute", "calls"]]    ["plus", 2, 3]                   a number went from 2 to 3
-    [["attribute", "title"]]                            ["is", "…"]                      anything else
-    [["attribute", "draft"]]                            ["gone"]
+    [["attribute", "turns"]]                          ["more", [{"question": "…"}]]  append to a list
+    [["attribute", "seen"]]                           ["some", {"a": 1}, ["b"]]      set and remove dict keys
+    [["attribute", "agent"], ["attribute", "calls"]]  ["plus", 2, 3]                 a number went from 2 to 3
+    [["attribute", "title"]]                          ["is", "…"]                    replace
+    [["attribute", "draft"]]                          ["gone"]                       delete
 
-A way leads through objects (`attribute`), lists and dicts (`item`), and what functions enclose (`cell`) or are bound to
-(`owner`). Two objects are the same if all is that one can come to; a lock, and whatever else can't be looked into, is
-the same as another of its type.
+Paths go through objects (`attribute`), containers (`item`), closures (`cell`) and bound methods (`owner`). Comparison
+is structural; opaque objects such as locks are equal if their types are.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ from meshnode.programs.isolation.program_copies import Built, slots_of
 
 Step: TypeAlias = tuple[str, Any]
 Way: TypeAlias = tuple[Step, ...]
-#: an object as it was, and as it is -> names of its attributes that do not count
+#: (old object, new object) -> attribute names to ignore
 Hidden: TypeAlias = Callable[[Any, Any], frozenset[str]]
 
 GONE = object()
@@ -45,10 +44,9 @@ _LOOKED_INTO: Mapping[type, Callable[[Any], Any]] = {
 
 
 def differences(before: Any, now: Any, hidden: Hidden) -> Iterator[tuple[Way, Any, Any]]:
-    """Each way from two programs at whose end they differ: the way, what is there in the first, and in the second.
+    """Yield (path, old value, new value) for each difference; `GONE` marks a missing value.
 
-    `GONE` stands for nothing. The two themselves may be of different classes. before: a program, or what is `Built`,
-    which is faster where it holds much data.
+    The two programs may have different classes. Passing a `BuiltProgram` as `before` is faster for bulk data.
     """
     if isinstance(before, Built):
         yield from _Comparing(hidden, before.records).within(before.program, now, ())
@@ -57,7 +55,7 @@ def differences(before: Any, now: Any, hidden: Hidden) -> Iterator[tuple[Way, An
 
 
 def told(was: Any, now: Any) -> list[Any]:
-    """What to do at the end of a way. The values in it are as they are, not encoded."""
+    """Return the operation that turns `was` into `now`, with unencoded values."""
     if now is GONE:
         return ["gone"]
     if type(was) is type(now) is list and len(now) > len(was) and _are_same(was, now[: len(was)]):
@@ -71,7 +69,7 @@ def told(was: Any, now: Any) -> list[Any]:
 
 
 def put(program: Any, way: Any, end: Any) -> None:
-    """Make a difference in a program. Raises InvalidInput if it leads nowhere in it."""
+    """Apply one difference to a program. Raises InvalidInput if it does not fit."""
     try:
         *before, last = [(str(kind), step) for kind, step in way]
         at = program
@@ -79,11 +77,11 @@ def put(program: Any, way: Any, end: Any) -> None:
             at = _children(at)[step]
         _put(at, last, *end)
     except (LookupError, TypeError, ValueError, AttributeError) as error:
-        raise InvalidInput(f"no difference of this program: {type(error).__name__}: {error}") from None
+        raise InvalidInput(f"cannot apply the change to this program: {type(error).__name__}: {error}") from None
 
 
 def name_of(way: Way) -> str:
-    """A way as one would write it: `agent.tools['search'].func`."""
+    """Format a path as Python: `agent.tools['search'].func`."""
     names = {"attribute": ".{}", "item": "[{!r}]", "cell": ".{}", "owner": ""}
     return "".join(names[kind].format(step) for kind, step in way).lstrip(".")
 
@@ -105,13 +103,13 @@ def _put(at: Any, last: Step, verb: str, *values: Any) -> None:
         case "plus", _:
             _set(at, last, values[1])
         case "is", list() if type(values[0]) is list:
-            held[:] = values[0]  # who else holds this list sees it, as if it had happened here
+            held[:] = values[0]  # in place, so aliases see the change
         case "is", _:
             _set(at, last, values[0])
         case "gone", _ if kind == "attribute":
             object.__delattr__(at, step)
         case _:
-            raise ValueError(f"nothing to do {verb!r} to")
+            raise ValueError(f"operation {verb!r} does not apply here")
 
 
 def _set(at: Any, last: Step, value: Any) -> None:
@@ -123,11 +121,11 @@ def _set(at: Any, last: Step, value: Any) -> None:
         case "cell", name:
             _cell(at, name).cell_contents = value
         case kind, _:
-            raise ValueError(f"nothing can be set by {kind!r}")
+            raise ValueError(f"cannot assign through {kind!r}")
 
 
 def _cell(function: Any, name: str) -> types.CellType:
-    """Where a function has a variable that it encloses."""
+    """Return the closure cell of a free variable."""
     cell: types.CellType = function.__closure__[function.__code__.co_freevars.index(name)]
     return cell
 
@@ -137,7 +135,7 @@ class _Comparing:
         self._records = records
         self._hidden = hidden
         self._seen: set[tuple[int, int]] = set()
-        self._alive: list[Any] = []  # made on the way: while it lives, nothing else has its id
+        self._alive: list[Any] = []  # keeps temporaries alive, so their ids are not reused
 
     def find(self, before: Any, now: Any, way: Way) -> Iterator[tuple[Way, Any, Any]]:
         kind = type(before)
@@ -151,8 +149,8 @@ class _Comparing:
             return
         if kind is not type(now) or not self._is_alike(before, now):
             if kind is type(now) and kind in (list, dict):
-                self._seen.add((id(before), id(now)))  # it is changed where it is, for all who hold it
-            yield way, before, now  # anything else is replaced, at each way that leads to it
+                self._seen.add((id(before), id(now)))  # updated in place, which covers aliases
+            yield way, before, now  # other values are replaced at every path
         elif kind is tuple:
             found = list(self.within(before, now, way))
             if any(len(inner) == len(way) + 1 for inner, _, _ in found):  # an item itself: no tuple can be changed
@@ -165,7 +163,7 @@ class _Comparing:
             yield from self.within(before, now, way)
 
     def within(self, before: Any, now: Any, way: Way) -> Iterator[tuple[Way, Any, Any]]:
-        """The differences of what two values of one kind hold."""
+        """Yield the differences between the children of two values."""
         was, is_now = _children(before), _children(now)
         if not was and not is_now:
             return
@@ -174,9 +172,7 @@ class _Comparing:
         for step in {**was, **is_now}:
             if step[0] == "attribute" and step[1] in hidden:
                 continue
-            if (
-                step[0] == "cell" and step in was and step in is_now
-            ):  # functions may share a variable, which is told of once
+            if step[0] == "cell" and step in was and step in is_now:  # report a shared cell only once
                 cells = id(_cell(before, step[1])), id(_cell(now, step[1]))
                 if cells in self._seen:
                     continue
@@ -184,7 +180,7 @@ class _Comparing:
             yield from self.find(was.get(step, GONE), is_now.get(step, GONE), (*way, step))
 
     def _is_alike(self, before: Any, now: Any) -> bool:
-        """Whether there is no difference between two of one type but in what they hold, which is looked at next."""
+        """Whether two values of one type are equal, ignoring their children."""
         kind: Any = type(before)
         if kind in ATOMIC:
             return bool(before == now or (before != before and now != now))  # nan is not itself
@@ -193,7 +189,7 @@ class _Comparing:
         if kind in (list, tuple):
             return len(before) == len(now)
         if kind is dict:
-            return list(before) == list(now)  # their order is seen by whoever goes through them
+            return list(before) == list(now)  # key order is observable
         if kind is types.FunctionType:
             return bool(before.__code__ == now.__code__)
         if kind is types.MethodType:
@@ -210,7 +206,7 @@ class _Comparing:
 
 
 def _children(value: Any) -> dict[Step, Any]:
-    """What one can come to from a value in one step."""
+    """Return a value's direct children by path step."""
     kind: Any = type(value)
     if kind in ATOMIC or isinstance(value, type | types.ModuleType):
         return {}
@@ -229,7 +225,7 @@ def _children(value: Any) -> dict[Step, Any]:
     if kind is functools.partial:
         held = {"func": value.func, "args": value.args, "keywords": value.keywords}
         return {("attribute", name): item for name, item in held.items()}
-    # Lists, for another thread may work with the program and add to it.
+    # Take a snapshot, because another thread may be mutating the program.
     found = {("attribute", name): item for name, item in list(getattr(value, "__dict__", {}).items())}
     for slot in slots_of(kind):
         with contextlib.suppress(AttributeError):  # one that was never set
@@ -238,7 +234,7 @@ def _children(value: Any) -> dict[Step, Any]:
 
 
 def _hold_the_same(before: Any, now: Any) -> bool:
-    """Whether two lists or dicts hold the very same objects, which is told fast of a million."""
+    """Whether two lists or dicts hold identical objects; a fast path for large ones."""
     if type(before) is type(now) is list:
         return len(before) == len(now) and all(map(is_, before, now))
     if type(before) is type(now) is dict:
@@ -251,7 +247,7 @@ def _are_same(before: Any, now: Any) -> bool:
 
 
 def _is_same_class(before: Any, now: Any) -> bool:
-    """A class may have been made anew by the same code; a signature of DSPy's says itself whether it equals another."""
+    """Compare classes by qualified name, and by `equals` for DSPy signatures."""
     if (before.__module__, before.__qualname__) != (now.__module__, now.__qualname__):
         return False
     equals = getattr(before, "equals", None)

@@ -1,8 +1,7 @@
-"""A task: one run of a program for somebody, wherever in the mesh.
+"""Tasks: single runs of a program, on any node.
 
-asking       on whose behalf it runs
-result       what came of it
-time_limits  how long it may take
-tool_calls   tools it calls, answered by the node that asked for it
-blame        whose fault an exception is
+abandoned   cancels the model requests of abandoned runs
+result      task results and errors
+timeouts    build and run timeouts
+tool_calls  routes tool calls to the requesting node
 """

@@ -1,8 +1,7 @@
-"""Runs of programs that go on though nobody waits for them: they were stopped, or ran out of their time.
+"""Cancels the model requests of runs that timed out or were cancelled.
 
-A thread can't be ended from outside, and what its program asks of models would be paid for, and keep its slot for as
-long as a server makes it wait. So what such a run asks ends at once. `unwanted` is that of this process: marks tell its
-runs apart, whatever node or pool they belong to.
+A thread cannot be killed, and its requests would cost money and hold its slot. One registry serves the whole process;
+runs are identified by their marks.
 """
 
 from __future__ import annotations
@@ -18,24 +17,24 @@ T = TypeVar("T")
 
 
 class Unwanted:
-    """The marks of those runs, until they are over, and what wanted ones ask now."""
+    """Tracks abandoned runs and the in-flight model requests of active ones."""
 
     def __init__(self) -> None:
         self._marks: set[str] = set()
         self._asking: dict[str, set[asyncio.Timeout]] = {}
 
     def add(self, mark: str) -> None:
-        """Nobody waits for it any more: end what it asks."""
+        """Mark a run as abandoned and cancel its requests."""
         self._marks.add(mark)
         for scope in self._asking.pop(mark, ()):
             scope.reschedule(0.0)
 
     def discard(self, mark: str) -> None:
-        """It is over."""
+        """Forget a run that has ended."""
         self._marks.discard(mark)
 
     async def ask(self, mark: str, ask: Callable[[], Awaitable[T]]) -> T:
-        """What `ask` gives a run of this mark. Raises InvalidInput as soon as nobody waits for that run."""
+        """Await a request for a run. Raises InvalidInput as soon as the run is abandoned."""
         if mark in self._marks:
             raise self._refusal()
         try:
@@ -55,7 +54,7 @@ class Unwanted:
 
     @staticmethod
     def _refusal() -> InvalidInput:
-        # No client tries this again, as it would if the node were closing.
+        # Clients do not retry InvalidInput, unlike Closed.
         return InvalidInput(f"{TASK_CANCELLED}: its model requests are cancelled")
 
 

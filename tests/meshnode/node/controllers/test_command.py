@@ -18,7 +18,7 @@ from tests.meshnode.cli.command import CommandLine
 from tests.meshnode.node.controllers.test_node import crowd
 
 
-def test_figures_have_as_many_digits_as_are_worth_reading() -> None:
+def test_effects_are_rounded() -> None:
     told = {"figure": "workers.pace", "was": 15.9998, "expected": 31.9997, "measured": 30.0412, "outcome": ""}
     assert _effect(told) == "workers.pace: 16, 32 expected, 30 measured"
 
@@ -60,7 +60,7 @@ async def test_decisions_are_watched_as_they_are_made(
         watching = await meshnode.start("advice", "--watch", "--json")
         assert watching.stdout is not None
         line = asyncio.ensure_future(watching.stdout.readline())
-        while not line.done():  # when it begins to look is not told
+        while not line.done():  # the command does not signal when it starts watching
             engine.set("workers", Settings(mode="advise"), time.time())
             crowd(node, busy=20)
             await asyncio.wait([line], timeout=1.0)

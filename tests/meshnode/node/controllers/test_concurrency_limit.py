@@ -1,4 +1,4 @@
-"""How many calls at once a model server gets, found out on a real one."""
+"""Concurrency limit tuning against an HTTP model server."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.meshnode.models.stub import Stub
 from tests.meshnode.node.controllers.test_model_choice import slow
 
 
-async def test_a_server_that_takes_more_calls_at_once_gets_more(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_limit_grows_when_the_server_has_capacity(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(concurrency_limit, "MEASURE_S", 0.05)
     async with Stub(slow("hello", 0.02)) as stub:
         small = {"base": stub.base, "parallel": 2}
@@ -39,7 +39,7 @@ async def test_a_server_that_takes_more_calls_at_once_gets_more(monkeypatch: pyt
             await asyncio.wait(asking)
 
 
-def test_a_step_that_nobody_takes_is_proposed_again_and_spoils_no_measurement() -> None:
+def test_unapplied_step_is_proposed_again() -> None:
     control, facts = Limits("small"), {fact("small", "answers"): 10.0, fact("small", "waiting"): 5.0}
     for _ in range(20):
         control.answered(4, 1.0, 10, 100.0)

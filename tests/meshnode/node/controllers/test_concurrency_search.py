@@ -20,7 +20,7 @@ class Batches:
         self.queue = []
 
     def work(self, allowed, seconds, told):
-        """Callers ask again and again, `allowed` of them at once."""
+        """Simulate `allowed` concurrent callers in a closed loop."""
         end_s = self.now_s + seconds
         while self.now_s < end_s:
             while len(self.running) + len(self.queue) < allowed:
@@ -56,12 +56,12 @@ def live(server, control, allowed, until_s):
 
 
 @pytest.mark.parametrize(("batch", "begin", "seed"), [(1, 8, 0), (4, 2, 1), (4, 40, 2), (24, 2, 3), (24, 100, 4)])
-def test_it_finds_how_many_the_server_takes_in_a_batch(batch, begin, seed):
+def test_finds_the_server_batch_size(batch, begin, seed):
     found = live(Batches(random.Random(seed), batch=batch), Concurrency(most=256), begin, 20_000 / batch**0.9)
     assert 0.75 * batch <= found <= 1.3 * batch
 
 
-def test_a_server_that_changed_is_found_out_again():
+def test_adapts_when_the_server_changes():
     server, control = Batches(random.Random(1), batch=24), Concurrency()
     before = live(server, control, 16, 600)
     server.batch = 6
@@ -78,8 +78,8 @@ def test_it_never_leaves_its_bounds():
     assert 12 <= live(server, control, 6, 300) <= 20
 
 
-def test_what_calls_showed_by_themselves_is_enough_for_advice():
-    """Nobody turned anything: now fewer, now more ran at once, and with 19 the server was no slower than with 12."""
+def test_passive_measurements_suffice_for_advice():
+    """Concurrency varied naturally, and the server was no slower at 19 than at 12."""
     server, control = Batches(random.Random(3), batch=64), Concurrency()
     for at_once in (12, 15, 19, 15):
         server.work(at_once, 20.0, control.answered)
@@ -88,14 +88,14 @@ def test_what_calls_showed_by_themselves_is_enough_for_advice():
     assert step.why.startswith("with 19 at once instead of 15 a call takes 1.0")
 
 
-def test_without_calls_that_wait_nothing_is_tried():
+def test_no_probe_without_queued_calls():
     server, control = Batches(random.Random(4), batch=64), Concurrency()
     server.work(10, 60.0, control.answered)
     assert control.step(10, waiting=False, now_s=server.now_s) is None
     assert control.step(10, waiting=True, now_s=server.now_s).after == 8
 
 
-def test_few_calls_tell_nothing():
+def test_no_step_with_too_few_samples():
     control = Concurrency()
     for number in range(9):
         control.answered(4, 1.0, 10, float(number))
@@ -105,7 +105,7 @@ def test_few_calls_tell_nothing():
 @pytest.mark.parametrize(
     "nonsense", [(0, 1, 1), (4, 0, 1), (4, 1, 0), (4, -1, 1), (4, float("nan"), 1), (4, 1, float("inf"))]
 )
-def test_figures_that_make_no_sense_are_left_out(nonsense):
+def test_invalid_samples_are_ignored(nonsense):
     control = Concurrency()
     for number in range(100):
         control.answered(*nonsense, float(number))
@@ -113,6 +113,6 @@ def test_figures_that_make_no_sense_are_left_out(nonsense):
 
 
 @pytest.mark.parametrize(("least", "most"), [(0, 4), (5, 4), (-1, -1)])
-def test_bounds_without_a_choice_are_refused(least, most):
+def test_invalid_bounds_are_rejected(least, most):
     with pytest.raises(ConfigError, match=f"not {least} to {most}"):
         Concurrency(least=least, most=most)

@@ -1,4 +1,4 @@
-"""The forecast of work, on real traffic of a language model and on patterns of weeks; times are given."""
+"""Demand forecasting on a real traffic trace and on synthetic weekly patterns."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import msgspec
 
 from meshnode.node.controllers.demand_forecast import BIN_S, DAY, Demand, Learned
 
-TRACE = Path(__file__).parent / "azure_code_2024.csv"  # whose it is: azure_code_2024.txt
+TRACE = Path(__file__).parent / "azure_code_2024.csv"  # source: see azure_code_2024.txt
 SAMPLES = 3  # of one quarter of an hour
 
 
@@ -28,7 +28,7 @@ def days() -> list[list[tuple[float, list[int]]]]:
 
 
 def errors(ahead: int) -> dict[str, float]:
-    """How far off each forecast was on average, in requests a minute, so many quarters of an hour ahead."""
+    """Return each method's mean error in requests per minute, `ahead` 15-minute bins ahead."""
     demand, yesterday, count = Demand(), None, 0
     off = {"forecast": 0.0, "last value": 0.0, "yesterday": 0.0}
     for day in days():
@@ -45,7 +45,7 @@ def errors(ahead: int) -> dict[str, float]:
     return {name: total / count for name, total in off.items()}
 
 
-def test_it_foretells_real_traffic_better_than_the_last_value_and_than_yesterdays() -> None:
+def test_forecast_beats_naive_baselines_on_real_traffic() -> None:
     for ahead in (1, 2):
         off = errors(ahead)
         assert off["forecast"] < 0.85 * min(off["last value"], off["yesterday"]), (ahead, off)
@@ -61,7 +61,7 @@ def weeks(chance: random.Random, count: int) -> list[float]:
     ]
 
 
-def test_after_weeks_it_knows_the_working_days_from_the_others() -> None:
+def test_learns_weekdays_and_weekends() -> None:
     demand = Demand()
     for number, mean in enumerate(weeks(random.Random(1), 4)):
         demand.learn(number, mean, 1.3 * mean)
@@ -76,12 +76,12 @@ def test_after_weeks_it_knows_the_working_days_from_the_others() -> None:
 def test_noise_without_a_pattern_is_not_trusted() -> None:
     demand, chance, tasks = Demand(), random.Random(2), 20.0
     for number in range(10 * DAY):
-        tasks = min(100.0, max(1.0, tasks * chance.uniform(0.8, 1.25)))  # it goes anywhere from where it is
+        tasks = min(100.0, max(1.0, tasks * chance.uniform(0.8, 1.25)))  # random walk
         demand.learn(number, tasks, tasks)
     assert not demand.is_trusted
 
 
-def test_what_was_learned_outlives_a_restart_and_nonsense_does_not() -> None:
+def test_valid_state_survives_a_restart_and_invalid_state_is_dropped() -> None:
     demand = Demand()
     for number, mean in enumerate(weeks(random.Random(3), 1)):
         demand.learn(number, mean, mean)

@@ -1,4 +1,4 @@
-"""What becomes of proposals: bounds, effects, disagreement, and what people say. No clock: times are given."""
+"""Proposal handling with simulated time: bounds, effects, conflicts and operator actions."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def to(after: Value, *, worst: float | None = None) -> Proposal:
 
 
 class Bench:
-    """One knob of 1 to 8, configured as 2, and an engine that looks every 5 s."""
+    """An engine with one parameter (1 to 8, configured as 2) that steps every 5 s."""
 
     def __init__(self, *says: Says, mode: str = "act", folder: Path | None = None, **bounds: float) -> None:
         self.value: Value = 2
@@ -45,7 +45,7 @@ class Bench:
         self.value = value
 
     def look(self, seconds: float = 5.0, **facts: float) -> None:
-        """Look until so much time has passed."""
+        """Step the engine for `seconds`."""
         end = self.now_s + seconds
         while self.now_s < end:
             self.now_s += 5.0
@@ -71,7 +71,7 @@ def test_advice_changes_nothing_and_is_given_once() -> None:
     assert bench.told == [(2, 4, "past")]
 
 
-def test_what_only_finds_something_out_is_done_but_never_advised() -> None:
+def test_trials_are_applied_but_never_advised() -> None:
     trial = Proposal(after=4, reason="it may be better", figure="wait", was=5.0, expected=5.0, is_trial=True)
     advised, done = Bench(Says(trial), mode="advise"), Bench(Says(trial))
     for bench in (advised, done):
@@ -79,13 +79,13 @@ def test_what_only_finds_something_out_is_done_but_never_advised() -> None:
     assert (advised.told, done.value) == ([], 4)
 
 
-def test_a_kind_that_is_off_is_not_even_asked() -> None:
+def test_disabled_controller_makes_no_decisions() -> None:
     bench = Bench(Says(to(4)), mode="off")
     bench.look(600)
     assert bench.told == []
 
 
-def test_a_change_that_keeps_its_promise_stays_and_its_effect_is_told() -> None:
+def test_successful_change_is_kept_with_its_measured_effect() -> None:
     says = Says(to(4, worst=6.0))
     bench = Bench(says)
     bench.look(5, wait=5.0)
@@ -96,7 +96,7 @@ def test_a_change_that_keeps_its_promise_stays_and_its_effect_is_told() -> None:
     assert next(iter(bench.engine.book)).measured == 1.5
 
 
-def test_a_change_that_makes_it_worse_is_taken_back_and_not_made_again_for_a_while() -> None:
+def test_regression_is_reverted_with_a_cooldown() -> None:
     bench = Bench(Says(to(4, worst=6.0)))
     bench.look(70, wait=9.0)
     assert (bench.value, bench.told) == (2, [(2, 4, "undone")])
@@ -108,7 +108,7 @@ def test_a_change_that_makes_it_worse_is_taken_back_and_not_made_again_for_a_whi
     assert len(bench.told) == 2
 
 
-def test_while_an_effect_is_measured_a_knob_only_turns_back() -> None:
+def test_only_reversals_are_allowed_during_measurement() -> None:
     says = Says(to(4))
     bench = Bench(says)
     bench.look(5)
@@ -120,13 +120,13 @@ def test_while_an_effect_is_measured_a_knob_only_turns_back() -> None:
     assert bench.value == 3
 
 
-def test_no_proposal_leads_beyond_the_bounds_and_that_is_said() -> None:
+def test_proposals_are_clamped_with_a_note() -> None:
     bench = Bench(Says(to(100)), max=5)
     bench.look(600)
     assert (bench.value, bench.note) == (5, "at its bound; without it, it would be 100")
 
 
-def test_new_bounds_hold_at_once_and_a_kind_that_acts_no_more_leaves_what_was_configured() -> None:
+def test_new_settings_apply_immediately() -> None:
     bench = Bench(Says(to(8)))
     bench.look(5)
     assert bench.value == 8
@@ -138,7 +138,7 @@ def test_new_bounds_hold_at_once_and_a_kind_that_acts_no_more_leaves_what_was_co
     assert next(iter(bench.engine.book)).reason == "the controller was set to advise"
 
 
-def test_controllers_that_disagree_leave_what_was_configured() -> None:
+def test_conflict_restores_the_configured_value() -> None:
     more, less = Says(to(5)), Says()
     bench = Bench(more, less)
     bench.look(5)
@@ -154,7 +154,7 @@ def test_controllers_that_disagree_leave_what_was_configured() -> None:
     assert bench.value == 8
 
 
-def test_where_a_controller_cannot_tell_the_configured_value_holds() -> None:
+def test_hold_restores_the_configured_value() -> None:
     says = Says(to(5))
     bench = Bench(says)
     bench.look(5)
@@ -175,7 +175,7 @@ def test_after_the_clock_has_jumped_the_configured_value_holds_for_a_minute(jump
     assert bench.value == 5
 
 
-def test_a_person_takes_a_change_back_with_those_after_it() -> None:
+def test_undo_also_reverts_later_changes() -> None:
     says = Says(to(4))
     bench = Bench(says)
     bench.look(70)
@@ -195,7 +195,7 @@ def test_a_person_takes_a_change_back_with_those_after_it() -> None:
         bench.engine.undo(77, bench.now_s)
 
 
-def test_a_person_does_what_was_advised_or_puts_it_aside() -> None:
+def test_operator_accepts_or_dismisses_advice() -> None:
     bench = Bench(Says(to(4)), mode="advise")
     bench.look(5)
     bench.engine.take(1, bench.now_s)
@@ -210,7 +210,7 @@ def test_a_person_does_what_was_advised_or_puts_it_aside() -> None:
     assert other.told == [(2, 4, "undone")]
 
 
-def test_what_could_not_be_done_is_told_as_such() -> None:
+def test_failure_to_apply_is_recorded() -> None:
     bench = Bench(Says(to(4)))
     bench.refuses = True
     bench.look(30)
@@ -218,7 +218,7 @@ def test_what_could_not_be_done_is_told_as_such() -> None:
     assert next(iter(bench.engine.book)).outcome == "it could not be done: no room"
 
 
-def test_decisions_outlive_a_restart_and_so_does_what_a_person_said(tmp_path: Path) -> None:
+def test_decisions_and_undos_survive_a_restart(tmp_path: Path) -> None:
     bench = Bench(Says(to(4)), folder=tmp_path)
     bench.look(5)
     bench.engine.undo(1, bench.now_s)
@@ -232,7 +232,7 @@ def test_decisions_outlive_a_restart_and_so_does_what_a_person_said(tmp_path: Pa
     assert [one.number for one in Book(tmp_path)] == [2, 1]
 
 
-def test_the_book_is_bounded_and_a_full_disk_costs_no_decision(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_decision_log_is_bounded_and_tolerates_write_errors(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     bench = Bench(Says(to(4)), folder=tmp_path)
     bench.look(5)
     book, decision = bench.engine.book, next(iter(bench.engine.book))
