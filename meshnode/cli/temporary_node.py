@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import socket
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
@@ -12,16 +11,15 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from meshnode import Node
 from meshnode.cli.http_client import get
 from meshnode.cli.node_options import load
 from meshnode.cli.output import say
 from meshnode.core.addresses import join_address, split_address
 from meshnode.core.host.node_registry import running
 from meshnode.errors import MeshError
-from meshnode.node.join_progress import tell_while_joining
 
 if TYPE_CHECKING:
+    from meshnode import Node
     from meshnode.core.config.node import Config
     from meshnode.core.host.node_registry import LocalNode
 
@@ -77,6 +75,10 @@ def own_config(app: str | None, seeds: tuple[str, ...], key_file: Path | None) -
 @asynccontextmanager
 async def own_node(config: Config) -> AsyncIterator[Node]:
     """Run a temporary node, reporting progress while it joins."""
+    import asyncio
+
+    from meshnode import Node
+    from meshnode.node.join_progress import tell_while_joining
 
     def tell(seeds: str, seconds_left: int) -> None:
         say(f"{seeds} has not accepted the join yet; trying for {seconds_left} s more")
