@@ -75,7 +75,7 @@ clean:
 	rm -rf $(VENV) .mypy_cache .pytest_cache .ruff_cache .hypothesis build dist
 
 $(DEMO_READY): pyproject.toml .ci/venv .ci/install.py
-	$(INSTALL) -e '.[dspy]' openai
+	$(INSTALL) -e '.[dspy,examples]' openai
 	@touch $@
 
 $(READY): pyproject.toml .ci/venv .ci/install.py

@@ -17,7 +17,7 @@ and keys come from that host's own environment and never travel:
     def lm():
         return dspy.LM("openai/gpt-4o-mini", api_base=os.environ["LM_BASE"], api_key=os.environ["LM_KEY"])
 
-The command, on each host (`pip install '.[dspy]'` first, and `meshnode keygen` once, for a mesh.key that all get):
+The command, on each host (`pip install '.[dspy,examples]'` first, and one shared mesh.key from `meshnode keygen`):
 
     host-a$ meshnode start --bind 0.0.0.0 --mesh-key mesh.key --app app:app --worker-threads 32
     host-b$ meshnode start --bind 0.0.0.0 --mesh-key mesh.key --app app:app --worker-threads 32 --seed host-a:7700
