@@ -92,7 +92,7 @@ _HOME = {
     "variables_at": "meshnode.node.standalone_variables",
 }
 
-# Modules that people use by their own names: `meshnode.runs.load("last")`.
+# Public modules available as attributes: `meshnode.runs.load("last")`.
 _MODULES = ("account", "pipelines", "recovery", "runs", "usage")
 
 __all__ = [

@@ -1,4 +1,4 @@
-"""`python -m meshnode` is `meshnode`."""
+"""The entry point for `python -m meshnode`."""
 
 from meshnode.cli import main
 

@@ -1,7 +1,7 @@
-"""What one run of a program did, for who looks at its row later: the models it asked, and its steps.
+"""Records the model usage and steps of one program run, for later inspection.
 
-A worker keeps it while a program runs whose evaluation is kept, and sends it with the result. DSPy's programs tell
-their steps by themselves, one for each predictor. Any other program may:
+During a stored evaluation, the worker collects this record and sends it with the result. DSPy programs record one step
+per predictor automatically. Other programs can record their own:
 
     from meshnode import account
     account.step("search", {"query": query}, {"found": titles})
@@ -19,11 +19,11 @@ from meshnode.core.text.json_text import to_json
 from meshnode.usage import Tally, Use, counted_also
 
 MAX_STEPS = 200
-MAX_STEP_BYTES = 64 * 1024  # of what went into a step, and of what came out
+MAX_STEP_BYTES = 64 * 1024  # for a step's inputs, and for its outputs
 
 
 class Step(msgspec.Struct, array_like=True, frozen=True):
-    """One thing that a program did, by name; inputs and outputs are JSON, or the beginning of it."""
+    """A named step of a program. Inputs and outputs are JSON, possibly truncated."""
 
     name: str
     inputs: str = ""
@@ -31,7 +31,7 @@ class Step(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Account(msgspec.Struct, array_like=True):
-    """The requests to models, by model, and the steps in their order; `left_out` steps were too many."""
+    """A run's usage per model and its steps in order. `left_out` counts the steps over the limit."""
 
     uses: list[Use] = []
     steps: list[Step] = []
@@ -39,7 +39,7 @@ class Account(msgspec.Struct, array_like=True):
 
 
 class Keeping:
-    """The account of the run that is under way here. Any thread of it may add to it."""
+    """Collects the current run's account. Any of the run's threads may add to it."""
 
     def __init__(self) -> None:
         self._models = Tally()
@@ -49,14 +49,14 @@ class Keeping:
         _kept.set(self)
 
     def add(self, step: Step) -> None:
-        """One more step, if there is room."""
+        """Record a step, or only count it if the limit is reached."""
         if len(self._steps) < MAX_STEPS:
             self._steps.append(step)
         else:
             self._left_out += 1
 
     def told(self) -> Account | None:
-        """All of it; None if there is nothing to tell."""
+        """Return the account, or None if it is empty."""
         uses = self._models.take()
         return Account(uses, self._steps, self._left_out) if uses or self._steps else None
 
@@ -65,20 +65,20 @@ _kept: ContextVar[Keeping | None] = ContextVar("meshnode_account", default=None)
 
 
 def step(name: str, inputs: Any = None, outputs: Any = None) -> None:
-    """Tell a step of the program that runs here. Where nobody keeps an account it costs nothing."""
+    """Record a step of the running program. Does nothing unless the run is being recorded."""
     if (keeping := _kept.get()) is not None:
         keeping.add(step_of(name, inputs, outputs))
 
 
 def steps(found: Iterable[tuple[str, Any, Any]]) -> None:
-    """Tell several at once, as `step` takes them."""
+    """Record several (name, inputs, outputs) steps."""
     if _kept.get() is not None:
         for one in found:
             step(*one)
 
 
 def step_of(name: str, inputs: Any, outputs: Any) -> Step:
-    """A step as it travels."""
+    """Build a step with JSON-encoded inputs and outputs."""
     return Step(str(name), _text(inputs), _text(outputs))
 
 

@@ -1,8 +1,8 @@
-"""The command line: parses, asks a node, prints. One file a command group; `main` is the entry point.
+"""The command line, with one module per command group. `main` is the entry point.
 
-Exit codes: 0 done, 1 failed (one line on stderr, `error: …`), 2 wrong usage, 130 interrupted. It is built on click and
-the standard library's HTTP client, and imports a command's file only when it is asked for: `meshnode members` takes a
-tenth of a second, and typer (with pydantic) and httpx would each take another.
+Exit codes: 0 success, 1 failure (one `error: …` line on stderr), 2 usage error, 130 interrupted. For a fast start, it
+uses click and the standard library's HTTP client, and imports commands lazily: `meshnode members` takes about 0.1 s,
+and typer or httpx would each add as much.
 """
 
 from __future__ import annotations
@@ -24,8 +24,7 @@ def main() -> None:
     open_standard_streams()
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
-            # Half an emoji of a model's answer, or what the locale doesn't know: written as Python's tracebacks have
-            # it, which in JSON is JSON.
+            # Escape lone surrogates and characters outside the locale's encoding, as tracebacks do.
             stream.reconfigure(errors="backslashreplace")
     try:
         code = _run()
@@ -38,7 +37,7 @@ def main() -> None:
     except BrokenPipeError:
         from meshnode.cli.output import result_stream
 
-        # Whoever read our output has enough. Point stdout away, or Python complains once more when it flushes.
+        # The reader closed the pipe. Redirect stdout, or the final flush would raise again.
         os.dup2(os.open(os.devnull, os.O_WRONLY), result_stream().fileno())
         sys.exit(1)
     sys.exit(code)
@@ -57,7 +56,7 @@ def _run() -> int:
         return 2
     except click.UsageError as error:
         meant = _meant(error)
-        told = error.message if meant else error.format_message()  # to which newer versions of click add a guess
+        told = error.message if meant else error.format_message()  # newer click versions append a suggestion
         hint = f"{'' if meant else ';'} see `{error.ctx.command_path} --help`" if error.ctx else ""
         _fail(f"{told.rstrip('.')}{meant}{hint}", 2)
     except click.ClickException as error:
@@ -69,7 +68,7 @@ def _run() -> int:
 
 
 def _meant(error: click.UsageError) -> str:
-    """The command that is nearest to one that there is not."""
+    """Return a suggestion for a mistyped command, or an empty string."""
     import click
 
     from meshnode.core.text.suggestions import did_you_mean

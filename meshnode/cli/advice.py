@@ -1,4 +1,4 @@
-"""advice: what the mesh's controllers would do or have done, and why; taking it back, and how far they may go."""
+"""The `advice` commands: list, apply and undo controller decisions, and set controller bounds."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ _STATES = {"advised": "advised", "measured": "done, being measured", "kept": "do
 
 
 @click.group(invoke_without_command=True)
-@click.option("--all", "everything", is_flag=True, help="Older decisions, too, and advice that is past.")
+@click.option("--all", "everything", is_flag=True, help="Include older decisions and expired advice.")
 @click.option("--watch", is_flag=True, help="Print each decision as it is made, until Ctrl-C.")
 @node_option
 @json_option
 @click.pass_context
 def advice(ctx: click.Context, everything: bool, watch: bool, node: str | None, as_json: bool) -> None:
-    """Tell what controllers advise or have done, and why."""
+    """Show controller advice and decisions, with reasons."""
     from meshnode.core.host.node_registry import find_any
 
     if ctx.invoked_subcommand is not None:
@@ -42,7 +42,7 @@ def advice(ctx: click.Context, everything: bool, watch: bool, node: str | None, 
         say(trouble)
     knobs = [(one["node"], knob) for one in found for knob in one["knobs"]]
     if not knobs:
-        say("there is nothing to turn: no node has workers, models or a cache")
+        say("there is nothing to tune: no node has workers, models or a cache")
         return
     columns = ("node", "what", "#value", "#configured", "#bounds", "mode", "note")
     print_table(columns, [(node, *_knob(knob)) for node, knob in knobs])
@@ -51,7 +51,7 @@ def advice(ctx: click.Context, everything: bool, watch: bool, node: str | None, 
     if shown:
         print_table(("decision", "at", "what", "change", "state", "why", "effect"), map(_row, shown))
     elif not trouble:
-        say("no advice: all is well as it is")
+        say("no advice: no changes are needed")
 
 
 @advice.command()
@@ -60,9 +60,9 @@ def advice(ctx: click.Context, everything: bool, watch: bool, node: str | None, 
 @json_option
 @click.pass_context
 def undo(ctx: click.Context, decision: str, node: str | None, as_json: bool) -> None:
-    """Take DECISION back, or put advice aside.
+    """Revert DECISION, or dismiss it if it is only advice.
 
-    It is not made again for an hour.
+    The same change is not proposed again for an hour.
     """
     done = _post(ctx, node, {"undo": decision}, as_json)
     if done is not None:
@@ -75,7 +75,7 @@ def undo(ctx: click.Context, decision: str, node: str | None, as_json: bool) -> 
 @json_option
 @click.pass_context
 def take(ctx: click.Context, decision: str, node: str | None, as_json: bool) -> None:
-    """Do what DECISION advises."""
+    """Apply the change that DECISION advises."""
     done = _post(ctx, node, {"take": decision}, as_json)
     if done is not None:
         _tell(f"{done['knob']} is {_value(done, 'after')} now, was {_value(done, 'before')}; its effect is measured")
@@ -84,9 +84,9 @@ def take(ctx: click.Context, decision: str, node: str | None, as_json: bool) -> 
 @advice.command("set")
 @click.argument("kind", metavar="workers|models|cache|limits")
 @click.argument("mode", required=False, metavar="[off|advise|act]")
-@click.option("--min", "least", metavar="N", help="The lowest value to be set; for the cache a size, as 64MiB.")
-@click.option("--max", "most", metavar="N", help="The highest.")
-@click.option("--only", metavar="NODE", help="On this node; otherwise on all.")
+@click.option("--min", "least", metavar="N", help="The lower bound; for the cache, a size such as 64MiB.")
+@click.option("--max", "most", metavar="N", help="The upper bound.")
+@click.option("--only", metavar="NODE", help="Apply to this node only [all nodes].")
 @node_option
 @json_option
 @click.pass_context
@@ -100,12 +100,12 @@ def set_(
     node: str | None,
     as_json: bool,
 ) -> None:
-    """Say how far a kind of controller may go.
+    """Set a controller's mode and bounds.
 
-    This holds until the nodes end. To keep it, write it into their configuration.
+    The change lasts until the nodes stop. To persist it, add it to their configuration.
     """
     if all(one is None for one in (mode, least, most)):
-        raise click.UsageError("say how far it may go: off, advise or act, or --min and --max")
+        raise click.UsageError("specify a mode (off, advise or act), or --min and --max")
     given = {"mode": mode, "min": _number(least), "max": _number(most), "node": only}
     done = _post(
         ctx, node, {"allow": kind, **{name: value for name, value in given.items() if value is not None}}, as_json
@@ -115,7 +115,7 @@ def set_(
 
 
 def _post(ctx: click.Context, node: str | None, body: dict[str, Any], as_json: bool) -> Any:
-    """What the node answers; None once it was printed as JSON."""
+    """Post to /advice and return the response, or print it as JSON and return None."""
     named = node or (ctx.parent.params["node"] if ctx.parent is not None else None)
     done = post(named, "/advice", body)
     if as_json:
@@ -129,7 +129,7 @@ def _tell(line: str) -> None:
 
 
 def _number(text: str | None) -> float | str | None:
-    """A number as such; what is none the node will judge."""
+    """Parse a number, leaving other text for the node to validate."""
     try:
         number = None if text is None else float(text)
     except ValueError:
@@ -153,7 +153,7 @@ def _watch(node: str | None, found: list[dict[str, Any]], as_json: bool) -> None
 
 
 def _decisions(found: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Of all nodes, advice first, the newest first."""
+    """Return all nodes' decisions, open advice first, then newest first."""
     every = [{"id": f"{one['node']}:{each['number']}", **each} for one in found for each in one["decisions"]]
     return sorted(every, key=lambda one: (one["state"] != "advised", -one["at"]))
 
@@ -166,7 +166,7 @@ def _row(one: dict[str, Any]) -> tuple[object, ...]:
 
 
 def _effect(one: dict[str, Any]) -> str:
-    """What became of what was promised."""
+    """Format a decision's expected and measured effect."""
     if not one["figure"]:
         return str(one["outcome"])
     promised = f"{one['figure']}: {one['was']:.3g}, {one['expected']:.3g} expected"

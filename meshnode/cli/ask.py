@@ -1,4 +1,4 @@
-"""ask: a question to a model of the mesh, its answer as it comes."""
+"""The `ask` command, which sends a prompt to a mesh model and streams the response."""
 
 from __future__ import annotations
 
@@ -18,18 +18,21 @@ SILENCE_TIMEOUT_S = 600.0  # a model server may have a queue
 @click.argument("model")
 @click.argument("question", required=False)
 @click.option("--system", metavar="TEXT", help="The system prompt.")
-@click.option("--max-tokens", metavar="N", type=click.IntRange(1), help="The longest answer, in tokens.")
+@click.option("--max-tokens", metavar="N", type=click.IntRange(1), help="The maximum response length, in tokens.")
 @click.option(
-    "--temperature", metavar="T", type=click.FloatRange(0.0), help="How much answers vary; 0 gives the most likely one."
+    "--temperature",
+    metavar="T",
+    type=click.FloatRange(0.0),
+    help="The sampling temperature; 0 gives the most likely response.",
 )
 @node_option
 @json_option
 def ask(
     model: str, question: str | None, system: str | None, node: str | None, as_json: bool, **sampling: float | None
 ) -> None:
-    """Ask a model of the mesh.
+    """Send a prompt to a model in the mesh.
 
-    The answer is printed as it comes. Without QUESTION, it is read from standard input.
+    The response is streamed. QUESTION defaults to standard input.
     """
     from meshnode.cli.ask_progress import told_while_waiting
     from meshnode.cli.ask_stream import events_of
@@ -67,14 +70,14 @@ def ask(
 
 
 def _asked(question: str, model: str) -> str:
-    """The question, if it is one: an empty one would cost as much as any."""
+    """Return the question, rejecting an empty one because it would still be billed."""
     if not question.strip():
         raise click.UsageError(f'there is no question; write for example: meshnode ask {model} "Why is the sky blue?"')
     return question
 
 
 def _shows_errors_too() -> bool:
-    """Whether what is said on stderr stands behind the answer, in a terminal or in one file."""
+    """Return whether stdout and stderr share a terminal or file."""
     try:
         return sys.stdout.isatty() or os.path.sameopenfile(sys.stdout.fileno(), sys.stderr.fileno())
     except (OSError, ValueError):
@@ -86,5 +89,5 @@ def _text(event: dict[str, Any]) -> str:
 
 
 def _plain(text: str) -> str:
-    """Without what a terminal would obey."""
+    """Remove terminal control characters."""
     return "".join(letter for letter in text if letter.isprintable() or letter in "\n\t")

@@ -1,4 +1,4 @@
-"""Says on stderr what a question waits for, until its answer begins."""
+"""Reports on stderr why a request is waiting, until its response starts."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from meshnode.core.host.node_registry import LocalNode
 from meshnode.errors import MeshError
 from meshnode.models.error_messages import rest
 
-FIRST_S = 1.5  # most answers have begun by then
+FIRST_S = 1.5  # most responses start sooner
 NEXT_S = 2.0
 
 T = TypeVar("T")
 
 
 def told_while_waiting(node: LocalNode, model: str, events: Iterator[T]) -> Iterator[T]:
-    """The same events."""
+    """Yield the events, reporting wait reasons until the first one arrives."""
     begun = Event()
     Thread(target=_tell, args=(node, model, begun), name="waiting", daemon=True).start()
     try:
@@ -32,7 +32,7 @@ def told_while_waiting(node: LocalNode, model: str, events: Iterator[T]) -> Iter
 
 
 def _tell(node: LocalNode, model: str, begun: Event) -> None:
-    """Each reason once."""
+    """Poll the node and print each wait reason once."""
     told = set()
     pause_s = FIRST_S
     while not begun.wait(pause_s):
@@ -40,9 +40,9 @@ def _tell(node: LocalNode, model: str, begun: Event) -> None:
         try:
             found = get(node, f"/models/limits?model={quote(model, safe='')}")
         except MeshError:
-            return  # the question's own error says so
+            return  # the request itself will report the error
         if "refused" not in found:
-            return  # an older node: it tells of all models
+            return  # an older node does not filter by model
         reasons = {why: f"waiting: {why}{rest(again_s)}" for why, again_s in found["refused"].items()}
         reasons |= {why: f"waiting for {why}" for why in found["waiting"]}
         for why, line in reasons.items():

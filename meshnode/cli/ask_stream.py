@@ -1,4 +1,4 @@
-"""Asks a model at a node's door, and says whose error it is where none comes of it."""
+"""Streams a chat completion from a node's gateway, and attributes errors to their source."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from meshnode.models import error_messages
 
 
 def events_of(node: LocalNode, body: dict[str, Any], *, silence_s: float) -> Iterator[dict[str, Any]]:
-    """The data of each event of a streamed chat. silence_s: how long the node may say nothing. Raises MeshError."""
+    """Yield the data of each event in a streamed chat. `silence_s` is the read timeout. Raises MeshError."""
     with Exchange(node, silence_s) as exchange:
         began = time.monotonic()
         headers = {"Content-Type": "application/json", "Authorization": f"Bearer {node.model_key}"}
@@ -35,7 +35,7 @@ def events_of(node: LocalNode, body: dict[str, Any], *, silence_s: float) -> Ite
 
 
 def _refusal(response: http.client.HTTPResponse, took_s: float) -> MeshError:
-    """What came in the place of a stream: a model server's words, or the mesh's own."""
+    """Convert an error response from a model server or the mesh to an exception."""
     content = response.read()
     try:
         said = json.loads(content)
@@ -53,7 +53,7 @@ def _refusal(response: http.client.HTTPResponse, took_s: float) -> MeshError:
 
 
 def _endpoint(response: http.client.HTTPResponse) -> str:
-    """Who answered, "node/model"; empty for the mesh itself."""
+    """Return the responding endpoint as "node/model", or an empty string for the mesh itself."""
     return unquote(response.getheader("x-meshnode-endpoint", ""))
 
 

@@ -1,9 +1,9 @@
-"""ca: the stricter mode, in which only certified nodes belong to a mesh.
+"""The `ca` commands, which restrict a mesh to nodes with a certificate.
 
-meshnode ca init --out mesh-ca.key --mesh-key mesh.key      once; give the nodes the mesh key file, never the CA's
-meshnode ca request --data-dir DIR                          at the node: prints its id
-meshnode ca sign NODEID --ca mesh-ca.key --out FILE         at the CA: the certificate, for DIR/identity.cert
-meshnode ca revoke NODEID --ca mesh-ca.key                  where a node of the mesh runs
+meshnode ca init --out mesh-ca.key --mesh-key mesh.key    once; give nodes the mesh key, never the CA key
+meshnode ca request --data-dir DIR                        on the node: prints its id
+meshnode ca sign NODEID --ca mesh-ca.key --out FILE       on the CA host: install as DIR/identity.cert
+meshnode ca revoke NODEID --ca mesh-ca.key                on any host that runs a member
 """
 
 from __future__ import annotations
@@ -40,13 +40,13 @@ def ca() -> None:
 @click.option("--out", metavar="FILE", type=PATH, default=Path("mesh-ca.key"), help="The file to write [mesh-ca.key].")
 @click.option(
     "--mesh-key", "key_file", metavar="FILE", type=PATH, envvar="MESHNODE_KEY_FILE", required=True,
-    help="The mesh key file whose nodes shall ask for certificates.",
+    help="The key file of the mesh that will require certificates.",
 )  # fmt: skip
 @json_option
 def init(out: Path, key_file: Path, as_json: bool) -> None:
-    """Make an authority that certifies nodes.
+    """Create a certificate authority.
 
-    It is noted in a mesh key file. Nodes with that file ask for certificates from their next start on.
+    It is recorded in the mesh key file. Nodes that use the file require certificates after their next start.
     """
     from meshnode.cluster.security.certificates import make_authority
     from meshnode.cluster.security.keyfile import load_keys, save_keys
@@ -59,7 +59,7 @@ def init(out: Path, key_file: Path, as_json: bool) -> None:
     if as_json:
         print_json({"file": str(out), "authority": made.public_key.hex()})
     else:
-        say(f"{out} is the authority; keep it off the nodes. {key_file} asks for its certificates now:")
+        say(f"{out} is the authority's key; keep it off the nodes. {key_file} now requires certificates:")
         say(f"  meshnode ca sign --ca {out} --data-dir DIR    # for each node, before it is started again")
 
 
@@ -122,7 +122,7 @@ def sign(
 @node_option
 @json_option
 def revoke(node_id: str, authority: Path, node: str | None, as_json: bool) -> None:
-    """Throw a node out of the mesh for good.
+    """Permanently remove a node from the mesh.
 
     Every node closes its connections to it.
     """
@@ -139,4 +139,4 @@ def revoke(node_id: str, authority: Path, node: str | None, as_json: bool) -> No
 
 def _check_id(node_id: str) -> None:
     if len(node_id) != 32 or set(node_id) - set("0123456789abcdef"):
-        raise click.UsageError(f"{node_id!r} is no node id; `meshnode members --json` lists them")
+        raise click.UsageError(f"{node_id!r} is not a node id; `meshnode members --json` lists them")

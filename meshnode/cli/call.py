@@ -1,4 +1,4 @@
-"""call and leave: asking a node to do something."""
+"""The `call` and `leave` commands."""
 
 from __future__ import annotations
 
@@ -19,20 +19,24 @@ if TYPE_CHECKING:
 @click.command(cls=TakesValues)
 @click.argument("method")
 @click.argument("args", metavar="[ARGS-JSON]", default="null")
-@click.option("--to", metavar="NAME", help="The node that has the handler, by name or id [the one here].")
+@click.option("--to", metavar="NAME", help="The node that has the handler, by name or id [the local node].")
 @click.option(
-    "--timeout", "timeout_s", metavar="S", type=click.FloatRange(0.001, 86_400), help="Seconds to wait for the answer."
+    "--timeout",
+    "timeout_s",
+    metavar="S",
+    type=click.FloatRange(0.001, 86_400),
+    help="Seconds to wait for the response.",
 )
 @node_option
 @json_option
 def call(method: str, args: str, to: str | None, timeout_s: float | None, node: str | None, as_json: bool) -> None:
-    """Call a handler on a node and print its answer.
+    """Call a handler on a node and print the result.
 
-    ARGS-JSON is one JSON value. Anything else is taken as text.
+    ARGS-JSON is one JSON value. Anything else is passed as a string.
     """
-    del as_json  # the answer is JSON either way: it may be any value
+    del as_json  # the result can be any value, so it is always JSON
     body = {"method": method, "args": _parse(args), "to": to, "timeout_s": timeout_s}
-    # Without --timeout the node's own limit counts; ours is only for a node that hangs.
+    # Without --timeout the node's timeout applies; this one only guards against a hung node.
     answer = post(_asked(node, to, method), "/call", body, timeout_s=(timeout_s or 600.0) + 5.0)
     print_json(answer["result"])
 
@@ -52,7 +56,7 @@ def leave(node: str | None, as_json: bool) -> None:
     settings = get(found, "/config")["values"]
     limit_s = 30.0 + max(settings.get("drain_timeout_s", 0.0), settings.get("leave_timeout_s", 0.0))
     leaving = post(found, "/leave")
-    # A local node is waited for, so that what comes next may use its ports and its data directory.
+    # Wait for a local node to exit, so that the next command can reuse its ports and data directory.
     deadline = time.monotonic() + limit_s
     while found.pid and started and process_start(found.pid) == started:
         if time.monotonic() > deadline:
@@ -65,7 +69,7 @@ def leave(node: str | None, as_json: bool) -> None:
 
 
 def _asked(node: str | None, to: str | None, method: str) -> LocalNode:
-    """The node to ask: any that runs here for what another one answers, and for an ecosystem, which is the mesh's."""
+    """Choose the node to contact. Any local node can forward a call to another node or an ecosystem."""
     from meshnode.core.host.node_registry import find, find_any, running
 
     if to is not None:
@@ -75,7 +79,7 @@ def _asked(node: str | None, to: str | None, method: str) -> LocalNode:
     one = find_any(node)
     try:
         ecosystems = {role["role"].partition(".")[0] for role in get(one, "/ecosystems")}
-    except MeshError:  # a node of the first release knows of none
+    except MeshError:  # release 0.1.0 has no ecosystems
         return find(node)
     if method in ecosystems:
         return one
@@ -84,7 +88,7 @@ def _asked(node: str | None, to: str | None, method: str) -> LocalNode:
     except MeshError as error:
         known = ", ".join(sorted(ecosystems)) or "none"
         raise MeshError(
-            f"no ecosystem {method!r} runs in this mesh; there is: {known}; for a handler of that name, {error}"
+            f"no ecosystem {method!r} runs in this mesh; available: {known}; for a handler of that name, {error}"
         ) from None
 
 

@@ -1,4 +1,4 @@
-"""cluster up, down, status, logs: several nodes on this machine, as processes or, with --docker, as containers."""
+"""The `cluster` commands, which run several local nodes as processes or Docker containers."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ project_option = click.option(
     "--project",
     metavar="NAME",
     default="meshnode",
-    help="With --docker: what the names of the containers begin with [meshnode].",
+    help="With --docker: the container name prefix [meshnode].",
 )
 
 
@@ -35,13 +35,13 @@ def cluster() -> None:
     metavar="N",
     type=click.IntRange(0, 65530),
     default=0,
-    help="The base port of the first node; its page is at N+5. 0 takes free ports [0].",
+    help="The first node's base port; its dashboard is at N+5. 0 picks free ports [0].",
 )
 @click.option(
     "--data-dir",
     metavar="DIR",
     type=click.Path(path_type=Path),
-    help="Keep each node's state in DIR/NAME. Without it nothing is kept.",
+    help="Store each node's state in DIR/NAME. By default nothing is persisted.",
 )
 @docker_option
 @click.option("--image", metavar="IMAGE", default="meshnode", help="With --docker: the image to run [meshnode].")
@@ -58,9 +58,9 @@ def up(
     project: str,
     as_json: bool,
 ) -> None:
-    """Start nodes until N run.
+    """Start nodes until N are running.
 
-    Nodes that run already stay.
+    Running nodes are left alone.
     """
     from meshnode.cli import cluster_containers, cluster_processes
 
@@ -77,7 +77,7 @@ def up(
         print_json(nodes)
         return
     print_table(tuple(nodes[0]), (tuple(node.values()) for node in nodes))
-    say(f"started {started} nodes; {len(nodes)} run now. Next:")
+    say(f"started {started} nodes; {len(nodes)} are running. Next:")
     width = max(map(len, hints))
     for what, hint in hints.items():
         say(f"  {what:<{width}}  {hint}")
@@ -103,7 +103,7 @@ def down(in_docker: bool, project: str, as_json: bool) -> None:
         return
     say(f"stopped {', '.join(stopped)}" if stopped else "no node of a cluster was running")
     if forced:
-        say(f"killed, for they did not stop by themselves: {', '.join(forced)}")
+        say(f"killed because they did not stop in time: {', '.join(forced)}")
 
 
 @cluster.command()
@@ -128,21 +128,25 @@ def status(in_docker: bool, project: str, as_json: bool) -> None:
 
 @cluster.command()
 @click.argument("name", required=False)
-@click.option("-f", "--follow", is_flag=True, help="Go on with what is logged from now on, until Ctrl-C.")
+@click.option("-f", "--follow", is_flag=True, help="Stream new log lines until Ctrl-C.")
 @click.option(
-    "--tail", metavar="N", type=click.IntRange(0), default=100, help="How many lines of each node to begin with [100]."
+    "--tail",
+    metavar="N",
+    type=click.IntRange(0),
+    default=100,
+    help="The number of recent lines to show per node [100].",
 )
 @docker_option
 @project_option
 def logs(name: str | None, follow: bool, tail: int, in_docker: bool, project: str) -> None:
-    """Print what the nodes logged: all of them, or one."""
+    """Print the logs of all nodes, or of one."""
     from meshnode.cli.cluster_logs import show
 
     found = {node["name"]: node for node in _nodes(in_docker, project)}
     if not found:
         raise MeshError("no cluster is up, so there are no logs")
     if name is not None and name not in found:
-        raise MeshError(f"no node {name!r} in the cluster; there is: {', '.join(found)}")
+        raise MeshError(f"no node {name!r} in the cluster; available: {', '.join(found)}")
     wanted = found if name is None else {name: found[name]}
     if in_docker:
         reading = ["docker", "logs", "--tail", str(tail), *(["--follow"] if follow else [])]
@@ -160,7 +164,7 @@ def _nodes(in_docker: bool, project: str) -> list[dict[str, Any]]:
 
 def _process_hints(nodes: list[dict[str, Any]], program: str | None) -> dict[str, str]:
     first, last = nodes[0]["name"], nodes[-1]["name"]
-    needed = "" if program else "    # of your --app; `meshnode init` writes a small one"
+    needed = "" if program else "    # needs an --app; `meshnode init` writes a small one"
     return {
         "dashboard": f"http://{nodes[0]['http']}/",
         "members": "meshnode members",
@@ -170,7 +174,7 @@ def _process_hints(nodes: list[dict[str, Any]], program: str | None) -> dict[str
         "one more": f"meshnode start --port 0 --seed {nodes[0]['gossip']}",
         "logs": "meshnode cluster logs -f",
         "stop": "meshnode cluster down",
-        # Last stands the next command. Without --node any node of the cluster is asked.
+        # The suggested next command comes last. Without --node, it uses any node of the cluster.
         "evaluate": f"meshnode eval {program or 'PROGRAM'} DATA.jsonl --metric exact{needed}",
     }
 

@@ -1,8 +1,8 @@
-"""A cluster as containers of one Docker network, by the `docker` command.
+"""Runs a local cluster as containers on one Docker network, using the `docker` command.
 
-Docker itself remembers what runs: all that a project has bears its label, and `down` removes exactly that, volumes
-included. A mesh that is more than one machine's loopback needs a key: `up` makes one and copies it into each container,
-where only the node can read it; it lies in no image, no environment and on no disk of this machine's.
+Docker holds all the state: each resource carries the project's label, and `down` removes exactly those, including
+volumes. A mesh beyond loopback needs a key, so `up` generates one and copies it into each container, readable only by
+the node. The key is never left in an image, the environment or a host file.
 """
 
 from __future__ import annotations
@@ -36,23 +36,23 @@ _FORCED = 137  # the exit code of SIGKILL
 
 @dataclass(frozen=True)
 class Project:
-    """What one cluster's containers, network and label are called by."""
+    """The names of one cluster's containers, network and label."""
 
     name: str
 
     @property
     def network(self) -> str:
-        """The network all its containers are on."""
+        """The name of the Docker network."""
         return self.name
 
     @property
     def label(self) -> str:
-        """What marks all it has."""
+        """The label on all of the project's resources."""
         return f"{LABEL}={self.name}"
 
     @property
     def flags(self) -> str:
-        """What to add to a command so that it means this project."""
+        """The command-line flags that select this project."""
         return "" if self.name == "meshnode" else f" --project {self.name}"
 
     def container(self, node: str) -> str:
@@ -63,10 +63,10 @@ class Project:
 def up(
     project: Project, count: int, *, image: str, app: str | None, workers: int | None, port: int
 ) -> tuple[list[dict[str, Any]], int]:
-    """Start containers until `count` run; what runs, and how many were started. Those that stopped start again.
+    """Start or restart containers until `count` are running. Returns the nodes and the number started.
 
-    port: the first node's page is at port + 5 of this machine; 0 and all others take free ones. Raises MeshError: no
-    engine, no such image, a name or port that is in use, a node that does not start.
+    The first node's dashboard is published at `port` + 5; other nodes, and port 0, use free ports. Raises MeshError if
+    Docker or the image is missing, a name or port is in use, or a node fails to start.
     """
     with _locked():
         _check_image(image)
@@ -87,7 +87,7 @@ def up(
                     "MESHNODE_SEEDS": f"{seed}:{_GOSSIP}" if seed else None,
                     "MESHNODE_APP": app,
                     "MESHNODE_WORKERS": workers,
-                    "MESHNODE_JOIN_TIMEOUT_S": int(READY_TIMEOUT_S),  # they start together, the first with them
+                    "MESHNODE_JOIN_TIMEOUT_S": int(READY_TIMEOUT_S),  # the seed is starting at the same time
                 }
                 _run(project, name, image, environment, key, published=port + 5 if port and seed is None else 0)
             seed = seed or project.container(name)
@@ -97,7 +97,7 @@ def up(
 
 
 def down(project: Project) -> tuple[list[str], list[str]]:
-    """Stop and remove all that the project has: who ran, and who had to be killed."""
+    """Remove the project's resources. Returns the names of the stopped nodes and of the killed ones."""
     with _locked():
         nodes = status(project)
         running = [node for node in nodes if node["state"] == "running"]
@@ -153,7 +153,7 @@ def _run(project: Project, name: str, image: str, environment: dict[str, Any], k
         _docker("cp", "-", f"{container}:{_KEY_DIRECTORY}", given=_archive(key))
         _docker("start", container)
     except BaseException:
-        # A container that never ran holds nothing that anybody could want to look at.
+        # A container that never ran has no logs worth keeping.
         with contextlib.suppress(MeshError):
             _docker("rm", "--force", "--volumes", container)
         raise
@@ -193,14 +193,14 @@ def _open_network(project: Project) -> None:
 
 
 def _key_of(nodes: Any) -> bytes:
-    """The mesh key of a cluster that exists, else a new one."""
+    """Return the existing cluster's mesh key, or generate one."""
     from meshnode.cluster.security.keyfile import KeyFile, make_key, save_keys
 
     for node in nodes:
         packed = _docker_bytes("cp", f"{node['container']}:{_KEY_DIRECTORY}/{_KEY_NAME}", "-")
         with tarfile.open(fileobj=io.BytesIO(packed)) as archive:
             member = archive.extractfile(_KEY_NAME)
-            assert member is not None, "a file was asked for"
+            assert member is not None, "the archive member is a regular file"
             return member.read()
     with tempfile.TemporaryDirectory() as directory:
         path = Path(directory) / _KEY_NAME
@@ -239,7 +239,7 @@ def _docker(*arguments: str, given: bytes | None = None, errors_too: bool = Fals
 
 def _docker_bytes(*arguments: str, given: bytes | None = None, errors_too: bool = False) -> bytes:
     try:
-        done = subprocess.run(["docker", *arguments], input=given or b"", capture_output=True, check=False)  # noqa: S607 - the user's own
+        done = subprocess.run(["docker", *arguments], input=given or b"", capture_output=True, check=False)  # noqa: S607 - found on PATH
     except FileNotFoundError:
         raise MeshError("there is no docker command here; install Docker, or leave --docker out") from None
     if done.returncode:
@@ -248,7 +248,7 @@ def _docker_bytes(*arguments: str, given: bytes | None = None, errors_too: bool 
 
 
 def _explained(said: str) -> str:
-    """One line of what went wrong, and what to do, from what the docker command said."""
+    """Turn Docker's error output into a one-line message with advice."""
     if "Cannot connect to the Docker daemon" in said or ("permission denied" in said and "docker.sock" in said):
         return f"no Docker engine answers ({_first(said)}); start it, for example: sudo systemctl start docker"
     if taken := re.search(r'container name "/?([^"]+)" is already in use', said):
@@ -269,7 +269,7 @@ def _first(said: str) -> str:
 
 @contextlib.contextmanager
 def _locked() -> Iterator[None]:
-    """One `up` or `down` at a time."""
+    """Hold the lock that serializes `up` and `down`."""
     from meshnode.core.host.node_registry import runtime_dir
 
     with open(runtime_dir() / "cluster.lock", "w") as lock:

@@ -1,4 +1,4 @@
-"""Several logs at once: each is what a command prints; every line is told from where it comes."""
+"""Merges the output of several log commands, prefixing each line with its source."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ import sys
 import threading
 from collections.abc import Mapping, Sequence
 
-WAITING = 1000  # lines that the terminal has not taken; then the commands wait
+WAITING = 1000  # lines to buffer before applying backpressure
 
 
 def show(commands: Mapping[str, Sequence[str]]) -> None:
-    """Print what these commands print until all have ended, each line behind its command's name if there are several.
+    """Print the commands' output until all exit, with name prefixes if there are several.
 
-    Raises KeyboardInterrupt, BrokenPipeError; whatever happens, no command outlives this.
+    Raises KeyboardInterrupt or BrokenPipeError. The commands are always terminated on return.
     """
     width = max(map(len, commands), default=0)
     lines: queue.Queue[str | None] = queue.Queue(WAITING)

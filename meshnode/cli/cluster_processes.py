@@ -1,7 +1,7 @@
-"""A cluster as processes of this machine, detached from the terminal.
+"""Runs a local cluster as detached processes.
 
-What runs is kept in `cluster.json` in the user's runtime directory, by process id and start time, so that `down` stops
-exactly what `up` started. Logs go to the cache directory.
+`cluster.json` in the runtime directory records each process id and start time, so that `down` stops exactly the
+processes that `up` started. Logs go to the cache directory.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ STOP_TIMEOUT_S = 15.0
 def up(
     count: int, *, app: str | None, workers: int | None, data_dir: Path | None, port: int
 ) -> tuple[list[dict[str, Any]], int]:
-    """Start nodes until `count` run; what runs, and how many of them are new. Raises MeshError.
+    """Start nodes until `count` are running. Returns the nodes and the number started. Raises MeshError.
 
-    port: the base port of the cluster's first node; 0 and all others take free ones.
+    port: the first node's base port. Other nodes, and port 0, use free ports.
     """
     arguments = [*(["--app", app] if app else []), *(["--workers", str(workers)] if workers is not None else [])]
     with _state() as nodes:
@@ -44,7 +44,7 @@ def up(
             nodes.append(started[-1])
             _write(nodes)
             if seed is None:
-                # The others need an address to join by.
+                # The other nodes need its address as their seed.
                 _wait_ready(started[-1])
                 seed = started[-1]["ready"]["gossip"]
         for node in started:
@@ -53,7 +53,7 @@ def up(
 
 
 def down() -> tuple[list[str], list[str]]:
-    """Stop every node that `up` started, gracefully, and after a while by force: all of them, and those forced."""
+    """Stop the cluster, killing nodes after a timeout. Returns the names of all stopped and of killed nodes."""
     with _state() as nodes:
         running = [node for node in nodes if _is_running(node)]
         for node in running:
@@ -76,7 +76,7 @@ def status() -> list[dict[str, Any]]:
 
 @contextlib.contextmanager
 def _state() -> Iterator[list[dict[str, Any]]]:
-    """The nodes as kept, locked against another `up` or `down`; written back in any case."""
+    """Lock and yield the stored node list, and write it back even on error."""
     from meshnode.core.host.node_registry import read_private, runtime_dir
 
     with open(runtime_dir() / "cluster.lock", "w") as lock:
@@ -118,7 +118,7 @@ def _spawn(name: str, seed: str | None, arguments: list[str], data_dir: Path | N
             data_dir.mkdir(mode=0o700, parents=True)
         command += ["--data-dir", str(data_dir / name)]
     with open(log, "ab", opener=private_opener) as output:
-        # A session of its own: closing the terminal or Ctrl-C there must not reach it.
+        # Use a new session, so that Ctrl-C or closing the terminal does not stop the node.
         process = subprocess.Popen(
             command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True
         )
@@ -169,7 +169,7 @@ def _is_running(node: dict[str, Any]) -> bool:
     from meshnode.core.host.node_registry import is_running
 
     with contextlib.suppress(ChildProcessError):
-        # Ours, if this very command started it: a child that has ended stays until it is waited for.
+        # If this command started the node, reap it so that it does not remain a zombie.
         os.waitpid(node["pid"], os.WNOHANG)
     return is_running(node["pid"], node["started"])
 

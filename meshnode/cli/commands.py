@@ -1,4 +1,4 @@
-"""The commands by name, and the file that holds each; imported when it is asked for."""
+"""The table of commands, each imported on demand."""
 
 from __future__ import annotations
 
@@ -45,27 +45,27 @@ COMMANDS = {
     "wal": "wal:wal",
 }
 
-#: What the help says above a command and those that follow it.
+#: Help headings, keyed by the first command under each.
 HEADINGS = {
     "init": "Start and stop",
-    "members": "Look at the mesh",
+    "members": "Inspect the mesh",
     "programs": "Run programs",
-    "models": "Ask models",
-    "vars": "Share variables, reach other nodes' code",
+    "models": "Use models",
+    "vars": "Share variables and call handlers",
     "keygen": "Set up and repair",
 }
 
 
 class Lazy(click.Group):
-    """A group whose commands are imported one by one."""
+    """A group that imports its commands lazily."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        """All names, in our order."""
+        """Return the command names in help order."""
         del ctx
         return list(COMMANDS)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        """The command, imported now; None if there is none of that name."""
+        """Import and return a command, or None if it is unknown."""
         del ctx
         if cmd_name not in COMMANDS:
             return None
@@ -74,12 +74,12 @@ class Lazy(click.Group):
         return command
 
     def commands_by_name(self) -> dict[str, click.Command]:
-        """All of them, imported."""
+        """Import and return all commands."""
         context = click.Context(self)
         return {name: command for name in COMMANDS if (command := self.get_command(context, name)) is not None}
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """The commands under their headings, each with the first sentence of its help."""
+        """List the commands under their headings, with their short help."""
         del ctx
         width = max(map(len, COMMANDS))
         room = formatter.width - 6 - width

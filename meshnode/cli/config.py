@@ -1,4 +1,4 @@
-"""config: what a node runs with, or would, and where each value comes from."""
+"""The `config` command, which shows the effective settings and their sources."""
 
 from __future__ import annotations
 
@@ -18,11 +18,10 @@ from meshnode.cli.output import print_json, print_table
 @node_option
 @json_option
 def config(file: Path | None, node: str | None, as_json: bool, **settings: Any) -> None:
-    """Show the settings that a node would start with, or has.
+    """Show the effective settings and their sources.
 
-    It takes the flags of `meshnode start`, and says where each value comes from: a flag, the MESHNODE_ environment,
-    a TOML file, or the default. With --node it shows what a running node was started with. Secrets are hidden.
-    --json prints the values by name, and "sources".
+    Accepts the flags of `meshnode start`. A source is a flag, a MESHNODE_ variable, a TOML file or the default. With
+    --node, shows a running node's settings. Secrets are hidden. --json prints the values by name, and "sources".
     """
     values, sources = _of_node(node) if node is not None else _of_start(file, settings)
     if as_json:

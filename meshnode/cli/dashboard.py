@@ -1,4 +1,4 @@
-"""page: where a node's live page is."""
+"""The `page` command, which prints a node's dashboard URL."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from meshnode.errors import MeshError
     "--token",
     "show_token",
     is_flag=True,
-    help="Print the node's token, too. The page asks for it before it changes something.",
+    help="Also print the node's token, which the dashboard needs to make changes.",
 )
-@click.option("--open", "in_browser", is_flag=True, help="Open the page in the browser.")
+@click.option("--open", "in_browser", is_flag=True, help="Open the dashboard in the browser.")
 def page(node: str | None, show_token: bool, in_browser: bool) -> None:
-    """Print the address of a node's live page."""
+    """Print the URL of a node's dashboard."""
     from meshnode.core.host.node_registry import find_any
 
     found = find_any(node)
@@ -27,7 +27,7 @@ def page(node: str | None, show_token: bool, in_browser: bool) -> None:
     print_line(address)
     if show_token:
         if found.token is None:
-            raise MeshError("the node's token is known only on its own machine; ask there")
+            raise MeshError("the node's token is known only on its own machine; run this command there")
         print_line(found.token)
     if in_browser:
         click.launch(address)

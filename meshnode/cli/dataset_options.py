@@ -1,4 +1,4 @@
-"""The data files that a command is given: how they are named, and a first look at them before anything runs."""
+"""Dataset arguments, and their validation before a command starts work."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ columns_option = click.option(
 
 def _named(context: click.Context, _parameter: click.Parameter, metric: str | None) -> str | None:
     if metric is None and not context.resilient_parsing:
-        raise click.UsageError("say how answers are scored, for example --metric exact")
+        raise click.UsageError("specify how answers are scored, for example --metric exact")
     return metric
 
 
@@ -40,8 +40,7 @@ metric_option = click.option(
 
 @dataclass(frozen=True)
 class Data:
-    """The examples of all files; how many there are, None if they can be read only once; and why the metric may not
-    fit them."""
+    """The examples from all files. `total` is None for a one-pass source; `misfit` is a warning about the metric."""
 
     examples: Iterable[Mapping[str, Any]]
     total: int | None
@@ -50,7 +49,7 @@ class Data:
 
     @contextmanager
     def in_use(self) -> Iterator[None]:
-        """Say what does not fit: to a person before the work, which may be stopped; to a script with the result."""
+        """Print the metric warning: before the work in a terminal, so the user can cancel, and otherwise after it."""
         told = f"warning: {self.misfit}" if self.misfit else ""
         is_person = sys.stderr.isatty()
         if told and is_person:
@@ -61,17 +60,17 @@ class Data:
 
 
 def look_at(data: Sequence[str], columns: Sequence[str], metric: str) -> Data:
-    """Read the files once before anything starts: a bad line in the middle is told now. Raises InvalidInput."""
+    """Read the files once up front, to report a bad line early. Raises InvalidInput."""
     from meshnode.evaluation.datasets import read_examples
     from meshnode.evaluation.metric_precheck import LOOKED_AT
 
     _show_warnings()
     if "-" in data and sys.stdin.isatty():
-        say("type the examples, a JSON object a line; Ctrl-D ends them")
+        say("type the examples, one JSON object per line; finish with Ctrl-D")
     examples = read_examples(*data, columns=columns or None)
     reading = iter(examples)
     if not examples.can_be_read_again:
-        first = list(itertools.islice(reading, 1))  # more would keep a slow source waiting
+        first = list(itertools.islice(reading, 1))  # reading more could block on a slow source
         return Data(itertools.chain(first, reading), None, _misfit(metric, first), examples.paths)
     first = list(itertools.islice(reading, LOOKED_AT))
     return Data(examples, len(first) + sum(1 for _ in reading), _misfit(metric, first), examples.paths)
@@ -86,7 +85,7 @@ def _misfit(metric: str, examples: Sequence[Mapping[str, Any]]) -> str | None:
 
 
 def _show_warnings() -> None:
-    """Show what the reader of files warns of as a line for people."""
+    """Print dataset warnings as plain one-line messages."""
     from meshnode.evaluation.datasets import DataWarning
 
     others = warnings.showwarning

@@ -1,4 +1,4 @@
-"""demos select, show, verify: demos that the mesh agreed on, and the proof that it did."""
+"""The `demos` commands: select demos by consensus, and show or verify the proof."""
 
 from __future__ import annotations
 
@@ -35,9 +35,7 @@ def demos() -> None:
 @columns_option
 @click.option("-k", "k", type=click.IntRange(1), default=8, help="How many demos to choose [8].")
 @click.option("--metric", default="exact", help="The metric that scores predictions [exact].")
-@click.option(
-    "--deadline", "deadline_s", metavar="S", type=float, default=60.0, help="Seconds that the choice may take [60]."
-)
+@click.option("--deadline", "deadline_s", metavar="S", type=float, default=60.0, help="The time limit in seconds [60].")
 @click.option("--out", type=FILE, help="Write the proof to this file.")
 @node_option
 @json_option
@@ -54,7 +52,7 @@ def select(
 ) -> None:
     """Choose demos for a program from examples.
 
-    It shows the round as it goes on. DATA are files, as for `meshnode eval`.
+    Shows the round's progress. DATA are files, as for `meshnode eval`.
     """
     import msgspec
 
@@ -87,9 +85,9 @@ def select(
         )
     if not any(found["scores"]) and given.misfit is None:
         say(
-            f"no run that was shown demos had a score above 0; does {program!r} take its state, where demos stand, by "
-            f"load_state(state) or an argument `state`? If so, see what it answers: meshnode eval {program} DATA "
-            f"--metric {metric}"
+            f"no run with demos scored above 0; does {program!r} receive its state, which holds the "
+            "demos, through load_state(state) or an argument `state`? If so, check its output: "
+            f"meshnode eval {program} DATA --metric {metric}"
         )
 
 
@@ -97,10 +95,9 @@ def select(
 @proof_argument
 @json_option
 def show(file: Path, as_json: bool) -> None:
-    """Show what a proof proves.
+    """Show the contents of a proof.
 
-    That is the demos, their scores, who proposed them and who validated them; with --json also the runs that they
-    come from. A proof that does not hold is refused.
+    Lists the demos, scores, proposers and validators; --json adds the source runs. An invalid proof is rejected.
     """
     _print(_plain(_checked(file)), as_json)
 
@@ -110,10 +107,10 @@ def show(file: Path, as_json: bool) -> None:
 def verify(file: Path) -> None:
     """Check a proof, without a node.
 
-    Exit 1, with the reason, if it does not hold.
+    Exit 1, with the reason, if it is invalid.
     """
     chosen = _checked(file)
-    assert chosen.proof is not None, "it was made of one"
+    assert chosen.proof is not None, "the selection was built from a proof"
     signers = len(chosen.proof.certificate.signatures)
     runs = sum(bool(trace) for trace in chosen.traces)
     print_line(
@@ -124,7 +121,7 @@ def verify(file: Path) -> None:
 
 @contextmanager
 def _live(program: str) -> Iterator[Callable[[dict[str, Any]], None]]:
-    """Where the round is: in a terminal one line, written over; else a line for each phase. On stderr."""
+    """Show progress on stderr: one updating line in a terminal, otherwise one line per phase."""
     from meshnode.core.text.terminal_escaping import visible
     from meshnode.optimisation.demos.progress import RoundProgress, describe
 
@@ -157,7 +154,7 @@ def _checked(file: Path) -> Selection:
     try:
         proof = msgspec.json.decode(file.read_bytes(), type=Proof)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise InvalidInput(f"{file} is no proof: {error}") from None
+        raise InvalidInput(f"{file} is not a proof: {error}") from None
     return of_proof(proof)
 
 

@@ -1,4 +1,4 @@
-"""doctor: can this machine and its neighbours hear each other, and what to do where they can't."""
+"""The `doctor` command, which diagnoses connectivity and node health and suggests fixes."""
 
 from __future__ import annotations
 
@@ -31,9 +31,9 @@ R = TypeVar("R")
 
 PROBE_TIMEOUT_S = 2.0
 REFUSED = os.strerror(errno.ECONNREFUSED).lower()
-SILENT_S = 5.0  # a node on this machine that says nothing for so long is stopped, or far too busy
-AT_ONCE = 8  # places looked at side by side
-NO_LEADER = "no leader"  # so begins what a node says of consensus where voters are missing
+SILENT_S = 5.0  # a local node that takes longer is suspended or overloaded
+AT_ONCE = 8  # concurrent probes
+NO_LEADER = "no leader"  # prefix of the consensus problem when voters are missing
 CHANNELS = ("inference", "coordination", "telemetry", "real_time")
 
 
@@ -53,11 +53,11 @@ CHANNELS = ("inference", "coordination", "telemetry", "real_time")
 def doctor(
     addresses: tuple[str, ...], seeds: tuple[str, ...], key_file: Path | None, node: str | None, as_json: bool
 ) -> None:
-    """Find out what is wrong, and what to do about it.
+    """Diagnose problems and suggest fixes.
 
-    The doctor checks this machine, its node, and each node at HOST:PORT: name, gossip, mesh key, clock, address and
-    channels, as a node that joins would use them. It asks each model of the mesh for one token. Exit 1 if something
-    is wrong; a hint names what only costs time.
+    Checks this machine, its nodes, and each HOST:PORT as a joining node would use it: DNS name, gossip, mesh key,
+    clock, address and channels. Requests one token from each model. Exit 1 on a problem; hints do not affect the exit
+    code.
     """
     from meshnode.core.addresses import split_address
 
@@ -113,7 +113,7 @@ def _here() -> Iterator[Check]:
 
 
 def _local(wanted: str | None, key_file: Path | None) -> Iterator[Check]:
-    """The node that is named, or all that run here; and of the members that they miss each once."""
+    """Check the named node or all local nodes, and probe each member that they cannot reach."""
     from meshnode.cli.doctor_keys import check_keys, keys_of
     from meshnode.cli.doctor_models import check_models
     from meshnode.core.host.node_registry import find, running
@@ -133,11 +133,11 @@ def _local(wanted: str | None, key_file: Path | None) -> Iterator[Check]:
     if len(meshes := {one.node.mesh_id: one for one in keys if one.node.mesh_id}) > 1:
         first = next(iter(meshes.values()))
         flags = f"--seed {first.node.gossip}" + (f" --mesh-key {first.file}" if first.file else "")
-        told = f"{len(meshes)}, which know nothing of each other; who starts with {flags} joins the first"
+        told = f"{len(meshes)}, which know nothing of each other; join the first with {flags}"
         yield Check("meshes here", True, told)
     wrong_keys = list(check_keys(keys, key_file))
     yield from wrong_keys
-    # Nodes here that miss each other for their keys need no second look, which would blame the network.
+    # Do not probe nodes with mismatched keys: the result would wrongly blame the network.
     known = [*silent, *(nodes if any(not one.ok for one in wrong_keys) else ())]
     asked = {node.gossip for node in known}
 
@@ -158,7 +158,7 @@ def _local(wanted: str | None, key_file: Path | None) -> Iterator[Check]:
 
 
 def _health(node: LocalNode) -> dict[str, Any] | str:
-    """What a node on this machine tells of itself; a text says why it does not."""
+    """Return a node's health report, or an error message."""
     try:
         found: dict[str, Any] = get(node, "/health", timeout_s=SILENT_S)
     except MeshError as error:
@@ -169,12 +169,12 @@ def _health(node: LocalNode) -> dict[str, Any] | str:
 def _silent(node: LocalNode, why: str) -> Check:
     advice = "see its log"
     if node.pid is not None and "gave no answer" in why:
-        advice = f"process {node.pid} may be stopped (`kill -CONT {node.pid}` lets it go on), or far too busy; {advice}"
+        advice = f"process {node.pid} may be suspended (`kill -CONT {node.pid}` resumes it) or overloaded; {advice}"
     return Check(node.name or node.http, False, why.removesuffix("; see its log"), advice)
 
 
 def _key_here(address: str) -> Path | None:
-    """The key of the mesh that the node at this address is in, if a node of that mesh runs here."""
+    """Return the key file for the mesh at this address, if one of its members runs locally."""
     from meshnode.cli.temporary_node import settings_of_mesh
 
     used = settings_of_mesh([address]).get("key_file")
@@ -182,7 +182,7 @@ def _key_here(address: str) -> Path | None:
 
 
 class Missing(NamedTuple):
-    """A member that a node on this machine misses."""
+    """A member that a local node considers suspect or dead."""
 
     address: str
     title: str
@@ -190,7 +190,7 @@ class Missing(NamedTuple):
 
 
 def _node(keys: NodeKeys, given: Path | None, health: dict[str, Any]) -> tuple[list[Check], list[Missing]]:
-    """What is found at a node on this machine, and whom it misses."""
+    """Return the checks of a local node, and its unreachable members."""
     found = keys.node
     try:
         members = get(found, "/members?releases")
@@ -199,18 +199,18 @@ def _node(keys: NodeKeys, given: Path | None, health: dict[str, Any]) -> tuple[l
     checks = [_part(f"{found.name or found.http}: {name}", part) for name, part in health["components"].items()]
     key_file = keys.file_to_ask(given)
     checks += _own_name(found, members)
-    if key_file is not None or not keys.accepted:  # else it keeps silent, and not for its address
+    if key_file is not None or not keys.accepted:  # without the key it would not respond at any address
         checks += _own_address(found, members, health["components"].get("membership", {}), key_file)
     if not (straight := _straight(found, members)).is_well:
         checks.append(straight)
     theirs = key_file or given or (keys.file if keys.held else None)
-    # Clients come and go: one that was killed is missed by nobody.
+    # Clients are transient, so a dead one is not a problem.
     gone = [one for one in members if one["state"] in ("suspect", "dead") and one["role"] != "client"]
     return checks, [Missing(one["address"], f"{one['name']} ({one['state']})", theirs) for one in gone]
 
 
 def _part(title: str, part: dict[str, Any]) -> Check:
-    """How a part of a node is."""
+    """Convert a component's health to a check."""
     from meshnode.cli.status import details
     from meshnode.core.host.failed_writes import ADVICE
 
@@ -225,62 +225,62 @@ def _part(title: str, part: dict[str, Any]) -> Check:
 
 
 def _programs(found: LocalNode) -> Iterator[Check]:
-    """Programs that some node of the mesh offers and can't build."""
+    """Report programs that failed to build on any node."""
     try:
         programs = get(found, "/programs")
     except MeshError:
-        return  # that it does not answer is told by its health
+        return  # the health check reports an unresponsive node
     for program in programs:
         for name, why in program.get("unable", {}).items():
-            advice = f"mend that on {name}, then run `meshnode reload` there; until then its tasks go to other nodes"
+            advice = f"fix it on {name}, then run `meshnode reload` there; until then its tasks go to other nodes"
             yield Check(f"program {program['name']} on {name}", False, why, advice)
 
 
 def _own_name(node: LocalNode, members: list[dict[str, Any]]) -> Iterator[Check]:
-    """Whether another living member has it, too: what is sent to that name reaches one of them."""
+    """Check for a duplicate name, which makes addressing by name ambiguous."""
     ids = [one["node_id"] for one in members if one["name"] == node.name and one["state"] == "alive"]
     if len(ids) > 1:
-        told = f"{len(ids)} nodes are called so: {', '.join(one[:12] for one in ids)}"
+        told = f"{len(ids)} nodes have this name: {', '.join(one[:12] for one in ids)}"
         yield Check(f"{node.name}: name", False, told, "start all but one of them with another --name")
 
 
 def _own_address(
     node: LocalNode, members: list[dict[str, Any]], membership: dict[str, Any], key_file: Path | None
 ) -> Iterator[Check]:
-    """Whether the address that a local node gives itself leads to it.
+    """Check that a local node is reachable at its advertised address.
 
-    From behind address translation it need not, from here: only another machine can tell.
+    Behind NAT this can fail locally and still work from other machines.
     """
     from meshnode.cli.join_probe import Answer, ask
     from meshnode.core.addresses import split_address
 
     me = next((member for member in members if member["node_id"] == node.node_id), None)
     if me is None:
-        return  # a node elsewhere: it is asked by its address
+        return  # a remote node, which is probed by address instead
     name, address = f"{node.name or node.http}: advertised address", str(me["address"])
     advice = (
-        "others use it to reach this node: start it with --advertise HOST[:PORT], an address of this machine or, "
-        "behind address translation, the one that leads here; then it may answer others only: "
-        f"`meshnode doctor {address}` on another machine tells"
+        "others use it to reach this node: start it with --advertise HOST[:PORT], using this machine's "
+        f"address or its public one; behind NAT, check with `meshnode doctor {address}` on another "
+        "machine"
     )
     host, port = split_address(address)
     places = _resolve(host)
     if isinstance(places, str):
         yield Check(name, False, f"{address}: {places}", advice)
         return
-    tries = [*places, *places]  # a busy node answers late
+    tries = [*places, *places]  # try twice, because a busy node responds late
     told = next((answer for one in tries if isinstance(answer := ask(one, port, key_file), Answer)), None)
     if told is not None:
         other = "" if told.node_id == node.node_id else f"{address} is {told.name}, another node"
         yield Check(name, not other, other or address, advice if other else "")
         return
     doubted = membership.get("refuted", 0)
-    doubt = f", and others doubted this node {doubted} times" if doubted else ""
+    doubt = f", and peers suspected this node {doubted} times" if doubted else ""
     yield Check(name, False, f"{address} does not answer from here{doubt}", advice)
 
 
 def _elsewhere(address: str, key_file: Path | None, name: str = "") -> Iterator[Check]:
-    """Everything a joiner needs of a node: its name, its gossip, its key, its clock, its channels, its own address."""
+    """Check everything that a joining node needs: DNS, gossip, key, clock, channels and advertised address."""
     from meshnode.cli.join_probe import Answer, ask
     from meshnode.core.addresses import join_address, split_address
 
@@ -305,11 +305,11 @@ def _elsewhere(address: str, key_file: Path | None, name: str = "") -> Iterator[
         channels = told.channels
     else:
         silent = Check(f"{title}: gossip, UDP {port}", False, told, _why_silent(port, key_file))
-        # Where a node has a base port, its channels have the next four.
+        # With a fixed base port, the channels use the next four.
         ports = enumerate(range(port + 1, min(port + 5, 65536)))
         channels = {CHANNELS[index]: join_address(host, at) for index, at in ports}
     refusals = _side_by_side(lambda place: _tcp_refusal(*split_address(place)), channels.values())
-    follows = False  # from what is said of gossip: people need not read it five times
+    follows = False  # whether the channel failures only repeat the gossip failure
     if silent is not None:
         follows = REFUSED in silent.found and all(refusal == REFUSED for refusal in refusals)
         if follows:
@@ -317,7 +317,7 @@ def _elsewhere(address: str, key_file: Path | None, name: str = "") -> Iterator[
             silent = replace(silent, advice="start the node, or correct the address", shown=shown)
         yield silent
     for (channel, place), refusal in zip(channels.items(), refusals, strict=True):
-        advice = f"let TCP to {place} pass; is it an address others can reach? else start with --advertise"
+        advice = f"allow TCP to {place}; if others cannot reach that address, start with --advertise"
         yield Check(
             f"{title}: {channel}, TCP {place}",
             not refusal,
@@ -328,7 +328,7 @@ def _elsewhere(address: str, key_file: Path | None, name: str = "") -> Iterator[
 
 
 def _line(name: str, places: Mapping[str, str]) -> Check:
-    """Whether small calls, replicated writes and linearizable reads go straight to these (members by name)."""
+    """Check the direct-link ports in a mapping of address to member name."""
     from meshnode.core.addresses import split_address
 
     refusals = _side_by_side(lambda place: _tcp_refusal(*split_address(place)), places)
@@ -336,12 +336,12 @@ def _line(name: str, places: Mapping[str, str]) -> Check:
     if not closed:
         return Check(name, True, "accepts")
     told = "; ".join(f"{places[place]} {place}: {refusal}".lstrip() for place, refusal in closed.items())
-    advice = f"let TCP to {' and '.join(closed)} pass: without it small calls, and shared variables, take longer"
+    advice = f"allow TCP to {' and '.join(closed)}; otherwise small calls and shared variables take longer"
     return Check(name, True, told, advice)
 
 
 def _straight(node: LocalNode, members: list[dict[str, Any]]) -> Check:
-    """The same of the first few other members that live, from a local node's machine."""
+    """Check the direct-link ports of a local node's first few live peers."""
     places = {
         one["address"]: one["name"]
         for one in members
@@ -354,12 +354,12 @@ def _straight(node: LocalNode, members: list[dict[str, Any]]) -> Check:
 def _why_silent(port: int, key_file: Path | None) -> str:
     from meshnode.cluster.security.replay_protection import SKEW_S
 
-    advice = f"start the node, or let UDP {port} pass the firewalls in both directions"
+    advice = f"start the node, or allow UDP {port} through the firewalls in both directions"
     if key_file is None:
-        return f"{advice}; if the mesh has a key, name it with --mesh-key: without it the node keeps silent"
+        return f"{advice}; if the mesh has a key, pass it with --mesh-key, or the node will not respond"
     return (
-        f"{advice}; or its mesh key is another (compare `meshnode keys list` here and there), or the clocks are more "
-        f"than {SKEW_S:g} s apart (compare `date`)"
+        f"{advice}; or its mesh key differs (compare `meshnode keys list` on both hosts), or the clocks "
+        f"are more than {SKEW_S:g} s apart (compare `date`)"
     )
 
 
@@ -385,16 +385,18 @@ def _clock(title: str, ahead_s: float | None) -> Check:
     from meshnode.cluster.security.replay_protection import SKEW_S
 
     if ahead_s is None:
-        return Check(f"{title}: clock", True, "it does not tell")
+        return Check(f"{title}: clock", True, "not reported")
     told = f"{abs(ahead_s):.1f} s {'ahead of' if ahead_s > 0 else 'behind'} ours"
     if abs(ahead_s) <= SKEW_S / 2:
         return Check(f"{title}: clock", True, told)
-    advice = f"set both clocks by NTP: more than {SKEW_S:g} s apart, nodes of a mesh with a key don't hear each other"
+    advice = (
+        f"sync both clocks with NTP: with a mesh key, nodes more than {SKEW_S:g} s apart reject each other's messages"
+    )
     return Check(f"{title}: clock", False, told, advice)
 
 
 def _advertised(title: str, host: str, port: int, found: list[str], told: Answer, key_file: Path | None) -> Check:
-    """Whether others, told of this node by gossip, reach it by the address it gives itself."""
+    """Check that a node is reachable at the address that it advertises through gossip."""
     from meshnode.cli.join_probe import Answer, ask
     from meshnode.core.addresses import split_address
 
@@ -429,7 +431,7 @@ def _resolve(host: str) -> list[str] | str:
 
 
 def _side_by_side(look: Callable[[T], R], places: Iterable[T]) -> list[R]:
-    """What is found at each place, in their order: where nothing answers, all are waited for at once."""
+    """Map a probe over targets concurrently, preserving order, so that timeouts overlap."""
     from concurrent.futures import ThreadPoolExecutor
 
     with ThreadPoolExecutor(AT_ONCE) as aside:

@@ -1,4 +1,4 @@
-"""What the doctor finds."""
+"""The result type of `meshnode doctor`."""
 
 from __future__ import annotations
 
@@ -8,24 +8,24 @@ from typing import Any
 
 @dataclass(frozen=True)
 class Check:
-    """One finding. `advice` is empty where all is well; where it is `ok` all the same, it is a hint."""
+    """One check's result. A check that is `ok` but has `advice` is a hint."""
 
     check: str
     ok: bool
     found: str
     advice: str = ""
-    shown: str | None = None  # what people read instead of `found`; "": another row says it already
+    shown: str | None = None  # replaces `found` in the table; "" hides a redundant row
 
     @property
     def is_well(self) -> bool:
-        """Whether nothing is to be done."""
+        """Whether the check passed without a hint."""
         return self.ok and not self.advice
 
     @property
     def status(self) -> str:
-        """In a word, for people."""
+        """The status label for the table."""
         return "PROBLEM" if not self.ok else "hint" if self.advice else "ok"
 
     def for_scripts(self) -> dict[str, Any]:
-        """What `--json` has of it."""
+        """Return the fields for `--json`."""
         return {"check": self.check, "ok": self.ok, "found": self.found, "advice": self.advice}

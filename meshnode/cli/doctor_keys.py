@@ -1,4 +1,4 @@
-"""What the doctor finds of mesh keys: nodes that don't hear each other, or the doctor, have another key."""
+"""The `doctor` checks for mismatched mesh keys."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from meshnode.errors import ConfigError, MeshError
 
 @dataclass(frozen=True)
 class NodeKeys:
-    """Ids of the keys that a node accepts, and of those in its file; the first is the one to use.
+    """The ids of the keys that a node accepts and of those in its key file, primary key first.
 
-    accepted: empty if it has no key, or does not tell. unread: why its file can't be read from here.
+    accepted: empty if the node has no key or does not respond. unread: the error from reading its file, if any.
     """
 
     node: LocalNode
@@ -27,25 +27,25 @@ class NodeKeys:
 
     @property
     def name(self) -> str:
-        """What people call the node."""
+        """The node's display name."""
         return self.node.name or self.node.http
 
     def file_to_ask(self, given: Path | None) -> Path | None:
-        """The file, of the one that was given and the node's own, with which it answers; None: neither."""
+        """Return a key file that the node accepts: the given one, else its own, else None."""
         if given is not None and _agree(_ids(given), self.accepted):
             return given
         return self.file if self.held and _agree(self.held, self.accepted) else None
 
 
 def keys_of(node: LocalNode) -> NodeKeys:
-    """What a node tells of its keys, and what its file holds now."""
+    """Fetch a node's active keys and read its key file."""
     from meshnode.cli.temporary_node import seen_from_here
 
     try:
         accepted = get(node, "/security").get("keys", [])
         used = seen_from_here(get(node, "/config")["values"].get("key_file"), node)
     except MeshError:
-        return NodeKeys(node)  # that it does not answer is told by its health
+        return NodeKeys(node)  # the health check reports an unresponsive node
     if used is None:
         return NodeKeys(node, accepted)
     try:
@@ -55,8 +55,8 @@ def keys_of(node: LocalNode) -> NodeKeys:
 
 
 def check_keys(nodes: Sequence[NodeKeys], given: Path | None) -> Iterator[Check]:
-    """Each node's key beside the file that was given, its own file, and the other nodes of its mesh."""
-    sound: dict[str | None, NodeKeys] = {}  # by mesh, the first
+    """Compare each node's keys with the given file, its own file and its peers."""
+    sound: dict[str | None, NodeKeys] = {}  # the first consistent node of each mesh
     for one in nodes:
         if not one.accepted:
             continue
@@ -68,8 +68,8 @@ def check_keys(nodes: Sequence[NodeKeys], given: Path | None) -> Iterator[Check]
             yield Check(
                 f"{one.name}: mesh key",
                 False,
-                f"it uses {one.accepted[0]}, and {first.name}, of the same mesh, {first.accepted[0]}: they don't hear "
-                "each other",
+                f"it uses {one.accepted[0]}, but {first.name} in the same mesh uses "
+                f"{first.accepted[0]}, so they cannot communicate",
                 f"copy {first.file} to {one.file}, or the other way round, then `meshnode keys reload` there",
             )
 
@@ -80,22 +80,22 @@ def _of_files(one: NodeKeys, given: Path | None) -> Check | None:
         if _agree(held := _ids(given), one.accepted):
             return None
         advice = (
-            f"name its own file, {one.file}, by --mesh-key (or MESHNODE_KEY_FILE); or, if it should be in the mesh of "
-            f"that key, start it with --mesh-key {given}"
+            f"pass its own file, {one.file}, with --mesh-key (or MESHNODE_KEY_FILE); or, to use the "
+            f"other key, start it with --mesh-key {given}"
         )
         return Check(title, False, f"{uses}, and {given} has {', '.join(held)}", advice)
     if one.node.pid is None:
-        return None  # it runs elsewhere, and so does its file
+        return None  # a remote node's file cannot be read from here
     if one.unread:
-        return Check(title, True, f"{uses}; {one.unread}", "name the file by --mesh-key, to have more looked at")
+        return Check(title, True, f"{uses}; {one.unread}", "pass the file with --mesh-key to enable more checks")
     if not _agree(one.held, one.accepted):
         advice = f"have it read the file again: meshnode keys reload --node {one.name}"
-        return Check(title, False, f"{uses}, and its file {one.file} has {', '.join(one.held)} by now", advice)
+        return Check(title, False, f"{uses}, but its file {one.file} now has {', '.join(one.held)}", advice)
     return None
 
 
 def _agree(some: Sequence[str], others: Sequence[str]) -> bool:
-    """Whether each side accepts what the other uses; also where one has no key, for then no key is at fault."""
+    """Return whether each side accepts the other's primary key, or either side has no key."""
     return not some or not others or (some[0] in others and others[0] in some)
 
 

@@ -1,4 +1,4 @@
-"""The doctor's look at the mesh's models: each endpoint is asked one token, by the first local node that knows it."""
+"""The `doctor` checks for models: requests one token from each endpoint through a local node."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ from meshnode.errors import MeshError
 if TYPE_CHECKING:
     from meshnode.core.host.node_registry import LocalNode
 
-TIMEOUT_S = 120.0  # a node gives up before
-SILENT_S = 5.0  # for what is known to be in trouble
+TIMEOUT_S = 120.0  # longer than the node's own timeout
+SILENT_S = 5.0  # timeout when a problem is already known
 AT_ONCE = 32
-NO_REPLY = ("no reply from ", "no link to ")  # so begins what a node says that waited for one in vain
+NO_REPLY = ("no reply from ", "no link to ")  # prefixes of errors about an unresponsive peer
 
 
 def check_models(nodes: Iterable[LocalNode]) -> Iterator[Check]:
-    """What is wrong with each endpoint, or how long it took to say a word."""
+    """Yield each endpoint's error or response time."""
     from concurrent.futures import ThreadPoolExecutor
 
     seen: set[tuple[str, str]] = set()
     for node in nodes:
         if node.token is None:
-            continue  # a node elsewhere, to be read only
+            continue  # a remote node with read-only access
         try:
             models = [one for one in get(node, "/models") if (one["node_id"], one["model"]) not in seen]
             if not models:
@@ -38,12 +38,12 @@ def check_models(nodes: Iterable[LocalNode]) -> Iterator[Check]:
             continue
         seen |= {(one["node_id"], one["model"]) for one in models}
         look = partial(_checked, node, states, trouble)
-        with ThreadPoolExecutor(AT_ONCE) as aside:  # one that hangs holds up no other
+        with ThreadPoolExecutor(AT_ONCE) as aside:  # a hung endpoint must not delay the others
             yield from aside.map(look, models)
 
 
 def _trouble(node: LocalNode) -> str | None:
-    """Why the mesh agrees on nothing now; None: it does."""
+    """Return the current consensus problem, or None."""
     consensus = get(node, "/health")["components"].get("consensus", {})
     if consensus.get("status", "ok") == "ok":
         return None
@@ -51,7 +51,7 @@ def _trouble(node: LocalNode) -> str | None:
 
 
 def _checked(node: LocalNode, states: Mapping[str, str], trouble: str | None, model: dict[str, Any]) -> Check:
-    """One endpoint. `trouble`: why the mesh agrees on nothing, as a model's limit would need."""
+    """Check one endpoint. A consensus problem is reported because rate limits need a leader."""
     title = f"model {model['model']} at {model['node']}"
     is_there = states.get(model["node_id"]) == "alive"
     timeout_s = SILENT_S if trouble or not is_there else TIMEOUT_S
@@ -72,7 +72,7 @@ def _checked(node: LocalNode, states: Mapping[str, str], trouble: str | None, mo
     except MeshError as error:
         silent = str(error)
     if trouble:
-        return Check(title, False, trouble, "its limit waits for a leader; the model server need not be at fault")
+        return Check(title, False, trouble, "its rate limit needs a leader; the model server may be fine")
     return Check(title, False, silent, f"see the logs of its model server and of {model['node']}")
 
 
@@ -84,7 +84,7 @@ def _judged(one: dict[str, Any]) -> Check:
     advice = {
         0: f"start its model server, or correct `base` in {section}",
         401: f"its key is wrong: correct key_file or key_env in {section}",
-        402: f"mend that in {section}, then run `meshnode models reload` there",
+        402: f"fix it in {section}, then run `meshnode models reload` there",
         403: f"its key may not use this model: correct key_file, key_env or model in {section}",
         404: f"the server has no such model or path: correct `model` or `base` in {section}",
         429: "its limit is reached; wait, or add another endpoint",

@@ -1,4 +1,4 @@
-"""ecosystems: how the roles do that work together, everywhere in the mesh, and a way to start one anew."""
+"""The `ecosystems` commands: show the status of roles across the mesh, and restart them."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ EVERY_S = 1.0
 
 
 watch_option = click.option(
-    "--watch", is_flag=True, help="Show it again each second, until Ctrl-C; with --json one list a line."
+    "--watch", is_flag=True, help="Refresh every second until Ctrl-C; with --json, one list per line."
 )
 
 
 class _Named(click.Group):
-    """What is no command's name is an ecosystem's, and shows that one."""
+    """A group that treats an unknown subcommand as an ecosystem name."""
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        """The command; for any other name one that shows the ecosystem."""
+        """Return the subcommand, or a command that shows the named ecosystem."""
 
         @click.command(cmd_name)
         @watch_option
@@ -44,10 +44,9 @@ class _Named(click.Group):
 @json_option
 @click.pass_context
 def ecosystems(ctx: click.Context, watch: bool, node: str | None, as_json: bool) -> None:
-    """Show how the roles of ecosystems do.
+    """Show the status of ecosystem roles.
 
-    Each role stands there once for each node that runs it: its state, its calls, how long they take and what they cost.
-    With NAME only those of one ecosystem.
+    Prints one row per role and node, with state, calls, latency and cost. NAME selects one ecosystem.
     """
     if ctx.invoked_subcommand is None:
         _show(None, node, watch=watch, as_json=as_json)
@@ -55,20 +54,20 @@ def ecosystems(ctx: click.Context, watch: bool, node: str | None, as_json: bool)
 
 @ecosystems.command()
 @click.argument("role", metavar="NAME[.ROLE]")
-@click.option("--on", "where", metavar="NODE", help="Only on this node; else on all.")
+@click.option("--on", "where", metavar="NODE", help="Restart on this node only [all nodes].")
 @node_option
 @json_option
 def restart(role: str, where: str | None, node: str | None, as_json: bool) -> None:
-    """Start a role, or a whole ecosystem, anew.
+    """Restart a role or a whole ecosystem.
 
-    What it was doing is done again: no call is lost.
+    Calls in flight are retried, so none is lost.
     """
     done = post(node, "/ecosystems/restart", {"role": role, "node": where})
     if as_json:
         print_json(done)
     else:
         for name, roles in done.items():
-            say(f"{name} starts {', '.join(roles)} anew")
+            say(f"{name} is restarting {', '.join(roles)}")
 
 
 def _show(name: str | None, node: str | None, *, watch: bool, as_json: bool) -> None:
@@ -88,7 +87,7 @@ def _pictures(node: str | None, name: str | None, *, watch: bool) -> Iterator[li
         roles = [one for one in found if name is None or f"{one['role']}.".startswith(f"{name}.")]
         if name is not None and not roles:
             known = ", ".join(sorted({one["role"].partition(".")[0] for one in found})) or "none"
-            raise InvalidInput(f"no ecosystem {name!r} runs in this mesh; there is: {known}")
+            raise InvalidInput(f"no ecosystem {name!r} runs in this mesh; available: {known}")
         yield roles
         if not watch:
             return
@@ -123,7 +122,7 @@ def _watch(pictures: Iterator[list[dict[str, Any]]]) -> None:
             live.update(table, refresh=True)
 
 
-COLUMNS = ("role", "node", "state", "#calls", "#failed", "#passed over", "#median", "#95 %", "#restarts", "#USD")
+COLUMNS = ("role", "node", "state", "#calls", "#failed", "#skipped", "#median", "#95 %", "#restarts", "#USD")
 
 
 def _row(one: dict[str, Any]) -> Sequence[object]:

@@ -1,6 +1,6 @@
-"""What an evaluation's rows are for on the command line: a file, a report for CI, and the few that are worth a look.
+"""Writes an evaluation's rows to a file and a JUnit report, and tracks the worst rows.
 
-Rows pass through one by one, in the order of the examples, so any number of them takes no memory.
+Rows are streamed in example order, so memory use is constant.
 """
 
 from __future__ import annotations
@@ -34,9 +34,9 @@ _NO_XML = re.compile("[^\\t\\n\\r\\x20-\\ud7ff\\ue000-\\ufffd\\U00010000-\\U0010
 
 
 class Rows:
-    """Takes each row as the node tells it. `out`: a file to write; `junit`: a report; `all_of_them`: `--json` wants.
+    """Consumes rows as they arrive and writes them to `out` and `junit`.
 
-    examples: the data once more, to stand beside what came of it.
+    examples: a second pass over the data, to pair inputs with results. all_of_them: spool all rows for `--json`.
     """
 
     def __init__(
@@ -56,13 +56,13 @@ class Rows:
         self._all = all_of_them
         self._lines = CsvLines()
         self.count = 0
-        self.predicted: list[str] = []  # the names of what the program predicts
+        self.predicted: list[str] = []  # the program's output field names
         self._worst: list[tuple[float, int, int, KeptRow]] = []
 
     def __enter__(self) -> Rows:
         """Open the outputs, which stay unchanged until `commit`. Raises MeshError."""
         if self._out is not None and self._out.suffix not in (".jsonl", ".csv") and not is_stream(self._out):
-            raise InvalidInput(f"--out {self._out}: end its name in .jsonl or .csv, which says what to write")
+            raise InvalidInput(f"--out {self._out}: end its name in .jsonl or .csv to select the format")
         self._file = self._open(self._out, "--out")
         self._report = self._open(self._junit, "--junit")
         if self._all:
@@ -93,11 +93,11 @@ class Rows:
         publish(*files)
 
     def take(self, row: dict[str, Any]) -> None:
-        """The next row."""
+        """Process the next row."""
         self.count += 1
         example = next(self._examples, None) if self._examples is not None else None
         if self._kept is not None:
-            # Scripts get of `--json` what they always got.
+            # Keep the `--json` fields the same as in earlier releases.
             self._kept.write(json.dumps({name: one for name, one in row.items() if name not in _OF_ITS_RUN}) + "\n")
         if not self.predicted and isinstance(row["prediction"], Mapping):
             self.predicted = list(row["prediction"])
@@ -110,11 +110,11 @@ class Rows:
             (heapq.heappush if len(self._worst) < WORST else heapq.heappushpop)(self._worst, place)
 
     def worst(self) -> list[KeptRow]:
-        """The rows with the lowest scores, failed ones first; none that are right."""
+        """Return the lowest-scoring rows, failures first, excluding correct rows."""
         return [row for *_, row in sorted(self._worst, key=lambda one: one[:3], reverse=True)]
 
     def all(self) -> Iterator[str]:
-        """Each row's JSON, once all were taken."""
+        """Yield each row's JSON after the evaluation has finished."""
         assert self._kept is not None
         self._kept.seek(0)
         for line in self._kept:
@@ -125,7 +125,7 @@ class Rows:
 
     def _write(self, file: OutputFile, row: dict[str, Any], example: Mapping[str, Any] | None) -> None:
         if self._out is not None and self._out.suffix == ".csv":
-            told = {name: row[name] for name in _OF_ITS_RUN if name in row}  # nodes of before tell neither
+            told = {name: row[name] for name in _OF_ITS_RUN if name in row}  # older nodes omit both fields
             file.write(self._lines.line(replace(_as_kept(row, example), **told)))
         else:
             file.write(to_json({"example": None if example is None else plain(example), **row}).decode() + "\n")
@@ -138,7 +138,7 @@ def _as_kept(row: Mapping[str, Any], example: Any) -> KeptRow:
 
 
 def _case(row: dict[str, Any]) -> str:
-    """One example as a test case: an error is one, and so is a score of 0."""
+    """Format a row as a JUnit test case. A score of 0 is a failure."""
     head = f'  <testcase classname="eval" name="example {row["index"]}"'
     if error := row["error"]:
         message = quoteattr(_xml(error["message"]))
@@ -150,5 +150,5 @@ def _case(row: dict[str, Any]) -> str:
 
 
 def _xml(text: str) -> str:
-    """Text as XML can hold it: control characters are written out."""
+    """Escape the characters that XML does not allow."""
     return _NO_XML.sub(lambda found: f"\\x{ord(found[0]):02x}", readable(text))

@@ -1,4 +1,4 @@
-"""Where `meshnode eval` runs an evaluation: on a node that is there, or in this process; its rows pass one by one."""
+"""Runs `meshnode eval` on a running node or in this process, streaming the rows."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ Examples = Iterable[Mapping[str, Any]]
 def on_a_node(
     program: str, examples: Examples, options: dict[str, Any], node: str | None, keep: bool | None, rows: Rows
 ) -> dict[str, Any]:
-    """On a running node, which takes the examples as it needs them. "page": where the run is shown, if it is kept."""
+    """Evaluate on a running node, streaming the examples. For a stored run, "page" is its dashboard URL."""
     from meshnode.cli.resume_hint import telling_how_to_resume
     from meshnode.core.host.node_registry import NO_NODE, find_any
 
@@ -46,7 +46,7 @@ def on_a_node(
                 rows.take(line["row"])
             elif "result" in line:
                 result: dict[str, Any] = line["result"]
-                for row in result.pop("results", ()):  # a node of the first release tells them all at last
+                for row in result.pop("results", ()):  # release 0.1.0 sends all rows at the end
                     rows.take(row)
                 return result | ({"page": f"http://{target.http}/runs/{result['run']}"} if "run" in result else {})
             elif line["progress"] is not None:
@@ -58,7 +58,7 @@ def on_a_node(
 def in_this_process(
     program: str, examples: Examples, options: dict[str, Any], config: Config, keep: bool | None, rows: Rows
 ) -> dict[str, Any]:
-    """In this process: a node of its own, a client of the mesh if there are seeds."""
+    """Evaluate on a temporary node, which joins the mesh as a client if there are seeds."""
     import msgspec
 
     from meshnode.cli.resume_hint import telling_how_to_resume

@@ -35,23 +35,23 @@ EXIT_UNDER = 3
     "--distributed",
     metavar="auto|true|false",
     default="auto",
-    help="Where to run: auto takes all nodes that have the program, else the one asked.",
+    help="Where to run: auto uses all nodes that have the program, or else the contacted node.",
 )
 @click.option(
     "--timeout",
     "task_timeout_s",
     metavar="S",
     type=SECONDS,
-    help="Seconds that one example may take [the node's setting].",
+    help="The timeout per example, in seconds [the node's setting].",
 )
-@click.option("--retry-timeouts", is_flag=True, help="Have other nodes try an example that took too long.")
-@click.option("--same-app", is_flag=True, help="Refuse to begin if nodes have the program from different code.")
+@click.option("--retry-timeouts", is_flag=True, help="Retry timed-out examples on other nodes.")
+@click.option("--same-app", is_flag=True, help="Fail if the nodes run different versions of the program.")
 @click.option("--state", metavar="STATE.json", type=FILE, help="A file with the program's state.")
 @click.option(
     "--keep/--no-keep",
     default=None,
-    help="Keep the run until you prune it, each row on the disk before it counts; or keep nothing. Without either, "
-    "old runs are deleted by themselves.",
+    help="Store the run durably until you prune it, or do not store it. By default, runs are stored and "
+    "pruned automatically.",
 )
 @click.option(
     "--budget-usd",
@@ -59,9 +59,9 @@ EXIT_UNDER = 3
     "budget",
     metavar="USD",
     type=float,
-    help="End when the mesh's models have cost so much for it.",
+    help="Stop once the run has spent this much on mesh models.",
 )
-@click.option("--resume", metavar="RUN", help="Go on with a kept run. What was finished is not run again.")
+@click.option("--resume", metavar="RUN", help="Resume a stored run, skipping completed examples.")
 @click.option("--out", metavar="FILE", type=FILE, help="Write each row to a .jsonl or .csv file.")
 @click.option(
     "--junit", metavar="FILE", type=FILE, help="Write a JUnit report for CI servers, with a test case for each row."
@@ -100,8 +100,7 @@ def evaluate(
 ) -> None:
     """Evaluate a program over examples and show the score.
 
-    DATA are files, or patterns of names, with JSON lines, JSON, CSV, TSV or Parquet, also compressed. - is standard
-    input.
+    DATA are files or glob patterns: JSON Lines, JSON, CSV, TSV or Parquet, optionally compressed. - is standard input.
     """
     from meshnode.cli.dataset_options import look_at
     from meshnode.cli.eval_rows import Rows
@@ -112,13 +111,13 @@ def evaluate(
     from meshnode.evaluation.options import EvaluationOptions
 
     mode = _distributed(distributed)
-    if budget is not None and not 0 < budget < float("inf"):  # JSON would make nothing of it, and so no limit
-        raise click.BadParameter(f"dollars above 0, got {budget}", param_hint="--budget-usd")
+    if budget is not None and not 0 < budget < float("inf"):  # NaN and infinity would encode as null, meaning no limit
+        raise click.BadParameter(f"expected dollars above 0, got {budget}", param_hint="--budget-usd")
     if node is not None and (app or seed):
-        raise click.BadParameter("asks a running node; leave out --app and --seed", param_hint="--node")
+        raise click.BadParameter("uses a running node; leave out --app and --seed", param_hint="--node")
     found = look_at(data, columns, metric)
     if repeat > 1 and (found.total is None or resume is not None or out is not None or junit is not None):
-        what = "goes with data that can be read again, and without --resume, --out and --junit"
+        what = "needs data that can be read again, and excludes --resume, --out and --junit"
         raise click.BadParameter(what, param_hint="--repeat")
     shared = EvaluationOptions(distributed=mode, total=found.total, budget=budget, **flags)
     options = {"metric": metric, "run": resume, **shared.overrides()}
@@ -149,9 +148,10 @@ def evaluate(
             say(f"warning: {result['save_error']}")
     if repeat > 1:
         _tell_all(results, as_json=as_json)
-    has_run = any(result["examples"] > result.get("failed", 0) for result in results)  # a budget may be why none did
+    # the budget may have blocked all of them
+    has_run = any(result["examples"] > result.get("failed", 0) for result in results)
     if budget is not None and has_run and not any("spent" in result for result in results):
-        say("--budget held nothing back: no model of the mesh was asked, and others are not counted")
+        say("--budget had no effect: no mesh model was called, and other models are not counted")
     score = fsum(result["score"] for result in results) / len(results)
     if all(result["examples"] == result.get("failed", 0) for result in results):
         click.get_current_context().exit(EXIT_FAILED)
@@ -161,7 +161,7 @@ def evaluate(
 
 
 def _tell(result: dict[str, Any], rows: Rows, *, as_json: bool, hide: tuple[str, ...]) -> None:
-    """hide: what scripts are not told, for in the first release it stood there only if it was asked for."""
+    """Print a result. `hide` lists JSON keys to omit, for compatibility with release 0.1.0."""
     if not as_json:
         _print(result, rows.worst(), rows.predicted)
         return
@@ -173,7 +173,7 @@ def _tell(result: dict[str, Any], rows: Rows, *, as_json: bool, hide: tuple[str,
 
 
 def _tell_all(results: list[dict[str, Any]], *, as_json: bool) -> None:
-    """The mean of several evaluations, and how far they lie apart."""
+    """Print the mean and spread of repeated evaluations."""
     scores = [result["score"] for result in results]
     mean, spread = round(fmean(scores), 2), round(stdev(scores), 2)
     told = {"score": mean, "spread": spread, "least": min(scores), "most": max(scores)}

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 class _Typed(click.Path):
-    """A path as people write it: after `--flag=` the shell leaves `~` as it is."""
+    """A path type that expands `~`, which the shell does not do after `--flag=`."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         from meshnode.core.text.text_files import path_of
@@ -25,7 +25,7 @@ FILE = _Typed(path_type=Path)
 
 
 def config_files(config: Config | None) -> list[Path | None]:
-    """The settings file, and the files that the settings of a command's own node name."""
+    """Return the configuration file and the files that its settings refer to."""
     if config is None:
         return []
     from meshnode.core.config.sources import find_file
@@ -34,7 +34,7 @@ def config_files(config: Config | None) -> list[Path | None]:
 
 
 def read_object(path: Path, called: str, error: type[MeshError]) -> dict[str, Any]:
-    """The JSON object in a file, a program's state. Raises `error`."""
+    """Read a JSON object, such as a program's state, from a file. Raises `error`."""
     from meshnode.core.text.text_files import read_text
     from meshnode.evaluation.datasets.json_reader import STRICT
 

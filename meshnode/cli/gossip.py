@@ -1,4 +1,4 @@
-"""event and query: a short word to every node of the mesh."""
+"""The `event` and `query` commands, which broadcast through gossip."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from meshnode.cli.output import print_json, print_table, say
 @node_option
 @json_option
 def event(name: str, payload: str | None, node: str | None, as_json: bool) -> None:
-    """Send a short message to every node.
+    """Broadcast an event to every node.
 
-    Nodes with @app.on_event(NAME) act on it. PAYLOAD is JSON, of up to 512 bytes. Anything else is taken as text.
+    Nodes handle it with @app.on_event(NAME). PAYLOAD is JSON or a plain string, up to 512 bytes.
     """
     answer = post(node, "/event", {"name": name, "payload": _value(payload)})
     if as_json:
@@ -38,15 +38,15 @@ def event(name: str, payload: str | None, node: str | None, as_json: bool) -> No
     metavar="S",
     type=click.FloatRange(0.001, 300),
     default=5.0,
-    help="Seconds to wait for answers [5]. It ends earlier once all nodes have answered.",
+    help="The maximum seconds to wait for all nodes to respond [5].",
 )
 @node_option
 @json_option
 def query(name: str, payload: str | None, timeout_s: float, node: str | None, as_json: bool) -> None:
-    """Ask every node a short question.
+    """Send a query to every node and print the responses.
 
-    Nodes with @app.on_query(NAME) answer. Exit 1 if none does. PAYLOAD is JSON, of up to 512 bytes, and an answer
-    has up to 1000. Anything else is taken as text.
+    Nodes respond with @app.on_query(NAME). Exit 1 if none does. PAYLOAD is JSON or a plain string, up to 512 bytes. A
+    response may have up to 1000 bytes.
     """
     body = {"name": name, "payload": _value(payload), "timeout_s": timeout_s}
     found = post(node, "/query", body, timeout_s=timeout_s + 5.0)
@@ -57,7 +57,7 @@ def query(name: str, payload: str | None, timeout_s: float, node: str | None, as
         rows = ((one["name"], json.dumps(one["answer"], ensure_ascii=False), one["node_id"][:12]) for one in answers)
         print_table(("node", "answer", "node id"), rows)
     if not as_json:
-        how = "" if answers else f"; an app does with @app.on_query({name!r})"
+        how = "" if answers else f"; add a handler with @app.on_query({name!r})"
         say(f"{len(answers)} of {found['asked']} nodes answered{how}")
     if not answers:
         click.get_current_context().exit(1)

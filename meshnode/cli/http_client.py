@@ -1,5 +1,8 @@
-"""Asks a node over HTTP. The standard library's client: it starts faster than any other, and sends and receives at
-once, which a streamed evaluation needs (httpx reads no answer before it has sent all)."""
+"""The command line's HTTP client.
+
+It uses `http.client`, which imports quickly and can send and receive concurrently, as streamed evaluations require.
+httpx sends the whole body before it reads the response.
+"""
 
 from __future__ import annotations
 
@@ -17,15 +20,15 @@ from meshnode.cli.output import say
 from meshnode.core.host.node_registry import LocalNode, find, find_any, running
 from meshnode.errors import MeshError, Unreachable, error_of
 
-#: A node that was found, or what `--node` says of it; None: one that runs here, see `_found`.
+#: A resolved node, a `--node` value, or None for a local node.
 Asked: TypeAlias = LocalNode | str | None
 
 CONNECT_TIMEOUT_S = 5.0
 ANSWER_TIMEOUT_S = 15.0
-HTTP_AFTER = 5  # ports after gossip's, unless a node is told otherwise
-SILENCE_TIMEOUT_S = 60.0  # of a stream: the node says something every two seconds
+HTTP_AFTER = 5  # the HTTP port's default offset from the gossip port
+SILENCE_TIMEOUT_S = 60.0  # for streams; the node sends a line every two seconds
 
-#: What is the whole mesh's, and any of its nodes tells or does. The rest belongs to the very node that is asked.
+#: Mesh-wide routes, which any member can serve. All other routes are specific to one node.
 OF_THE_MESH = frozenset(
     {
         "/advice",
@@ -53,7 +56,7 @@ OF_THE_MESH = frozenset(
 
 
 def get(node: Asked, path: str, *, timeout_s: float = ANSWER_TIMEOUT_S) -> Any:
-    """The JSON a GET answers. Raises Unreachable, or the error the node answered with."""
+    """Send a GET and return the JSON response. Raises Unreachable or the node's error."""
     node = _found(node, path)
     with Exchange(node, timeout_s) as exchange:
         exchange.connection.request("GET", path)
@@ -61,14 +64,14 @@ def get(node: Asked, path: str, *, timeout_s: float = ANSWER_TIMEOUT_S) -> Any:
 
 
 def get_lines(node: Asked, path: str) -> Iterator[Any]:
-    """The JSON lines of an answer without end. Raises Unreachable, or the error the node answered with."""
+    """Yield the JSON lines of a streamed response. Raises Unreachable or the node's error."""
     for line in get_text_lines(node, path):
         if line:
             yield json.loads(line)
 
 
 def get_text_lines(node: Asked, path: str) -> Iterator[str]:
-    """The lines of an answer without end, stripped. Raises Unreachable, or the error the node answered with."""
+    """Yield the stripped lines of a streamed response. Raises Unreachable or the node's error."""
     node = _found(node, path)
     with Exchange(node, SILENCE_TIMEOUT_S) as exchange:
         exchange.connection.request("GET", path)
@@ -80,7 +83,7 @@ def get_text_lines(node: Asked, path: str) -> Iterator[str]:
 
 
 def post(node: Asked, path: str, body: Any = None, *, timeout_s: float = ANSWER_TIMEOUT_S) -> Any:
-    """The JSON a POST with the node's token answers."""
+    """Send an authenticated POST and return the JSON response."""
     node = _found(node, path)
     with Exchange(node, timeout_s) as exchange:
         headers = {"Content-Type": "application/json", **_authorization(node)}
@@ -89,9 +92,9 @@ def post(node: Asked, path: str, body: Any = None, *, timeout_s: float = ANSWER_
 
 
 def post_for_lines(node: Asked, path: str, body: Any, *, timeout_s: float) -> Iterator[dict[str, Any]]:
-    """Send JSON and yield the JSON lines answered; the last has a "result". Raises what the node answers as an error.
+    """Send JSON and yield the response's JSON lines; the last has a "result". Raises the node's error.
 
-    timeout_s: how long it may say nothing.
+    timeout_s: the read timeout.
     """
     node = _found(node, path)
     with Exchange(node, timeout_s) as exchange:
@@ -101,11 +104,11 @@ def post_for_lines(node: Asked, path: str, body: Any, *, timeout_s: float) -> It
 
 
 def post_lines(node: Asked, path: str, chunks: Iterable[bytes], *, prefer: str = "") -> Iterator[dict[str, Any]]:
-    """Send chunks of JSON lines and yield the JSON lines answered, both at once; the last has a "result".
+    """Upload JSON lines while yielding the response's JSON lines; the last has a "result".
 
-    prefer: what is asked for where the node knows of it; an older one answers without.
+    prefer: the `Prefer` header, which older nodes ignore.
 
-    Raises what `chunks` raises, or the error the node answered with. Closing the iterator hangs up, which cancels.
+    Raises errors from `chunks` or from the node. Closing the iterator disconnects, which cancels the request.
     """
     node = _found(node, path)
     with Exchange(node, SILENCE_TIMEOUT_S) as exchange:
@@ -136,7 +139,7 @@ def _lines(response: http.client.HTTPResponse) -> Iterator[dict[str, Any]]:
 
 
 def _found(asked: Asked, path: str) -> LocalNode:
-    """The node to ask for `path`. If several run here and none is named, it has to be what any of them can tell."""
+    """Resolve the node for `path`. With several local nodes, only mesh-wide routes work without `--node`."""
     if isinstance(asked, LocalNode):
         return asked
     path = path.partition("?")[0]
@@ -147,7 +150,7 @@ class _Connection(http.client.HTTPConnection):
     has_answered = False
 
     def getresponse(self) -> http.client.HTTPResponse:
-        """The head of the answer, which tells that HTTP is spoken there."""
+        """Read the response headers, and record that the server speaks HTTP."""
         response = super().getresponse()
         self.has_answered = True
         if response.status == 200 and (reason := response.getheader("Meshnode-Stale")):
@@ -161,26 +164,26 @@ def _warn_once(reason: str) -> None:
 
 
 def _other_port(asked: LocalNode) -> str | None:
-    """Where to ask instead, if this is the address by which other nodes reach one that runs here."""
+    """Return a hint if the address is a local node's gossip address."""
     meant = next((node for node in running() if node.gossip == asked.http != node.http), None)
     if meant is None:
         return None
-    return f"{asked.http} is {meant.name}'s gossip address, not its HTTP port; ask it with --node {meant.http}"
+    return f"{asked.http} is {meant.name}'s gossip address, not its HTTP port; use --node {meant.http}"
 
 
 def _perhaps_other_port(asked: LocalNode) -> str | None:
-    """The same for a node elsewhere, whose ports are mostly in a row."""
+    """Return a hint with a remote node's likely HTTP port, assuming the default port layout."""
     host, _, port = asked.http.rpartition(":")
     if asked.name is not None or int(port) + HTTP_AFTER > 65535:
         return None
     return (
-        f"{asked.http} hung up, and speaks no HTTP; if it is the gossip address that `meshnode members` shows, HTTP is "
-        f"mostly at {host}:{int(port) + HTTP_AFTER}"
+        f"{asked.http} hung up without an HTTP response; if it is the gossip address that `meshnode "
+        f"members` shows, HTTP is usually at {host}:{int(port) + HTTP_AFTER}"
     )
 
 
 class Exchange:
-    """One connection; what goes wrong below HTTP becomes a line that says which node did not answer."""
+    """One HTTP connection. Converts transport errors to Unreachable, naming the node."""
 
     def __init__(self, node: LocalNode, timeout_s: float) -> None:
         parts = urlsplit(f"//{node.http}")
@@ -211,7 +214,7 @@ class Exchange:
 
 
 class _Sender:
-    """A thread that sends a body while the answer is read."""
+    """A thread that uploads the request body while the response is read."""
 
     def __init__(self, connection: socket.socket, chunks: Iterable[bytes]) -> None:
         self._connection = connection
@@ -224,12 +227,12 @@ class _Sender:
         return self
 
     def __exit__(self, *_: object) -> None:
-        # Wakes the thread if it waits for the node to take more. A source that blocks is left: it is a daemon.
+        # Unblock a pending send. A thread blocked on its source is abandoned; it is a daemon.
         _shut_down(self._connection)
         self._thread.join(1.0)
 
     def raise_what_stopped_it(self) -> None:
-        """The source's own error, if that is why the exchange broke."""
+        """Raise the body source's error, if that ended the upload."""
         self._thread.join(1.0)
         if self._error is not None:
             raise self._error
@@ -240,7 +243,7 @@ class _Sender:
                 self._connection.sendall(b"%x\r\n%s\r\n" % (len(chunk), chunk))
             self._connection.sendall(b"0\r\n\r\n")
         except OSError:
-            return  # the node has answered early, or is gone: the reader sees which
+            return  # the node responded early or disconnected; the reader handles both
         except Exception as error:
             self._error = error
             _shut_down(self._connection)
@@ -262,9 +265,7 @@ def _value(response: http.client.HTTPResponse) -> Any:
     try:
         value = json.loads(content)
     except ValueError:
-        raise MeshError(
-            f"an answer that is not JSON (HTTP {response.status}); is this a meshnode's HTTP port?"
-        ) from None
+        raise MeshError(f"the response is not JSON (HTTP {response.status}); is this a meshnode's HTTP port?") from None
     if response.status >= 400:
         raise _error(value, response.status)
     return value
@@ -276,11 +277,11 @@ def _error(value: Any, status: int) -> MeshError:
         return MeshError(f"the node answered HTTP {status}")
     message = str(error.get("message"))
     if error.get("code") == "unauthorized":
-        message = "this node wants its token; put it into a file and name that in MESHNODE_TOKEN_FILE"
+        message = "this node requires its token; save it in a file and set MESHNODE_TOKEN_FILE"
     return error_of(str(error.get("code")), message)
 
 
 def _reason(error: Exception) -> str:
     if isinstance(error, http.client.IncompleteRead):
-        return "in the middle of its answer"
+        return "incomplete response"
     return (getattr(error, "strerror", None) or str(error) or type(error).__name__).lower()

@@ -1,4 +1,4 @@
-"""init: a small app, data for it, and the five lines that run them."""
+"""The `init` command, which writes a starter app, sample data and a README."""
 
 from __future__ import annotations
 
@@ -44,9 +44,9 @@ README = """\
 @click.argument("directory", metavar="[DIR]", type=click.Path(path_type=Path), default=Path())
 @json_option
 def init(directory: Path, as_json: bool) -> None:
-    """Write a small app, with data to try it, into DIR [here].
+    """Write a starter app and sample data into DIR [.].
 
-    The README beside it has the commands that run it. Files that are there are not overwritten.
+    Its README lists the commands to run it. Existing files are not overwritten.
     """
     from meshnode.core.host.atomic_files import write_atomic
 
@@ -63,7 +63,7 @@ def init(directory: Path, as_json: bool) -> None:
         print_json({"directory": str(directory), "files": list(files)})
         return
     go_there = "" if directory == Path() else f"cd {shlex.quote(str(directory))} && "
-    say(f"wrote {', '.join(files)}. Next, as README.md goes on: {go_there}meshnode start --app app:app")
+    say(f"wrote {', '.join(files)}. Next (see README.md): {go_there}meshnode start --app app:app")
 
 
 def _example(question: str) -> str:

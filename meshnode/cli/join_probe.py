@@ -1,4 +1,4 @@
-"""Asks a node to be let in, as a joining node does, and goes no further: the other side keeps nothing of that."""
+"""Probes a node with a join request without completing the join, so the node keeps no state."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ from meshnode.cluster.membership.release_info import TAG, read_about
 from meshnode.cluster.membership.udp_transport import Dropped, Envelope, Plain
 from meshnode.core.decode_errors import UNDECODABLE
 
-_PATIENCE_S = (0.3, 0.7)  # a datagram may be lost: asked twice
+_PATIENCE_S = (0.3, 0.7)  # two attempts, because a datagram may be lost
 _CONNECT_S = 2.0
-_PADDING = bytes(1100)  # the answer to a shorter request would be kept back
+_PADDING = bytes(1100)  # nodes do not respond to shorter requests
 
 
 @dataclass(frozen=True)
 class Answer:
-    """What a node says of itself. `ahead_s`: by how much its clock is ahead of ours; None if it doesn't tell.
+    """A node's response to the probe. `ahead_s` is its clock offset from ours, or None if not reported.
 
     direct_links: whether it accepts direct links, on the TCP port with the same number as its gossip port.
     """
@@ -48,9 +48,9 @@ class Answer:
 
 
 def ask(host: str, port: int, key_file: Path | None) -> Answer | str:
-    """The node's answer over UDP, else over TCP; a text says why there is none.
+    """Probe a node over UDP, then TCP. Returns its response, or an error message.
 
-    Asked with the mesh key, if there is one, and without. Raises ConfigError for a key file that can't be used.
+    Tries both with and without the mesh key. Raises ConfigError for an unusable key file.
     """
     envelopes = _envelopes(key_file)
     with contextlib.closing(socket.socket(_family(host), socket.SOCK_DGRAM)) as probe:
@@ -118,7 +118,7 @@ def _receive(
 
 
 def _framed(read: Callable[[int], bytes]) -> bytes:
-    """One datagram of a stream: two bytes of length, then that many."""
+    """Read one datagram with a two-byte length prefix from a stream."""
     wanted, got = 2, b""
     while len(got) < wanted:
         part = read(wanted - len(got))
@@ -133,7 +133,7 @@ def _framed(read: Callable[[int], bytes]) -> bytes:
 def _read(answer: JoinAnswer, transport: Literal["udp", "tcp"], asked: float, *, sealed: bool) -> Answer | str:
     said = decode_update(answer.alive)
     if not isinstance(said, Alive):
-        return "an answer that is not meshnode's"
+        return "the response is not from meshnode"
     record = said.record
     return Answer(
         name=record.name,

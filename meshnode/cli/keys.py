@@ -1,12 +1,12 @@
-"""keygen and keys: making a mesh key, and changing it while the mesh runs.
+"""The `keygen` and `keys` commands: create a mesh key, and rotate it without downtime.
 
-The key file is edited here, on this machine, and the nodes that run here are told to read it again. On other machines:
-copy the file, then `meshnode keys reload` there (or SIGHUP). Order matters, each step on all machines before the next,
-and some seconds between `use` and `remove`, so that everybody has heard everybody prove the new key:
+They edit the local key file and make local nodes reload it. On other machines, copy the file and run `meshnode keys
+reload` (or send SIGHUP). Finish each step everywhere before the next, and wait a few seconds between `use` and
+`remove`, so that all nodes have proved the new key to each other:
 
-    meshnode keys install        the new key is accepted
-    meshnode keys use KEYID      the new key is used
-    meshnode keys remove KEYID   the old key, and who has no other, is shut out
+    meshnode keys install        accept the new key
+    meshnode keys use KEYID      send with the new key
+    meshnode keys remove KEYID   reject the old key, and nodes that have no other
 """
 
 from __future__ import annotations
@@ -33,18 +33,16 @@ key_file_option = click.option(
     required=True,
     help="The mesh key file [$MESHNODE_KEY_FILE].",
 )
-no_reload_option = click.option(
-    "--no-reload", is_flag=True, help="Don't have the nodes that run here read the file again."
-)
+no_reload_option = click.option("--no-reload", is_flag=True, help="Do not make local nodes reload the file.")
 
 
 @click.command()
 @click.option("--out", metavar="FILE", type=PATH, default=Path("mesh.key"), help="The file to write [mesh.key].")
 @json_option
 def keygen(out: Path, as_json: bool) -> None:
-    """Make a mesh key.
+    """Generate a mesh key.
 
-    The key is a file that every node of the mesh needs, and nobody else may have.
+    Every node in the mesh needs the key file. Keep it secret.
     """
     from meshnode.cluster.security.keyfile import KeyFile, make_key, save_keys
 
@@ -55,7 +53,7 @@ def keygen(out: Path, as_json: bool) -> None:
         return
     say(f"{out} holds mesh key {key.key_id}, readable by you alone. Give each host a copy. Then, on the first:")
     say(f"  meshnode start --bind 0.0.0.0 --mesh-key {out}")
-    say("and on each other, with the address of any that runs:")
+    say("and on every other host, with the address of a running node:")
     say(f"  meshnode start --bind 0.0.0.0 --mesh-key {out} --seed HOST:7700")
 
 
@@ -80,14 +78,14 @@ def list_(path: Path, as_json: bool) -> None:
 @keys.command()
 @key_file_option
 @click.option(
-    "--from", "source", metavar="FILE", type=PATH, help="Take the keys of this file. Without it, a new key is made."
+    "--from", "source", metavar="FILE", type=PATH, help="Import the keys from this file instead of generating one."
 )
 @no_reload_option
 @json_option
 def install(path: Path, source: Path | None, no_reload: bool, as_json: bool) -> None:
-    """Have nodes accept one more key.
+    """Add a key that nodes accept.
 
-    They don't use it yet.
+    They do not send with it until `keys use`.
     """
     from meshnode.cluster.security.keyfile import load_keys, make_key
 
@@ -105,9 +103,9 @@ def install(path: Path, source: Path | None, no_reload: bool, as_json: bool) -> 
 @no_reload_option
 @json_option
 def use(key_id: str, path: Path, no_reload: bool, as_json: bool) -> None:
-    """Have nodes use a key from now on.
+    """Make a key the primary key.
 
-    All nodes must accept it already.
+    All nodes must already accept it.
     """
     from meshnode.cluster.security.keyfile import load_keys
 
@@ -120,9 +118,9 @@ def use(key_id: str, path: Path, no_reload: bool, as_json: bool) -> None:
 @no_reload_option
 @json_option
 def remove(key_id: str, path: Path, no_reload: bool, as_json: bool) -> None:
-    """Have nodes accept a key no more.
+    """Stop accepting a key.
 
-    Whoever has no other key is shut out at once.
+    Nodes that have no other key are disconnected immediately.
     """
     from meshnode.cluster.security.keyfile import load_keys
 
@@ -133,14 +131,14 @@ def remove(key_id: str, path: Path, no_reload: bool, as_json: bool) -> None:
 @node_option
 @json_option
 def reload(node: str | None, as_json: bool) -> None:
-    """Have a node read its mesh key file again."""
+    """Reload a node's mesh key file."""
     told = post(node, "/security/reload")
     if as_json:
         print_json(told)
     else:
         say(f"the node uses {told['keys'][0]} and accepts {', '.join(told['keys'])}")
         if told["disconnected"]:
-            say(f"it shut out {len(told['disconnected'])} nodes, which have no such key")
+            say(f"it disconnected {len(told['disconnected'])} nodes that have no accepted key")
 
 
 def _change(path: Path, content: KeyFile, *, no_reload: bool, as_json: bool) -> None:
@@ -152,7 +150,7 @@ def _change(path: Path, content: KeyFile, *, no_reload: bool, as_json: bool) -> 
 
 
 def tell_nodes(path: Path) -> dict[str, Any]:
-    """Let every node that runs here with this very file read it again; returns what each says, by name."""
+    """Reload the key file on every local node that uses it. Returns the responses by node name."""
     from meshnode.cli.temporary_node import seen_from_here
     from meshnode.core.host.node_registry import running
 

@@ -1,4 +1,4 @@
-"""models limit, spend: what all nodes together may ask of models, and what that has cost."""
+"""The `models limit` and `spend` commands: mesh-wide rate limits, budgets and costs."""
 
 from __future__ import annotations
 
@@ -20,27 +20,25 @@ _SECONDS = {"m": 60, "h": 3600, "d": 86_400, "w": 7 * 86_400}
 
 @click.command()
 @click.argument("model", required=False)
-@click.option("--user", metavar="NAME", help="Limit what a user asks, instead of a model.")
-@click.option("--program", metavar="NAME", help="Limit what a program asks.")
-@click.option("--run", metavar="ID", help="Limit what an evaluation or a session asks.")
+@click.option("--user", metavar="NAME", help="Limit a user instead of a model.")
+@click.option("--program", metavar="NAME", help="Limit a program.")
+@click.option("--run", metavar="ID", help="Limit an evaluation or a session.")
+@click.option("--requests-per-minute", "requests", type=int, metavar="N", help="The maximum requests in any minute.")
 @click.option(
-    "--requests-per-minute", "requests", type=int, metavar="N", help="How many calls may begin in any minute."
+    "--tokens-per-minute", "tokens", type=int, metavar="N", help="The maximum input and output tokens in any minute."
 )
-@click.option(
-    "--tokens-per-minute", "tokens", type=int, metavar="N", help="How many tokens may go in and out in any minute."
-)
-@click.option("--parallel", type=int, metavar="N", help="How many calls may go on at once.")
-@click.option("--budget", metavar="USD[/day|/month]", help="How many dollars may be spent: 2.50, 50/day, 1000/month.")
-@click.option("--end", is_flag=True, help="End this limit; what the configuration gives holds again.")
+@click.option("--parallel", type=int, metavar="N", help="The maximum concurrent requests.")
+@click.option("--budget", metavar="USD[/day|/month]", help="The budget in dollars: 2.50, 50/day, 1000/month.")
+@click.option("--end", is_flag=True, help="Remove this limit, restoring the configured one.")
 @node_option
 @json_option
 def limit(node: str | None, as_json: bool, **given: Any) -> None:
-    """Limit what all nodes together ask of a model.
+    """Set a mesh-wide rate limit or budget.
 
     Without arguments, list the limits.
     """
     asked = {name: value for name, value in given.items() if value}
-    # What is 0 is refused by the node, with the rule.
+    # Pass zeros on, so that the node rejects them with an explanation.
     asked |= {name: value for name, value in given.items() if value == 0 and value is not False}
     if asked:
         rules = post(node, "/models/limits", asked)
@@ -53,7 +51,7 @@ def limit(node: str | None, as_json: bool, **given: Any) -> None:
             offered = {one["model"] for one in get(node, "/models")}
             if given["model"] not in offered:
                 there = ", ".join(sorted(offered)) or "none"
-                say(f"no node offers a model {given['model']!r} at present; there is: {there}")
+                say(f"no node offers a model {given['model']!r} at present; available: {there}")
         return
     found = get(node, "/models/limits")
     if as_json:
@@ -75,11 +73,11 @@ def limit(node: str | None, as_json: bool, **given: Any) -> None:
 @click.option(
     "--by", type=click.Choice(["model", "program", "run", "node", "user"]), default="model", show_default=True
 )
-@click.option("--since", metavar="WHEN", help="Count from a date (2026-12-01), or from so long ago: 12h, 7d.")
+@click.option("--since", metavar="WHEN", help="Count from a date (2026-12-01), or over a recent period: 12h, 7d.")
 @node_option
 @json_option
 def spend(node: str | None, as_json: bool, by: str, since: str | None) -> None:
-    """Tell what the models of the mesh have cost."""
+    """Show spending on the mesh's models."""
     found = get(node, f"/models/spent?by={by}&since={_since(since)}")
     if as_json:
         print_json(found)
@@ -87,11 +85,14 @@ def spend(node: str | None, as_json: bool, by: str, since: str | None) -> None:
         columns = (by, "#USD", "#calls", "#tokens in", "#tokens out")
         print_table(columns, [_row(by, one) for one in found])
         if unpriced := sum(one["unpriced_calls"] for one in found):
-            say(f"{unpriced} calls asked models without a known price: set price_input and price_output")
+            say(f"{unpriced} calls used models without a known price: set price_input and price_output")
         if cut_off := sum(one.get("cut_off_usd", 0.0) for one in found):
-            say(f"{dollars(cut_off)} of it is for calls that ended with their node: they count at their highest price")
+            say(
+                f"{dollars(cut_off)} of it is for calls in flight when their node stopped, counted at their "
+                "maximum cost"
+            )
     else:
-        say("no model was asked in that time")
+        say("no model was called in that period")
 
 
 def _row(by: str, one: dict[str, Any]) -> tuple[object, ...]:
@@ -119,4 +120,6 @@ def _since(text: str | None) -> float:
     try:
         return datetime.fromisoformat(text).timestamp()
     except ValueError:
-        raise click.BadParameter(f"{text!r} is no time; write 2026-12-01, 12h or 7d", param_hint="--since") from None
+        raise click.BadParameter(
+            f"{text!r} is not a date or duration; write 2026-12-01, 12h or 7d", param_hint="--since"
+        ) from None

@@ -14,27 +14,36 @@ PATH = click.Path(path_type=Path)
 
 @click.group()
 def lm() -> None:
-    """Run the embedded model, for tests and for trying out.
+    """Run the embedded model, for tests and experiments.
 
-    It is no language model: it answers by the nearest example in the prompt.
+    It is not a language model: it answers from the nearest example in the prompt.
     """
 
 
 @lm.command()
 @click.option("--host", metavar="ADDR", default="127.0.0.1", help="The address to listen on [127.0.0.1].")
 @click.option("--port", metavar="N", type=click.IntRange(0, 65535), default=0, help="The port; 0 takes a free one [0].")
-@click.option("--latency", "latency_s", metavar="S", type=float, default=0.0, help="Seconds before each answer.")
-@click.option("--jitter", "jitter_s", metavar="S", type=float, default=0.0, help="Vary this by up to so many seconds.")
-@click.option("--rate", metavar="R", type=float, help="Answer 429 above so many requests a second.")
-@click.option("--burst", metavar="N", type=int, help="How many requests may come at once within the rate.")
-@click.option("--max-concurrent", metavar="N", type=int, help="Answer 429 above so many requests at once.")
 @click.option(
-    "--failure-rate", metavar="P", type=float, default=0.0, help="Answer 500 to this share of requests, 0 to 1."
+    "--latency", "latency_s", metavar="S", type=float, default=0.0, help="The delay before each response, in seconds."
 )
-@click.option("--seed", metavar="N", type=int, default=0, help="The seed of jitter and failures.")
+@click.option(
+    "--jitter",
+    "jitter_s",
+    metavar="S",
+    type=float,
+    default=0.0,
+    help="The maximum random variation of the latency, in seconds.",
+)
+@click.option("--rate", metavar="R", type=float, help="Return 429 above this many requests per second.")
+@click.option("--burst", metavar="N", type=int, help="The burst size for --rate.")
+@click.option("--max-concurrent", metavar="N", type=int, help="Return 429 above this many concurrent requests.")
+@click.option(
+    "--failure-rate", metavar="P", type=float, default=0.0, help="Return 500 for this fraction of requests, 0 to 1."
+)
+@click.option("--seed", metavar="N", type=int, default=0, help="The random seed for jitter and failures.")
 @click.option("--model", metavar="NAME", default="tiny", help="The model's name.")
-@click.option("--key-file", metavar="FILE", type=PATH, help="A file with the key that requests must bear.")
-@click.option("--ready-file", metavar="FILE", type=PATH, help='A file that is written once it serves: {"base", "pid"}.')
+@click.option("--key-file", metavar="FILE", type=PATH, help="A file with the API key that clients must send.")
+@click.option("--ready-file", metavar="FILE", type=PATH, help='Write {"base", "pid"} to this file when ready.')
 def serve(host: str, port: int, key_file: Path | None, ready_file: Path | None, **behaviour: Any) -> None:
     """Serve the embedded model until SIGTERM or Ctrl-C.
 

@@ -1,4 +1,4 @@
-"""models: what models the mesh has, and how clients reach them."""
+"""The `models` commands: list and reload models, and configure clients for the gateway."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 @json_option
 @click.pass_context
 def models(ctx: click.Context, node: str | None, as_json: bool) -> None:
-    """List the models of the mesh, and how they do."""
+    """List the mesh's models and their statistics."""
     if ctx.invoked_subcommand is not None:
         return
     found = get(node, "/models")
@@ -40,9 +40,9 @@ def models(ctx: click.Context, node: str | None, as_json: bool) -> None:
 @json_option
 @click.pass_context
 def env(ctx: click.Context, node: str | None, as_json: bool) -> None:
-    """Print shell lines that lead other clients to the mesh.
+    """Print shell exports that point clients at the gateway.
 
-    Clients of OpenAI and Anthropic ask the mesh after: eval "$(meshnode models env)"
+    To route OpenAI and Anthropic clients through the mesh: eval "$(meshnode models env)"
     """
     from meshnode.models.gateway_address import Reach
 
@@ -67,13 +67,13 @@ def env(ctx: click.Context, node: str | None, as_json: bool) -> None:
 @json_option
 @click.pass_context
 def reload(ctx: click.Context, node: str | None, as_json: bool) -> None:
-    """Have a node read the settings of its models again.
+    """Reload a node's model settings.
 
-    Calls under way go on.
+    Requests in flight are not interrupted.
     """
     found = post(node or _of_the_group(ctx), "/models/reload")
     if not isinstance(found, dict):
-        raise MeshError("this node is of an earlier release, which can't read its models again: restart it")
+        raise MeshError("this node runs an earlier release that cannot reload its models: restart it")
     if as_json:
         print_json(found)
     else:
@@ -85,7 +85,7 @@ models.add_command(limit)
 
 
 def reached(wanted: str | None) -> LocalNode:
-    """The node, with the key to its models. Raises MeshError if that is not known here."""
+    """Find a node and its gateway API key. Raises MeshError if the key is unknown."""
     from meshnode.core.host.node_registry import find_any
 
     found = find_any(wanted)
@@ -98,7 +98,7 @@ def reached(wanted: str | None) -> LocalNode:
 
 
 def _of_the_group(ctx: click.Context) -> str | None:
-    """`meshnode models --node NAME env` says the same as `meshnode models env --node NAME`."""
+    """Return the group's `--node`, so that the flag also works before the subcommand."""
     named: str | None = ctx.parent.params["node"] if ctx.parent is not None else None
     return named
 

@@ -1,4 +1,4 @@
-"""A node's settings as flags, and from flags to a Config; its errors name the flag rather than the field."""
+"""Flags for node settings, and their conversion to a Config whose errors name the flag."""
 
 from __future__ import annotations
 
@@ -16,33 +16,33 @@ if TYPE_CHECKING:
 C = TypeVar("C", bound=Callable[..., Any])
 PATH = click.Path(path_type=Path)
 _OPTIONS = (
-    click.option("--seed", "seeds", metavar="HOST:PORT", multiple=True, help="A member to join by; repeat for more."),
+    click.option("--seed", "seeds", metavar="HOST:PORT", multiple=True, help="A member to join through; repeatable."),
     click.option("--name", help="The node's name [the host's name and an id]."),
     click.option("--bind", metavar="ADDR", help="The address to listen on [127.0.0.1]."),
-    click.option("--port", metavar="N", type=int, help="The base port [7700]; 0 takes free ones."),
+    click.option("--port", metavar="N", type=int, help="The base port [7700]; 0 picks free ports."),
     click.option(
         "--advertise",
         metavar="HOST[:PORT]",
         help="The address by which others reach this node, if it is not the bind address.",
     ),
     click.option(
-        "--tag", "tags", metavar="K=V", multiple=True, help="A capability that work can ask for; repeat for more."
+        "--tag", "tags", metavar="K=V", multiple=True, help="A capability that tasks can require; repeatable."
     ),
     click.option("--app", metavar="MODULE:ATTR", help="The app to run, from the current directory or installed."),
     click.option(
         "--accept-apps",
         metavar="DIR",
         type=PATH,
-        help="Let whoever has the mesh's key send apps (`meshnode app push`), and so run code here. DIR keeps them.",
+        help="Store apps from `meshnode app push` in DIR. Anyone with the mesh key can then run code here.",
     ),
     click.option("--workers", metavar="N", type=int, help="How many worker processes to run [1]."),
-    click.option("--worker-threads", metavar="N", type=int, help="How many tasks each worker runs at once [8]."),
+    click.option("--worker-threads", metavar="N", type=int, help="Concurrent tasks per worker [8]."),
     click.option("--role", metavar="node|client", help="A client runs no work and never votes [node]."),
     click.option(
         "--data-dir",
         metavar="DIR",
         type=PATH,
-        help="The folder that keeps identity and state. Without it each start is a new node.",
+        help="The directory for identity and state. Without it, each start is a new node.",
     ),
     click.option(
         "--mesh-key", "key_file", metavar="FILE", type=PATH, help="The mesh's key, made by `meshnode keygen`."
@@ -54,15 +54,15 @@ _OPTIONS = (
         type=PATH,
         help="The node's certificate, made by `meshnode ca sign`.",
     ),
-    click.option("--insecure", count=True, help="Use no encryption. Say it twice if others can reach this address."),
+    click.option("--insecure", count=True, help="Disable encryption. Pass it twice for a non-loopback address."),
     click.option("--log-level", metavar="L", help="debug, info, warning or error [info]."),
     click.option(
         "--gossip-profile",
         metavar="lan|wan|local",
-        help="How patient gossip is [lan]. It must be the same on every node.",
+        help="Gossip timing [lan]. It must be the same on every node.",
     ),
     click.option(
-        "--gossip-transport", metavar="udp|tcp", help="Take tcp on every node if the network blocks UDP [udp]."
+        "--gossip-transport", metavar="udp|tcp", help="Use tcp on every node if the network blocks UDP [udp]."
     ),
     click.option(
         "--direct-links",
@@ -74,7 +74,7 @@ _OPTIONS = (
         "--bootstrap-expect",
         metavar="N",
         type=int,
-        help="Begin a new mesh together with others: N nodes, each with the others as seeds.",
+        help="Bootstrap a new mesh of N nodes, each with the others as seeds.",
     ),
     click.option(
         "--join-timeout", "join_timeout_s", metavar="S", type=float, help="How many seconds to try the seeds [30]."
@@ -82,18 +82,20 @@ _OPTIONS = (
     click.option(
         "--http-bind",
         metavar="ADDR",
-        help="The address on which HTTP listens [127.0.0.1]. Whoever reaches it can read.",
+        help="The HTTP listen address [127.0.0.1]. Anyone who can reach it has read access.",
     ),
     click.option(
         "--token-file",
         metavar="FILE",
         type=PATH,
-        help="A file with the token for changes over HTTP. Without it each start has a new one.",
+        help="A file with the token for changes over HTTP [a new token at each start].",
     ),
-    click.option("--page-edits", is_flag=True, default=None, help="Let the page change variables, with the token."),
-    click.option("--otlp", metavar="URL", help="Send spans to this OpenTelemetry collector; needs the extra otel."),
     click.option(
-        "--lm-cache", metavar="SIZE", help="How much to hold of the shared cache of models' answers: 64MiB [0]."
+        "--page-edits", is_flag=True, default=None, help="Let the dashboard change variables, with the token."
+    ),
+    click.option("--otlp", metavar="URL", help="Send spans to this OpenTelemetry collector; requires the otel extra."),
+    click.option(
+        "--lm-cache", metavar="SIZE", help="This node's part of the shared response cache, such as 64MiB [0]."
     ),
     click.option(
         "--models",
@@ -107,42 +109,40 @@ _OPTIONS = (
         "model_urls",
         metavar="NAME=URL",
         multiple=True,
-        help="Offer a model server's model; repeat for more.",
+        help="Offer a model from an OpenAI-compatible server; repeatable.",
     ),
     click.option(
         "--discover-models",
         is_flag=True,
         default=None,
-        help="Offer what vLLM, llama.cpp and Ollama serve on this host.",
+        help="Offer the models of local vLLM, llama.cpp and Ollama servers.",
     ),
     click.option(
         "--model-key-file",
         metavar="FILE",
         type=PATH,
-        help="A file with the key that clients of the models bear here [your own].",
+        help="A file with the model gateway's API key [a per-user key].",
     ),
     click.option(
         "--model-origin",
         "model_origins",
         metavar="URL",
         multiple=True,
-        help="A page that may ask models from the browser: http://localhost:3000. Repeat for more.",
+        help="A browser origin that may call the gateway, such as http://localhost:3000; repeatable.",
     ),
     click.option(
         "--variables",
         "variables_url",
         metavar="URL",
-        help="Where shared variables are, the same on every node: redis://HOST:6379/0 [in the mesh].",
+        help="The state backend, the same on every node: redis://HOST:6379/0 [the mesh itself].",
     ),
-    click.option(
-        "--ready-file", metavar="FILE", type=PATH, help="A file that is written, as JSON, once the node serves."
-    ),
-    click.option("--config", "file", metavar="FILE", type=PATH, help="A TOML file of settings. Flags go before it."),
+    click.option("--ready-file", metavar="FILE", type=PATH, help="Write this JSON file when the node is ready."),
+    click.option("--config", "file", metavar="FILE", type=PATH, help="A TOML file of settings. Flags override it."),
 )
 
 
 def settings_options(command: C) -> C:
-    """The flags of a node's settings; `load` takes them as they come."""
+    """Add the node settings flags, whose values can be passed directly to `load`."""
     for option in reversed(_OPTIONS):
         command = option(command)
     return command

@@ -1,4 +1,4 @@
-"""optimize: look for the instructions, demos and variables with which a program scores best."""
+"""The `optimize` command, which searches for a program's best instructions, demos and variables."""
 
 from __future__ import annotations
 
@@ -56,23 +56,24 @@ Examples = Iterable[Mapping[str, Any]]
     metavar="N",
     type=click.IntRange(0),
     default=8,
-    help="How many demos to show at once, at most [8].",
+    help="The maximum demos per candidate [8].",
 )
-@click.option("--instructions", metavar="FILE", type=FILE, help="A file with instructions to try, one a line.")
+@click.option("--instructions", metavar="FILE", type=FILE, help="A file with instructions to try, one per line.")
 @click.option(
     "--vary",
     metavar="VAR[=A,B,…]",
     multiple=True,
-    help="Try other values of this variable: those that its rules allow, or these. If a text holds a comma, write "
-    "a JSON list.",
+    help="Vary this variable over its allowed range or the listed values. Use a JSON list if a value contains a comma.",
 )
 @click.option("--base", metavar="STATE.json", type=FILE, help="A file with the state to start from.")
 @click.option(
-    "--parallel", metavar="N", type=click.IntRange(1), default=4, help="How many candidates to try at once [4]."
+    "--parallel",
+    metavar="N",
+    type=click.IntRange(1),
+    default=4,
+    help="How many candidates to evaluate concurrently [4].",
 )
-@click.option(
-    "--rate", metavar="R", type=float, help="How many runs of the program may begin in a second, over all candidates."
-)
+@click.option("--rate", metavar="R", type=float, help="The maximum program runs per second, across all candidates.")
 @click.option(
     "--random-seed", "random_seed", metavar="N", type=int, default=0, help="The seed of all random choices [0]."
 )
@@ -81,9 +82,9 @@ Examples = Iterable[Mapping[str, Any]]
     metavar="N",
     type=click.IntRange(1),
     default=5,
-    help="Save the search after so many candidates [5].",
+    help="Save a checkpoint every N candidates [5].",
 )
-@click.option("--resume", "run", metavar="RUN", help="Go on with a run. What was finished is not run again.")
+@click.option("--resume", "run", metavar="RUN", help="Resume a run, skipping completed work.")
 @click.option("--out", metavar="STATE.json", type=FILE, help="Write the best state to this file.")
 @own_node_options("optimise")
 @runs_option
@@ -111,7 +112,7 @@ def optimize(
 ) -> None:
     """Find the state with which a program scores best.
 
-    The run is kept, and --resume goes on with it. DATA are files, as for `meshnode eval`.
+    The run is stored and can be continued with --resume. DATA are files, as for `meshnode eval`.
     """
     from meshnode.cli.dataset_options import look_at
     from meshnode.cli.file_options import config_files, read_object
@@ -120,7 +121,7 @@ def optimize(
     from meshnode.evaluation.store import default_url
 
     if node is not None and (app or seed):
-        raise click.BadParameter("asks a running node; leave out --app and --seed", param_hint="--node")
+        raise click.BadParameter("uses a running node; leave out --app and --seed", param_hint="--node")
     found = look_at(data, columns, metric)
     training = look_at([train], columns, metric) if train is not None else None
     settings |= {
@@ -171,7 +172,7 @@ def _work(
 
 
 def _config(app: str | None, seeds: tuple[str, ...], key_file: Path | None, node: str | None) -> Config:
-    """A node of this process' own: alone with an app, or a client of the mesh that `seeds` or a local node is in."""
+    """Configure a temporary node: standalone with an app, or a client of the seeds' or a local node's mesh."""
     from meshnode.cli.temporary_node import own_config
     from meshnode.core.host.node_registry import NO_NODE
 
@@ -197,7 +198,7 @@ def _gossip_of(node: str | None) -> str:
 
 
 def _variable(text: str) -> tuple[str, str | None]:
-    """A name, and the values to try as they were typed; None: those it may have."""
+    """Split `--vary` into a name and its unparsed values. None means all allowed values."""
     name, equals, values = text.partition("=")
     return name.strip(), values if equals else None
 
@@ -253,7 +254,7 @@ def _print(result: OptimisationResult, out: Path | None) -> None:
             "trials": len(result.trials),
             "scored on": f"{result.examples} examples",
             "demos from": f"{result.train} examples",
-            "runs of it": result.evaluated,
+            "program runs": result.evaluated,
             "time": f"{result.seconds:.2f} s",
             "run": result.run,
             **({"state": out} if out is not None else {}),

@@ -12,19 +12,19 @@ _OPTION = re.compile(r"--?[a-z][\w-]*(=.*)?", re.IGNORECASE | re.DOTALL)
 node_option = click.option(
     "--node",
     metavar="NAME|HOST:HTTPPORT",
-    help="The node to ask. You need it only if none runs here, or several do whose answers differ.",
+    help="The node to contact. Needed only for a remote node, or to choose among local ones.",
 )
 json_option = click.option("--json", "as_json", is_flag=True, help="Print one JSON value on stdout.")
 
 
 class TakesValues(click.Command):
-    """A command whose arguments may be negative numbers, or texts like "- be brief": only `-word` is an option there.
+    """A command whose arguments may start with a dash, such as -1 or "- be brief". Only `-word` is an option.
 
-    A text that looks like one stands after `--`, as everywhere.
+    A value that looks like an option must follow `--`, as usual.
     """
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Options first, then all else after `--`, where click takes everything as it is."""
+        """Move positional values after `--`, so that click takes them literally."""
         options = [one for one in self.get_params(ctx) if isinstance(one, click.Option)]
         with_value = {flag for one in options if not one.is_flag for flag in one.opts}
         given: list[str] = []
@@ -40,13 +40,13 @@ class TakesValues(click.Command):
                 if word in with_value:
                     value = next(words, None)
                     if value is None:
-                        return super().parse_args(ctx, given)  # which says that it is missing
+                        return super().parse_args(ctx, given)  # click reports the missing value
                     given.append(value)
         return super().parse_args(ctx, [*given, "--", *values])
 
 
 def pairs_of(texts: Iterable[str], flag: str, example: str) -> dict[str, str]:
-    """What a flag that may be repeated says by K=V. Raises BadParameter, which names flag and example."""
+    """Parse the K=V values of a repeatable flag. Raises BadParameter with the flag and an example."""
     found = {}
     for text in texts:
         key, equals, value = text.partition("=")

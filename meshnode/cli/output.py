@@ -1,7 +1,6 @@
-"""How results look: one JSON value, or tables in a terminal. Nothing but results goes to stdout.
+"""Prints results as JSON or tables. Only results go to stdout.
 
-Every command writes by these functions only: they show what users wrote as text
-(`meshnode.core.text.terminal_escaping`).
+Commands must print through these functions, which escape user-supplied text (`meshnode.core.text.terminal_escaping`).
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from meshnode.core.text.terminal_escaping import visible, visible_json
 
 CELL = 60  # characters of a user's text in a table
 CELL_OF_SCRIPTS = 500
-COPIED = frozenset({"address", "run", "decision", "key"})  # columns that are of no use cut off; others make room
+COPIED = frozenset({"address", "run", "decision", "key"})  # never truncated, because users copy them
 
 _reserved: TextIO | None = None
 
@@ -44,18 +43,18 @@ def result_stream() -> TextIO:
 
 
 def print_json(value: Any, *, on_one_line: bool = False) -> None:
-    """One JSON value and a line end; over several lines in a terminal, unless it is one of many."""
+    """Print one JSON value, indented in a terminal unless `on_one_line` is set."""
     indent = 2 if result_stream().isatty() and not on_one_line else None
     print_text(visible_json(json.dumps(value, ensure_ascii=not _is_unicode(), indent=indent)))
 
 
 def print_json_list(values: Iterable[str]) -> None:
-    """Encoded values as one JSON list, written as they come: there may be many."""
+    """Stream encoded values as one JSON array."""
     print_text("\n]" if _write_each(values, "[\n") else "[\n]")
 
 
 def print_json_object(value: Mapping[str, Any], name: str, items: Iterable[str]) -> None:
-    """One JSON object, and in it a list `name` of encoded items, written as they come."""
+    """Print a JSON object, streaming the encoded items into its array `name`."""
     head = visible_json(json.dumps(dict(value), ensure_ascii=not _is_unicode()))
     result_stream().write(head[:-1] + f', "{name}": [')
     _write_each(items, "\n")
@@ -63,7 +62,7 @@ def print_json_object(value: Mapping[str, Any], name: str, items: Iterable[str])
 
 
 def _write_each(items: Iterable[str], ahead: str) -> bool:
-    """Each on a line of its own, `ahead` before the first; whether there were any."""
+    """Write one item per line, with `ahead` before the first. Returns whether there were any."""
     first = ahead
     for item in items:
         result_stream().write(ahead + visible_json(item))
@@ -72,8 +71,8 @@ def _write_each(items: Iterable[str], ahead: str) -> bool:
 
 
 def brief(text: str, most: int | None = None) -> str:
-    """The beginning of a text that would fill a table: a short one is whole."""
-    # What scripts cut from a table's lines is whole as long as it fits into one.
+    """Truncate a string to fit a table cell."""
+    # Piped output gets a higher limit, because scripts parse it.
     most = most or (CELL if result_stream().isatty() else CELL_OF_SCRIPTS)
     return text if len(text) <= most else f"{text[: most - 1]}…"
 
@@ -85,13 +84,13 @@ def print_table(
     title: str | None = None,
     spare: Sequence[str] = (),
 ) -> None:
-    """A table. Columns whose name begins with "#" hold figures and are set to the right.
+    """Print a table. Columns whose name starts with "#" are numeric and right-aligned.
 
-    spare: columns that are left out, the first one first, where a terminal has no room for all.
+    spare: columns to drop, in order, if the terminal is too narrow.
     """
     cells = [["" if cell is None else visible(cell) for cell in row] for row in rows]
     is_terminal = result_stream().isatty()
-    # Without a terminal the width is a guess that would cut cells off: give what scripts read all the room it needs.
+    # Without a terminal, use a large width so that scripts get complete cells.
     width = _terminal_width() if is_terminal else 1000
     for column in spare:
         if _table_width(columns, cells) <= width:
@@ -133,35 +132,35 @@ def _is_unicode() -> bool:
 
 
 def print_pairs(pairs: Mapping[str, object]) -> None:
-    """Names and values, one a line."""
+    """Print aligned names and values, one pair per line."""
     width = max(map(len, pairs), default=0)
     for name, value in pairs.items():
         print_line(f"{name:<{width}}  {'-' if value is None else value}")
 
 
 def print_line(line: str) -> None:
-    """One line of a result."""
+    """Print one escaped line to stdout."""
     print_text(visible(line))
 
 
 def print_value(text: str) -> None:
-    """A value by itself: as it is for a script, visible for a person."""
+    """Print a value, escaped in a terminal and verbatim otherwise."""
     print_text(visible(text) if result_stream().isatty() else text)
 
 
 def print_text(text: str) -> None:
-    """Lines that this program made, or that are as they have to be."""
+    """Print trusted text without escaping."""
     result_stream().write(text + "\n")
     result_stream().flush()
 
 
 def say(line: str) -> None:
-    """A line for people, on stderr."""
+    """Print a status message to stderr."""
     sys.stderr.write(visible(line) + "\n")
     sys.stderr.flush()
 
 
 def say_that_it_waits(what: str) -> None:
-    """Before a command that prints nothing until something happens: who looks at a terminal wonders."""
+    """In a terminal, print a notice that the command is waiting for events."""
     if sys.stderr.isatty():
-        say(f"waiting for {what}; Ctrl-C ends it")
+        say(f"waiting for {what}; press Ctrl-C to stop")

@@ -1,4 +1,4 @@
-"""A curve in the terminal: each value as a dot, the best so far as a line."""
+"""A terminal plot that draws each value as a dot and the running maximum as a line."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ DOT, LINE = "●", "─"
 
 
 def plot(points: Sequence[tuple[float, float]], *, width: int = 60, height: int = 10, unit: str = "") -> list[str]:
-    """Lines of text for points (x, y), x ascending; y on the left, the ends of x below. None for no points."""
+    """Return the lines of a plot of (x, y) points in ascending x. Empty if there are no points."""
     if not points:
         return []
     xs, ys = [x for x, _ in points], [y for _, y in points]
@@ -41,8 +41,8 @@ def plot(points: Sequence[tuple[float, float]], *, width: int = 60, height: int 
 
 
 def _round_out(low: float, high: float) -> tuple[float, float]:
-    """Ends of an axis that hold all values: whole, and never the same."""
+    """Return distinct integer axis bounds that include all values."""
     bottom, top = float(int(low // 1)), float(-int(-high // 1))
     if top == bottom == 0:
-        return 0.0, 1.0  # scores: none is below 0
+        return 0.0, 1.0  # scores are never negative
     return (bottom, top) if top > bottom else (bottom - 1, top + 1)

@@ -1,4 +1,4 @@
-"""raft: for operators, who leads and who votes, and what to do when most of those who vote are gone."""
+"""The `raft` commands: leadership transfer, voter changes and disaster recovery."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ if TYPE_CHECKING:
     from meshnode.state.wal.disaster_recovery import Standing
 
 data_dir_argument = click.argument("data_dir", metavar="DATA-DIR", type=click.Path(path_type=Path))
-yes_option = click.option("--yes", is_flag=True, help="Do it. Without --yes nothing is changed.")
+yes_option = click.option("--yes", is_flag=True, help="Apply the change. Without --yes nothing is changed.")
 
 
 @click.group()
 def raft() -> None:
-    """Change who leads and votes, and repair logs.
+    """Manage the leader and voters, and repair logs.
 
-    `meshnode status` shows who leads and who votes. Nodes mostly see to it themselves.
+    `meshnode status` shows the leader and voters. Nodes normally manage both automatically.
     """
 
 
@@ -35,7 +35,7 @@ def raft() -> None:
 @json_option
 def transfer(target: str, node: str | None, as_json: bool) -> None:
     """Hand leadership to NODE, which must be a voter."""
-    _change("transfer", target, node, as_json, lambda _: f"{target} leads")
+    _change("transfer", target, node, as_json, lambda _: f"{target} is the leader")
 
 
 @raft.command()
@@ -45,7 +45,7 @@ def transfer(target: str, node: str | None, as_json: bool) -> None:
 def add(target: str, node: str | None, as_json: bool) -> None:
     """Make NODE a voter.
 
-    It learns first. It votes once it has the whole log and the number of voters stays odd.
+    It starts as a learner, and is promoted once it has the whole log and the voter count would stay odd.
     """
     _change("add", target, node, as_json, lambda after: _part(target, after))
 
@@ -55,8 +55,10 @@ def add(target: str, node: str | None, as_json: bool) -> None:
 @node_option
 @json_option
 def remove(target: str, node: str | None, as_json: bool) -> None:
-    """Take a dead NODE out, without waiting for its replacement."""
-    _change("remove", target, node, as_json, lambda after: f"{target} is out; {len(after['voters'])} vote")
+    """Remove a dead NODE without waiting for its replacement."""
+    _change(
+        "remove", target, node, as_json, lambda after: f"{target} was removed; {len(after['voters'])} voters remain"
+    )
 
 
 def _change(op: str, target: str, node: str | None, as_json: bool, done: Callable[[Any], str]) -> None:
@@ -65,10 +67,14 @@ def _change(op: str, target: str, node: str | None, as_json: bool, done: Callabl
 
 
 def _part(target: str, after: dict[str, Any]) -> str:
-    """What a node does once it was added; one of the first release does not say which it was."""
+    """Describe an added node's role. Release 0.1.0 does not report it."""
     if "node" not in after:
-        return f"{target} learns or votes"
-    does = "votes" if after["node"] in after["voters"] else "learns, and votes once the number of voters stays odd"
+        return f"{target} is now a learner or voter"
+    does = (
+        "votes"
+        if after["node"] in after["voters"]
+        else "is a learner, and will vote once the voter count would stay odd"
+    )
     return f"{target} {does}"
 
 
@@ -77,23 +83,23 @@ def _part(target: str, after: dict[str, Any]) -> str:
 @yes_option
 @json_option
 def recover(data_dir: Path, yes: bool, as_json: bool) -> None:
-    """Go on from one node when most voters are gone for good.
+    """Recover from one node after most voters are lost.
 
-    The state of this stopped node becomes the beginning of a new mesh. Without --yes: tell what the node has, to
-    choose the one with the most, and what may be lost.
+    This stopped node's state seeds a new mesh. Without --yes, shows its log position and the possible data loss, so
+    that you can choose the most up-to-date node.
     """
     from meshnode.state.wal import disaster_recovery
 
     if not yes:
         standing = disaster_recovery.look(data_dir)
         print_json(asdict(standing)) if as_json else say(_tell(standing))
-        raise MeshError("nothing was changed; add --yes on the one node that has the most")
+        raise MeshError("nothing was changed; add --yes on the most up-to-date node only")
     done = disaster_recovery.recover(data_dir)
     if as_json:
         print_json({**asdict(done.before), "mesh_id": done.mesh_id, "aside": str(done.aside)})
         return
-    say(f"{data_dir} is the beginning of mesh {done.mesh_id}; the old state is kept in {done.aside}")
-    say("start this node without --seed; then, on each other node, stopped: meshnode raft forget DATA-DIR --yes,")
+    say(f"{data_dir} now holds the new mesh {done.mesh_id}; the old state is kept in {done.aside}")
+    say("start this node without --seed; then stop each other node, run: meshnode raft forget DATA-DIR --yes,")
     say("and start it with this node as its --seed")
 
 
@@ -102,10 +108,10 @@ def recover(data_dir: Path, yes: bool, as_json: bool) -> None:
 @yes_option
 @json_option
 def forget(data_dir: Path, yes: bool, as_json: bool) -> None:
-    """Let a stopped node leave its mesh behind and join another.
+    """Detach a stopped node so that it can join another mesh.
 
-    It stays who it is, and its state is set aside. This is for the other nodes after `recover`, also for those that
-    were taken for lost and came back.
+    It keeps its identity, and its state is moved aside. Use this on the other nodes after `recover`, including nodes
+    that return later.
     """
     from meshnode.state.wal import disaster_recovery
 
@@ -124,10 +130,10 @@ def forget(data_dir: Path, yes: bool, as_json: bool) -> None:
 @yes_option
 @json_option
 def repair(data_dir: Path, yes: bool, as_json: bool) -> None:
-    """Let a stopped node go on with what is whole of its log.
+    """Truncate a stopped node's log to its intact part.
 
-    This is for a node that votes alone. Where others vote, a node does so by itself when it starts, and learns from
-    them what it lacks. Without --yes: tell what is lost.
+    Only a sole voter needs this. Other nodes repair themselves at startup and fetch missing entries from their peers.
+    Without --yes, shows what would be lost.
     """
     from meshnode.state.wal import disaster_recovery
 
@@ -136,24 +142,24 @@ def repair(data_dir: Path, yes: bool, as_json: bool) -> None:
     if as_json:
         print_json({**asdict(loss), "aside": str(aside) if aside is not None else None})
     elif loss.reason is None:
-        say(f"nothing is lost: the log is whole up to its end, index {loss.last_index} of term {loss.last_term}")
+        say(f"nothing is lost: the log is intact up to its end, index {loss.last_index} of term {loss.last_term}")
     else:
         say(loss.reason)
-        say(f"the log is whole up to index {loss.last_index} of term {loss.last_term}; all after that is lost")
+        say(f"the log is intact up to index {loss.last_index} of term {loss.last_term}; later entries are lost")
     if aside is not None:
         if not as_json:
             say(f"the node's log ends there now; the damaged log is kept in {aside}")
     elif loss.reason is not None:
-        start = "start it: it learns the rest from the other voters; or " if loss.others else ""
-        raise MeshError(f"nothing was changed; {start}add --yes to go on without what is lost")
+        start = "start the node to fetch the rest from the other voters; or " if loss.others else ""
+        raise MeshError(f"nothing was changed; {start}add --yes to accept the loss")
 
 
 def _tell(standing: Standing) -> str:
     return (
-        f"node {standing.node_id} of mesh {standing.mesh_id}: its log ends at index {standing.last_index} of term "
-        f"{standing.last_term}; voters: {', '.join(standing.voters)}\n"
-        "The node with the greatest term, and of those the greatest index, has the most: take that one.\n"
-        "Lost is what the others agreed on and this node had not received; what it received and nobody confirmed "
-        "becomes valid.\n"
-        "The recovered mesh is a new one: nodes of the old one, should they come back, neither disturb nor join it."
+        f"node {standing.node_id} of mesh {standing.mesh_id}: its log ends at index "
+        f"{standing.last_index} of term {standing.last_term}; voters: "
+        f"{', '.join(standing.voters)}\nChoose the node with the greatest term, then the greatest "
+        "index.\nCommitted writes that this node did not receive are lost; its uncommitted writes "
+        "become committed.\nThe recovered mesh is a new one: returning nodes of the old mesh can "
+        "neither disturb nor join it."
     )

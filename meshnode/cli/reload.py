@@ -1,4 +1,4 @@
-"""reload: have running nodes load their app anew."""
+"""The `reload` command, which reloads the app on running nodes."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from meshnode.errors import AppError
 
 
 @click.command()
-@click.option("--all", "everywhere", is_flag=True, help="Have every node of the mesh do it, each from its own files.")
+@click.option("--all", "everywhere", is_flag=True, help="Reload every node in the mesh, each from its own files.")
 @node_option
 @json_option
 def reload(everywhere: bool, node: str | None, as_json: bool) -> None:
-    """Load the changed app anew. No task is lost.
+    """Reload the app without losing tasks.
 
-    If the app does not load, the node goes on with what it has. Handlers run in the node itself, so they need a
-    restart.
+    If the app fails to load, the node keeps its current version. Handlers run in the node process, so changing them
+    requires a restart.
     """
     from meshnode.core.host.node_registry import find, find_any
     from meshnode.workers.deploy.reload import TIMEOUT_S

@@ -18,10 +18,10 @@ consistency_option = click.option(
     "--consistency",
     type=click.Choice(["cached", "stale", "lease", "linearizable"]),
     default="cached",
-    help="How fresh the value is [cached]. linearizable has every write that was acknowledged before.",
+    help="Read consistency [cached]. linearizable reflects every acknowledged write.",
 )
 metadata_option = click.option(
-    "--metadata", "metadata", metavar="K=V", multiple=True, help="A note that is kept with the change; repeat for more."
+    "--metadata", "metadata", metavar="K=V", multiple=True, help="Metadata to store with the change; repeatable."
 )
 
 
@@ -119,8 +119,8 @@ def cas(name: str, expected: str, value: str, metadata: tuple[str, ...], node: s
 def watch(name: str, after: int | None, node: str | None, as_json: bool) -> None:
     """Print every change of a variable, in order.
 
-    Ctrl-C ends it. With --json each line is one JSON value. Where changes had to be left out, the next one says
-    which versions are missing.
+    Press Ctrl-C to stop. With --json, each line is one JSON value. After a gap, the next change lists the missing
+    versions.
     """
     say_that_it_waits(f"changes of {name}")
     query = "" if after is None else f"?after={after}"
@@ -150,8 +150,8 @@ def history(name: str, node: str | None, as_json: bool) -> None:
 @click.argument("initial")
 @click.option("--ge", type=float, help="The smallest value allowed.")
 @click.option("--le", type=float, help="The largest value allowed.")
-@click.option("--choices", metavar="A,B,…", help="The texts that are allowed. If one holds a comma, write a JSON list.")
-@click.option("--description", default="", help="What the variable is for.")
+@click.option("--choices", metavar="A,B,…", help="The allowed values. Use a JSON list if one contains a comma.")
+@click.option("--description", default="", help="A description of the variable.")
 @node_option
 @json_option
 def register(
@@ -167,7 +167,7 @@ def register(
 ) -> None:
     """Declare a variable for the whole mesh.
 
-    The same declaration again is no error.
+    Repeating an identical declaration has no effect.
     """
     from meshnode.core.text.parse_values import typed_list
 
@@ -193,7 +193,7 @@ def unregister(name: str, node: str | None, as_json: bool) -> None:
 
     If an app declares it, the next node that starts with that app registers it again, with its initial value.
     """
-    # To remove what isn't there is no error for programs; people have mistyped it.
+    # The API ignores an unknown name, but on the command line it is probably a typo.
     if not _get(node, f"/variables/{_quoted(name)}?consistency=linearizable")["version"]:
         raise InvalidInput(f"variable {name!r} is declared by the app and not registered; there is nothing to remove")
     done = _post(node, name, {"op": "unregister"})
@@ -202,21 +202,21 @@ def unregister(name: str, node: str | None, as_json: bool) -> None:
 
 @variables.command()
 @click.option(
-    "--to", "target", metavar="URL", help="The home to copy to: redis://HOST:6379/0, or a file that holds it."
+    "--to", "target", metavar="URL", help="The target backend: redis://HOST:6379/0, or a file containing the URL."
 )
-@click.option("--from", "source", metavar="URL", help="The home to copy from.")
+@click.option("--from", "source", metavar="URL", help="The source backend.")
 @node_option
 @json_option
 def copy(target: str | None, source: str | None, node: str | None, as_json: bool) -> None:
-    """Copy all variables to another home, or from there.
+    """Copy all variables between state backends.
 
-    The side that is not named is where the node has them. Declarations and values are copied; histories, versions and
-    the variables of sessions are not. Exit 1 if the other home refused one.
+    The omitted side defaults to the node's backend. Declarations and values are copied; histories, versions and session
+    variables are not. Exit 1 if the target rejects a variable.
     """
     from meshnode.cli.vars_copy import at_node, at_url, copy
 
     if target is None and source is None:
-        raise click.UsageError("name the other home: --to redis://HOST:6379/0, or --from")
+        raise click.UsageError("specify the other backend: --to redis://HOST:6379/0, or --from")
     found = copy(
         at_node(node) if source is None else at_url(source, "--from"),
         at_node(node) if target is None else at_url(target, "--to"),
@@ -268,10 +268,10 @@ def _line(change: dict[str, Any]) -> str:
         value = brief(value)
     what = f"{change['version']}  {change['name']}  {change['what']}  {value}"
     line = f"{what}  {_joined(change)}".rstrip()
-    if not change.get("missed"):  # nodes of before know no such thing
+    if not change.get("missed"):  # older nodes omit this field
         return line
     first, last = change["missed"]
-    return f"{line}  (changes are missing before it, of versions {first} to {last})"
+    return f"{line}  (missed earlier changes, versions {first} to {last})"
 
 
 def _joined(change: dict[str, Any]) -> str:

@@ -1,11 +1,11 @@
-"""Users' own values as bytes: MessagePack with a few extension types. What can't be carried is refused by its path.
+"""Serializes user values as MessagePack with extension types. Errors name the path of an unsupported value.
 
-    None, bool, int, float, str, bytes, list, dict     MessagePack's own
-    ext 1   datetime        ISO 8601, naive or with its offset (a zone's name is not kept)
+    None, bool, int, float, str, bytes, list, dict     native MessagePack
+    ext 1   datetime        ISO 8601, naive or with its offset (the zone name is lost)
     ext 2   date            ISO 8601
     ext 3   time            ISO 8601
     ext 4   timedelta       MessagePack array: days, seconds, microseconds
-    ext 5   Decimal         its text
+    ext 5   Decimal         its string form
     ext 6   complex         two big-endian doubles: real, imaginary
     ext 7   int             beyond 64 bits: big-endian, two's complement
     ext 8   tuple           MessagePack array
@@ -13,12 +13,12 @@
     ext 10  frozenset       MessagePack array, in any order
     ext 11  UUID            16 bytes
     ext 12  numpy.ndarray   MessagePack array: dtype as in its `.str`, shape, the items in C order
-    ext 13  any other type  MessagePack array: its name, what it holds; see `meshnode.core.user_types`
-    ext -1  timestamp       MessagePack's own; read as a datetime in UTC, never written
+    ext 13  any other type  MessagePack array: type name, content; see `meshnode.core.user_types`
+    ext -1  timestamp       native; read as a datetime in UTC, never written
 
-Subclasses arrive as the type they build on: an OrderedDict as a dict, a StrEnum as a str, a named tuple as a tuple, a
-numpy scalar as a number; bytearray and memoryview as bytes. Strings keep lone surrogates (file names have them).
-Nothing here ever runs code that came with a value: there is no pickle.
+Subclasses decode as their base type: OrderedDict as dict, StrEnum as str, a named tuple as tuple, a numpy scalar as a
+number, and bytearray and memoryview as bytes. Strings keep lone surrogates, which occur in file names. There is no
+pickle, so decoding never runs code from the sender.
 """
 
 from __future__ import annotations
