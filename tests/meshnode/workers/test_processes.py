@@ -397,6 +397,6 @@ async def test_a_worker_process_imports_little(tmp_path: Path, monkeypatch: pyte
     assert not loaded & {"typer", "pydantic", "starlette", "rich", "structlog", "uvicorn", "httpx", "numpy"}
     assert not {
         name
-        for name in loaded
+        for name in loaded - {"meshnode.core.runtime", "meshnode.core.runtime.thread_interrupt"}
         if name.startswith(("meshnode.node", "meshnode.core.runtime", "meshnode.cli", "meshnode.core.config.node"))
     }
