@@ -1,15 +1,16 @@
-"""One node of the mesh: what it is made of, how that is put together, and what it offers.
+"""A mesh node: its components, their wiring, and its public API.
 
-    node        Node, the front: its life (start, leave, stop), what it knows and what it does
-    assembly    makes the parts in order and connects them
-    parts       what a running node consists of; how it joins and leaves
-    admission   the requests it accepts while it starts and drains
-    drain       finishes the work in flight before it leaves
-    binding     what it listens on, bound before anyone is told of it; by which addresses others reach that (addresses)
-    facade      the `Mesh` that everything above sees, from the directory of members and the dispatch of messages
-    work        its own workers;    events  short messages to every node
-
-Nothing here decides: that is done by the pure cores and the services of membership, replication and workers.
+node             Node: lifecycle, status and operations
+blocking_client  the blocking API behind `connect`
+assembly         creates and connects the components
+components       joining, health and leaving
+admission        the requests accepted while starting and draining
+drain            finishes the work in flight before leaving
+listeners        binds sockets; `addresses` picks what to advertise
+facade           the `Mesh` interface, over `member_directory` and `dispatch`
+task_service     the local workers
+events           broadcast events and queries
+controllers      automatic tuning
 """
 
 from meshnode.node.node import Node

@@ -1,4 +1,4 @@
-"""Which ports a node takes, and by which address others reach it."""
+"""Determines a node's ports and advertised address."""
 
 from __future__ import annotations
 
@@ -31,15 +31,14 @@ def host_of(config: Config) -> str:
 
 
 def may_move(config: Config) -> bool:
-    """Whether the address others use is the routing table's choice, and so may be another one later."""
+    """Whether the advertised address comes from the routing table and may therefore change."""
     return config.advertise is None and _is_wildcard(config.bind)
 
 
 def new_host_of(config: Config, host: str, peers: Iterable[str]) -> str | None:
-    """The host to advertise from now on, if this machine has lost the address it advertised; None while it has not.
+    """Return a new host to advertise if this machine lost its address, otherwise None.
 
-    peers: addresses of members ("host:port"), towards which the routing table is asked. A machine that moved to another
-    network, or a container that was put on one again, has a new address; one that only got a further one has not moved.
+    peers: member addresses ("host:port") used for the route lookup. Gaining an extra address is not a move.
     """
     if not may_move(config) or is_here(host):
         return None
@@ -49,14 +48,14 @@ def new_host_of(config: Config, host: str, peers: Iterable[str]) -> str | None:
 
 
 def advertised_port(config: Config, offset: int, bound: int) -> int:
-    """The port that others should use for what listens on `bound`, `offset` above the base port."""
+    """Return the port to advertise for a socket bound to `bound`, at `offset` from the base port."""
     if config.advertise is not None and has_port(config.advertise):
         return split_address(config.advertise)[1] + offset
     return bound
 
 
 def http_address(config: Config, port: int) -> str:
-    """ "host:port" of the HTTP server for this machine; if it listens everywhere, by the address no cut takes away."""
+    """Return the local "host:port" of the HTTP server, using loopback for a wildcard bind."""
     host = config.http_bind
     if _is_wildcard(host):
         host = "::1" if ":" in host else "127.0.0.1"
@@ -87,13 +86,13 @@ def _outgoing_host(seeds: Sequence[str], family: socket.AddressFamily) -> str:
             except OSError:
                 continue
             return str(probe.getsockname()[0])
-    # Neither a seed nor a default route leads anywhere: a network of its own, of which the first interface tells.
+    # No route to a seed and no default route: use the first interface.
     loopback = "::1" if family is socket.AF_INET6 else "127.0.0.1"
     return next(_interface_addresses(family), loopback)
 
 
 def _interface_addresses(family: socket.AddressFamily) -> Iterator[str]:
-    """This machine's addresses but loopback and link-local ones, in the order of its interfaces; Linux tells them."""
+    """Yield this machine's addresses in interface order, except loopback and link-local. Linux only."""
     if family is socket.AF_INET6:
         with contextlib.suppress(OSError):
             for line in sorted(Path("/proc/net/if_inet6").read_text().splitlines(), key=lambda line: line.split()[1]):

@@ -1,9 +1,8 @@
-"""How a node is put together: its parts are made in order and connected; what closes them is left on a stack.
+"""Creates a node's components in dependency order, connects them and registers their cleanup.
 
-    security -> channels and sockets (bind) -> work -> membership -> replication -> what stands on the replicated state
+    security -> channels and sockets -> task service -> membership -> replication -> services on the replicated state
 
-Here is told who hears whom; what any of them does stands with it. Nothing here knows the `Node`: the parts see the
-facade, and one function to call when they can't go on.
+Components never see the `Node`, only the `Mesh` facade and a callback for fatal errors.
 """
 
 from __future__ import annotations
@@ -55,7 +54,7 @@ if TYPE_CHECKING:
 
 
 class Assembly(msgspec.Struct, frozen=True, kw_only=True):
-    """What the parts of one node are made from. `fail` is called if one can't go on; `stack` closes them in reverse."""
+    """The inputs for building a node. `fail` receives fatal errors; `stack` closes components in reverse order."""
 
     config: Config
     app: App | None
@@ -65,12 +64,12 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
     dispatch: Dispatch
     mesh: NodeMesh
     spans: Spans | None
-    model_key: str | None  # None: this node has no door to the models
+    model_key: str | None  # None: this node has no model gateway
     fail: Callable[[Exception], None]
     stack: AsyncExitStack
 
     async def make(self) -> Parts:
-        """All parts, up to a membership that ticks and is ready to join. Once only. Raises ConfigError, AppError."""
+        """Build all components, ready to join. Call once. Raises ConfigError or AppError."""
         refuse_while_loading("start a node")
         config, node_id = self.config, self.identity.node_id
         for name, handler in self.app.handlers.items() if self.app is not None else ():
@@ -85,7 +84,7 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
             self.stack.push_async_callback(links.close)
             self.dispatch.on_left(links.peer_left)
         replication = self._replication(bound)
-        # A broken link is the first sign of a death: the probe that tells comes at once, not in its turn.
+        # A broken link is the first sign of a failure, so probe the peer immediately.
         self.dispatch.on_left(membership.doubt)
         self.dispatch.on_left(replication.lost)
         home = Home(config.variables_url, self.mesh, self.spans)

@@ -47,7 +47,7 @@ if TYPE_CHECKING:
 log = structlog.get_logger("meshnode")
 
 T = TypeVar("T")
-LATE_S = 5.0  # for what still runs when the mesh is closed
+LATE_S = 5.0  # grace period for calls still running at close
 _TOO_LATE = "this mesh was closed before it answered; connect again"
 
 
@@ -117,12 +117,12 @@ class BlockingMesh:
         ttl_s: float = 30.0,
         metadata: Mapping[str, str] | None = None,
     ) -> DspySession | BlockingSession:
-        """A session for `with`.
+        """Return a session for use in a `with` block.
 
-        With `run` it keeps every forward of remote DSPy programs, so that the same code, run again, asks for none
-        twice. `runs` says where, as `storage.open_runs` takes it; by default in the user's own store.
+        With `run`, it records each forward call of remote DSPy programs, so a rerun repeats none. `runs` is the store,
+        as for `storage.open_runs`; the default is the user's store.
 
-        Without `run` it is what `Node.session` gives: variables that are removed when the session ends.
+        Without `run`, it works like `Node.session`: its variables are removed when it ends.
         """
         if run is not None:
             kept: DspySession = self._dspy("session").DspySession(self._linked(), run, runs)
@@ -130,26 +130,26 @@ class BlockingMesh:
         return BlockingSession(self._run, self._node.session(ttl_s=ttl_s, metadata=metadata))
 
     def slots(self) -> int:
-        """How many programs the mesh can run at once: a good number of threads for `dspy.Evaluate`.
+        """Return how many programs the mesh can run concurrently: a good thread count for `dspy.Evaluate`.
 
-        Without any node it is `worker_threads`, for all runs here.
+        Without other nodes, this is `worker_threads`.
         """
         slots = sum(member.slots for member in self.members() if member.state == "alive")
         return slots or (self._node.config.worker_threads if self._is_alone() else 1)
 
     def _threads(self) -> int | None:
-        """How many threads an evaluation of DSPy's is to have; None leaves it to DSPy."""
+        """Return the thread count for a DSPy evaluation, or None for DSPy's default."""
         config = self._node.config
         if self._is_alone():
             return config.worker_threads if "worker_threads" in config.model_fields_set else None
         slots = self.slots()
-        return slots + max(1, slots // 4)  # as evaluation does: a few more hide the way to a node and back
+        return slots + max(1, slots // 4)  # a few extra threads hide the round trip
 
     def _is_alone(self) -> bool:
         return not any(member.programs and member.state == "alive" for member in self.members())
 
     def call(self, peer: str, method: str, args: Any = None, *, timeout_s: float | None = None) -> Any:
-        """Ask a user's handler on a peer, by id or name; see `Node.call`."""
+        """Call a user handler on a peer; see `Node.call`."""
         return self._run(self._node.call(peer, method, args, timeout_s=timeout_s))
 
     def call_tool(self, peer: str, name: str, args: Mapping[str, Any], *, timeout_s: float = 30.0) -> Any:
@@ -178,24 +178,24 @@ class BlockingMesh:
             )
         )
         if result.failed == result.examples and result.results and (error := result.results[0].error) is not None:
-            # A script that prints the score would show 0.0, and nothing of why.
+            # Otherwise a script would print a score of 0.0 with no explanation.
             log.warning(f"every example of {program!r} failed", first=f"{error.type}: {error.message}")
         return result
 
-    # DSPy; needs `pip install meshnode[dspy]`, and raises AppError, saying so, without.
+    # DSPy integration. Raises AppError unless `meshnode[dspy]` is installed.
 
     def lm(self, name: str, **options: Any) -> Any:
-        """A `dspy.LM` that asks the mesh's model of that name; options are those of `dspy.LM`.
+        """Return a `dspy.LM` for a model of the mesh; `options` are passed to it.
 
-        `dspy.LM("mesh/NAME")` is the same but for its retries: the mesh has its own, so this one tries once.
+        Equivalent to `dspy.LM("mesh/NAME")` without DSPy's retries, because the mesh retries.
         """
         return self._dspy("default_lm").mesh_lm(name, **options)
 
     def remote(self, name: str, program: Any = None) -> Any:
-        """The app's program `name`, a `dspy.Module`, with its forward run by the mesh; here while there are no peers.
+        """Return the app's program as a `dspy.Module` that runs on the mesh, or locally if there are no peers.
 
-        program: one of the same shape to begin with, compiled before, say; or a state, such as `mesh.optimize` finds: a
-            dict, JSON as bytes, or the path of a JSON file. Raises AppError (no such program).
+        program: a starting point, either a compiled program of the same shape or a state (a dict, JSON bytes or a file
+        path). Raises AppError for an unknown program.
         """
         made = self._dspy("proxy").remote(self._linked(), name, program)
         self._tell_of_version(name)
@@ -206,9 +206,9 @@ class BlockingMesh:
         return self._dspy("proxy").local(program)
 
     def Evaluate(self, **options: Any) -> MeshEvaluate:  # noqa: N802 - it stands for DSPy's class of that name
-        """A `dspy.Evaluate` with as many threads as the mesh has slots, that keeps what is done on Ctrl-C.
+        """Return a `dspy.Evaluate` sized to the mesh's slots, which keeps partial results on Ctrl-C.
 
-        Without any node it has `worker_threads`, or else DSPy's own number of threads.
+        Without other nodes it uses `worker_threads`, or else DSPy's default.
         """
         made: MeshEvaluate = self._dspy("optimizers").MeshEvaluate(mesh_threads=self._threads, **options)
         return made
@@ -231,10 +231,9 @@ class BlockingMesh:
         return made
 
     def share_cache(self) -> SharedCache:
-        """Let DSPy in this process use the mesh's shared cache: an answer that any node has paid for is found, and so
-        are ours.
+        """Make DSPy in this process read and write the mesh's shared cache.
 
-        Nodes take part that were started with `--lm-cache SIZE`. It lasts until this mesh is closed, or for a `with`.
+        Nodes started with `--lm-cache SIZE` hold the cache. Sharing ends when the mesh closes or a `with` block exits.
         """
         if self._shared_cache is not None:
             self._shared_cache.close()
@@ -246,9 +245,9 @@ class BlockingMesh:
         return cache
 
     def dspy_statistics(self) -> dict[str, int]:
-        """Forwards of remote programs by where they ran ("mesh", "here"), sends, retries and hedges.
+        """Return counts of forward calls by location ("mesh", "here"), sends, retries and hedges.
 
-        With a shared cache also what it found for this process: "cache_hits_local", "cache_hits_mesh", and so on.
+        A shared cache adds "cache_hits_local", "cache_hits_mesh" and related counters.
         """
         shared = {} if self._shared_cache is None else self._shared_cache.statistics()
         return {**self._linked().statistics(), **{f"cache_{name}": number for name, number in shared.items()}}
@@ -278,7 +277,7 @@ class BlockingMesh:
         return self._run(self._node.optimize(program, examples, **options))
 
     def _tell_of_version(self, program: str) -> None:
-        """Once for each program: nodes have it from other code than this process."""
+        """Warn, once per program, if nodes run a different version of it."""
         app = self._node.app
         if app is None or program in self._told_of_version:
             return
@@ -287,7 +286,7 @@ class BlockingMesh:
             warn_of_others(app, program, theirs)
 
     def _tell_of_model(self, program: str, instead: str) -> None:
-        """Once: the caller has set a model in DSPy, and another one will answer."""
+        """Warn once if the model configured in DSPy is not the one that will be used."""
         app = self._node.app
         if app is not None and "dspy" in sys.modules and not self._told_of_model:
             self._told_of_model = self._dspy("default_lm").warn_of_another(app, program, instead)
@@ -323,9 +322,9 @@ class BlockingMesh:
         self.close()
 
     def _reach_models(self) -> Reach:
-        """How clients in this process reach the mesh's models. Never waits: it may be called on the node's loop.
+        """Start a private model gateway for this process. Never blocks, so it is safe on the node's loop.
 
-        By a door of its own also if the node serves HTTP: its place stays the same in the next mesh.
+        Unlike the node's HTTP server, it keeps its address across reconnects.
         """
         self._door, reach = private_door(self._node.models, own_place())
         self._submit(self._door.start())
@@ -341,7 +340,7 @@ class BlockingMesh:
         answering = self._answer(work)
         try:
             future = asyncio.run_coroutine_threadsafe(answering, self._loop)
-        except RuntimeError:  # it was closed since we looked
+        except RuntimeError:  # closed since the check above
             answering.close()
             work.close()
             raise Closed("this mesh is closed; connect again") from None
@@ -365,7 +364,7 @@ class BlockingMesh:
             self._answering.discard(task)
 
     def _give_up(self) -> None:
-        """Tell those whose questions came when the loop had ended."""
+        """Fail the calls that were submitted after the loop stopped."""
         for future, begun in list(self._waiting.items()):
             with suppress(InvalidStateError):
                 future.set_exception(Closed(_TOO_LATE))
@@ -392,10 +391,9 @@ class BlockingMesh:
         self._give_up()
 
     async def _end(self, *last: Awaitable[None]) -> None:
-        """Stop the loop after `last`, and once what Ctrl-C cancelled has closed all it opened.
+        """Stop the loop after `last` and all cancelled tasks have finished. Pending calls fail with Closed.
 
-        A loop that is closed under a node half-way in or out may wait for ever, where no second Ctrl-C reaches it.
-        Threads that still wait for an answer are told that there will be none.
+        Closing the loop during a node's start or stop could hang beyond the reach of Ctrl-C.
         """
         cancelled = [task for task in asyncio.all_tasks() if task.cancelling()]
         await asyncio.gather(*cancelled, *last, return_exceptions=True)
@@ -411,10 +409,10 @@ class BlockingMesh:
 def connect(*seeds: str, app: App | str | None = None, **settings: Any) -> BlockingMesh:
     """Join a mesh as a client, for blocking code: notebooks, scripts, DSPy.
 
-    seeds: the gossip address HOST:PORT of any nodes. app: its programs run here if no node has them; also where it is,
-    as `--app` takes it: "app:app". settings: those of `Config`.
+    seeds: gossip addresses (HOST:PORT). app: an App or its location ("app:app"); its programs run locally if no node
+    has them. settings: `Config` fields.
 
-    Raises JoinError if no seed answers within `join_timeout_s`.
+    Raises JoinError if no seed responds within `join_timeout_s`.
     """
     refuse_while_loading("connect to a mesh")
     if app is not None:

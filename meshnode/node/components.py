@@ -1,4 +1,4 @@
-"""What a running node consists of: how its parts get into the mesh together, how they are, and how they leave it."""
+"""The components of a running node: joining, health and leaving."""
 
 from __future__ import annotations
 
@@ -37,17 +37,17 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger("meshnode.parts")
 
-_ADDRESS_S = 2.0  # between looks whether this machine still has the address it advertises
+_ADDRESS_S = 2.0  # interval between checks of the advertised address
 _REGISTERED_S = 2.0  # how long a start waits for the variables that the app declares
 
 
 class Parts(msgspec.Struct, frozen=True, kw_only=True):
-    """Made by `meshnode.node.assembly`, in this order."""
+    """A node's components, in the order that `meshnode.node.assembly` creates them."""
 
     config: Config
     channels: Channels
     http_listener: socket.socket | None  # None: this node serves no HTTP
-    http: str | None  # "host:port" of that, for this machine
+    http: str | None  # the local "host:port" of the HTTP listener
     secured: Secured | None  # None: this mesh has no key
     work: Work
     membership: Membership
@@ -57,14 +57,14 @@ class Parts(msgspec.Struct, frozen=True, kw_only=True):
     variables: Variables
     sessions: Sessions
     demos: Demos
-    lm_cache: LmCache | None  # None: this node holds no part of one
+    lm_cache: LmCache | None  # None: this node holds no cache shard
     models: Models
     ecosystems: Ecosystems
-    controllers: Controllers | None  # None: a client turns nothing
+    controllers: Controllers | None  # None for clients
     supervisor: Supervisor
 
     async def join(self) -> None:
-        """Get into the mesh, or found one, and remember which; then take part in its state."""
+        """Join or found a mesh, persist its id, and start replication and background tasks."""
         config = self.config
         expect = config.bootstrap_expect
         if self.membership.mesh_id is None and (expect or 1) > 1 and not config.seeds:
@@ -100,11 +100,11 @@ class Parts(msgspec.Struct, frozen=True, kw_only=True):
             await self.replication.freshness.wait()  # so that a node of a healthy mesh is ready once it has started
         if self.variables.declared:
             registered = self.supervisor.start("declared variables", self.variables.register_declared)
-            # Who writes one as soon as this node serves shall find it. Without a leader it comes later.
+            # Make them writable as soon as the node serves. Without a leader, registration finishes later.
             await asyncio.wait([registered], timeout=_REGISTERED_S if self.home.state.freshness.is_synced else 0)
 
     def _follow_version(self, version: str) -> None:
-        """The workers have loaded another version of the app."""
+        """Propagate a new app version to membership and ecosystems."""
         self.membership.set_app(version)
         self.ecosystems.follow_version(version)
 
@@ -115,7 +115,7 @@ class Parts(msgspec.Struct, frozen=True, kw_only=True):
             peers = [member.address for member in self.membership.members() if member.node_id != me.node_id]
             host = new_host_of(self.config, split_address(me.address)[0], peers)
             if host is not None:
-                log.warning("this machine has another address now", was=me.address, host=host)
+                log.warning("this machine's address changed", was=me.address, host=host)
                 self.membership.move(host)
 
     async def leave(self) -> None:
@@ -129,13 +129,13 @@ class Parts(msgspec.Struct, frozen=True, kw_only=True):
         await self.replication.retire()
 
     def _asked(self) -> list[dict[str, Any]]:
-        """What programs and roles here asked of models."""
+        """Return the model usage of local programs and roles."""
         asked = Tally()
         asked.add(map(use_of, (*self.work.models(), *self.ecosystems.models.describe())))
         return asked.describe()
 
     def health(self) -> dict[str, Any]:
-        """Each component, and how it is."""
+        """Return the health of each component."""
         living = sum(member.state == "alive" for member in self.membership.members())
         workers = self.work.statistics()
         return {

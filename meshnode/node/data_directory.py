@@ -1,4 +1,4 @@
-"""A node's data directory is its own from before it asks anybody to join until all of it is closed."""
+"""Locks a node's data directory from before it joins until it has closed."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from meshnode.state.wal import DirectoryLock, DirectoryUnusable
 
 
 def hold(data_dir: Path) -> Callable[[], None]:
-    """Keep other nodes out; returns what lets them in. Raises DirectoryInUse."""
+    """Lock the directory and return a function that unlocks it. Raises DirectoryInUse."""
     refuse_if_in_use(data_dir)
     try:
         return DirectoryLock(data_dir).release
     except DirectoryUnusable:
-        # A client needs no more than to read its key there. Who has to write is told by what it writes.
+        # A client only reads its key there. Components that write report their own errors.
         return lambda: None

@@ -1,9 +1,7 @@
-"""From a message's type to its channel, and from what arrives to whoever answers it.
+"""Sends messages on their channels and routes incoming ones to handlers.
 
-Two kinds of command share the wire. Ours begin with "mesh." and carry a typed struct, encoded and validated by
-msgspec. All others are handlers that users declared with `@app.handler`; they travel on inference and carry any value
-that `meshnode.core.serialization` can pack. A responder that returns at once is answered at once: no task is made for
-it.
+Internal commands start with "mesh." and carry a msgspec struct. All others are `@app.handler` calls, which use the
+inference channel and carry any serializable value. Synchronous responders run inline, without a task.
 """
 
 from __future__ import annotations
@@ -44,7 +42,7 @@ def _encode(message: Any) -> bytes:
 
 
 class Context(msgspec.Struct, frozen=True, gc=False):
-    """What a user's handler is told: who asks, and until when (on the running loop's clock)."""
+    """The context passed to a user handler: the calling peer, and the deadline on the loop's clock."""
 
     peer: str
     deadline: float
@@ -55,9 +53,9 @@ UserHandler = Callable[[Any, Context], Any]
 
 
 class Dispatch:
-    """Sends typed messages and answers them. One per node; `attach` gives it the channels once they are open.
+    """A node's message dispatcher. Call `attach` once the channels are open.
 
-    spans: where what passes is traced; None: nothing is, and nothing paid for it.
+    spans: the tracer; None disables tracing.
     """
 
     def __init__(self, spans: Spans | None = None) -> None:
@@ -69,14 +67,14 @@ class Dispatch:
         self._decoders: dict[type, msgspec.msgpack.Decoder[Any]] = {}
         self._channels: Mapping[ChannelName, Channel] = {}
         self._on_left: list[Callable[[str], None]] = []
-        self.failures: Counter[Category] = Counter()  # calls that were answered with an error, by what happened
+        self.failures: Counter[Category] = Counter()  # error responses by category
 
     def attach(self, channels: Channels) -> None:
         """Use these channels from now on."""
         self._channels = {name: channels[name] for name in channels.addresses}
 
     def serve(self, kind: type[Request[Any]] | type[Event], responder: Responder) -> None:
-        """Answer a kind of message with `responder(message, caller)`."""
+        """Register `responder(message, caller)` for a message type."""
         if not kind.command.startswith(OURS) or kind.command in self._responders:
             raise AssertionError(f"{kind.command!r} must begin with {OURS!r} and be served once")
         decode = msgspec.msgpack.Decoder(kind).decode
@@ -92,12 +90,12 @@ class Dispatch:
         self._came_over[kind.command] = kind.channel
 
     def channel_of(self, command: str) -> ChannelName | None:
-        """The channel on which a command travels; None if nobody answers it here."""
+        """Return a command's channel, or None if it has no handler here."""
         is_users = command in self._responders and not command.startswith(OURS)
         return self._came_over.get(command, "inference" if is_users else None)
 
     def serve_raw(self, command: str, receive: Callable[[str, bytes], None]) -> None:
-        """Hand the body of a cast on as it came: for protocols that have an encoding of their own."""
+        """Register a receiver of undecoded casts, for protocols with their own encoding."""
 
         def answer(incoming: Incoming) -> Reply:
             receive(incoming.peer, incoming.body)
@@ -106,7 +104,7 @@ class Dispatch:
         self._responders[command] = answer
 
     def serve_user(self, name: str, handler: UserHandler) -> None:
-        """Answer `call`s of a user's method with `handler(args, context)`."""
+        """Register a user's `handler(args, context)`."""
         if name.startswith(OURS) or name in self._responders:
             raise MeshError(f"handler {name!r}: choose a name that is not taken and does not begin with {OURS!r}")
 
@@ -122,7 +120,7 @@ class Dispatch:
         self._responders[name] = answer
 
     def handle(self, incoming: Incoming) -> Reply:
-        """What the channels call for each request or cast that arrives."""
+        """Handle an incoming request or cast."""
         if self.admit is not None:  # before the lookup: a starting node has not registered every command yet
             try:
                 self.admit(incoming.command, incoming.peer)
@@ -142,11 +140,11 @@ class Dispatch:
             raise self._fault(error) from error
 
     def on_left(self, tell: Callable[[str], None]) -> None:
-        """Call `tell(peer)` whenever the link to a peer breaks."""
+        """Register a callback that receives the peer whenever a link breaks."""
         self._on_left.append(tell)
 
     def left(self, peer: str) -> None:
-        """What the channels call when the link to a peer breaks."""
+        """Notify the callbacks that the link to a peer broke."""
         for tell in self._on_left:
             tell(peer)
 
@@ -155,7 +153,7 @@ class Dispatch:
         return sorted(name for name in self._responders if not name.startswith(OURS))
 
     async def request(self, peer: str, message: Request[R], *, timeout_s: float) -> R:
-        """Ask a peer with one of our messages."""
+        """Send a typed request and decode the reply."""
         kind = type(message)
         reply: R = self._decode_reply(
             kind, await self.ask(kind.channel, peer, kind.command, _encode(message), timeout_s)
@@ -171,14 +169,11 @@ class Dispatch:
         timeout_s: float,
         context: Mapping[str, str] | None = None,
     ) -> Awaitable[bytes]:
-        """Ask a peer with a body that is encoded; for a user's handler on inference, by `meshnode.core.serialization`.
-
-        context: what goes with it, beside the trace.
-        """
+        """Send a request with an already encoded body. `context` is sent along with the trace context."""
         channel, spans = self._channels.get(name) or self._channel(name), self.spans
         if spans is None:
             return channel.request(peer, command, body, timeout_s=timeout_s, context=context)
-        if spans.passing > 0 and opened_here() is None:  # as `lets_by`, for most calls pay no more than this
+        if spans.passing > 0 and opened_here() is None:  # inlined sampling check: this is the hot path
             spans.passing -= 1
             return channel.request(peer, command, body, timeout_s=timeout_s, context=context)
         span = self._begin(command)
@@ -189,7 +184,7 @@ class Dispatch:
         return await_within(span, channel.request(peer, command, body, timeout_s=timeout_s, context=told))
 
     def _begin(self, command: str, incoming: Incoming | None = None) -> Open | None:
-        # What looks at the mesh is not part of what it looks at.
+        # Monitoring requests are not traced.
         if self.spans is None or command.startswith(OBSERVING):
             return None
         if incoming is None:
@@ -197,7 +192,7 @@ class Dispatch:
         return self.spans.begin(command, incoming.context, {"peer": incoming.peer})
 
     async def stream(self, peer: str, message: Request[R], *, timeout_s: float) -> AsyncGenerator[R, None]:
-        """Ask a peer and iterate over its streamed reply."""
+        """Send a request and iterate over the streamed reply."""
         kind = type(message)
         span = self._begin(kind.command)
         context = None if span is None else span.context
@@ -212,14 +207,14 @@ class Dispatch:
                 span.end(None if isinstance(error, GeneratorExit) else error)
             raise
         finally:
-            # The channel still knows of it: a stream that nobody reads any more would go on until its time is up.
+            # Close explicitly, or an abandoned stream would run until its timeout.
             if (close := getattr(parts, "aclose", None)) is not None:
                 await close()
             if span is not None:
                 span.end()
 
     async def cast(self, peer: str, message: Event) -> None:
-        """Send without an answer, as the message's channel promises."""
+        """Send a one-way message with its channel's delivery guarantees."""
         await self._channel(message.channel).cast(peer, message.command, _encode(message))
 
     def publish(self, message: Event) -> None:
@@ -263,14 +258,14 @@ class Dispatch:
         return f"this node has no handler {command!r}; its handlers: {known}"
 
     def _fault(self, error: BaseException) -> FaultError:
-        """What to answer for an exception."""
+        """Count an exception and convert it to an error response."""
         self.failures[category_of(error)] += 1
         return FaultError(redacted_fault(error))
 
     def _told(self, answer: Any, encode: Callable[[Any], bytes]) -> Reply:
-        """What a responder returned, as the channels take it."""
+        """Encode a responder's result: a value, an awaitable or a stream."""
         kind = answer.__class__
-        if kind in _VALUES:  # the common cases first: what comes below asks a value for attributes it does not have
+        if kind in _VALUES:  # fast path: the attribute checks below are slow
             return encode(answer)
         if kind is CoroutineType or inspect.isawaitable(answer):
             return self._later(answer, encode)
@@ -283,7 +278,7 @@ class Dispatch:
             return encode(await answer)
         except asyncio.CancelledError:
             raise
-        except BaseException as error:  # a handler that calls exit() ends its answer, not this node
+        except BaseException as error:  # exit() in a handler must not stop the node
             raise self._fault(error) from error
 
     async def _parts(self, answer: AsyncIterator[Any], encode: Callable[[Any], bytes]) -> AsyncIterator[bytes]:

@@ -1,6 +1,6 @@
-"""Events and queries as users see them: values instead of bytes, `(payload, context)` as handlers have it.
+"""The public API for events and queries: serializes values on top of gossip.
 
-Gossip carries them (`meshnode.cluster.membership.user_events` says what that promises); here they only become values.
+See `meshnode.cluster.membership.user_events` for the delivery guarantees.
 """
 
 from __future__ import annotations
@@ -24,22 +24,22 @@ Listener = Callable[[Any, Context], Any]  # (payload, context); plain or async, 
 
 
 class NodeEvents:
-    """`node.events`. A name has up to 64 characters, a payload is a value of up to 512 bytes packed, an answer 1000."""
+    """The API behind `node.events`. Limits: 64 characters per name, 512 bytes per payload, 1000 per response."""
 
     def __init__(self, events: Events) -> None:
         self._events = events
 
     def send(self, name: str, payload: Any = None) -> None:
-        """Tell every member, this one included, and wait for nothing.
+        """Broadcast an event to all members, including this one, without waiting.
 
-        Raises TooLarge, Overloaded if too many events wait, InvalidInput for what can't be packed.
+        Raises TooLarge, Overloaded if the queue is full, or InvalidInput for an unserializable payload.
         """
         self._events.send(readable(name), pack(payload))
 
     async def query(self, name: str, payload: Any = None, *, timeout_s: float = 5.0) -> dict[str, Any]:
-        """Ask every member; the answers by node id, once all that live have said what they have, or the time is up.
+        """Query all members and return responses by node id, once all live ones respond or the timeout expires.
 
-        Raises as `send` does.
+        Raises the same errors as `send`.
         """
         if not 0 < timeout_s < math.inf:
             raise InvalidInput(f"timeout_s: must be above 0, got {timeout_s}")
@@ -48,11 +48,11 @@ class NodeEvents:
             try:
                 answers[node_id] = unpack(packed)
             except MeshError as error:
-                log.warning("an answer can't be read", query=name, peer=node_id, error=str(error))
+                log.warning("cannot decode a query response", query=name, peer=node_id, error=str(error))
         return answers
 
     def on_event(self, name: str, listener: Listener) -> Callable[[], None]:
-        """Call `listener(payload, context)` for each event of that name; returns the way to stop."""
+        """Call `listener(payload, context)` for each event of that name. Return a function that unsubscribes."""
         return self._events.on_event(name, lambda peer, payload: listener(unpack(payload), Context(peer, math.inf)))
 
     def on_query(self, name: str, listener: Listener) -> None:

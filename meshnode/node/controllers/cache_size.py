@@ -1,6 +1,6 @@
-"""How large a node's part of the cache is: larger while what went is asked for again, smaller where it is half empty.
+"""Sizes a node's cache: grows it when evicted entries are requested, and shrinks it when it stays half empty.
 
-What more room would have saved is known, not guessed: the cache remembers the keys of what went (`lm_cache.store`).
+The store remembers evicted keys, so the benefit of more space is measured.
 """
 
 from __future__ import annotations
@@ -9,30 +9,28 @@ from meshnode.node.controllers.proposals import Facts, Hold, Proposal, Value
 
 SAVED, MISSED, HELD = "cache.saved_s", "cache.missed_s", "cache.bytes"
 LOST = "cache.lost"
-GROW_S = 600.0  # over so long it is seen what more room would have saved
-SHRINK_S = 6 * 3600.0  # and so long it must have stayed half empty
+GROW_S = 600.0  # window for measuring misses
+SHRINK_S = 6 * 3600.0  # how long the cache must stay half empty
 GROWTH = 1.5
-WORTH = 0.05  # of all that was asked for again; less is not worth the memory
-LEAST_S = 10.0  # of answers that took longer, in GROW_S
+WORTH = 0.05  # minimum fraction lost to evictions before growing
+LEAST_S = 10.0  # minimum model time lost per window before growing
 
 
 class Cache:
-    """Of one node. Facts: seconds of answers `SAVED` and `MISSED` since its start, and the bytes that it has `HELD`.
+    """The cache size controller.
 
-    LOST: the share of what was asked for again that had gone, of late.
+    Facts: cumulative model seconds `SAVED` and `MISSED`, bytes `HELD`, and the recent fraction `LOST` to evictions.
     """
 
     def __init__(self) -> None:
-        self._began: tuple[float, float, float] | None = (
-            None  # when the period began, and what was saved and missed then
-        )
+        self._began: tuple[float, float, float] | None = None  # (time, saved, missed) at the window's start
         self._most = 0.0  # bytes held since `_half_empty_since`
         self._half_empty_since: float | None = None
 
     def observe(self, facts: Facts, value: Value, now_s: float) -> Proposal | Hold | None:
         """See `Controller`."""
         if not {SAVED, MISSED, HELD} <= facts.keys():
-            return Hold("nothing tells what the cache saves")
+            return Hold("cache statistics are unavailable")
         assert isinstance(value, int)
         saved, missed, held = facts[SAVED], facts[MISSED], facts[HELD]
         if held > value / 2 or self._half_empty_since is None or now_s < self._half_empty_since:
@@ -59,7 +57,7 @@ class Cache:
         share = lost / (more + lost)
         return Proposal(
             after=int(value * GROWTH),
-            reason=f"in {GROW_S / 60:.0f} min answers of {lost:.0f} s were made anew for want of room",
+            reason=f"in {GROW_S / 60:.0f} min evictions cost {lost:.0f} s of model time",
             figure=LOST,
             was=share,
             expected=share / 2,

@@ -1,4 +1,4 @@
-"""How many calls at once an endpoint gets: what `concurrency` finds out, put before the engine as its proposals."""
+"""Turns the steps of `concurrency_search` into proposals for an endpoint's concurrency limit."""
 
 from __future__ import annotations
 
@@ -6,16 +6,16 @@ from meshnode.node.controllers.concurrency_search import Concurrency, Step
 from meshnode.node.controllers.proposals import Facts, Hold, Proposal, Value
 
 MEASURE_S = 10.0
-STANDS_S = 60.0  # so long a step that was not taken is proposed again before another is looked for
+STANDS_S = 60.0  # how long an unapplied step keeps being proposed
 
 
 def fact(model: str, what: str) -> str:
-    """The name of a figure of one endpoint: calls that are "waiting", "answers" a second."""
+    """Return the name of an endpoint statistic: "waiting" calls, or "answers" per second."""
     return f"limits.{model}.{what}"
 
 
 class Limits:
-    """Of one endpoint. It is told of each call that was answered."""
+    """The concurrency controller of one endpoint."""
 
     def __init__(self, model: str) -> None:
         self._waiting, self._answers = fact(model, "waiting"), fact(model, "answers")
@@ -23,14 +23,14 @@ class Limits:
         self._step: tuple[float, Step] | None = None
 
     def answered(self, at_once: float, took_s: float, size: float, now_s: float) -> None:
-        """See `Concurrency.answered`."""
+        """Record a completed call."""
         self._found.answered(at_once, took_s, size, now_s)
 
     def observe(self, facts: Facts, value: Value, now_s: float) -> Proposal | Hold | None:
-        """See `Controller`. Where the step leads to worse, the next one leads back: the engine need not judge it."""
+        """Propose the search's next step. No rollback is needed: the search reverses bad steps itself."""
         assert isinstance(value, int)
         if self._answers not in facts:
-            return None  # nobody asks it
+            return None  # no traffic
         if self._step is None or self._step[1].before != value or not 0 <= now_s - self._step[0] < STANDS_S:
             step = self._found.step(value, waiting=facts.get(self._waiting, 0.0) > 0, now_s=now_s)
             self._step = None if step is None else (now_s, step)

@@ -1,8 +1,7 @@
-"""The decisions of one node, the newest `KEPT`, each with its reason and what became of it.
+"""A node's most recent controller decisions, with reasons and outcomes.
 
-In its data directory they are lines of JSON in `decisions.jsonl`, one for each time that a decision changed: the last
-line of a number counts. So a decision is on disk before its knob turns, and a kill in the middle of a line costs that
-line only. Without a data directory they are in memory.
+Each update is appended to `decisions.jsonl` before the parameter changes, and the last line for a number wins. A torn
+write loses only that line. Without a data directory the log is in memory.
 """
 
 from __future__ import annotations
@@ -24,20 +23,19 @@ from meshnode.node.controllers.proposals import Value
 
 FILE = "decisions.jsonl"
 KEPT = 500
-LINES = 4 * KEPT  # then the file is written anew
+LINES = 4 * KEPT  # compaction threshold
 
-#: advised: nobody has done it. measured: done, its effect is being measured. kept: done, and it stays.
-#: undone: taken back. past: it was advised, and is so no more.
+#: advised: not applied. measured: applied and being measured. kept: confirmed. undone: reverted. past: expired advice.
 State: TypeAlias = Literal["advised", "measured", "kept", "undone", "past"]
 
 log = structlog.get_logger("meshnode.controllers")
 
 
 class Decision(msgspec.Struct, kw_only=True):
-    """A change that was made or advised. at, until: seconds since 1970.
+    """An applied or advised change. `at` and `until` are Unix times.
 
-    number: unique on its node, and growing. measured: what the promised figure was afterwards; None: not known.
-    outcome: in words, why it is in its state. until: so long an undone change is not made again.
+    number: increases per node. measured: the statistic after the change, if known. outcome: the reason for its state.
+    until: the end of the cooldown after an undo.
     """
 
     number: int
@@ -56,7 +54,7 @@ class Decision(msgspec.Struct, kw_only=True):
     until: float = 0.0
 
     def is_repeated_by(self, value: Value) -> bool:
-        """Whether to set the knob so would be this change again."""
+        """Whether setting this value would repeat the change."""
         if isinstance(self.before, str) or isinstance(self.after, str) or isinstance(value, str):
             return value == self.after
         return value > self.before if self.after > self.before else value < self.before
@@ -67,9 +65,9 @@ _decode = msgspec.json.Decoder(Decision).decode
 
 
 class Book:
-    """folder: where it is kept; None: in memory. What can't be written is in memory, too.
+    """The decision log, stored in `folder`, or in memory if that is None or unwritable.
 
-    tell: called with each decision that is new or has changed.
+    The optional callback receives each new or updated decision.
     """
 
     def __init__(self, folder: Path | None, tell: Callable[[Decision], None] | None = None) -> None:
@@ -85,20 +83,20 @@ class Book:
         self._next = max(self._decisions, default=0) + 1
 
     def __iter__(self) -> Iterator[Decision]:
-        """The newest first."""
+        """Iterate from newest to oldest."""
         return reversed(list(self._decisions.values()))
 
     def get(self, number: int) -> Decision | None:
-        """One of them; None: there is none, or no more."""
+        """Return a decision, or None if it is unknown or was pruned."""
         return self._decisions.get(number)
 
     def new_number(self) -> int:
-        """For the next one."""
+        """Allocate the next decision number."""
         self._next += 1
         return self._next - 1
 
     def write(self, decision: Decision) -> None:
-        """Keep a decision as it is now."""
+        """Store a new or updated decision."""
         if self._tell is not None:
             self._tell(decision)
         self.counts[decision.kind, decision.state] += 1
@@ -136,7 +134,7 @@ class Book:
             try:
                 decision = _decode(line)
             except UNDECODABLE:
-                self._unwritten = True  # cut off, or of another release: the next line must not be glued to it
+                self._unwritten = True  # truncated or from another release: rewrite before appending
                 continue
             self._decisions[decision.number] = decision
         self._lines = len(lines)

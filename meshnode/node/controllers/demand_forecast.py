@@ -1,12 +1,9 @@
-"""How much work comes when: learns the day's and the week's pattern, and foretells the next quarters of an hour.
+"""Forecasts demand in 15-minute bins from daily and weekly patterns.
 
-Three simple forecasts are made: it stays as it is; it is as usual at this time of the day; or of the week. The last two
-are set right by how far off they have been in the last hours. What counts is the mean of all, each weighted by the
-inverse of its squared errors of late (J. M. Bates and C. W. J. Granger, "The combination of forecasts", Journal of
-the Operational Research Society 20, 1969). So a pattern counts as much as it has proved right, and a lone value never
-rules. All is done on logarithms: a busy hour has so many times the usual, not so many tasks more.
-
-It costs two lists of numbers and a few additions in a quarter of an hour.
+It combines three forecasts: the last value, the daily pattern and the weekly pattern, the patterns corrected by their
+recent offsets. Each is weighted by its inverse squared recent error (J. M. Bates and C. W. J. Granger, "The combination
+of forecasts", Journal of the Operational Research Society 20, 1969). Values are logarithms, because demand varies
+multiplicatively.
 """
 
 from __future__ import annotations
@@ -18,20 +15,20 @@ import msgspec
 BIN_S = 900
 DAY = 86_400 // BIN_S
 WEEK = 7 * DAY
-NEW = 0.4  # of a pattern's value comes from the newest day, or week
-OFF = 0.3  # of how far off a pattern is comes from the newest bin
-LASTS = 0.97  # of that is left a bin later
-FADES = 0.5  # of how much the last value tells is left for each further bin
-JUDGED = 0.01  # of the newest error in a smoothed one: of about a day
-PROVED = 20  # bins in which a forecast was tried, before it counts
+NEW = 0.4  # weight of the latest day or week in a pattern
+OFF = 0.3  # weight of the latest bin in a pattern's offset
+LASTS = 0.97  # offset decay per bin
+FADES = 0.5  # decay of the last value's weight per bin ahead
+JUDGED = 0.01  # error smoothing, over about a day
+PROVED = 20  # bins that a forecast must be scored on before it is used
 UNKNOWN = -1.0
 
 
 class Learned(msgspec.Struct):
-    """What is known by now; to be kept over a restart. Values are logarithms.
+    """The persisted state of the forecast. Values are logarithms.
 
-    day, week: the usual value at each time; off: how far off these are of late. errors, tried: of the three forecasts.
-    last, at: the newest bin, and its number since 1970. spread: a bin's highest value by its mean.
+    day, week: the patterns. off: their recent offsets. errors, tried: per forecast. last, at: the latest bin's value
+    and its index since the epoch. spread: the peak-to-mean ratio.
     """
 
     day: list[float] = []
@@ -45,13 +42,13 @@ class Learned(msgspec.Struct):
 
     @property
     def fits(self) -> bool:
-        """Whether it is whole; a file may hold anything."""
+        """Whether the lists have the expected lengths; the file may be corrupt."""
         lengths = len(self.day), len(self.week), len(self.off), len(self.errors), len(self.tried)
         return lengths == (DAY, WEEK, 2, 3, 3)
 
 
 class Demand:
-    """Of one kind of work, in tasks at once."""
+    """Forecasts the number of concurrent tasks."""
 
     def __init__(self, learned: Learned | None = None) -> None:
         fits = learned is not None and learned.fits
@@ -62,12 +59,12 @@ class Demand:
 
     @property
     def is_trusted(self) -> bool:
-        """Whether a pattern was found: it has foretold better than the last value does."""
+        """Whether a pattern has predicted better than the last value."""
         simply, *patterns = zip(self.learned.errors, self.learned.tried, strict=True)
         return any(tried >= PROVED and error < simply[0] for error, tried in patterns)
 
     def observe(self, tasks: float, now_s: float) -> None:
-        """So many tasks run or wait now. A clock that goes back begins its quarter of an hour anew."""
+        """Record the current task count. A backward clock jump restarts the bin."""
         now = int(now_s // BIN_S)
         if now != self._bin:
             if 0 <= self._bin < now and self._count:
@@ -78,7 +75,7 @@ class Demand:
         self._count += 1
 
     def learn(self, number: int, mean: float, highest: float) -> None:
-        """One quarter of an hour is over. number: of such since 1970."""
+        """Update the model with a completed bin. number: its index since the epoch."""
         known, value = self.learned, math.log1p(mean)
         for which, forecast in enumerate(self._forecasts(number)):
             if forecast is not None:
@@ -99,7 +96,7 @@ class Demand:
         known.last, known.at = value, number
 
     def ahead(self, at_s: float) -> float:
-        """How many tasks at once are to be expected then, on average."""
+        """Return the expected mean task count at a time."""
         known, number = self.learned, int(at_s // BIN_S)
         total = weights = 0.0
         for which, forecast in enumerate(self._forecasts(number)):
@@ -112,11 +109,11 @@ class Demand:
         return math.expm1(total / weights if weights else max(0.0, known.last))
 
     def peak(self, at_s: float) -> float:
-        """The same for the busiest moment of that quarter of an hour."""
+        """Return the expected peak task count in that time's bin."""
         return self.ahead(at_s) * self.learned.spread
 
     def _forecasts(self, number: int) -> tuple[float | None, float | None, float | None]:
-        """That all stays as it is, that it is as usual on a day, and in a week; None: not known yet."""
+        """Return the last-value, daily and weekly forecasts; None where unknown."""
         known = self.learned
         left = LASTS ** min(10_000, max(1, number - known.at))
         day, week = known.day[number % DAY], known.week[number % WEEK]

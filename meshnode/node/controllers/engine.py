@@ -1,16 +1,14 @@
-"""Decides what becomes of proposals. It knows no clock, socket or loop: figures go in with a time, knobs are turned.
+"""Applies, measures and reverts controller proposals. The caller supplies statistics and the time.
 
     proposal --advise--> advised ------------ no longer proposed --> past
-             --act-----> measured ----------- as promised ---------> kept
+             --act-----> measured ----------- as expected ---------> kept
                             |                                          |
-                            +-- worse than promised --> undone <-- a person
+                            +-- worse than expected --> undone <-- operator
 
-One change at a time: while the effect of one is measured, its knob only turns back. What was undone is not done again
-for `REST_S`, nor what a person took back for `PERSON_REST_S`. The configured value holds, and the knob's note says why,
-while a controller can't tell, while two of them pull one knob to different sides, and for `JUMP_HOLD_S` after the clock
-has jumped; so it does once a kind no longer acts.
+While a change is measured, its parameter can only move back. An undone change has a cooldown. The configured value
+applies while a controller lacks data, while controllers disagree, after a clock jump, and on leaving "act" mode.
 
-Invariant: while a kind acts, its knobs are within their bounds, whoever turned them last.
+Invariant: in "act" mode, parameters stay within their bounds, whoever set them last.
 """
 
 from __future__ import annotations
@@ -29,31 +27,31 @@ from meshnode.node.controllers.proposals import Controller, Facts, Hold, Proposa
 
 REST_S = 600.0
 PERSON_REST_S = 3600.0
-ADVICE_S = 60.0  # advice stands at least so long before other advice takes its place, or none
-JUMP_S = 120.0  # between two looks, which are seconds apart
+ADVICE_S = 60.0  # minimum lifetime of advice
+JUMP_S = 120.0  # a longer gap between steps counts as a clock jump
 JUMP_HOLD_S = 60.0
 DISAGREE_HOLD_S = 600.0
-EARLY = 3  # measurements that are enough to see that a change was clearly wrong
+EARLY = 3  # measurements needed for an early rollback
 
 
 log = structlog.get_logger("meshnode.controllers")
 
 
 class _Turn(msgspec.Struct):
-    """A knob, who turns it, and what is under way with it."""
+    """A parameter, its controllers and its pending decision."""
 
     knob: Knob
     controllers: tuple[Controller, ...]
     note: str = ""  # why the configured value holds
     held_until: float = 0.0
-    proposal: Proposal | None = None  # whose effect is measured
-    decision: Decision | None = None  # the same, or the advice that stands
+    proposal: Proposal | None = None  # the change being measured
+    decision: Decision | None = None  # that change, or the open advice
     measured: list[float] = []
     proposed_at: float = 0.0  # when the advice was last given
 
 
 class Engine:
-    """Of one node."""
+    """The tuning engine of one node."""
 
     def __init__(self, book: Book, settings: dict[Kind, Settings]) -> None:
         self.book = book
@@ -62,41 +60,41 @@ class Engine:
         self._looked_at: float | None = None
         for decision in list(book):
             if decision.state in ("advised", "measured"):
-                self._end(decision, "past" if decision.state == "advised" else "kept", "the node was started anew")
+                self._end(decision, "past" if decision.state == "advised" else "kept", "the node restarted")
 
-    # What there is to turn.
+    # Parameters.
 
     def attach(self, knob: Knob, *controllers: Controller) -> None:
-        """One more knob, or a new one in the place of another of its name."""
+        """Add a parameter, replacing any with the same name."""
         self.detach(knob.name)
         self._turns[knob.name] = _Turn(knob, controllers)
 
     def detach(self, name: str) -> None:
-        """That knob is gone."""
+        """Remove a parameter."""
         turn = self._turns.pop(name, None)
         if turn is not None and turn.decision is not None:
-            self._end(turn.decision, "kept" if turn.proposal is not None else "past", "what it turned is gone")
+            self._end(turn.decision, "kept" if turn.proposal is not None else "past", "its parameter was removed")
 
     def mode_of(self, kind: Kind) -> Settings:
-        """How far that kind may go."""
+        """Return the mode and bounds of a controller kind."""
         return self._settings.get(kind, Settings())
 
     def set(self, kind: Kind, settings: Settings, now_s: float) -> None:
-        """From now on; a kind that no longer acts leaves the configured values."""
+        """Change a kind's settings. Leaving "act" mode restores the configured values."""
         acted = self.mode_of(kind).mode == "act"
         self._settings[kind] = settings
         for turn in self._turns.values():
             if turn.knob.kind != kind:
                 continue
             turn.note, turn.held_until = "", 0.0
-            self._drop(turn, "the controller was set anew")
+            self._drop(turn, "the controller was reconfigured")
             if acted and settings.mode != "act":
                 self._set(turn, turn.knob.fixed, f"the controller was set to {settings.mode}", now_s)
 
-    # Looking.
+    # Evaluation.
 
     def step(self, facts: Facts, now_s: float) -> None:
-        """Look at all knobs. Called every few seconds."""
+        """Evaluate all parameters. Called every few seconds."""
         before, self._looked_at = self._looked_at, now_s
         jump_s = 0.0 if before is None else now_s - before
         if not -1.0 <= jump_s <= JUMP_S:
@@ -109,7 +107,7 @@ class Engine:
             self.look(name, facts, now_s)
 
     def look(self, name: str, facts: Facts, now_s: float) -> None:
-        """Look at one knob, as something has happened to it."""
+        """Evaluate one parameter."""
         turn = self._turns.get(name)
         if turn is None or (settings := self.mode_of(turn.knob.kind)).mode == "off":
             return
@@ -123,12 +121,12 @@ class Engine:
             return
         if acts and (allowed := turn.knob.within(value, settings)) not in (None, value):
             assert allowed is not None
-            self._drop(turn, "its bounds were set anew")
+            self._drop(turn, "its bounds changed")
             self._set(turn, allowed, "its bounds are {} to {}".format(*turn.knob.bounds(settings)), now_s)
             return
         if len({_side(value, one.after) for one in proposals}) > 1:
             turn.held_until = now_s + DISAGREE_HOLD_S
-            told = "; ".join(f"to {one.after}, for {one.reason}" for one in proposals)
+            told = "; ".join(f"to {one.after}, because {one.reason}" for one in proposals)
             self._drop(turn, "controllers disagree")
             self._hold(turn, f"controllers disagree: {told}", now_s)
         elif holds:
@@ -144,7 +142,7 @@ class Engine:
             way = _side(turn.decision.before, turn.decision.after)
             if proposal is None or proposal.after == value or _side(value, proposal.after) == way:
                 return  # the effect of the last change is being measured
-            self._drop(turn, "it turned back before its effect was known")
+            self._drop(turn, "reversed before its effect was known")
         after = None if proposal is None else turn.knob.within(proposal.after, settings)
         if proposal is not None and (rest := self._rest(turn, proposal.after, now_s)) is not None:
             left = _in_words(rest.until - now_s)
@@ -160,7 +158,7 @@ class Engine:
         standing = turn.decision
         if standing is not None and (standing.after == after or now_s - standing.at < ADVICE_S):
             return
-        self._drop(turn, "other advice took its place")
+        self._drop(turn, "superseded by newer advice")
         decision = self._noted(turn, proposal, value, after, "advised", now_s)
         if settings.mode == "act":
             self._do(turn, proposal, decision, now_s)
@@ -202,10 +200,10 @@ class Engine:
                 decision, f"{proposal.figure} was {mean:.3g}, not {proposal.expected:.3g} as expected", now_s + REST_S
             )
         else:
-            self._end(decision, "kept", "" if mean is not None else f"nothing told {proposal.figure}")
+            self._end(decision, "kept", "" if mean is not None else f"no measurement of {proposal.figure}")
 
     def _hold(self, turn: _Turn, reason: str, now_s: float) -> None:
-        """Have the configured value hold, and say why."""
+        """Fall back to the configured value and record the reason."""
         turn.note = f"the configured value holds: {reason}"
         settings = self.mode_of(turn.knob.kind)
         if settings.mode == "act":
@@ -213,7 +211,7 @@ class Engine:
             self._set(turn, turn.knob.fixed if fixed is None else fixed, turn.note, now_s)
 
     def _set(self, turn: _Turn, after: Value, reason: str, now_s: float) -> None:
-        """Turn a knob for a reason that no effect will prove right or wrong."""
+        """Set a parameter without measuring the effect."""
         value = turn.knob.read()
         if value != after:
             given = Proposal(after=after, reason=reason, figure="", was=0.0, expected=0.0)
@@ -222,7 +220,7 @@ class Engine:
             _write(turn.knob, after)
 
     def _rest(self, turn: _Turn, value: Value, now_s: float) -> Decision | None:
-        """What was undone and would be done again by this value."""
+        """Return the undone decision whose cooldown blocks this value, if any."""
         undone = (one for one in self.book if one.until > now_s and one.knob == turn.knob.name)
         return next((one for one in undone if one.is_repeated_by(value)), None)
 
@@ -244,7 +242,7 @@ class Engine:
         )
 
     def _drop(self, turn: _Turn, why: str) -> None:
-        """Nothing is under way with it any more."""
+        """Close a parameter's pending decision."""
         if turn.decision is not None:
             self._end(turn.decision, "past" if turn.proposal is None else "kept", why)
         turn.decision = turn.proposal = None
@@ -257,13 +255,13 @@ class Engine:
         decision.until = until
         self._end(decision, "undone", outcome)
 
-    # What people say.
+    # Operator actions.
 
     def undo(self, number: int, now_s: float) -> Decision:
-        """Take a change back, with those of its knob that came after it, or put advice aside. Raises InvalidInput."""
+        """Revert a change and later changes to its parameter, or dismiss advice. Raises InvalidInput."""
         decision, turn = self._known(number)
         if decision.state in ("undone", "past"):
-            raise InvalidInput(f"decision {number} was taken back already: {decision.outcome or 'it is past'}")
+            raise InvalidInput(f"decision {number} was already undone: {decision.outcome or 'it expired'}")
         later = [one for one in self.book if one.knob == decision.knob and one.number > number]
         if decision.state != "advised":
             turn.knob.write(decision.before)
@@ -278,10 +276,10 @@ class Engine:
         return decision
 
     def take(self, number: int, now_s: float) -> Decision:
-        """Do what was advised; its effect is measured as of any other change. Raises InvalidInput."""
+        """Apply open advice and measure its effect. Raises InvalidInput."""
         decision, turn = self._known(number)
         if decision.state != "advised" or turn.decision is not decision:
-            raise InvalidInput(f"decision {number} is no advice that stands; see `meshnode advice`")
+            raise InvalidInput(f"decision {number} is not open advice; see `meshnode advice`")
         given = Proposal(
             after=decision.after,
             reason=decision.reason,
@@ -301,10 +299,10 @@ class Engine:
             raise InvalidInput(f"decision {number} is about {decision.knob}, which is no longer there")
         return decision, turn
 
-    # Telling.
+    # Reporting.
 
     def describe(self) -> list[dict[str, Any]]:
-        """Each knob as it is, in plain values."""
+        """Return each parameter's status as plain values."""
         return [self._described(turn) for _, turn in sorted(self._turns.items())]
 
     def _described(self, turn: _Turn) -> dict[str, Any]:
@@ -324,16 +322,16 @@ class Engine:
 
 
 def plain(decisions: Iterable[Decision]) -> list[dict[str, Any]]:
-    """Decisions as JSON has them."""
+    """Convert decisions to JSON-compatible dicts."""
     return [msgspec.structs.asdict(one) for one in decisions]
 
 
 def _write(knob: Knob, value: Value) -> None:
-    """Turn it back; where that fails, the next look sees the value as it is."""
+    """Set a parameter, logging any failure; the next step reads the actual value."""
     try:
         knob.write(value)
     except MeshError as error:
-        log.warning("a setting could not be turned back", knob=knob.name, to=value, error=str(error))
+        log.warning("failed to restore a parameter", knob=knob.name, to=value, error=str(error))
 
 
 def _side(value: Value, after: Value) -> object:

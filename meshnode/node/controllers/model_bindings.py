@@ -1,4 +1,4 @@
-"""What of the models that a node offers its controllers can turn. Loaded once it offers some."""
+"""Connects a node's models to its controllers. Imported only if it serves models."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 class Offered:
-    """Follows what the node offers, for models may be reloaded, and tells its figures."""
+    """Keeps model parameters in sync with reloads and supplies their statistics."""
 
     def __init__(
         self, controllers: Controllers, models: Models, metrics: Mapping[str, Metric], supervisor: Supervisor
@@ -39,7 +39,7 @@ class Offered:
         self._quality: dict[str, tuple[Quality, asyncio.Task[None]]] = {}
 
     def __call__(self) -> Mapping[str, float]:
-        """The figures of now."""
+        """Return the current statistics."""
         own = dict(self._models.own)
         for name in [name for name, known in self._known.items() if own.get(name) is not known]:
             self._forget(name)
@@ -79,7 +79,7 @@ class Offered:
             chooser.preferred = value
 
         def look() -> None:
-            """A call began or ended: a slow model is to lose its calls before the next look at all."""
+            """Evaluate on each call, so that a slow model loses traffic before the next periodic step."""
             engine.look(knob_name, self._of_chooser(chooser), time.time())
 
         knob = Knob(
@@ -113,7 +113,7 @@ class Offered:
         return facts
 
     def _examine(self, chooser: Chooser, wanted: bool) -> None:
-        """Begin to ask its models examples, or stop it: that costs money."""
+        """Start or stop quality checks, which cost money."""
         if wanted:
             quality = Quality(chooser, self._metrics)
             keeping = self._supervisor.start(f"examples of {chooser.name}", quality.keep)

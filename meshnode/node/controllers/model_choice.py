@@ -1,7 +1,7 @@
-"""Which of several models answers: the one that is cheapest and quickest, of those that are good enough.
+"""Chooses the cheapest and fastest model of a group among those that meet the quality floor.
 
-A second of waiting has a price, so that the two can be added. A call that fails is made again, so who fails half of his
-calls costs twice as much. How good a model is must be known before it may be chosen, where there is a floor.
+Latency is priced in dollars and added to cost. Failed calls are retried, so a 50% failure rate doubles the price. With
+a floor, a model is eligible only once its quality is measured.
 """
 
 from __future__ import annotations
@@ -12,29 +12,26 @@ from collections.abc import Sequence
 from meshnode.core.text.money import dollars
 from meshnode.node.controllers.proposals import Facts, Hold, Proposal, Value
 
-GAIN = 0.15  # what is better by less is not worth a change
-MOSTLY = 0.6  # of its calls: one that fails so often answers nobody
+GAIN = 0.15  # minimum improvement for a switch
+MOSTLY = 0.6  # a higher failure rate makes a model unusable
 MEASURE_S = 5.0
 
 
 def fact(name: str, model: str, what: str) -> str:
-    """The name of a figure of one of the models behind `name`.
+    """Return the name of a statistic for one model in a group.
 
-    what: "took" (seconds of a call), "usd" (its price), "failed" (a share), "quality" (a share of examples).
+    what: "took" (seconds), "usd", "failed" (a fraction) or "quality" (a fraction).
     """
     return f"models.{name}.{model}.{what}"
 
 
 def spent(name: str) -> str:
-    """The name of what a call under `name` costs of late, its time included, in dollars."""
+    """Return the name of the statistic for a group's recent cost per call, including priced latency."""
     return f"models.{name}.spent"
 
 
 class Choice:
-    """Of one name. models: what it may be, as configured. floor: the least quality; None: any will do.
-
-    second_usd: what a second of waiting is worth.
-    """
+    """The controller of one model group. floor: the minimum quality, if any. second_usd: the price of a second."""
 
     def __init__(self, name: str, models: Sequence[str], *, floor: float | None, second_usd: float) -> None:
         self._name = name
@@ -52,7 +49,7 @@ class Choice:
             return Hold(f"no model is known to reach the floor of {self._floor:g}: {told}")
         prices = {model: price for model in able if (price := self._price(facts, model)) is not None}
         if not prices:
-            return None  # nobody asks
+            return None  # no traffic
         best = min(prices, key=lambda model: prices[model])
         if prices[best] == math.inf:
             return None  # no change would help
@@ -73,7 +70,7 @@ class Choice:
         return self._floor is None or (quality is not None and quality >= self._floor)
 
     def _price(self, facts: Facts, model: str) -> float | None:
-        """What an answer costs, its time included; infinite where most calls fail, None: not known."""
+        """Return the cost per success including latency: infinite if most calls fail, None if unknown."""
         took_s = facts.get(fact(self._name, model, "took"))
         if took_s is None:
             return None
@@ -91,5 +88,5 @@ class Choice:
         if failed := facts.get(fact(self._name, model, "failed")):
             parts.append(f"fails {failed:.0%}")
         if self._floor is not None and (quality := facts.get(fact(self._name, model, "quality"))) is not None:
-            parts.append(f"answers {quality:.0%} well")
+            parts.append(f"scores {quality:.0%}")
         return f"{model} {', '.join(parts) or 'is not known'}"

@@ -1,7 +1,7 @@
-"""How good models are: asked some of the app's own examples now and then, beside the calls of users.
+"""Measures model quality in the background with the app's examples.
 
-The first `ENOUGH` examples go to each model one after the other, then one each `ASK_S`. So it costs some hundred short
-calls a day. They are told under a program's name of their own by `meshnode spend`.
+Each model gets `SAMPLE_SIZE` examples at first, then one every `CHECK_INTERVAL_S`: a few hundred short calls a day.
+`meshnode spend` lists them under their own program name.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ ENOUGH = 20
 ASK_S = 600.0
 HURRY_S = 0.2  # between the first ones
 MOST_EXAMPLES = 1000  # of a file; the rest is not looked at
-#: Fields of an example that hold the question, the first that is there.
+#: Example fields that may hold the prompt, in order of preference.
 QUESTIONS = ("messages", "question", "prompt", "input", "text")
 
 log = structlog.get_logger("meshnode.controllers")
@@ -37,7 +37,7 @@ def _read(path: str) -> list[dict[str, Any]]:
 
 
 class Quality:
-    """Of the models behind one name. own: the app's metrics."""
+    """Scores the models of one group. own: the app's metrics."""
 
     def __init__(self, chooser: Chooser, own: Mapping[str, Metric]) -> None:
         self._chooser = chooser
@@ -45,18 +45,22 @@ class Quality:
         self._scores = {model: deque[float](maxlen=ENOUGH) for model in chooser.settings.any_of}
 
     def of(self, model: str) -> float | None:
-        """The mean score of its newest answers; None: too few by now."""
+        """Return a model's mean recent score, or None if there are too few samples."""
         scores = self._scores[model]
         return sum(scores) / len(scores) if len(scores) == ENOUGH else None
 
     async def keep(self) -> None:
-        """Ask until cancelled, or until the examples can't be used: that is logged."""
+        """Run quality checks until cancelled. Logs an error and returns if the examples are unusable."""
         settings = self._chooser.settings
         try:
             metric = find(settings.metric, self._own)
             examples = await asyncio.to_thread(_read, settings.examples or "")
         except MeshError as error:
-            log.error("nobody can tell how good its models are", model=self._chooser.name, error=str(error))
+            log.error(
+                "model quality checks disabled: cannot load the metric or examples",
+                model=self._chooser.name,
+                error=str(error),
+            )
             return
         await asyncio.gather(*(self._keep(model, metric, cycle(examples)) for model in settings.any_of))
 
@@ -66,10 +70,10 @@ class Quality:
                 said = await python_api.chat(self._ask, model, _question(example), temperature=0.0, reuse=False)
                 answered = await asyncio.to_thread(score, metric, example, {"answer": said.text})
             except MeshError:
-                await asyncio.sleep(HURRY_S * 10)  # it can't be reached: that tells nothing of its answers
+                await asyncio.sleep(HURRY_S * 10)  # an outage says nothing about quality
                 continue
             except Exception as error:
-                log.warning("an example can't be judged", model=self._chooser.name, error=repr(error))
+                log.warning("failed to score an example", model=self._chooser.name, error=repr(error))
                 answered = 0.0
             self._scores[model].append(answered)
             await asyncio.sleep(HURRY_S if len(self._scores[model]) < ENOUGH else ASK_S)
@@ -80,7 +84,7 @@ class Quality:
 
 
 def _question(example: Mapping[str, Any]) -> Any:
-    """What a model is asked: the example's question, or all of it but the answer."""
+    """Return an example's prompt: its question, or else all fields except the answer."""
     for field in QUESTIONS:
         if example.get(field):
             value = example[field]

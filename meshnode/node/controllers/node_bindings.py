@@ -1,4 +1,4 @@
-"""What of a node its controllers can turn: each knob with the part behind it, and the figures it is turned by."""
+"""Connects a node's components to its controllers, as parameters and sources of statistics."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ if TYPE_CHECKING:
 
 
 def turn_workers(controllers: Controllers, work: Work, threads: int) -> None:
-    """The number of worker processes, up to one a core. threads: tasks that each runs at once."""
+    """Tune the number of worker processes, up to one per core. threads: slots per worker."""
     controllers.gather(_Worked(controllers, work, threads))
 
 
 def turn_cache(controllers: Controllers, cache: LmCache | None) -> None:
-    """How much this node holds of the mesh's cache of answers, from a quarter of what is configured to four times."""
+    """Tune the local cache size, from a quarter to four times the configured size."""
     store = None if cache is None else cache.store
     if store is None:
         return
@@ -55,9 +55,9 @@ def turn_cache(controllers: Controllers, cache: LmCache | None) -> None:
 def turn_models(
     controllers: Controllers, models: Models, metrics: Mapping[str, Metric], supervisor: Supervisor
 ) -> None:
-    """How many calls at once each of this node's model servers gets, and which model answers for any of several.
+    """Tune each endpoint's concurrency and each group's preferred model.
 
-    metrics: the app's own, by which models are judged; supervisor: keeps asking them examples.
+    metrics: the app's metrics, for quality checks. supervisor: runs those checks.
     """
     offered: Callable[[], Mapping[str, float]] | None = None
 
@@ -74,7 +74,7 @@ def turn_models(
 
 
 class _Cached:
-    """What the cache has saved, and the share that it has lost of late of what was asked for again."""
+    """Supplies cache statistics, including the recent fraction lost to evictions."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -89,21 +89,21 @@ class _Cached:
 
 
 class _Worked:
-    """The pool's figures, and its pace between two looks at which all slots were taken.
+    """Supplies pool statistics, including throughput while saturated.
 
-    A node may get its workers late: one that waits for an app has none until it is sent.
+    The pool may start late, when the first app is pushed.
     """
 
     def __init__(self, controllers: Controllers, work: Work, threads: int) -> None:
         self._controllers = controllers
         self._work = work
         self._threads = threads
-        self._full: tuple[float, int] | None = None  # when they were taken, and how many tasks were done by then
+        self._full: tuple[float, int] | None = None  # (time, tasks done) at the last saturated sample
         self._attached = False
         self._attach()
 
     def _attach(self) -> None:
-        """Let the number of workers be turned, once there are any."""
+        """Register the worker count parameter once the pool exists."""
         work = self._work
         if self._attached or not work.may_resize:
             return

@@ -1,4 +1,4 @@
-"""What can be turned. Nothing else of the controllers touches the node."""
+"""Tunable parameters, the only way that controllers change a node."""
 
 from __future__ import annotations
 
@@ -11,11 +11,10 @@ from meshnode.node.controllers.proposals import Value
 
 
 class Knob(msgspec.Struct, frozen=True, kw_only=True):
-    """One setting of this node that may change while it runs.
+    """A node setting that can change at run time.
 
-    name: as people see it, "workers", "limits small"; unique on the node. fixed: what was configured. read: its value
-    now. write: turn it; it takes effect soon, and raises MeshError where it can't.
-    least, most: its bounds where nobody has set others. choices: what it may be, for a knob of names.
+    name: unique per node, such as "workers". fixed: the configured value. write: applies a value, possibly later, or
+    raises MeshError. least, most: default bounds. choices: the allowed values of a string parameter.
     """
 
     name: str
@@ -28,13 +27,13 @@ class Knob(msgspec.Struct, frozen=True, kw_only=True):
     choices: tuple[str, ...] = ()
 
     def bounds(self, settings: Settings) -> tuple[int, int]:
-        """The lowest and the highest number that it may be set to by itself."""
+        """Return the effective minimum and maximum."""
         least = self.least if settings.min is None else int(settings.min)
         most = self.most if settings.max is None else int(settings.max)
         return (least, max(least, most)) if settings.min is not None else (min(least, most), most)
 
     def within(self, value: Value, settings: Settings) -> Value | None:
-        """The nearest value that is allowed; None: there is none."""
+        """Return the nearest allowed value, or None for an invalid choice."""
         if isinstance(value, str):
             return value if value in self.choices else None
         least, most = self.bounds(settings)

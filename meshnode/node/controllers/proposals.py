@@ -1,4 +1,4 @@
-"""What controllers see and say. All times are seconds since 1970, as the caller's clock has them."""
+"""The inputs and outputs of controllers. Times are Unix times from the caller's clock."""
 
 from __future__ import annotations
 
@@ -7,20 +7,18 @@ from typing import Protocol, TypeAlias
 
 import msgspec
 
-#: What a knob can be set to: a number, or a name among some.
+#: A parameter value: a number or a choice.
 Value: TypeAlias = int | float | str
-#: Figures by name, as "workers.waiting"; one that can't be had now is left out.
+#: Statistics by name, such as "workers.waiting". Unavailable ones are omitted.
 Facts: TypeAlias = Mapping[str, float]
 
 
 class Proposal(msgspec.Struct, frozen=True, kw_only=True):
-    """A change that a controller would make to its knob.
+    """A proposed parameter change.
 
-    reason: one sentence that holds the figures it follows from.
-    figure: the name of the fact by which the change is judged: `was` now, `expected` afterwards.
-    worst: where that fact, measured over `measure_s`, lies beyond this on the far side of `expected`, the change is
-    taken back; None: the figure may get worse for other reasons, and the change stays.
-    is_trial: the controller wants to find out what it brings, so it is nothing to advise.
+    reason: one sentence with the supporting numbers. figure: the statistic that judges the change, currently `was` and
+    predicted to be `expected`. worst: the rollback threshold over `measure_s`; None disables rollback. is_trial: an
+    experiment, never offered as advice.
     """
 
     after: Value
@@ -33,21 +31,21 @@ class Proposal(msgspec.Struct, frozen=True, kw_only=True):
     is_trial: bool = False
 
     def is_broken_by(self, measured: float) -> bool:
-        """Whether the effect is so bad that the change is to be taken back."""
+        """Whether a measurement crosses the rollback threshold."""
         if self.worst is None:
             return False
         return measured > self.worst if self.worst >= self.expected else measured < self.worst
 
 
 class Hold(msgspec.Struct, frozen=True):
-    """The controller can't tell what is best: the configured setting is to hold. reason: why, in one sentence."""
+    """A request to use the configured value, because the controller lacks data."""
 
     reason: str
 
 
 class Controller(Protocol):
-    """Turns one knob. It is asked every few seconds, and is told the knob's value as it is."""
+    """Tunes one parameter. Called every few seconds with its current value."""
 
     def observe(self, facts: Facts, value: Value, now_s: float) -> Proposal | Hold | None:
-        """Learn from the figures; None: all is well as it is."""
+        """Process the statistics and return a proposal, a hold, or None for no change."""
         ...

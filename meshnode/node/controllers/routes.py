@@ -1,9 +1,9 @@
-"""What the mesh's controllers advise and have done, over HTTP.
+"""HTTP routes for controller advice and decisions.
 
-GET /advice    each node that has controllers: its knobs, and its newest decisions
-POST /advice   {"undo": "NODE:NUMBER"} takes a decision back, {"take": …} does what was advised; a number alone will do
-               where one node has it. {"allow": "workers", "mode": "act", "min": 1, "max": 8} says how far a kind may
-               go on all nodes, or on {"node": NAME}, until they end
+GET /advice    each node's parameters and recent decisions
+POST /advice   {"undo": "NODE:NUMBER"} reverts a decision and {"take": …} applies advice; NODE is optional if
+               unambiguous. {"allow": "workers", "mode": "act", "min": 1, "max": 8} configures a controller on
+               all nodes, or on {"node": NAME}, until they restart
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ R = TypeVar("R")
 
 
 class Wanted(msgspec.Struct, forbid_unknown_fields=True):
-    """What POST /advice takes: one of undo, take and allow."""
+    """The body of POST /advice: one of undo, take and allow."""
 
     undo: str | None = None
     take: str | None = None
@@ -51,15 +51,15 @@ class AdviceRoutes:
         self._node = node
 
     def routes(self) -> list[Route]:
-        """Where they hang."""
+        """Return the routes."""
         return [Route("/advice", self.listed), Route("/advice", self.change, methods=["POST"])]
 
     async def listed(self, _: Request) -> Response:
-        """All nodes that live and have controllers."""
+        """List the advice of all live nodes that have controllers."""
         return answer([_described(member, advice) for member, advice in await self._advised()])
 
     async def change(self, request: Request) -> Response:
-        """Answers with the decision as it is now, or with the names of the nodes that were set."""
+        """Apply an action, and respond with the updated decision or the nodes that were configured."""
         try:
             wanted = msgspec.json.decode(await read_body(request, MAX_BODY_BYTES), type=Wanted)
         except UNDECODABLE as error:
@@ -85,10 +85,10 @@ class AdviceRoutes:
         return [member.name for member, _ in done]
 
     async def _found(self, decision: str) -> tuple[Member, int]:
-        """Whose decision "NODE:NUMBER" or "NUMBER" is, and its number there."""
+        """Resolve "NODE:NUMBER" or "NUMBER" to a member and a decision number."""
         name, _, digits = decision.rpartition(":")
         if not digits.isascii() or not digits.isdecimal() or len(digits) > 15:
-            raise InvalidInput(f"{decision!r} is no decision; write its number, or NODE:NUMBER")
+            raise InvalidInput(f"{decision!r} is not a decision id; use NUMBER or NODE:NUMBER")
         number, advised = int(digits), await self._advised()
         if name:
             found = [member for member, _ in advised if name in (member.name, member.node_id)]
@@ -108,7 +108,7 @@ class AdviceRoutes:
         return [member for member in self._node.members() if member.state == "alive" and member.role == "node"]
 
     async def _asked(self, members: list[Member], question: Question[R]) -> list[tuple[Member, R]]:
-        """The answers of those who know the question; raises what was wrong with it."""
+        """Send a request to members and return the successful responses. Re-raises InvalidInput."""
         asked = (self._node.mesh.request(member.node_id, question, timeout_s=ASK_S) for member in members)
         answers = await asyncio.gather(*asked, return_exceptions=True)
         for one in answers:

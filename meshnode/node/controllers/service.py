@@ -1,7 +1,4 @@
-"""The controllers of a running node: figures are gathered, the engine looks, and the mesh is told and heard.
-
-Each node looks after itself; people ask one node, and it asks all (`Advised`, `Turn`).
-"""
+"""Runs a node's controllers: collects statistics, steps the engine and serves operator requests."""
 
 from __future__ import annotations
 
@@ -27,21 +24,21 @@ from meshnode.node.controllers.engine import Engine
 
 LOOK_S = 5.0
 KEEP_S = 900.0
-TOLD = 50  # decisions that a node tells of
+TOLD = 50  # decisions included in a report
 DEMAND_FILE = "demand.json"
 
 log = structlog.get_logger("meshnode.controllers")
 
 
 class Advice(msgspec.Struct, frozen=True):
-    """What one node turns by itself, as it is, and its newest decisions, the newest first."""
+    """A node's parameters and recent decisions, newest first."""
 
     knobs: list[dict[str, Any]]
     decisions: list[Decision]
 
 
 class Advised(Request[Advice], array_like=True, frozen=True):
-    """What do your controllers advise, and what have they done?"""
+    """Request for a node's advice and decisions."""
 
     command: ClassVar[str] = "mesh.controllers.advised"
     channel: ClassVar[ChannelName] = "coordination"
@@ -49,7 +46,7 @@ class Advised(Request[Advice], array_like=True, frozen=True):
 
 
 class Turn(Request[Decision], array_like=True, frozen=True):
-    """Take a decision back, or do what was advised. Refused with InvalidInput."""
+    """Request to undo a decision or apply advice. Fails with InvalidInput."""
 
     command: ClassVar[str] = "mesh.controllers.turn"
     channel: ClassVar[ChannelName] = "coordination"
@@ -60,9 +57,9 @@ class Turn(Request[Decision], array_like=True, frozen=True):
 
 
 class Allow(Request[bool], array_like=True, frozen=True):
-    """Let a kind of controller go so far from now on, until the node ends. Refused with InvalidInput.
+    """Request to change a controller's settings until the node restarts. Fails with InvalidInput.
 
-    values: as `[controllers.KIND]` has them; what is not given stays as it is.
+    values: keys of `[controllers.KIND]`; omitted keys are unchanged.
     """
 
     command: ClassVar[str] = "mesh.controllers.allow"
@@ -74,7 +71,7 @@ class Allow(Request[bool], array_like=True, frozen=True):
 
 
 class Controllers:
-    """Of one node. settings: as configured. folder: where decisions and what was learned are kept; None: in memory."""
+    """A node's controller service. folder: stores decisions and the forecast; None keeps them in memory."""
 
     def __init__(self, mesh: Mesh, settings: Mapping[str, Any], folder: Path | None) -> None:
         self._folder = folder
@@ -89,15 +86,15 @@ class Controllers:
         mesh.serve(Allow, self._allow)
 
     def gather(self, source: Callable[[], Mapping[str, float]]) -> None:
-        """Have figures from there at each look."""
+        """Register a source of statistics."""
         self._sources.append(source)
 
     def facts(self) -> dict[str, float]:
-        """All figures of this moment."""
+        """Collect the current statistics."""
         return {name: value for source in self._sources for name, value in source().items()}
 
     async def run(self) -> None:
-        """Look at all every few seconds, until cancelled."""
+        """Step the engine periodically until cancelled."""
         while True:
             await asyncio.sleep(LOOK_S)
             self.engine.step(self.facts(), time.time())
@@ -105,18 +102,18 @@ class Controllers:
                 self.keep()
 
     def advice(self) -> Advice:
-        """What it says of itself."""
+        """Return this node's parameters and recent decisions."""
         return Advice(self.engine.describe(), list(self.book)[:TOLD])
 
     def health(self) -> dict[str, Any]:
-        """How many decisions came to which state since the start, by kind."""
+        """Return decision counts since startup, by kind and state."""
         decisions: dict[str, dict[str, int]] = {}
         for (kind, state), count in self.book.counts.items():
             decisions.setdefault(kind, {})[state] = count
         return {"status": "ok", "decisions": decisions}
 
     def keep(self) -> None:
-        """Write down what was learned."""
+        """Persist the demand forecast."""
         self._kept_at = time.monotonic()
         if self._folder is None or not self.demand.learned.at:
             return
@@ -135,7 +132,7 @@ class Controllers:
         except FileNotFoundError:
             return None
         except (OSError, *UNDECODABLE) as error:
-            log.warning("the pattern of demand is learned anew", file=DEMAND_FILE, error=str(error))
+            log.warning("cannot read the demand forecast; starting over", file=DEMAND_FILE, error=str(error))
             return None
 
     def _turn(self, asked: Turn, _: Caller) -> Decision:
@@ -156,6 +153,6 @@ class Controllers:
 
 def _log(decision: Decision) -> None:
     if decision.state in ("advised", "measured", "undone"):
-        done = {"advised": "would be better", "measured": "from now on", "undone": "is taken back"}[decision.state]
+        done = {"advised": "would be better", "measured": "from now on", "undone": "was reverted"}[decision.state]
         change = f"{decision.knob}: {decision.after} instead of {decision.before} {done}"
         log.info(change, decision=decision.number, why=decision.outcome or decision.reason)

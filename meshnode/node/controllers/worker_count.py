@@ -1,7 +1,7 @@
-"""How many worker processes: as many as there is work for, and those of the usual peak before it comes.
+"""Scales worker processes with the current load and the forecast peak.
 
-It looks `LEAD_S` ahead by the pattern of earlier days (`demand`), as long as that foretells better than the last value
-does. Growing is quick and shrinking slow: a worker too few makes tasks wait, one too many costs memory.
+It looks `LEAD_S` ahead when the forecast is trusted. It scales up quickly and down slowly: too few workers delay tasks,
+while too many only cost memory.
 """
 
 from __future__ import annotations
@@ -12,18 +12,19 @@ from meshnode.node.controllers.demand_forecast import BIN_S, Demand
 from meshnode.node.controllers.proposals import Facts, Hold, Proposal, Value
 
 LEAD_S = BIN_S
-QUIET_S = 600.0  # so long fewer workers must have been enough
-FULL = 0.9  # of the slots; what comes at once is never just the mean
-ROOMY = 0.7  # of those that stay when one ends, or it would soon be missed
-USEFUL = 0.2  # of the gain that a further worker promises, else it only takes memory
+QUIET_S = 600.0  # how long the load must stay low before scaling down
+FULL = 0.9  # target utilization, leaving room for bursts
+ROOMY = 0.7  # maximum utilization after scaling down
+USEFUL = 0.2  # fraction of the expected gain that a new worker must deliver
 
 THREADS, BUSY, WAITING, PACE = "workers.threads", "workers.busy", "workers.waiting", "workers.pace"
 
 
 class Workers:
-    """Of one node. Facts: tasks that one worker runs at once (`THREADS`), that run or wait (`BUSY`), that wait.
+    """The worker count controller.
 
-    PACE: tasks done in a second, told only while all slots are taken all the time.
+    Facts: slots per worker (`THREADS`), running plus queued tasks (`BUSY`), queued tasks (`WAITING`), and tasks per
+    second while saturated (`PACE`).
     """
 
     def __init__(self, demand: Demand | None = None) -> None:
@@ -35,7 +36,7 @@ class Workers:
     def observe(self, facts: Facts, value: Value, now_s: float) -> Proposal | Hold | None:
         """See `Controller`."""
         if BUSY not in facts or THREADS not in facts:
-            return Hold("nothing tells how busy the workers are")
+            return Hold("worker statistics are unavailable")
         assert isinstance(value, int)
         threads, busy, waiting = facts[THREADS], facts[BUSY], facts.get(WAITING, 0.0)
         self.demand.observe(busy, now_s)
@@ -43,7 +44,7 @@ class Workers:
         if busy < value * threads:
             self._full_since = None
         elif self._full_since is None:
-            self._full_since, needed = now_s, min(needed, value)  # a moment ago there was room
+            self._full_since, needed = now_s, min(needed, value)  # ignore a single saturated sample
         usual = self._usual(now_s)
         expected = math.ceil(usual / threads / FULL)
         wanted = max(needed, expected, 1)
@@ -64,7 +65,7 @@ class Workers:
         return None
 
     def _usual(self, now_s: float) -> float:
-        """Of the busiest quarter of an hour until `LEAD_S` from now; 0 while the pattern isn't known."""
+        """Return the forecast peak within `LEAD_S`, or 0 if the forecast is not trusted."""
         if not self.demand.is_trusted:
             return 0.0
         return max(self.demand.peak(now_s), self.demand.peak(now_s + LEAD_S))
