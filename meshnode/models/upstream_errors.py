@@ -1,19 +1,18 @@
-"""What a model server's refusal means: whether to ask again, and when. Each vendor says it otherwise.
+"""Interprets each vendor's error responses: whether to retry, and when.
 
-The findings are told in two headers that the vendors' own clients know, so they hold for guards, for other nodes and
-for whoever asked in the end:
+The result is normalized to two headers that middleware, peers and the vendors' SDKs all understand:
 
-    x-should-retry: false    final: no money, no more today, or this was repeated often enough
-    retry-after-ms           milliseconds until it is worth another try
+    x-should-retry: false    permanent: credit, daily quota or retries are exhausted
+    retry-after-ms           milliseconds to wait before retrying
 
-| who | how it says when | what is final |
+| vendor | retry delay | permanent errors |
 |---|---|---|
-| OpenAI, and most | `retry-after`: seconds, a date; `x-ratelimit-reset-…`: "6m0s"; or words | codes of credit |
+| OpenAI and most | `retry-after` (seconds or date), `x-ratelimit-reset-…` ("6m0s"), or the message | billing codes |
 | Azure | `retry-after-ms` | |
-| Anthropic | `retry-after`; 529 is an overload | a 429 without it: the spend limit |
-| Gemini | `RetryInfo.retryDelay` in the body, "34.07s" | a quota per day, and one of 0 |
+| Anthropic | `retry-after`; 529 means overloaded | a 429 without it (spend limit) |
+| Gemini | `RetryInfo.retryDelay` in the body ("34.07s") | a daily or zero quota |
 
-What Gemini's body says of a quota a minute is told as OpenAI does: `x-ratelimit-limit-requests`, `-tokens`.
+Gemini's per-minute quotas are converted to OpenAI's `x-ratelimit-limit-requests` and `-tokens` headers.
 """
 
 from __future__ import annotations
@@ -34,10 +33,10 @@ from meshnode.recovery import Category, Helps, category_of_status
 
 SHOULD_RETRY = "x-should-retry"
 RETRY_AFTER_MS = "retry-after-ms"
-TRIED_S = "x-meshnode-tried-s"  # for how long the mesh has tried; for callers of this node
+TRIED_S = "x-meshnode-tried-s"  # time spent retrying, for local callers
 LONGEST_WAIT_S = 3600.0
 
-_FAULTS = (Category.UNREACHED, Category.FAILED, Category.PROGRAM)  # the last: of the server's own code
+_FAULTS = (Category.UNREACHED, Category.FAILED, Category.PROGRAM)  # PROGRAM: an error in the server's code
 
 _FINAL_CODES = frozenset(
     {
@@ -56,9 +55,9 @@ _IN_WORDS = re.compile(r"(?:try again|retry)(?: your request)? (?:in|after) ((?:
 
 
 def is_fault(call: Call, error: BaseException) -> bool:
-    """Whether an error tells that the server does not work.
+    """Return whether an error indicates a server failure.
 
-    Not if its caller went away, or gave it less time than its settings do; nor if the call was wrong, or refused here.
+    Cancellations, caller-set timeouts, invalid requests and local rejections do not.
     """
     if isinstance(error, MeshTimeout):
         return call.timeout_s is None
@@ -66,27 +65,27 @@ def is_fault(call: Call, error: BaseException) -> bool:
 
 
 def is_busy(status: int) -> bool:
-    """Whether an answer says that it is too much at the moment, through no fault of the call or of the server."""
+    """Return whether a status means temporary overload."""
     return category_of_status(status) is Category.BUSY
 
 
 def is_repeatable(status: int) -> bool:
-    """Whether an answer is worth another try there, if nothing says otherwise."""
+    """Return whether a status is retryable on the same endpoint by default."""
     return category_of_status(status).helps is Helps.LATER
 
 
 def is_locked(status: int) -> bool:
-    """Whether the server refuses its node's key."""
+    """Return whether a status means that the API key was rejected."""
     return status in (401, 403)
 
 
 def may_do_better_elsewhere(status: int) -> bool:
-    """Whether another endpoint is worth a try: this one fails or is busy, or its server refuses its node's key."""
+    """Return whether to try another endpoint: this one is failing, overloaded or rejects its API key."""
     return is_repeatable(status) or is_locked(status)
 
 
 def explained(api: str, status: int, headers: Mapping[str, str], body: bytes) -> dict[str, str]:
-    """The headers of a refusal, with what its headers and its body say of a retry in the form above."""
+    """Return an error response's headers with normalized retry and rate limit headers added."""
     told = dict(headers)
     if not is_repeatable(status) or told.get(SHOULD_RETRY) == "false":
         return told
@@ -102,7 +101,7 @@ def explained(api: str, status: int, headers: Mapping[str, str], body: bytes) ->
 
 
 def refusal_in(events: bytes) -> tuple[int, bytes] | None:
-    """The status and the body of an error that stands where a stream's first event should."""
+    """Return the status and body of a stream's first event if it is an error."""
     data = data_of(events.partition(b"\n\n")[0])
     try:
         said = msgspec.json.decode(data)
@@ -119,7 +118,7 @@ def refusal_in(events: bytes) -> tuple[int, bytes] | None:
 
 
 def wait_of(headers: Mapping[str, str], error: Mapping[str, Any]) -> float | None:
-    """Seconds until another try is worth it; None: not said."""
+    """Return the retry delay in seconds, or None if the server gave none."""
     for found in _waits(headers, error):
         if found is not None and found >= 0:
             return found
@@ -143,7 +142,7 @@ def _waits(headers: Mapping[str, str], error: Mapping[str, Any]) -> Iterator[flo
 
 
 def seconds(duration: str) -> float | None:
-    """What "6m0s", "20ms", "34.07s" or a bare number says; None for anything else."""
+    """Parse "6m0s", "20ms", "34.07s" or a bare number as seconds. Return None if invalid."""
     found = _DURATION.fullmatch(duration.strip())
     if not duration.strip() or found is None:
         return _number(duration)
@@ -160,7 +159,7 @@ def _is_final(api: str, status: int, error: Mapping[str, Any], wait_s: float | N
 
 
 def _quotas(error: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
-    """What Gemini allows in a minute: of requests, of tokens."""
+    """Yield Gemini's per-minute request and token quotas."""
     for one in _violations(error):
         name, quota = str(one.get("quotaId")), str(one.get("quotaValue"))
         if "PerMinute" in name and quota.isdecimal() and quota != "0":
@@ -179,7 +178,7 @@ def _details(error: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
 
 
 def error_of(body: bytes) -> dict[str, Any]:
-    """The error in a body, wherever the vendor puts it; empty if there is none."""
+    """Extract the error object from any vendor's body; empty if there is none."""
     try:
         said = msgspec.json.decode(body)
     except UNDECODABLE:
@@ -193,7 +192,7 @@ def error_of(body: bytes) -> dict[str, Any]:
 
 
 def said_in(status: int, body: bytes) -> str:
-    """A refusal in short: "429: Rate limit reached"."""
+    """Summarize an error response: "429: Rate limit reached"."""
     said = " ".join(str(error_of(body).get("message") or "").split())
     return f"{status}: {said[:200]}" if said else str(status)
 

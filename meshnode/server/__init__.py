@@ -1,1 +1,1 @@
-"""What a node does, made visible: HTTP, metrics, logs, health. Reads the node; nothing here steers it."""
+"""A node's HTTP server: the API, model gateway, dashboard, health checks and metrics."""

@@ -1,14 +1,12 @@
-"""Who may ask what: the one gate in front of every route.
+"""Access control middleware for every HTTP route.
 
-1. Anything but GET and HEAD changes state and needs `Authorization: Bearer TOKEN`, whatever the path, so that a new
-   route can't forget it.
-2. The `Host` header must name this machine. A page that rebinds its own DNS name to 127.0.0.1 still sends its own
-   name, and is refused (an IP literal can't be rebound, so those pass).
-3. A request a browser marks as coming from another site is refused; following a link to a page is not.
-4. Every answer forbids framing, sniffing, caching and use by other sites.
+1. All methods except GET and HEAD need `Authorization: Bearer TOKEN` on any path, so new routes are protected.
+2. The `Host` header must name this machine, which blocks DNS rebinding. IP literals cannot be rebound and pass.
+3. Cross-site browser requests are rejected, except link navigation.
+4. Responses forbid framing, MIME sniffing, caching and cross-origin use.
 
-Below /v1 stands the door to the mesh's models, with a key of its own in the place of the token. There pages of those
-origins are let in that the node's settings name: a chat page asks from the browser (CORS, fetch.spec.whatwg.org).
+The model gateway under /v1 uses its own API key instead of the token. It also allows configured origins, so that
+browser chat clients work (CORS, fetch.spec.whatwg.org).
 """
 
 from __future__ import annotations
@@ -37,25 +35,26 @@ SAFE_METHODS = frozenset({"GET", "HEAD"})
 
 
 class Door(Protocol):
-    """What answers below /v1, to those who have its key."""
+    """The model gateway under /v1, which checks its own API key."""
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """As any ASGI app."""
+        """Handle an ASGI request."""
         ...
 
     def lacks_prefix(self, path: str) -> bool:
-        """Whether a model would be asked here below /v1."""
+        """Return whether the path is a gateway path that is missing its /v1 prefix."""
         ...
 
     async def refuse(self, scope: Scope, send: Send, code: str, message: str) -> None:
-        """Tell a client, in the form it expects, why it is not let in."""
+        """Send an error response in the client's API format."""
         ...
 
 
 class Guard:
-    """Wraps an ASGI app. `hosts` are further names this machine is reached by; IP literals and localhost always are.
+    """Access control around an ASGI app and, optionally, the model gateway (`door`).
 
-    door: what stands below /v1. origins: whose pages may come there ("http://localhost:3000").
+    hosts: allowed host names besides localhost and IP literals. origins: the gateway's CORS origins, such as
+    "http://localhost:3000".
     """
 
     def __init__(
@@ -77,7 +76,7 @@ class Guard:
         self._origins = {origin.lower() for origin in origins}
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Refuse, or pass on with our headers on whatever is answered."""
+        """Reject the request, or forward it and add security headers to the response."""
         if scope["type"] != "http":
             return
         headers = _Headers(scope["headers"])
@@ -88,7 +87,7 @@ class Guard:
         refusal = self._refusal(scope["method"], headers)
         if refusal is not None:
             if refusal[0] == 401 and self._door is not None and self._door.lacks_prefix(scope["path"]):
-                refusal = 404, "unknown_command", f"models are asked below /v1: http://{headers.one('host')}/v1"
+                refusal = 404, "unknown_command", f"the model API is under /v1: http://{headers.one('host')}/v1"
             await _refuse(send, *refusal)
             return
 
@@ -102,9 +101,9 @@ class Guard:
         await self._app(scope, receive, send_with_headers)
 
     async def _learn_full_name(self, host: str) -> None:
-        """Look up "host-a.example.com" when somebody first calls "host-a" something like it, as monitoring does.
+        """Allow this machine's FQDN once a request uses a name like "host-a.example.com", as monitoring does.
 
-        Only the machine's own settings and its name server tell that name, not whoever asks; and it may take a while.
+        The name comes from the resolver, never from the client. The lookup is deferred because it can be slow.
         """
         name = _hostname(host)
         if not self._has_full_name and name not in self._hosts and name.partition(".")[0] in self._hosts:
@@ -120,7 +119,7 @@ class Guard:
                 return
             _, code, message = refusal
             if origin is not None and code != "wrong_host":
-                message += f"; to let this one use the models, start the node with --model-origin {origin}"
+                message += f"; to let this origin use the models, start the node with --model-origin {origin}"
             await door.refuse(scope, send, code, message)
             return
         allowed = [(b"access-control-allow-origin", origin.encode("latin-1")), (b"vary", b"origin")]
@@ -149,12 +148,12 @@ class Guard:
             return (
                 401,
                 "unauthorized",
-                "this needs `Authorization: Bearer TOKEN`; the command line finds a local node's",
+                "this request needs `Authorization: Bearer TOKEN`; the CLI finds a local node's token automatically",
             )
         return refusal
 
     def _stranger(self, method: str, headers: _Headers) -> tuple[int, str, str] | None:
-        """Why a request is refused whatever key it bears."""
+        """Return the error for a disallowed host, origin or site, regardless of credentials."""
         host = headers.one("host")
         if host is None or not self._is_ours(host):
             return 421, "wrong_host", "the Host header does not name this node; use its IP address or localhost"
@@ -173,18 +172,18 @@ class Guard:
 
     def _has_token(self, authorization: str | None) -> bool:
         scheme, _, given = (authorization or "").partition(" ")
-        # Compared in constant time, so that the time taken tells nothing of how much was right.
+        # Compare in constant time to prevent timing attacks.
         return scheme.lower() == "bearer" and hmac.compare_digest(given.strip().encode("latin-1"), self._token)
 
 
 class _Headers:
     def __init__(self, raw: Iterable[tuple[bytes, bytes]]) -> None:
         self._values: dict[bytes, bytes] = {}
-        for name, value in raw:  # names are in lower case, as ASGI has them
+        for name, value in raw:  # ASGI header names are lowercase
             self._values[name] = self._values[name] + b", " + value if name in self._values else value
 
     def one(self, name: str) -> str | None:
-        """The header's value; when it is sent twice both are kept, so that neither passes for the whole."""
+        """Return a header's value. Duplicates are joined, so that one cannot mask the other."""
         value = self._values.get(name.encode())
         return None if value is None else value.decode("latin-1")
 
@@ -210,7 +209,7 @@ async def _refuse(send: Send, status: int, code: str, message: str) -> None:
     body = msgspec.json.encode({"error": {"code": code, "message": message}})
     headers: list[Any] = [(name.encode(), value.encode()) for name, value in HEADERS.items()]
     headers += [(b"content-type", b"application/json"), (b"content-length", str(len(body)).encode())]
-    # The body, if any, was not read: what follows on this connection could not be told from it.
+    # Close the connection, because the unread body would be mistaken for the next request.
     headers += [(b"connection", b"close")]
     if status == 401:
         headers += [(b"www-authenticate", b'Bearer realm="meshnode"')]

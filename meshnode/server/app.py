@@ -1,7 +1,7 @@
-"""The node's HTTP side: health, metrics, members and status to read; call, evaluate and leave with a token.
+"""The node's HTTP API. Reads are open; state-changing requests need the token.
 
-`build(node, token=…)` is an ASGI app; `observe.server` serves it on the node's loop. Handlers only read the node or
-await it, so none can hold the loop up. Who may ask is decided once, in `observe.guard`.
+`build(node, token=…)` returns an ASGI app, which `http_server` serves on the node's event loop. Handlers never block
+the loop. All authorization happens in `access_control`.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ log = structlog.get_logger("meshnode.http")
 
 
 class CallBody(msgspec.Struct, forbid_unknown_fields=True):
-    """What POST /call takes. `to` is a node's name or id; None asks this node. `timeout_s` None: the node's default."""
+    """Body of POST /call. `to` is a node's name or id (default: this node); `timeout_s` defaults to the node's."""
 
     method: str
     args: Any = None
@@ -125,11 +125,11 @@ class _Routes:
         self._leaving: asyncio.Task[None] | None = None
 
     async def live(self, _: Request) -> Response:
-        """The loop answers: that is all that `live` says."""
+        """Liveness probe: succeeds whenever the event loop is responsive."""
         return PlainTextResponse("ok\n")
 
     async def ready(self, _: Request) -> Response:
-        """Whether to send work here, and why not."""
+        """Readiness probe: 200 if the node accepts work, or 503 with the reason."""
         why_not = why_not_ready(self._node)
         if why_not is not None:
             return PlainTextResponse(f"not ready: {why_not}\n", 503)
@@ -137,13 +137,13 @@ class _Routes:
         return PlainTextResponse("ready\n" if freshness.is_synced else f"ready, but {freshness.problem}\n")
 
     async def health(self, _: Request) -> Response:
-        """Each component, and the worst of them as the whole. 200 either way: `/readyz` is what steers traffic."""
-        components = hide_secrets(self._node.health())  # what failed may quote what it was given
+        """Return per-component and overall health. Always 200; use `/readyz` to route traffic."""
+        components = hide_secrets(self._node.health())  # errors may quote secrets
         degraded = any(part.get("status") not in ("ok", "off") for part in components.values())
         return answer({"status": "degraded" if degraded else "ok", "components": components})
 
     async def status(self, _: Request) -> Response:
-        """As `meshnode status --json` prints it."""
+        """Return the node's status, as printed by `meshnode status --json`."""
         return answer(self._node.status())
 
     async def tools(self, _: Request) -> Response:
@@ -151,19 +151,19 @@ class _Routes:
         return answer(self._node.tools())
 
     async def config(self, _: Request) -> Response:
-        """What the node runs with, secrets hidden, and where each value came from."""
+        """Return the effective config and each value's source, with secrets redacted."""
         config = self._node.config
         values = hide_secrets(config.model_dump(mode="json"))
         return answer({"values": values, "set": sorted(config.model_fields_set), "sources": config.sources})
 
     async def metrics(self, _: Request) -> Response:
-        """The Prometheus text format."""
+        """Return metrics in the Prometheus text format."""
         if self._metrics is None:
             self._metrics = exporter(self._node)
         return Response(self._metrics(), media_type="text/plain; version=0.0.4; charset=utf-8")
 
     async def call(self, request: Request) -> Response:
-        """Ask a handler, here or at a peer."""
+        """Call a handler on this node or a peer."""
         try:
             body: CallBody = from_json(await read_body(request, MAX_CALL_BYTES), CallBody)
         except UNDECODABLE as error:
@@ -174,7 +174,7 @@ class _Routes:
         return answer({"result": await self._node.call(peer, body.method, body.args, timeout_s=body.timeout_s)})
 
     async def leave(self, _: Request) -> Response:
-        """Answer, then leave: the answer must be out before the server goes down with the node."""
+        """Start leaving in the background, so that the response is sent before the server stops."""
         if self._leaving is None:
             self._leaving = asyncio.get_running_loop().create_task(self._node.leave(), name="leave")
             self._leaving.add_done_callback(_log_failed_leave)
@@ -182,14 +182,14 @@ class _Routes:
 
 
 class _Joined:
-    """While the node joins there is nothing yet to be asked: only whether it lives, and whether it is ready."""
+    """Middleware that serves only the liveness and readiness probes while the node is joining."""
 
     def __init__(self, node: Served, app: ASGIApp) -> None:
         self._node = node
         self.app = app
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Pass on, or answer 503 with the reason."""
+        """Forward the request, or respond with 503 and the reason."""
         if scope["type"] == "http" and self._node.standing == "joining" and scope["path"] not in _WHILE_JOINING:
             refusal = error_answer("starting", str(why_not_ready(self._node)), 503, retry_after_s=1.0)
             await refusal(scope, receive, send)
@@ -198,14 +198,14 @@ class _Joined:
 
 
 class _Answered:
-    """A request that is cut off because its node stops is answered all the same: with the error that stopped it."""
+    """Middleware that sends an error response when node shutdown cancels a request."""
 
     def __init__(self, app: ASGIApp, node: Served) -> None:
         self._app = app
         self._node = node
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Pass on; the server cancels what is not done in time."""
+        """Forward the request, converting a cancellation at shutdown to an error."""
         has_begun = False
 
         async def send_and_note(message: Message) -> None:
@@ -220,18 +220,18 @@ class _Answered:
                 raise
             failure = self._node.failure
             if not isinstance(failure, MeshError):
-                failure = OutcomeUnknown("this node stopped; look whether it was done before you ask again")
+                failure = OutcomeUnknown("this node stopped; check whether the request took effect before retrying")
             await mesh_error_answer(failure)(scope, receive, send)
 
 
 class _Cancellable:
-    """An endpoint whose work is cancelled when the client goes away before it is answered."""
+    """An endpoint that is cancelled if the client disconnects before the response."""
 
     def __init__(self, endpoint: Callable[[Request], Awaitable[Response]]) -> None:
         self._endpoint = endpoint
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Answer, or stop working when nobody waits any more."""
+        """Run the endpoint until it responds or the client disconnects."""
         body_read = asyncio.Event()
 
         async def receive_and_note() -> Any:
@@ -273,7 +273,7 @@ async def _on_http_error(_: Request, error: Any) -> Response:
 
 async def _on_crash(request: Request, error: Exception) -> Response:
     log.error("request failed", path=request.url.path, error=repr(error), exc_info=error)
-    return error_answer("internal", f"{type(error).__name__} while answering; see the node's log", 500)
+    return error_answer("internal", f"{type(error).__name__} while handling the request; see the node's log", 500)
 
 
 def _log_failed_leave(task: asyncio.Task[None]) -> None:

@@ -1,4 +1,4 @@
-"""Whether a node is ready for work, and how its replicated state and its programs' models are."""
+"""Readiness, and the health of consensus, storage and the models that programs use."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from meshnode.usage import FAILING
 _NOT_SERVING = {
     "joining": "this node is joining its mesh; its log says what it waits for",
     "serving": "this node has stopped serving; its log says why",
-    "leaving": "this node is leaving: it ends what it runs and takes no more",
+    "leaving": "this node is leaving: it is finishing its tasks and accepts no new ones",
 }
-SLOW_SYNC_S = 2.0  # a disk that takes longer for one sync holds up every write that it votes on
+SLOW_SYNC_S = 2.0  # a slower fsync delays every write that this node votes on
 
 
 def why_not_ready(node: Served) -> str | None:
-    """Why no work should be sent to this node now; None: it takes work."""
+    """Return why the node cannot accept work, or None if it is ready."""
     if not node.serving:
         return _NOT_SERVING[node.standing]
     for state in (node.mesh.state, node.variables.state):
@@ -32,12 +32,11 @@ def why_not_ready(node: Served) -> str | None:
 
 
 def state_health(status: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
-    """Consensus and storage, from what `status` tells.
+    """Derive the `consensus` and `storage` components from the node's status.
 
-    consensus: degraded while no leader is known, for then nothing can be written, and while this node has lost its log
-    and so has no vote; the leader also names voters that had lost theirs, and when it noticed (Unix time). storage:
-    failed once the log could not be written, degraded while a sync hangs, off where the node keeps nothing on disk;
-    `repaired` says what the log had lost when the node started.
+    consensus is degraded while there is no leader, or while this node cannot vote because it lost its log. The leader
+    also lists voters that lost theirs, with the Unix time of detection. storage is failed after a log write error,
+    degraded while an fsync hangs, and off without a disk; `repaired` describes log damage found at startup.
     """
     log: Mapping[str, Any] = status.get("log") or {}
     is_well = status.get("leader") is not None and not log.get("has_forgotten")
@@ -75,8 +74,10 @@ def write_health(storage: Mapping[str, Any], unwritten: Mapping[str, str], data_
 
 
 def model_health(models: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-    """Whether the models answer that this node's programs ask: degraded while one fails time after time, off while
-    none was asked. Told by the requests themselves: none is made to find out."""
+    """Derive model health passively from the requests of this node's programs.
+
+    The status is degraded while a model fails repeatedly, and off before the first request.
+    """
     told = [{**model, "error": hide_in_text(model["error"])} for model in models]
     failing = [model for model in told if model["failing"] >= FAILING]
     status = "degraded" if failing else "ok" if told else "off"

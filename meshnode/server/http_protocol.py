@@ -1,14 +1,13 @@
-"""One HTTP connection: uvicorn's protocol on llhttp, and what it leaves open.
+"""The HTTP connection protocol: uvicorn's llhttp implementation, with extensions.
 
-A request costs a quarter of what it does on h11, which counts where every call to a model passes here. Beyond uvicorn:
+llhttp costs a quarter as much per request as h11, which matters for the model gateway. The extensions:
 
-- A request's head has a limit; llhttp would keep what never ends.
-- A client that offers to speak another protocol (Java's offers HTTP/2 with every request) is answered in this one;
-  llhttp would take its body for the other's.
-- Methods that llhttp has not heard of are read by h11, so that the gate and the routes answer them as any other.
-- An answer's head and body go out as one piece: a fifth less work, here and at the client.
-- A task that is entered in `client_waits` is cancelled when the client goes, or takes nothing of its answer for a
-  while. To learn of it by ASGI's `receive` takes a second task a request, a fifth of all it costs.
+- Request headers have a size limit; llhttp would buffer them indefinitely.
+- Upgrade offers (Java sends one for HTTP/2 with every request) are ignored; llhttp would misread the body.
+- Methods unknown to llhttp are parsed by h11, so that they reach access control and the router.
+- Response headers and body are sent in one write, which saves a fifth of the work on both sides.
+- Tasks in `connection_tasks` are cancelled when the client disconnects or stalls. Using ASGI's `receive` for
+  this would need a second task per request, a fifth of its cost.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ _WAITING = "client_waits"
 
 
 def _is_worth_a_line(record: logging.LogRecord) -> bool:
-    """A request that is cut when its node stops is no crash, as uvicorn has it."""
+    """Filter out requests cancelled at shutdown, which uvicorn logs as crashes."""
     return not (record.exc_info and isinstance(record.exc_info[1], asyncio.CancelledError))
 
 
@@ -40,7 +39,7 @@ _log.addFilter(_is_worth_a_line)
 
 
 class Connection(HttpToolsProtocol):
-    """What uvicorn makes of each connection."""
+    """The protocol that uvicorn instantiates for each connection."""
 
     def __init__(
         self,
@@ -53,15 +52,15 @@ class Connection(HttpToolsProtocol):
         super().__init__(config, server_state, {**app_state, _WAITING: self._waiting}, _loop)
         self.logger = _log
         self._in_head = True
-        self._head_size = 0  # of a head that has begun and not ended
+        self._head_size = 0  # bytes of incomplete headers received so far
         self._stalled: asyncio.TimerHandle | None = None
 
-    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override] # as uvicorn has it
-        """Somebody has come."""
+    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override] # matches uvicorn
+        """Wrap the transport to coalesce writes."""
         super().connection_made(cast("asyncio.Transport", _AtOnce(transport, self.loop)))
 
     def data_received(self, data: bytes) -> None:
-        """Parse what came; refuse a head that grows past the limit."""
+        """Parse received bytes, rejecting oversized headers."""
         self._unset_keepalive_if_required()
         begins_request, before = self._head_size == 0 and self._in_head, self.cycle
         self._head_size += len(data)
@@ -78,16 +77,16 @@ class Connection(HttpToolsProtocol):
             self._decline(data[offer.args[0] :])
         else:
             if self._in_head and self._head_size > MAX_HEAD:
-                self.send_400_response(f"The request's head exceeds {MAX_HEAD} bytes.")
+                self.send_400_response(f"The request headers exceed {MAX_HEAD} bytes.")
 
     def on_headers_complete(self) -> None:
-        """The head is there."""
+        """Start the request, unless it offers an upgrade."""
         self._in_head = False
         if not self.parser.should_upgrade():
             super().on_headers_complete()
 
     def on_message_complete(self) -> None:
-        """The body is there, too. Go on reading: a client that hangs up is noticed by nothing else."""
+        """Finish the request body and keep reading, which is the only way to detect a disconnect."""
         self._in_head = True
         self._head_size = 0
         if self.parser.should_upgrade():
@@ -97,20 +96,20 @@ class Connection(HttpToolsProtocol):
             self.flow.resume_reading()
 
     def pause_writing(self) -> None:
-        """The client takes less than it is sent."""
+        """Start the stall timer when the client falls behind."""
         super().pause_writing()
         if self._waiting:
             self._stalled = self.loop.call_later(STALLED_S, self.transport.abort)
 
     def resume_writing(self) -> None:
-        """It has caught up."""
+        """Cancel the stall timer."""
         super().resume_writing()
         if self._stalled is not None:
             self._stalled.cancel()
             self._stalled = None
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Cancel what is done for nobody any more."""
+        """Cancel the connection's tasks."""
         if self._stalled is not None:
             self._stalled.cancel()
         for task in self._waiting:
@@ -118,10 +117,10 @@ class Connection(HttpToolsProtocol):
         super().connection_lost(exc)
 
     def _decline(self, rest: bytes) -> None:
-        """Read the same request again without its offer."""
+        """Parse the request again without its Upgrade header."""
         method = self.parser.get_method()
-        if method == b"CONNECT":  # is one by itself
-            self.send_400_response("This is no proxy.")
+        if method == b"CONNECT":  # always counts as an upgrade
+            self.send_400_response("This server is not a proxy.")
             return
         kept = [name + b": " + value for name, value in self.headers if name != b"upgrade"]
         head = b"\r\n".join([method + b" " + self.url + b" HTTP/1.1", *kept, b"", b""])
@@ -137,7 +136,7 @@ class Connection(HttpToolsProtocol):
 
 
 class _AtOnce:
-    """A transport that sends what is written in one turn of the loop as one piece: an answer's head with its body."""
+    """A transport that merges all writes from one event loop iteration."""
 
     __slots__ = ("_loop", "_parts", "_size", "_transport", "is_closing")
 
@@ -149,7 +148,7 @@ class _AtOnce:
         self._size = 0
 
     def write(self, data: bytes) -> None:
-        """Send it soon; at once if it is much, for only then the transport can say that the client is slow."""
+        """Buffer data, flushing large amounts immediately so that backpressure still works."""
         if not self._parts:
             self._loop.call_soon(self._flush)
         self._parts.append(data)
@@ -158,7 +157,7 @@ class _AtOnce:
             self._flush()
 
     def close(self) -> None:
-        """Send what is left, and hang up."""
+        """Flush and close the transport."""
         self._flush()
         self._transport.close()
 
@@ -175,6 +174,6 @@ class _AtOnce:
 
 
 def client_waits(scope: MutableMapping[str, Any]) -> set[asyncio.Task[Any]]:
-    """Where to enter a task that ends with its client, and to take it out once it is done."""
+    """Return the set of tasks to cancel on disconnect. Callers add and remove their own tasks."""
     waiting: set[asyncio.Task[Any]] = scope.get("state", {}).get(_WAITING, set())
     return waiting

@@ -1,4 +1,4 @@
-"""What the HTTP server needs of a node: the facade's members, and the few operations that have a route."""
+"""The interface that the HTTP server requires of a node."""
 
 from __future__ import annotations
 
@@ -15,30 +15,30 @@ if TYPE_CHECKING:
 
 
 class Events(Protocol):
-    """Short messages to every node."""
+    """Gossip events and queries."""
 
     def send(self, name: str, payload: Any = None) -> None:
-        """Tell every node."""
+        """Broadcast an event to every node."""
         ...
 
     def query(self, name: str, payload: Any = None, *, timeout_s: float = 5.0) -> Awaitable[dict[str, Any]]:
-        """Ask every node; answers by node id."""
+        """Query every node and return the responses by node id."""
         ...
 
 
 class Ecosystems(Protocol):
-    """How the roles of ecosystems do."""
+    """Status and control of ecosystem roles."""
 
     def describe(self) -> list[dict[str, Any]]:
-        """Those of this node."""
+        """Return the status of this node's roles."""
         ...
 
     def look(self) -> Awaitable[list[dict[str, Any]]]:
-        """Those of all living nodes."""
+        """Return the status of the roles on all live nodes."""
         ...
 
     def restart(self, path: str, *, node: str | None = None) -> Awaitable[dict[str, list[str]]]:
-        """Start some anew; by node, which."""
+        """Restart the matching roles and return their names by node."""
         ...
 
 
@@ -47,32 +47,32 @@ class Served(Protocol):
 
     @property
     def serving(self) -> bool:
-        """True once it takes work, false again while it drains."""
+        """Whether the node accepts work; False while it joins or drains."""
         ...
 
     @property
     def standing(self) -> Literal["joining", "serving", "leaving"]:
-        """Where it is in its life; while it joins nothing else of it can be asked."""
+        """The lifecycle phase. The rest of the node is unusable while it is joining."""
         ...
 
     @property
     def failure(self) -> Exception | None:
-        """What made it impossible to go on, if something did: then it stops."""
+        """The fatal error that is stopping the node, if any."""
         ...
 
     @property
     def ready(self) -> Mapping[str, Any]:
-        """What `--ready-file` holds: name, node_id, mesh_id, pid, gossip, http, channels."""
+        """The contents of `--ready-file`: name, node_id, mesh_id, pid, gossip, http, channels."""
         ...
 
     @property
     def config(self) -> Config:
-        """Its settings."""
+        """The node's configuration."""
         ...
 
     @property
     def mesh(self) -> Mesh:
-        """The facade, to ask the other nodes."""
+        """The interface for requests to other nodes."""
         ...
 
     @property
@@ -100,7 +100,7 @@ class Served(Protocol):
         ...
 
     def round_trips(self) -> Mapping[str, float]:
-        """Seconds a probe takes to a member and back, by node id; of those probed so far."""
+        """Return the round-trip time in seconds to each probed member, by node id."""
         ...
 
     def status(self) -> dict[str, Any]:
@@ -109,15 +109,15 @@ class Served(Protocol):
 
     @property
     def spans(self) -> Spans | None:
-        """What it did lately; None: it keeps no spans."""
+        """Recent trace spans, or None if tracing is off."""
         ...
 
     def progress(self) -> list[dict[str, Any]]:
-        """The evaluations it runs now and the last few it ran."""
+        """Return the progress of running and recent evaluations."""
         ...
 
     def security(self) -> dict[str, Any]:
-        """How it is protected; ids of keys, never keys."""
+        """Return the security status, with key ids but never keys."""
         ...
 
     def reload_keys(self) -> dict[str, Any]:
@@ -125,19 +125,19 @@ class Served(Protocol):
         ...
 
     def revoke(self, statement: bytes) -> dict[str, Any]:
-        """Tell the mesh whom its certificate authority has revoked."""
+        """Broadcast a revocation signed by the certificate authority."""
         ...
 
     def health(self) -> dict[str, Any]:
-        """Each component by name, as `{"status": "ok" | "degraded" | …, …}`."""
+        """Return each component's health by name, as `{"status": "ok" | "degraded" | …, …}`."""
         ...
 
     def tools(self) -> list[dict[str, Any]]:
-        """Its tools: name, description, parameters as JSON Schema."""
+        """Return each tool's name, description and JSON Schema parameters."""
         ...
 
     async def call(self, peer: str, method: str, args: Any, *, timeout_s: float | None = None) -> Any:
-        """Ask a peer's handler; None means the node's own default."""
+        """Call a peer's handler. A `timeout_s` of None uses the node's default."""
         ...
 
     def evaluate(
@@ -154,5 +154,5 @@ class Served(Protocol):
         ...
 
     async def leave(self) -> None:
-        """Tell the mesh that this node goes and take no more work; whoever runs the node then stops it."""
+        """Announce departure and stop accepting work. The node's owner then stops it."""
         ...

@@ -1,7 +1,7 @@
-"""`/metrics`: what the node counts anyway, put into Prometheus' words when it is scraped.
+"""Prometheus exporter for `/metrics`.
 
-Nothing is counted here: a collector reads the node's own figures at each scrape, so metrics cost nothing in between.
-Names are in base units; labels have few values; no ids of sessions, runs or requests.
+The collector reads the node's existing statistics at each scrape, so metrics cost nothing in between. Metrics use base
+units and low-cardinality labels, with no session, run or request ids.
 """
 
 from __future__ import annotations
@@ -37,11 +37,11 @@ class _NodeCollector(Collector):
         self._node = node
 
     def describe(self) -> Iterable[Metric]:
-        """Nothing: registering must not read a node that has not started."""
+        """Return nothing, so that registration does not read a node that has not started."""
         return ()
 
     def collect(self) -> Iterator[Metric]:
-        """All metrics of this moment."""
+        """Yield the current metrics."""
         status = self._node.status()
         workers = self._node.health().get("workers") or {}
         yield from _members(self._node, workers)
@@ -68,24 +68,26 @@ def _members(node: Served, workers: Mapping[str, Any]) -> Iterator[Metric]:
     me = next((member for member in members if member.node_id == node.ready.get("node_id")), None)
     if me is not None:
         yield GaugeMetricFamily(
-            "meshnode_worker_slots", "Tasks this node's workers can run at once.", value=workers.get("slots", me.slots)
+            "meshnode_worker_slots",
+            "Maximum concurrent tasks on this node's workers.",
+            value=workers.get("slots", me.slots),
         )
         yield GaugeMetricFamily(
-            "meshnode_worker_busy", "Tasks this node's workers run now.", value=workers.get("busy", me.busy)
+            "meshnode_worker_busy", "Tasks running on this node's workers.", value=workers.get("busy", me.busy)
         )
     is_ready = why_not_ready(node) is None
-    yield GaugeMetricFamily("meshnode_serving", "1 while this node takes work, as /readyz says.", value=float(is_ready))
+    yield GaugeMetricFamily("meshnode_serving", "1 if this node accepts work (see /readyz).", value=float(is_ready))
 
 
 def _workers(counts: Mapping[str, Any]) -> Iterator[Metric]:
     if "restarts" not in counts:
         return  # no worker has been started
-    yield CounterMetricFamily("meshnode_worker_restarts", "Workers started again.", value=counts["restarts"])
+    yield CounterMetricFamily("meshnode_worker_restarts", "Worker restarts.", value=counts["restarts"])
     yield GaugeMetricFamily("meshnode_worker_waiting", "Tasks waiting for a worker.", value=counts.get("waiting", 0))
     yield CounterMetricFamily(
         "meshnode_worker_run_seconds", "Time spent in programs and metrics.", value=counts.get("run_seconds", 0.0)
     )
-    tasks = CounterMetricFamily("meshnode_worker_tasks", "Tasks that ended, by how they did.", labels=["status"])
+    tasks = CounterMetricFamily("meshnode_worker_tasks", "Finished tasks, by outcome.", labels=["status"])
     raised = counts.get("raised", 0)
     tasks.add_metric(["ok"], counts.get("done", 0) - raised)
     tasks.add_metric(["raised"], raised)
@@ -93,15 +95,19 @@ def _workers(counts: Mapping[str, Any]) -> Iterator[Metric]:
         tasks.add_metric([status], counts.get(status, 0))
     tasks.add_metric(["given_up"], counts.get("tasks_given_up", 0))
     yield tasks
-    # A worker that crashed too often in a row is not started again: what an alert should look at.
-    yield GaugeMetricFamily("meshnode_worker_given_up", "Workers not started again.", value=len(counts["given_up"]))
+    # Workers in a crash loop are not restarted, so alert on this metric.
+    yield GaugeMetricFamily(
+        "meshnode_worker_given_up", "Workers disabled after repeated crashes.", value=len(counts["given_up"])
+    )
 
 
 def _models(models: Iterable[Mapping[str, Any]]) -> Iterator[Metric]:
     requests = CounterMetricFamily(
-        "meshnode_lm_requests", "Requests of this node's programs to models.", labels=["model", "status"]
+        "meshnode_lm_requests", "Model requests made by this node's programs.", labels=["model", "status"]
     )
-    tokens = CounterMetricFamily("meshnode_lm_tokens", "Tokens of those that were answered.", labels=["model", "kind"])
+    tokens = CounterMetricFamily(
+        "meshnode_lm_tokens", "Tokens used by programs' successful model requests.", labels=["model", "kind"]
+    )
     for one in models:
         requests.add_metric([one["model"], "ok"], one["answered"])
         requests.add_metric([one["model"], "failed"], one["failed"])
@@ -112,18 +118,18 @@ def _models(models: Iterable[Mapping[str, Any]]) -> Iterator[Metric]:
 
 
 def _endpoints(offers: Iterable[Offer]) -> Iterator[Metric]:
-    """Of what this node offers itself: so all nodes together tell of each call once, and `instance` names the node."""
+    """Yield metrics for local endpoints only, so that a sum over instances counts each request once."""
     calls = CounterMetricFamily(
-        "meshnode_model_calls", "Calls that this node's own endpoints were asked.", labels=["model", "status"]
+        "meshnode_model_calls", "Requests to this node's model endpoints.", labels=["model", "status"]
     )
     measured = [
         GaugeMetricFamily(f"meshnode_model_{name}", text, labels=["model"])
         for name, text in (
-            ("up", "0 while the endpoint's server fails."),
-            ("in_flight", "Calls that run or wait there."),
-            ("places", "Calls that may run there at once."),
-            ("first_token_seconds", "From a streamed call to its first token, of late; 0: not known."),
-            ("tokens_per_second", "Pace of one answer, of late; 0: not known."),
+            ("up", "0 if the endpoint's server is failing."),
+            ("in_flight", "Running and queued requests at the endpoint."),
+            ("places", "The endpoint's concurrency limit."),
+            ("first_token_seconds", "Recent time to first token; 0 if unknown."),
+            ("tokens_per_second", "Recent output rate per response; 0 if unknown."),
         )
     ]
     for one in offers:
@@ -136,16 +142,16 @@ def _endpoints(offers: Iterable[Offer]) -> Iterator[Metric]:
 
 
 def _roles(roles: Iterable[Mapping[str, Any]]) -> Iterator[Metric]:
-    """Of the ecosystems that this node runs."""
-    up = GaugeMetricFamily("meshnode_role_up", "1 while a role takes work here.", labels=["role"])
-    calls = CounterMetricFamily("meshnode_role_calls", "Runs of a role here.", labels=["role", "status"])
+    """Yield metrics for this node's ecosystem roles."""
+    up = GaugeMetricFamily("meshnode_role_up", "1 if the role accepts work on this node.", labels=["role"])
+    calls = CounterMetricFamily("meshnode_role_calls", "Calls to the role on this node.", labels=["role", "status"])
     counted = [
         (name, CounterMetricFamily(f"meshnode_role_{metric}", text, labels=["role"]))
         for name, metric, text in (
             ("run_seconds", "run_seconds", "Time spent in a role."),
-            ("restarts", "restarts", "Processes of a role started again."),
-            ("skipped", "skipped", "Calls kept here that went on without a role."),
-            ("usd", "cost_usd", "What the models cost that a role asked, by the list of prices."),
+            ("restarts", "restarts", "Process restarts of the role."),
+            ("skipped", "skipped", "Calls coordinated by this node that skipped the role."),
+            ("usd", "cost_usd", "Cost of the role's model requests, at list prices."),
         )
     ]
     for one in roles:
@@ -159,7 +165,7 @@ def _roles(roles: Iterable[Mapping[str, Any]]) -> Iterator[Metric]:
 
 def _decisions(counts: Mapping[str, Mapping[str, int]]) -> Iterator[Metric]:
     decisions = CounterMetricFamily(
-        "meshnode_controller_decisions", "What controllers advised and did.", labels=["kind", "state"]
+        "meshnode_controller_decisions", "Controller decisions, by kind and state.", labels=["kind", "state"]
     )
     for kind, states in counts.items():
         for state, count in states.items():
@@ -168,9 +174,11 @@ def _decisions(counts: Mapping[str, Mapping[str, int]]) -> Iterator[Metric]:
 
 
 def _spending(sums: Iterable[Sum]) -> Iterator[Metric]:
-    """Of the same endpoints, since this process began."""
-    money = CounterMetricFamily("meshnode_model_cost_usd", "What calls to this node's models cost.", labels=["model"])
-    tokens = CounterMetricFamily("meshnode_model_tokens", "Tokens of these calls.", labels=["model", "kind"])
+    """Yield spend metrics for local endpoints since the process started."""
+    money = CounterMetricFamily("meshnode_model_cost_usd", "Cost of requests to this node's models.", labels=["model"])
+    tokens = CounterMetricFamily(
+        "meshnode_model_tokens", "Tokens used by this node's models.", labels=["model", "kind"]
+    )
     for one in sums:
         money.add_metric([one.name], one.money / NANO)
         tokens.add_metric([one.name, "prompt"], one.prompt)
@@ -192,21 +200,21 @@ def _consensus(status: Mapping[str, Any]) -> Iterator[Metric]:
 
 def _log(log: Mapping[str, Any]) -> Iterator[Metric]:
     for name, text in (
-        ("leader_changes", "Changes of leader that this node noticed."),
-        ("proposals_committed", "Writes of this node that were committed."),
-        ("proposals_failed", "Writes of this node that failed or were given up."),
+        ("leader_changes", "Leader changes seen by this node."),
+        ("proposals_committed", "Committed proposals from this node."),
+        ("proposals_failed", "Failed or abandoned proposals from this node."),
     ):
         if name in log:
             yield CounterMetricFamily(f"meshnode_raft_{name}", text, value=log[name])
     if (sync := log.get("sync")) is None:
-        return  # nothing is kept on disk
+        return  # no on-disk log
     yield HistogramMetricFamily(
         "meshnode_wal_fsync_duration_seconds",
         "Time the disk takes to make the log durable.",
         buckets=list(sync["buckets"].items()),
         sum_value=sync["sum_s"],
     )
-    yield GaugeMetricFamily("meshnode_wal_failed", "1 once the log could not be written.", value=bool(log["failed"]))
+    yield GaugeMetricFamily("meshnode_wal_failed", "1 after a log write has failed.", value=bool(log["failed"]))
     yield CounterMetricFamily("meshnode_wal_bytes", "Bytes written to the log.", value=log["bytes"])
 
 
@@ -219,9 +227,9 @@ def _evaluations(evaluated: Mapping[str, int]) -> Iterator[Metric]:
 
 
 def _errors(errors: Mapping[str, int]) -> Iterator[Metric]:
-    """By what happened; `meshnode.recovery` says how bad that is, and what helps."""
+    """Yield error counts by category, labelled with severity and remedy."""
     counted = CounterMetricFamily(
-        "meshnode_errors", "Calls of peers that were answered with an error.", labels=["category", "severity", "helps"]
+        "meshnode_errors", "Peer requests that returned an error.", labels=["category", "severity", "helps"]
     )
     for name, count in errors.items():
         category = Category(name)
@@ -231,26 +239,26 @@ def _errors(errors: Mapping[str, int]) -> Iterator[Metric]:
 
 def _spans(spans: Spans | None) -> Iterator[Metric]:
     if spans is not None:
-        counted = CounterMetricFamily("meshnode_spans", "Operations traced, or let by.", labels=["kept"])
+        counted = CounterMetricFamily("meshnode_spans", "Operations traced or skipped by sampling.", labels=["kept"])
         counted.add_metric(["yes"], spans.counted)
         counted.add_metric(["no"], spans.skipped)
         yield counted
 
 
-# What a channel counts: its own name for it, ours, and what it is.
+# Channel counters: (statistics key, metric name, help text).
 _COUNTED = (
     ("sent", "sent_messages", "Messages sent to peers."),
     ("received", "received_messages", "Messages received from peers."),
     ("bytes_sent", "sent_bytes", "Bytes sent to peers."),
     ("bytes_received", "received_bytes", "Bytes received from peers."),
-    ("retried", "retried_messages", "Messages sent again for want of an acknowledgement."),
-    ("gaps", "gaps", "Gaps noticed in what peers publish."),
+    ("retried", "retried_messages", "Unacknowledged messages that were retransmitted."),
+    ("gaps", "gaps", "Sequence gaps in messages published by peers."),
 )
 _MEASURED = (
     ("queued", "queue_depth", "Messages waiting to be sent."),
-    ("in_flight", "in_flight", "Calls of ours that wait for a reply."),
-    ("serving", "serving", "Calls of others that are being answered."),
-    ("links", "links", "Peers with a link that is up."),
+    ("in_flight", "in_flight", "Outgoing requests awaiting a reply."),
+    ("serving", "serving", "Incoming requests being handled."),
+    ("links", "links", "Connected peers."),
 )
 
 
@@ -272,7 +280,7 @@ def _channels(channels: Mapping[str, Mapping[str, Any]]) -> Iterator[Metric]:
 
 
 def _round_trips(channels: Mapping[str, Mapping[str, Any]]) -> Metric:
-    """Two figures per channel and none per peer: with a thousand peers that would be thousands of series."""
+    """Summarize RTT in two series per channel, because per-peer series would not scale."""
     family = GaugeMetricFamily(
         "meshnode_channel_rtt_seconds",
         "Round trips: the median of the typical peer, and the 99th percentile of the worst.",

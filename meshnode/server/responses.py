@@ -1,4 +1,4 @@
-"""JSON answers, and how an error looks from outside: `{"error": {"code", "message"}}` with a matching status."""
+"""JSON responses. Errors are `{"error": {"code", "message"}}` with a matching HTTP status."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ from meshnode.errors import MeshError
 
 
 def to_json(value: Any) -> bytes:
-    """Any value of ours, and what users' handlers answer, as JSON; arrays become lists, the unknown its text."""
+    """Serialize any value to JSON. Arrays become lists, and unknown types become strings."""
     return json_text.to_json(value, _plain)
 
 
 def answer(value: Any, status: int = 200) -> Response:
-    """One JSON value."""
+    """Build a JSON response."""
     return Response(to_json(value) + b"\n", status, media_type="application/json")
 
 
 def error_answer(code: str, message: str, status: int, *, retry_after_s: float = 0.0) -> Response:
-    """One error."""
+    """Build an error response with secrets redacted."""
     response = answer({"error": {"code": code, "message": hide_in_text(message)}}, status)
     if retry_after_s > 0:
         response.headers["retry-after"] = str(max(1, round(retry_after_s)))
@@ -31,12 +31,12 @@ def error_answer(code: str, message: str, status: int, *, retry_after_s: float =
 
 
 def mesh_error_answer(error: MeshError) -> Response:
-    """One of our errors, by its code."""
+    """Build the error response for a MeshError."""
     return error_answer(error.code, str(error), status_of(error), retry_after_s=error.retry_after_s)
 
 
 def status_of(error: MeshError) -> int:
-    """The HTTP status that says the same."""
+    """Return the HTTP status for an error."""
     return recovery.status_of(error.code)
 
 

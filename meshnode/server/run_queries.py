@@ -1,6 +1,6 @@
-"""What is told of kept runs, read from the store of this machine. Plain values; all of it blocks.
+"""Blocking queries on this machine's run store, returning JSON-ready values.
 
-Whatever users' programs made, an answer stays small: cells of a table are cut, and so is a value of many megabytes.
+Table cells and large values are truncated, so responses stay small whatever programs produced.
 """
 
 from __future__ import annotations
@@ -28,31 +28,31 @@ from meshnode.optimisation.results import summary
 from meshnode.runs import KeptRun, find
 from meshnode.usage import Use
 
-CELL = 240  # characters of a value in a table
-WHOLE = 256 * 1024  # of one that is looked at by itself
-HEAVY_BYTES = 1 << 20  # a row that holds more is not unpacked for a table
+CELL = 240  # maximum characters in a table cell
+WHOLE = 256 * 1024  # maximum size of a value in the detail view
+HEAVY_BYTES = 1 << 20  # larger rows are not decoded for a table
 MOST_ROWS = 200
 PAGE = 2000
 MOST_PAIRS = 2000
 
-# As page.js has them (Unicode Standard Annex 9).
+# Bidirectional text characters, matching page.js (Unicode Standard Annex 9).
 _TURNS = re.compile("[\u0590-\u08ff\u200f\u202a-\u202e\u2066-\u2069\ufb1d-\ufdff\ufe70-\ufefc]")
 _ISOLATES = re.compile("[\u2066-\u2069]")
 
 
 def limit_of(given: Mapping[str, str]) -> int:
-    """How many runs to list."""
+    """Return the number of runs to list."""
     return _number(given, "limit", 100, 1, 1000)
 
 
 def newest(given: Mapping[str, str]) -> list[dict[str, Any]]:
-    """The newest runs; a score where it is known without reading rows."""
+    """List the newest runs, with scores where the summary has them."""
     with _store() as store:
         return [_told(run) for run in store.list_runs(limit=limit_of(given))]
 
 
 def describe(given: Mapping[str, str]) -> dict[str, Any]:
-    """One run, whole but for its rows."""
+    """Return a run's details, excluding its rows."""
     with _run(given) as run:
         trials = run.trials()
         told = run.run.summary or {}
@@ -73,14 +73,14 @@ def describe(given: Mapping[str, str]) -> dict[str, Any]:
             "state_of_program": _cut(run.state, WHOLE),
             "trials": [{**summary(trial), "state": _cut(trial.candidate.state, WHOLE // 8)} for trial in trials],
             "importance": importance_of(trials),
-            # Each row is read for it, so not again and again while there are more of them.
+            # This reads every row, so skip it while the run is in progress.
             "models": [] if standing(run.run) == "running" else [_asked(use) for use in run.models()],
             "history": [[round(point.at - run.run.created, 2), point.name, point.value] for point in history],
         }
 
 
 def scores(given: Mapping[str, str]) -> dict[str, list[Any]]:
-    """Every row in columns; what failed has its score and is named again in `failed`."""
+    """Return all row indexes and scores as columns. Failed rows are also listed in `failed`."""
     with _run(given) as run:
         found = run.scores(trial=_trial(given))
     return {
@@ -91,7 +91,7 @@ def scores(given: Mapping[str, str]) -> dict[str, list[Any]]:
 
 
 def rows(given: Mapping[str, str]) -> list[dict[str, Any]]:
-    """Rows by their indexes, in the order asked for."""
+    """Return rows by index, in the requested order."""
     wanted = [int(one) for one in given.get("at", "").split(",") if one.isdecimal()][:MOST_ROWS]
     first = _trial(given) * SPAN
     with _run(given) as run:
@@ -101,16 +101,16 @@ def rows(given: Mapping[str, str]) -> list[dict[str, Any]]:
 
 
 def search(given: Mapping[str, str]) -> dict[str, list[int]]:
-    """The indexes of rows that hold a text: in what went in, what came out, or an error. Case does not count."""
+    """Return the indexes of rows whose input, output or error contains the text, ignoring case."""
     text = given.get("text", "").lower()
     if not text:
-        raise InvalidInput("text: say what to look for")
+        raise InvalidInput("text: a search term is required")
     needle, is_ascii = text.encode(), text.isascii()
     first = _trial(given) * SPAN
     found: list[int] = []
     with _run(given) as run:
         for row in run.every(first):
-            # Packed text is UTF-8: to look at its bytes is much quicker than to unpack it.
+            # Serialized strings are UTF-8, and searching the bytes is much faster than decoding them.
             held = row.outcome.lower()
             if needle in held or (not is_ascii and text in held.decode("utf-8", "ignore").lower()):
                 found.append(row.index - first)
@@ -118,7 +118,7 @@ def search(given: Mapping[str, str]) -> dict[str, list[int]]:
 
 
 def beside(given: Mapping[str, str]) -> dict[str, Any]:
-    """Two runs compared; the rows that changed most, from both ends."""
+    """Compare two runs, including the most improved and most regressed rows."""
     with _store() as store:
         before, after = find(store, given["run"]), find(store, given["other"])
         found = before.compare(after)
@@ -170,7 +170,7 @@ def _brief(row: Finished, first: int) -> dict[str, Any]:
 
 
 def _isolated(fields: Any) -> Any:
-    """Fields that stand in one line: marks of direction in one must not turn round the next, nor its name."""
+    """Isolate bidirectional text, so that one field cannot reorder its neighbours on the line."""
     if not isinstance(fields, Mapping) or len(fields) < 2:
         return fields
     return {
@@ -198,7 +198,7 @@ def _whole(row: Finished, first: int) -> dict[str, Any]:
 
 
 def _cut(value: Any, most: int) -> Any:
-    """The value in JSON's types if its text is short enough; else the beginning of that text."""
+    """Return the value as JSON types, or as truncated JSON text if it is too large."""
     told = plain(value)
     text = to_json(told)
     if len(text) <= most:
@@ -234,5 +234,5 @@ def _trial(given: Mapping[str, str]) -> int:
 def _number(given: Mapping[str, str], name: str, default: int, least: int, most: int) -> int:
     text = given.get(name, str(default))
     if not text.isdecimal() or not least <= int(text) <= most:
-        raise InvalidInput(f"{name}: must be a whole number from {least} to {most}, not {text[:40]!r}")
+        raise InvalidInput(f"{name}: must be an integer from {least} to {most}, not {text[:40]!r}")
     return int(text)

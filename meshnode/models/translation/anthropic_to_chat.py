@@ -1,4 +1,4 @@
-"""Anthropic's messages, as a client of theirs asks, for an endpoint that speaks OpenAI's chat; and its answers back."""
+"""Translates Anthropic Messages requests to OpenAI chat completions, and the responses back."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _CHOICES = {"auto": "auto", "any": "required", "none": "none"}
 
 
 def to_chat(body: Mapping[str, Any]) -> dict[str, Any]:
-    """A body of messages as a chat's. Raises InvalidInput for what a chat can't do."""
+    """Convert a Messages request to a chat request. Raises InvalidInput for unsupported features."""
     messages: list[dict[str, Any]] = []
     if system := body.get("system"):
         text = system if isinstance(system, str) else "\n\n".join(str(part.get("text")) for part in parts_of(system))
@@ -64,7 +64,7 @@ def to_chat(body: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _messages(message: Mapping[str, Any]) -> list[dict[str, Any]]:
-    """One message may hold results of tools, which are messages of their own in a chat."""
+    """Convert one message. Each tool result in it becomes a separate chat message."""
     role = message.get("role")
     parts: list[dict[str, Any]] = []
     calls: list[dict[str, Any]] = []
@@ -83,9 +83,9 @@ def _messages(message: Mapping[str, Any]) -> list[dict[str, Any]]:
                 text = "".join(str(part.get("text", "")) for part in parts_of(block.get("content")))
                 results.append({"role": "tool", "tool_call_id": block.get("tool_use_id"), "content": text})
             case "thinking" | "redacted_thinking":
-                pass  # only the model that thought it can read it
+                pass  # only meaningful to the model that produced it
             case kind:
-                raise InvalidInput(f"messages: this model takes text, pictures, files and tools, no {kind}")
+                raise InvalidInput(f"messages: this model accepts text, images, files and tools, but not {kind}")
     told: dict[str, Any] = {"role": role, "content": _plain(parts)}
     if calls:
         told["tool_calls"] = calls
@@ -93,7 +93,7 @@ def _messages(message: Mapping[str, Any]) -> list[dict[str, Any]]:
 
 
 def _plain(parts: list[dict[str, Any]]) -> Any:
-    """Some servers take parts only where there is more than text."""
+    """Collapse text-only parts to a string, which some servers require."""
     if all(part["type"] == "text" for part in parts):
         return "".join(part["text"] for part in parts) or None
     return parts
@@ -107,7 +107,9 @@ def _address(source: Mapping[str, Any]) -> str:
 
 def _tool(tool: Mapping[str, Any]) -> dict[str, Any]:
     if "input_schema" not in tool:
-        raise InvalidInput(f"tools: {tool.get('name')!r} runs at Anthropic; this model takes tools with input_schema")
+        raise InvalidInput(
+            f"tools: {tool.get('name')!r} runs at Anthropic; this model only accepts tools with input_schema"
+        )
     function: dict[str, Any] = {"name": tool.get("name"), "parameters": tool["input_schema"]}
     if tool.get("description"):
         function["description"] = tool["description"]
@@ -115,7 +117,7 @@ def _tool(tool: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def from_chat(said: Mapping[str, Any]) -> dict[str, Any]:
-    """A chat's answer as one in messages."""
+    """Convert a chat completion to a Messages response."""
     choice = (said.get("choices") or [{}])[0]
     message = choice.get("message") or {}
     content: list[dict[str, Any]] = []
@@ -144,16 +146,16 @@ def _input(function: Mapping[str, Any]) -> Any:
     try:
         return msgspec.json.decode(function.get("arguments") or "{}")
     except UNDECODABLE:
-        return {}  # a model may call a tool with nonsense; what it is for will say so
+        return {}  # the model produced invalid JSON; let the tool report the error
 
 
 def stopped(reason: Any) -> str:
-    """Why it ended, in the words of messages."""
+    """Convert a chat `finish_reason` to a Messages `stop_reason`."""
     return _STOPPED.get(str(reason), "end_turn")
 
 
 def usage(told: Mapping[str, Any]) -> dict[str, Any]:
-    """Tokens as messages count them: those from the cache come on top."""
+    """Convert usage to the Messages format, where input tokens exclude cached tokens."""
     cached = (told.get("prompt_tokens_details") or {}).get("cached_tokens") or 0
     return {
         "input_tokens": max(0, (told.get("prompt_tokens") or 0) - cached),
@@ -164,7 +166,7 @@ def usage(told: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def refusal(status: int, message: str) -> dict[str, Any]:
-    """A refusal as Anthropic's clients read it."""
+    """Build an error body in Anthropic's format."""
     return {"type": "error", "error": {"type": _REFUSALS.get(status, "api_error"), "message": message}}
 
 
@@ -173,7 +175,7 @@ def _identity(said: Mapping[str, Any]) -> str:
 
 
 class MessagesOfChat:
-    """A chat's chunks, one after the other, as events of messages: blocks that begin, grow and end."""
+    """Translates streamed chat chunks to Messages events."""
 
     def __init__(self) -> None:
         self._begun = False
@@ -183,7 +185,7 @@ class MessagesOfChat:
         self._usage: dict[str, Any] = {}
 
     def take(self, event: Mapping[str, Any]) -> list[dict[str, Any]]:
-        """The events that stand for one chunk."""
+        """Return the events for one chunk."""
         if error := event.get("error"):
             message = str(error.get("message") if isinstance(error, dict) else error)
             return [{"type": "error", "error": {"type": "api_error", "message": message}}]
@@ -213,7 +215,7 @@ class MessagesOfChat:
         return told
 
     def end(self) -> list[dict[str, Any]]:
-        """The last events, once the chat has ended: only then all tokens are known."""
+        """Return the closing events, with the final token usage."""
         delta = {"stop_reason": stopped(self._reason), "stop_sequence": None}
         return [
             *self._close(),

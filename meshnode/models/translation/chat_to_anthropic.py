@@ -1,4 +1,4 @@
-"""OpenAI's chat for an endpoint that speaks Anthropic's messages, and its answers back."""
+"""Translates OpenAI chat requests to Anthropic Messages, and the responses back."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from meshnode.models.translation.content import (
     without,
 )
 
-MAX_TOKENS = 4096  # they require a limit, and every model of theirs takes this one
+MAX_TOKENS = 4096  # Anthropic requires max_tokens, and all its models accept this value
 _FINISHED = {
     "end_turn": "stop",
     "stop_sequence": "stop",
@@ -33,9 +33,9 @@ _CHOICES = {"auto": "auto", "required": "any", "none": "none"}
 
 
 def to_messages(body: Mapping[str, Any]) -> dict[str, Any]:
-    """A chat's body as one of messages. Raises InvalidInput for what they can't do."""
+    """Convert a chat request to a Messages request. Raises InvalidInput for unsupported features."""
     if (body.get("n") or 1) != 1:
-        raise InvalidInput("n: this model gives one answer a call")
+        raise InvalidInput("n: this model only supports n=1")
     system: list[str] = []
     messages: list[dict[str, Any]] = []
     for message in messages_of(body):
@@ -46,7 +46,7 @@ def to_messages(body: Mapping[str, Any]) -> dict[str, Any]:
         turn = "assistant" if role == "assistant" else "user"
         blocks = _blocks(message)
         if messages and messages[-1]["role"] == turn:
-            messages[-1]["content"] += blocks  # results of several tools belong into one turn
+            messages[-1]["content"] += blocks  # multiple tool results must share one turn
         elif blocks:
             messages.append({"role": turn, "content": blocks})
     told = without(body, CHAT_FIELDS)
@@ -59,7 +59,7 @@ def to_messages(body: Mapping[str, Any]) -> dict[str, Any]:
         if body.get(name) is not None:
             told[name] = body[name]
     if told.get("temperature", 0) > 1:
-        told["temperature"] = 1  # the highest there
+        told["temperature"] = 1  # Anthropic's maximum
     if stop := body.get("stop"):
         told["stop_sequences"] = [stop] if isinstance(stop, str) else stop
     if user := body.get("user"):
@@ -94,7 +94,7 @@ def _block(part: Mapping[str, Any]) -> dict[str, Any]:
         case "file" if file := (part.get("file") or {}).get("file_data"):
             return {"type": "document", "source": _source(file)}
         case kind:
-            raise InvalidInput(f"messages: this model takes text, pictures and files, no {kind}")
+            raise InvalidInput(f"messages: this model accepts text, images and files, but not {kind}")
 
 
 def _source(url: str) -> dict[str, Any]:
@@ -107,7 +107,7 @@ def _source(url: str) -> dict[str, Any]:
 def _tool(tool: Mapping[str, Any]) -> dict[str, Any]:
     function = tool.get("function")
     if not isinstance(function, dict):
-        return dict(tool)  # one of Anthropic's own
+        return dict(tool)  # a native Anthropic tool
     told = {"name": function.get("name"), "input_schema": function.get("parameters") or {"type": "object"}}
     if function.get("description"):
         told["description"] = function["description"]
@@ -137,7 +137,7 @@ def _output_config(body: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def to_chat(said: Mapping[str, Any]) -> dict[str, Any]:
-    """An answer in messages as one of a chat."""
+    """Convert a Messages response to a chat completion."""
     blocks = said.get("content") or []
     message: dict[str, Any] = {"role": "assistant", "content": None}
     if texts := [block.get("text", "") for block in blocks if block.get("type") == "text"]:
@@ -158,18 +158,18 @@ def to_chat(said: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def tool_call(identity: str, name: str, arguments: Any) -> dict[str, Any]:
-    """A call of a tool as a chat has it."""
+    """Build a tool call in the chat format."""
     text = arguments if isinstance(arguments, str) else encode(arguments).decode()
     return {"id": identity, "type": "function", "function": {"name": name, "arguments": text}}
 
 
 def finished(reason: Any) -> str:
-    """Why it ended, in a chat's words."""
+    """Convert a Messages `stop_reason` to a chat `finish_reason`."""
     return _FINISHED.get(str(reason), "stop")
 
 
 def usage(told: Mapping[str, Any]) -> dict[str, Any]:
-    """Tokens as a chat counts them: those from the cache are part of the prompt."""
+    """Convert usage to the chat format, where prompt tokens include cached tokens."""
     cached = told.get("cache_read_input_tokens") or 0
     prompt = (told.get("input_tokens") or 0) + cached + (told.get("cache_creation_input_tokens") or 0)
     completion = told.get("output_tokens") or 0
@@ -182,15 +182,15 @@ def usage(told: Mapping[str, Any]) -> dict[str, Any]:
 
 
 class ChatOfMessages:
-    """Events of messages, one after the other, as a chat's chunks."""
+    """Translates streamed Messages events to chat chunks."""
 
     def __init__(self) -> None:
         self._head: dict[str, Any] = {}
         self._usage: dict[str, Any] = {}
-        self._calls: dict[int, int] = {}  # index of the block -> of the tool call
+        self._calls: dict[int, int] = {}  # block index -> tool call index
 
     def take(self, event: Mapping[str, Any]) -> list[dict[str, Any]]:
-        """The chunks that stand for one event."""
+        """Return the chunks for one event."""
         match event.get("type"):
             case "message_start":
                 message = event.get("message") or {}
@@ -217,7 +217,7 @@ class ChatOfMessages:
         return []
 
     def end(self) -> list[dict[str, Any]]:
-        """Nothing more."""
+        """Return no chunks, since none are pending at the end."""
         return []
 
     def _delta(self, index: int, delta: Mapping[str, Any]) -> list[dict[str, Any]]:

@@ -1,4 +1,4 @@
-"""OpenAI's chat and embeddings for an endpoint that speaks Gemini's interface, and its answers back."""
+"""Translates OpenAI chat and embedding requests to the Gemini API, and the responses back."""
 
 from __future__ import annotations
 
@@ -30,15 +30,15 @@ _TUNING = {
     "frequency_penalty": "frequencyPenalty",
     "presence_penalty": "presencePenalty",
 }
-_FINISHED = {"MAX_TOKENS": "length", "STOP": "stop"}  # all others are about what may not be said
+_FINISHED = {"MAX_TOKENS": "length", "STOP": "stop"}  # all other reasons map to content_filter
 _MODES = {"auto": "AUTO", "required": "ANY", "none": "NONE"}
 
 
 def to_gemini(body: Mapping[str, Any]) -> dict[str, Any]:
-    """A chat's body as one of generateContent. Raises InvalidInput for what that can't do."""
+    """Convert a chat request to a generateContent request. Raises InvalidInput for unsupported features."""
     system: list[str] = []
     contents: list[dict[str, Any]] = []
-    names: dict[str, str] = {}  # of tools, by the id of the call: results are told by name there
+    names: dict[str, str] = {}  # tool names by call id, because Gemini matches results by name
     for message in messages_of(body):
         role = message.get("role")
         if role in ("system", "developer"):
@@ -72,7 +72,7 @@ def _parts(message: Mapping[str, Any], names: dict[str, str]) -> list[dict[str, 
         name = str((call.get("function") or {}).get("name"))
         names[str(call.get("id"))] = name
         part: dict[str, Any] = {"functionCall": {"name": name, "args": arguments_of(call)}}
-        # Newer models refuse to go on if the signature of their thoughts does not come back with their call.
+        # Newer models reject a function call that is sent back without its thought signature.
         if signature := ((call.get("extra_content") or {}).get("google") or {}).get("thought_signature"):
             part["thoughtSignature"] = signature
         parts.append(part)
@@ -90,7 +90,7 @@ def _part(part: Mapping[str, Any]) -> dict[str, Any]:
         case "input_audio" if audio := part.get("input_audio"):
             return {"inlineData": {"mimeType": f"audio/{audio.get('format')}", "data": audio.get("data")}}
         case kind:
-            raise InvalidInput(f"messages: this model takes text, pictures, sound and files, no {kind}")
+            raise InvalidInput(f"messages: this model accepts text, images, audio and files, but not {kind}")
 
 
 def _data(url: str) -> dict[str, Any]:
@@ -119,7 +119,7 @@ def _config(body: Mapping[str, Any]) -> dict[str, Any]:
 def _tool(tool: Mapping[str, Any]) -> dict[str, Any]:
     function = tool.get("function")
     if not isinstance(function, dict):
-        raise InvalidInput("tools: this model takes functions only")
+        raise InvalidInput("tools: this model only accepts function tools")
     told = {"name": function.get("name"), "description": function.get("description") or ""}
     if function.get("parameters"):
         told["parametersJsonSchema"] = function["parameters"]
@@ -133,12 +133,12 @@ def _choice(choice: Any) -> dict[str, Any]:
 
 
 def to_chat(said: Mapping[str, Any], model: str) -> dict[str, Any]:
-    """A whole answer as one of a chat."""
+    """Convert a generateContent response to a chat completion."""
     choices = []
     for at, candidate in enumerate(said.get("candidates") or ()):
         message = {"role": "assistant", "content": None, **_message(candidate, 0)}
         choices.append({"index": at, "message": message, "finish_reason": _finished(candidate), "logprobs": None})
-    if not choices:  # it did not like the question
+    if not choices:  # the prompt was blocked
         message = {"role": "assistant", "content": None}
         choices = [{"index": 0, "message": message, "finish_reason": "content_filter", "logprobs": None}]
     head = {"id": said.get("responseId") or _identity(), "object": "chat.completion", "created": int(time.time())}
@@ -146,7 +146,7 @@ def to_chat(said: Mapping[str, Any], model: str) -> dict[str, Any]:
 
 
 def usage(told: Mapping[str, Any]) -> dict[str, Any]:
-    """Tokens as a chat counts them: thoughts are part of what was said; a counter that is absent is 0."""
+    """Convert usage to the chat format. Reasoning counts as completion tokens; missing counters are 0."""
     prompt = told.get("promptTokenCount") or 0
     thoughts = told.get("thoughtsTokenCount") or 0
     completion = (told.get("candidatesTokenCount") or 0) + thoughts
@@ -160,7 +160,7 @@ def usage(told: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _message(candidate: Mapping[str, Any], calls_before: int) -> dict[str, Any]:
-    """What one candidate says, in a chat's words; only the fields that there is something for."""
+    """Convert a candidate to chat message fields, omitting absent ones."""
     parts = (candidate.get("content") or {}).get("parts") or ()
     said: dict[str, Any] = {}
     calls: list[dict[str, Any]] = []
@@ -191,7 +191,7 @@ def _identity() -> str:
 
 
 class ChatOfGemini:
-    """Events of streamGenerateContent, one after the other, as a chat's chunks."""
+    """Translates streamGenerateContent events to chat chunks."""
 
     def __init__(self, model: str) -> None:
         self._head = {
@@ -203,7 +203,7 @@ class ChatOfGemini:
         self._calls = 0
 
     def take(self, event: Mapping[str, Any]) -> list[dict[str, Any]]:
-        """The chunks that stand for one event."""
+        """Return the chunks for one event."""
         if error := event.get("error"):
             return [{"error": error}]
         chunks: list[dict[str, Any]] = []
@@ -222,23 +222,23 @@ class ChatOfGemini:
         return chunks
 
     def end(self) -> list[dict[str, Any]]:
-        """Nothing more."""
+        """Return no chunks, since none are pending at the end."""
         return []
 
 
 def to_embeddings(body: Mapping[str, Any], model: str) -> dict[str, Any]:
-    """A call for vectors as one of batchEmbedContents."""
+    """Convert an embeddings request to a batchEmbedContents request."""
     texts = body.get("input")
     several = [texts] if isinstance(texts, str) else texts
     if not isinstance(several, list) or not several or not all(isinstance(text, str) for text in several):
-        raise InvalidInput("input: this model embeds a text or a list of texts")
+        raise InvalidInput("input: must be a string or a non-empty list of strings for this model")
     options = {"outputDimensionality": body["dimensions"]} if body.get("dimensions") else {}
     common = {"model": f"models/{model}", **options}
     return {"requests": [{**common, "content": {"parts": [{"text": text}]}} for text in several]}
 
 
 def from_embeddings(said: Mapping[str, Any], model: str, encoding: Any) -> dict[str, Any]:
-    """Their vectors as OpenAI's interface has them, in base64 if the client asked so."""
+    """Convert Gemini embeddings to OpenAI's format, base64-encoded if requested."""
     vectors = [one.get("values") or [] for one in said.get("embeddings") or ()]
     data = [
         {"object": "embedding", "index": at, "embedding": _packed(one) if encoding == "base64" else one}

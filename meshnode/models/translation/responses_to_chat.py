@@ -1,4 +1,4 @@
-"""OpenAI's responses, as a newer client asks, for an endpoint that speaks only their chat; and its answers back."""
+"""Translates OpenAI Responses API requests to chat completions, and the results back."""
 
 from __future__ import annotations
 
@@ -19,10 +19,12 @@ _KNOWN = names(
 
 
 def to_chat(body: Mapping[str, Any]) -> dict[str, Any]:
-    """A body of responses as a chat's. Raises InvalidInput for what a chat can't do."""
+    """Convert a Responses request to a chat request. Raises InvalidInput for unsupported features."""
     for name in ("previous_response_id", "conversation", "background"):
         if body.get(name):
-            raise InvalidInput(f"{name}: this model keeps nothing; send all that was said as input")
+            raise InvalidInput(
+                f"{name}: not supported, because this model is stateless; send the full conversation in `input`"
+            )
     messages: list[dict[str, Any]] = []
     if instructions := body.get("instructions"):
         messages.append({"role": "system", "content": instructions})
@@ -33,7 +35,7 @@ def to_chat(body: Mapping[str, Any]) -> dict[str, Any]:
         for item in given:
             _add(messages, item)
     else:
-        raise InvalidInput("input: this is a text or a list of items")
+        raise InvalidInput("input: must be a string or a list of items")
     told = {**without(body, _KNOWN), "model": body.get("model"), "messages": messages}
     for name in ("temperature", "top_p", "stream", "parallel_tool_calls", "user"):
         if body.get(name) is not None:
@@ -75,9 +77,9 @@ def _add(messages: list[dict[str, Any]], item: Mapping[str, Any]) -> None:
             text = output if isinstance(output, str) else "".join(str(part.get("text")) for part in parts_of(output))
             messages.append({"role": "tool", "tool_call_id": item.get("call_id"), "content": text})
         case "reasoning":
-            pass  # only the model that thought it can read it
+            pass  # only meaningful to the model that produced it
         case kind:
-            raise InvalidInput(f"input: this model takes messages and calls of functions, no {kind}")
+            raise InvalidInput(f"input: this model accepts messages and function calls, but not {kind}")
 
 
 def _part(part: Mapping[str, Any]) -> dict[str, Any]:
@@ -89,17 +91,17 @@ def _part(part: Mapping[str, Any]) -> dict[str, Any]:
         case "input_file" if part.get("file_data"):
             return {"type": "file", "file": {"file_data": part["file_data"], "filename": part.get("filename")}}
         case kind:
-            raise InvalidInput(f"input: this model takes text, pictures and files that are sent along, no {kind}")
+            raise InvalidInput(f"input: this model accepts text and inline images and files, but not {kind}")
 
 
 def _tool(tool: Mapping[str, Any]) -> dict[str, Any]:
     if tool.get("type") != "function":
-        raise InvalidInput(f"tools: {tool.get('type')!r} runs at OpenAI; this model has only functions")
+        raise InvalidInput(f"tools: {tool.get('type')!r} runs at OpenAI; this model only accepts function tools")
     return {"type": "function", "function": without(tool, ["type"])}
 
 
 def from_chat(said: Mapping[str, Any]) -> dict[str, Any]:
-    """A chat's answer as a response."""
+    """Convert a chat completion to a Responses API response."""
     choice = (said.get("choices") or [{}])[0]
     message = choice.get("message") or {}
     output: list[dict[str, Any]] = []
@@ -173,20 +175,20 @@ def _identity(kind: str) -> str:
 
 
 class ResponsesOfChat:
-    """A chat's chunks, one after the other, as events of a response: items that are added, grow and are done."""
+    """Translates streamed chat chunks to Responses API events."""
 
     def __init__(self) -> None:
         self._id = _identity("resp")
         self._count = 0
         self._said: Mapping[str, Any] = {}
-        self._output: list[dict[str, Any]] = []  # items as they are when done
+        self._output: list[dict[str, Any]] = []  # output items for the final response
         self._open = ""  # "text" or "tool 0"; empty: no item is open
         self._grown = ""  # text or arguments of the open item
         self._reason: Any = None
         self._usage: Any = None
 
     def take(self, event: Mapping[str, Any]) -> list[dict[str, Any]]:
-        """The events that stand for one chunk."""
+        """Return the events for one chunk."""
         if error := event.get("error"):
             message = str(error.get("message") if isinstance(error, dict) else error)
             return [self._event("error", code="server_error", message=message, param=None)]
@@ -211,7 +213,7 @@ class ResponsesOfChat:
         return told
 
     def end(self) -> list[dict[str, Any]]:
-        """The open item is done, and with it the response."""
+        """Return the events that complete the open item and the response."""
         told = self._finish()
         whole = _response(self._id, self._said, self._output, self._reason, self._usage)
         return [*told, self._event(f"response.{whole['status']}", response=whole)]

@@ -1,4 +1,4 @@
-"""Streams of one form on their way to a client of another."""
+"""Translates a server-sent event stream between API formats."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ from meshnode.models.request_types import Pieces, Usage
 
 
 class Translator(Protocol):
-    """Takes events of one form and gives those of another."""
+    """Converts stream events from one API format to another."""
 
     def take(self, event: Mapping[str, Any]) -> list[dict[str, Any]]:
-        """Those that stand for one event; none, if it says nothing there."""
+        """Return the translation of one event, which may be empty."""
         ...
 
     def end(self) -> list[dict[str, Any]]:
-        """What is to come behind the last."""
+        """Return the events to emit after the source ends."""
         ...
 
 
 class Translated:
-    """A stream whose events go through a translator. last: what the client's form has behind them all, if anything."""
+    """A stream whose events pass through a translator. last: an optional terminator to append."""
 
     def __init__(self, source: Pieces, translator: Translator, *, last: bytes = b"") -> None:
         self._source = source
@@ -38,7 +38,7 @@ class Translated:
 
     @property
     def usage(self) -> Usage | None:
-        """As it was counted before."""
+        """The source's token usage, if it tracks any."""
         counted: Usage | None = getattr(self._source, "usage", None)
         return counted
 
@@ -61,7 +61,7 @@ class Translated:
                 return told
 
     async def aclose(self) -> None:
-        """Hang up."""
+        """Close the source."""
         await self._source.aclose()
 
     def _told(self, event: bytes) -> bytes:
@@ -71,12 +71,12 @@ class Translated:
         try:
             said = msgspec.json.decode(data)
         except UNDECODABLE:
-            raise RemoteError("the model server streams what is no JSON", code="bad_answer") from None
+            raise RemoteError("the model server streamed invalid JSON", code="bad_answer") from None
         return b"".join(map(event_of, self._translator.take(said))) if isinstance(said, dict) else b""
 
 
 def event_of(said: Mapping[str, Any]) -> bytes:
-    """A server-sent event. Where the form names its events, the name is the data's `type`."""
+    """Encode a server-sent event, named after its `type` field if it has one."""
     name = said.get("type")
     head = f"event: {name}\n".encode() if name is not None else b""
     return head + b"data: " + encode(said) + b"\n\n"

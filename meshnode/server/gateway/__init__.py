@@ -1,11 +1,10 @@
-"""The door to the mesh's models: what any client of OpenAI's or Anthropic's interface takes for a model server.
+"""The model gateway: an OpenAI- and Anthropic-compatible API for all of the mesh's models.
 
-    app      the routes below /v1, as an ASGI app
-    forms    errors as each vendor's clients expect them
-    key      what clients must bear; it opens nothing else
-    reach    how worker processes find the door of their node
-    private  a door of one's own, where a node serves no HTTP
+    app               the routes under /v1, as an ASGI app
+    error_formats     errors in each vendor's format
+    api_key           the gateway's API key, which grants no other access
+    loopback_server   a private gateway for nodes without an HTTP server
 
-The gate in front of it (`meshnode.server.access_control`) keeps strangers away. A call's body goes on as it came, and
-so does the answer: a field that nobody here has heard of is kept.
+`meshnode.server.access_control` checks hosts and origins first. Request and response bodies pass through unchanged,
+including unknown fields.
 """

@@ -1,7 +1,6 @@
-"""The key that clients of the mesh's models bear. It asks models, and does nothing else.
+"""The gateway's API key, which only grants access to models.
 
-A user's nodes on one machine share it, and it outlives them: who has put it into the settings of a chat page need not
-do so again after each start.
+It is persistent and shared by a user's nodes on one machine, so clients need no reconfiguration after a restart.
 """
 
 from __future__ import annotations
@@ -23,13 +22,13 @@ _CALLED = "model key file"
 
 
 def model_key(path: Path | None) -> str:
-    """What the file holds; without one the user's own key, made when it is first asked for.
+    """Return the key in `path`, or the user's default key, which is created on first use.
 
-    Raises ConfigError for a file that was named and can't be read, or whose key could be guessed.
+    Raises ConfigError if the given file is unreadable or its key is weak.
     """
     if path is not None:
         return node_token(path, _CALLED)
-    # Known by its beginning as a key: where one slips into a text, it is hidden (`meshnode.core.text.redaction`).
+    # The prefix lets `meshnode.core.text.redaction` recognize and redact the key.
     key = f"sk-mesh-{secrets.token_urlsafe(32)}"
     try:
         own = state_dir() / "model.key"
@@ -37,13 +36,13 @@ def model_key(path: Path | None) -> str:
             _make(own, key)
         return node_token(own, _CALLED)
     except (OSError, ConfigError) as error:
-        # Nobody asked for this file, so it keeps no node from starting.
-        log.warning("the model key lasts only until this node ends", why=str(error))
+        # The user did not configure this file, so it must not prevent startup.
+        log.warning("cannot use the model key file; using a temporary key until this node stops", why=str(error))
         return key
 
 
 def _make(path: Path, key: str) -> None:
-    """Write the file, whole and for its owner only. Another node may be first: then it stays that one's."""
+    """Write the key file atomically with owner-only access, unless another node created it first."""
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     with contextlib.suppress(FileExistsError):
         write_atomic(path, f"{key}\n".encode(), overwrite=False)

@@ -1,7 +1,7 @@
-"""The routes below /v1, as an ASGI app: `models`, and one for each form of call.
+"""The gateway's ASGI app: /v1/models and one route per API format.
 
-It stands in front of the node's other routes, for each call to a model passes here: no routing, no request objects, one
-task a call. A client that hangs up cancels its call, and so does one that reads nothing for a while (`Connection`).
+This is a hot path, so it bypasses the main router and uses no request objects and only one task per request. A request
+is cancelled if its client disconnects or stops reading (`meshnode.server.http_protocol`).
 """
 
 from __future__ import annotations
@@ -28,20 +28,20 @@ from meshnode.server.http_protocol import client_waits
 
 PREFIX = "/v1/"
 MAX_BODY = 32 * 1024 * 1024
-#: A body that is too large is read up to this, and dropped: a client that still sends sees no answer.
+#: An oversized body is drained up to this size, because a client that is still sending cannot see the error.
 MAX_DROPPED = 8 * MAX_BODY
 BODY_TIMEOUT_S = 120.0
 
 _FORMS: Mapping[str, Form] = {PREFIX + path: form for form, path in PATHS.items()}
-#: A client's headers that mean something to a model server. Never those that say who it is: that is the endpoint's.
+#: Request headers forwarded upstream. Never credentials: the endpoint supplies its own.
 _PASSED_ON = (b"anthropic-version", b"anthropic-beta", b"openai-beta")
-#: A server's headers that mean something to a client, by their beginnings.
+#: Prefixes of response headers forwarded to the client.
 _PASSED_BACK = (
     "retry-after", "x-ratelimit-", "anthropic-ratelimit-", "request-id", "x-request-id", "x-should-retry", "openai-",
 )  # fmt: skip
 _PLAIN = (b"cache-control", b"no-store"), (b"x-content-type-options", b"nosniff")
 _JSON = (b"content-type", b"application/json")
-#: The mesh has tried again already: once more by the client would multiply it.
+#: The mesh has already retried, and client retries would multiply the attempts.
 _TRIED = (b"x-should-retry", b"false")
 _EVENTS = (b"content-type", b"text/event-stream; charset=utf-8")
 
@@ -53,24 +53,24 @@ class Offer(Protocol):
 
     @property
     def model(self) -> str:
-        """What callers call it."""
+        """The model's name in the mesh."""
         ...
 
 
 class Models(Protocol):
-    """The mesh's models, as `meshnode.models.service` has them."""
+    """The part of `meshnode.models.service` that the gateway uses."""
 
     async def ask(self, call: Call) -> Answer:
-        """Answer, or raise a MeshError."""
+        """Send a request and return the response. Raises MeshError."""
         ...
 
     def offers(self) -> Iterable[tuple[str, Offer]]:
-        """What there is to be asked, with the id of the node that offers it."""
+        """Return (node id, offer) for every endpoint."""
         ...
 
 
 class _Asked(msgspec.Struct):
-    """All that the door reads of a call."""
+    """The request fields that the gateway reads."""
 
     model: str | None = None
     stream: bool | None = None
@@ -82,9 +82,9 @@ _WHOSE = frozenset({"user", "program", "run", "mark"})
 
 
 class Door:
-    """`key`: what clients bear, as `Authorization: Bearer` or as `x-api-key`.
+    """The model gateway. Clients send `key` as `Authorization: Bearer` or `x-api-key`.
 
-    is_open: whether the node has joined its mesh; before, it can't know what there is.
+    is_open: whether the node has joined its mesh, and so knows the available models.
     admits: whether to accept a request of this origin; a draining node accepts only those of its running tasks.
     """
 
@@ -103,7 +103,7 @@ class Door:
         self._born = int(time.time())
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Answer one request."""
+        """Handle one request."""
         headers = dict(scope["headers"])
         task = asyncio.current_task()
         assert task is not None
@@ -115,27 +115,27 @@ class Door:
         except MeshError as error:
             await talk.fail(error)
         except asyncio.CancelledError:
-            # The client is gone, and hears nothing of it; or the server is being closed.
-            await talk.fail(Closed("this node is stopping; ask another"))
+            # Either the server is shutting down, or the client disconnected and will not see this.
+            await talk.fail(Closed("this node is stopping; retry on another node"))
         except Exception as error:
-            log.error("a call to a model failed", path=scope["path"], error=repr(error), exc_info=error)
-            await talk.fail(MeshError(f"{type(error).__name__} while answering; see the node's log"))
+            log.error("model request failed", path=scope["path"], error=repr(error), exc_info=error)
+            await talk.fail(MeshError(f"{type(error).__name__} while handling the request; see the node's log"))
         finally:
             waits.discard(task)
 
     @staticmethod
     def lacks_prefix(path: str) -> bool:
-        """Whether a model would be asked here below /v1."""
+        """Return whether the path is a gateway path that is missing its /v1 prefix."""
         return PREFIX + path.lstrip("/") in _FORMS
 
     async def refuse(self, scope: Scope, send: Send, code: str, message: str) -> None:
-        """What the gate in front refuses, in the words of the client's vendor."""
+        """Send an access control error in the client's API format."""
         await _Talk(send, _FORMS.get(scope["path"]), dict(scope["headers"])).fail(Refused(code, message))
 
     async def _answer(self, scope: Scope, headers: Mapping[bytes, bytes], receive: Receive, talk: _Talk) -> None:
         origin = self._check_key(headers)
         if not self._is_open():
-            raise Closed("this node is joining its mesh; ask again", retry_after_s=1.0)
+            raise Closed("this node is joining its mesh; retry shortly", retry_after_s=1.0)
         if not self._admits(origin):
             raise Closed("this node is leaving the mesh; retry on another node", retry_after_s=1.0)
         path, method = scope["path"], scope["method"]
@@ -148,24 +148,24 @@ class Door:
         elif path.startswith("/v1/models/") and method in ("GET", "HEAD"):
             await talk.send_whole(200, msgspec.json.encode(self._one(unquote(path.removeprefix("/v1/models/")))))
         elif form is not None or path == "/v1/models":
-            raise Refused("wrong_method", f"{path} is asked by {'GET' if form is None else 'POST'}, not {method}")
+            raise Refused("wrong_method", f"{path} requires {'GET' if form is None else 'POST'}, not {method}")
         else:
             there = ", ".join([PREFIX + "models", *_FORMS])
-            raise Refused("unknown_command", f"{path} is not offered here; there is: {there}")
+            raise Refused("unknown_command", f"{path} is not supported; available: {there}")
 
     def _check_key(self, headers: Mapping[bytes, bytes]) -> Origin:
-        """On whose behalf the client asks: it may say so behind the key, "KEY/user=alice". Raises Refused."""
+        """Check the API key and return the attribution in its suffix ("KEY/user=alice"). Raises Refused."""
         scheme, _, bearer = headers.get(b"authorization", b"").partition(b" ")
         told = [headers.get(b"x-api-key", b""), bearer.strip() if scheme.lower() == b"bearer" else b""]
         given = [key.partition(b"/")[0] for key in told]
-        # Compared in constant time, so that the time taken tells nothing of how much was right.
+        # Compare in constant time to prevent timing attacks.
         if not (hmac.compare_digest(given[0], self._key) | hmac.compare_digest(given[1], self._key)):
-            why = "this is not the node's model key" if any(given) else "there is no key"
+            why = "this is not the node's model key" if any(given) else "the API key is missing"
             raise Refused("unauthorized", f"{why}; `meshnode models env` on the node's machine prints it")
         return _origin(told[0].partition(b"/")[2] or told[1].partition(b"/")[2])
 
     def _list(self) -> dict[str, Any]:
-        """As OpenAI and as Anthropic tell of models, at once: neither's clients mind the other's fields."""
+        """List models with both OpenAI's and Anthropic's fields; each SDK ignores the other's."""
         found = [self._described(name) for name in self._names()]
         ends = {"first_id": found[0]["id"], "last_id": found[-1]["id"]} if found else {}
         return {"object": "list", "data": found, "has_more": False, **ends}
@@ -186,7 +186,7 @@ class Door:
 
 
 class _Talk:
-    """What one client is told, in the words of its vendor."""
+    """Writes the response to one request in the client's API format."""
 
     def __init__(self, send: Send, form: Form | None, headers: Mapping[bytes, bytes]) -> None:
         self.form = form
@@ -195,15 +195,15 @@ class _Talk:
         self._has_begun = False
 
     async def pass_on(self, answer: Answer, call: Call) -> None:
-        """The server's answer, as it is."""
+        """Relay the upstream response."""
         headers = [
             (name.encode(), value.encode()) for name, value in answer.headers.items() if name.startswith(_PASSED_BACK)
         ]
         if answer.endpoint:
-            # A node's name may be any text.
+            # Node names may contain any character.
             headers.append((b"x-meshnode-endpoint", quote(answer.endpoint, safe="/:@ ").encode()))
         if answer.status in (401, 403):
-            # Not the client's key: that one opened the door. What the server says of its own may quote it.
+            # The node's upstream key was rejected, not the client's. Hide the body, which may quote it.
             raise RemoteError(
                 f"the model server of {answer.endpoint or 'this model'} refuses the node's key ({answer.status}); "
                 "`meshnode doctor` says what to correct"
@@ -226,11 +226,11 @@ class _Talk:
             await chunks.aclose()
 
     async def send_whole(self, status: int, body: bytes, headers: Iterable[tuple[bytes, bytes]] = ()) -> None:
-        """JSON."""
+        """Send a complete JSON response."""
         await self._send_body(status, body, [_JSON, *_PLAIN, *headers])
 
     async def fail(self, error: MeshError) -> None:
-        """An error; within a stream that has begun as its last event."""
+        """Send an error response, or a final error event if streaming has started."""
         if self._has_begun:
             await self._send({"type": "http.response.body", "body": error_event(error, self.form or "chat")})
             return
@@ -254,7 +254,7 @@ class _Talk:
 
 
 def _origin(said: bytes) -> Origin:
-    """What stands behind a key. Raises Refused: misspelt, it would pass by the limit of whom it means."""
+    """Parse the key's attribution suffix. Raises Refused, because a typo would otherwise bypass limits."""
     if not said:
         return _NOBODY
     with suppress(ValueError):  # too many fields
@@ -262,25 +262,25 @@ def _origin(said: bytes) -> Origin:
         if told.keys() <= _WHOSE:
             return Origin(**{name: value[:100] for name, value in told.items()})
     raise Refused(
-        "unauthorized", "behind the key may stand /user=NAME, &program=NAME and &run=NAME; this is none of it"
+        "unauthorized", "invalid suffix after the API key; allowed are /user=NAME, &program=NAME and &run=NAME"
     )
 
 
 def _call(form: Form, body: bytes, headers: Mapping[bytes, bytes], origin: Origin) -> Call:
     if headers.get(b"content-encoding", b"identity").lower() != b"identity":
-        raise InvalidInput("the body is compressed; send it as it is")
+        raise InvalidInput("compressed bodies are not supported; send the body uncompressed")
     try:
         asked = _asked(body)
     except UNDECODABLE as error:
-        raise InvalidInput(f"the body is not the JSON of a call to a model: {error}") from None
+        raise InvalidInput(f"the body is not a valid JSON model request: {error}") from None
     if not asked.model:
-        raise InvalidInput("`model` is missing; GET /v1/models lists what there is")
+        raise InvalidInput("`model` is missing; GET /v1/models lists the available models")
     passed_on = {name.decode(): headers[name].decode("latin-1") for name in _PASSED_ON if name in headers}
     return Call(asked.model, form, body, bool(asked.stream), passed_on, origin)
 
 
 async def _read(receive: Receive) -> bytes:
-    """The whole body. Raises TooLarge."""
+    """Read the complete request body. Raises TooLarge."""
     message = await receive()
     body: bytes = message.get("body", b"")
     if not message.get("more_body", False) and len(body) <= MAX_BODY:
@@ -294,7 +294,7 @@ async def _read(receive: Receive) -> bytes:
                 if size <= MAX_BODY:
                     parts.append(message.get("body", b""))
     except TimeoutError:
-        raise Refused("too_slow", f"the body was not here after {BODY_TIMEOUT_S:g} s") from None
+        raise Refused("too_slow", f"the body did not arrive within {BODY_TIMEOUT_S:g} s") from None
     if size > MAX_BODY:
-        raise TooLarge(f"the body has more than {MAX_BODY // 2**20} MiB; send less at once")
+        raise TooLarge(f"the body exceeds {MAX_BODY // 2**20} MiB; send a smaller request")
     return b"".join(parts)

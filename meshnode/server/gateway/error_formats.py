@@ -1,7 +1,7 @@
-"""Errors as the clients of each vendor expect them: as a whole answer, and within a stream that has begun.
+"""Error responses and mid-stream error events in each vendor's format.
 
-OpenAI: platform.openai.com/docs/guides/error-codes. Anthropic: docs.claude.com/en/api/errors. Both vendors' clients try
-again by themselves on 408, 409, 429 and 5xx, unless `x-should-retry` says otherwise.
+OpenAI: platform.openai.com/docs/guides/error-codes. Anthropic: docs.claude.com/en/api/errors. Both SDKs retry on 408,
+409, 429 and 5xx unless `x-should-retry` is false.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from meshnode.models.request_types import Form
 
 Vendor: TypeAlias = Literal["openai", "anthropic"]
 
-#: What only the door refuses, by code: the status.
+#: HTTP status for each gateway-specific error code.
 _REFUSALS: Mapping[str, int] = {
     "unauthorized": 401,
     "cross_origin": 403,
@@ -27,7 +27,7 @@ _REFUSALS: Mapping[str, int] = {
     "too_slow": 408,
     "wrong_host": 421,
 }
-#: What a status is called by OpenAI and by Anthropic; none of these: a server's fault.
+#: (OpenAI, Anthropic) error types by status. Any other status is a server error.
 _KINDS: Mapping[int, tuple[str, str]] = {
     400: ("invalid_request_error", "invalid_request_error"),
     401: ("invalid_request_error", "authentication_error"),
@@ -43,24 +43,24 @@ _KINDS: Mapping[int, tuple[str, str]] = {
     504: ("server_error", "timeout_error"),
 }
 _A_SERVERS_FAULT = ("server_error", "api_error")
-#: What OpenAI's clients know by a name of its own.
+#: Our error codes that have an OpenAI equivalent.
 _OPENAI_CODES = {"unauthorized": "invalid_api_key", "unknown_command": "model_not_found"}
 
 
 class Refused(RemoteError):
-    """What the door itself refuses; `code` is one of those above."""
+    """A request rejected by the gateway itself."""
 
     def __init__(self, code: str, message: str) -> None:
         super().__init__(message, code=code)
 
 
 def status_of(error: MeshError) -> int:
-    """The HTTP status that says the same."""
+    """Return the HTTP status for an error."""
     return _REFUSALS.get(error.code) or recovery.status_of(error.code)
 
 
 def error_body(error: MeshError, vendor: Vendor) -> bytes:
-    """The answer that tells of an error."""
+    """Encode an error body in the vendor's format."""
     openai, anthropic = _KINDS.get(status_of(error), _A_SERVERS_FAULT)
     if vendor == "anthropic":
         return msgspec.json.encode({"type": "error", "error": {"type": anthropic, "message": str(error)}})
@@ -69,7 +69,7 @@ def error_body(error: MeshError, vendor: Vendor) -> bytes:
 
 
 def error_event(error: MeshError, form: Form) -> bytes:
-    """The same as the last event of a stream; it begins anew, for the one before may have been cut off."""
+    """Encode an error as a final stream event, after a blank line in case the previous event was truncated."""
     if form == "messages":
         return b"\n\nevent: error\ndata: " + error_body(error, "anthropic") + b"\n\n"
     if form == "responses":
@@ -79,8 +79,9 @@ def error_event(error: MeshError, form: Form) -> bytes:
 
 
 def as_events(form: Form, body: bytes) -> bytes:
-    """A whole answer as a stream of one piece: some servers take no notice of `stream`, and their clients would see
-    nothing. Raises RemoteError for what is no answer, and for forms whose streams have more to tell.
+    """Convert a buffered chat response to a one-chunk stream, for servers that ignore `stream`.
+
+    Raises RemoteError for an invalid response or another API format.
     """
     try:
         answer = msgspec.json.decode(body, type=dict[str, Any])
@@ -93,9 +94,9 @@ def as_events(form: Form, body: bytes) -> bytes:
             for at, choice in enumerate(answer["choices"] if form == "chat" else ())
         ]
     except (*UNDECODABLE, AttributeError, KeyError, TypeError):
-        raise RemoteError("the model server answered, but not as a model does", code="bad_answer") from None
+        raise RemoteError("the model server's response is not a valid chat completion", code="bad_answer") from None
     if not choices:
-        raise RemoteError("this model server does not stream; ask it without `stream`", code="bad_answer")
+        raise RemoteError("this model server does not stream; retry without `stream`", code="bad_answer")
     chunk = {**answer, "object": "chat.completion.chunk", "choices": choices}
     return b"data: " + msgspec.json.encode(chunk) + b"\n\ndata: [DONE]\n\n"
 

@@ -1,4 +1,4 @@
-"""A door of one's own, on a loopback port: for a node that serves no HTTP, as `meshnode.connect` makes it."""
+"""A private loopback gateway for nodes without an HTTP server, such as those from `meshnode.connect`."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ from meshnode.server.http_server import HttpServer
 
 
 def private_door(models: Models, listener: socket.socket) -> tuple[HttpServer, Reach]:
-    """The server, to be started on the node's loop, and how to reach it; who connects before waits until then.
+    """Return a gateway server, to be started on the node's loop, and its address.
 
-    listener: bound to the loopback interface.
+    listener: a socket bound to loopback. Connections queue on it until the server starts.
     """
     key = f"sk-mesh-{secrets.token_urlsafe(32)}"
     door = Door(models, key)
 
     async def nothing_else(scope: Scope, receive: Receive, send: Send) -> None:
         del receive
-        await door.refuse(scope, send, "unknown_command", "here are the mesh's models only, below /v1")
+        await door.refuse(scope, send, "unknown_command", "this server only provides the model API under /v1")
 
     listener.listen()
     server = HttpServer(Guard(nothing_else, token=secrets.token_urlsafe(32), door=door), listener)

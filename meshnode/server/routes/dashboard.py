@@ -1,6 +1,6 @@
-"""The pages: the live one at `/`, and those of kept runs at `/runs`.
+"""Serves the live dashboard at `/` and the run browser at `/runs`.
 
-They are files of this package, sent as they are: nothing is built, nothing comes from elsewhere.
+Both are static files in this package, with no build step or external resources.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from starlette.routing import Route
 from meshnode.server.node_protocol import Served
 from meshnode.server.routes.runs import KeptRoutes
 
-#: Only what this node serves itself: no inline script or style, no other host, no frame.
+#: Content security policy: same-origin resources only, no inline scripts or styles, no framing.
 POLICY = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "
     "frame-ancestors 'none'; base-uri 'none'; form-action 'none'"
@@ -49,7 +49,7 @@ _FILES = {
 
 
 def routes(node: Served | None = None) -> list[Route]:
-    """Where the pages' files hang, and what those of runs read."""
+    """Return the static file routes and, given a node, the run data routes."""
     files = [Route(path, _sender(name, media_type)) for path, (name, media_type) in _FILES.items()]
     if node is None:
         return files

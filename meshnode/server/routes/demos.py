@@ -1,9 +1,8 @@
 """Demo selection over HTTP.
 
-POST /demos   chooses, and answers with the demos, their digest and their proof; to who accepts application/x-ndjson
-              with lines while it goes on: {"progress": …} whenever the round gets further, {"result": …} or
-              {"error": …} at last
-GET /demos    the last rounds this node took part in, as it saw them last
+POST /demos   selects demos and returns them with their digest and proof. With Accept: application/x-ndjson, it
+              streams {"progress": …} lines, then {"result": …} or {"error": …}
+GET /demos    the last known state of this node's recent rounds
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ LINES = "application/x-ndjson"
 
 
 class Wanted(msgspec.Struct, forbid_unknown_fields=True):
-    """What POST takes."""
+    """Body of POST /demos."""
 
     program: str
     train: list[dict[str, Any]]
@@ -41,33 +40,33 @@ class Wanted(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class DemoRoutes:
-    """The endpoints of one node."""
+    """Handlers for /demos."""
 
     def __init__(self, node: Served) -> None:
         self._node = node
 
     def routes(self) -> list[Route]:
-        """Where they hang."""
+        """Return the routes to mount."""
         return [Route("/demos", self.select, methods=["POST"]), Route("/demos", self.recent, methods=["GET"])]
 
     async def recent(self, _request: Request) -> Response:
-        """The last rounds."""
+        """List recent selection rounds."""
         mesh = self._node.mesh
         return answer([plain(told) for told in await mesh.request(mesh.me.node_id, Recent(), timeout_s=WAY_S)])
 
     async def select(self, request: Request) -> Response:
-        """Hold a round, or choose alone; it ends within the deadline given."""
+        """Select demos by a consensus round or locally, within the deadline."""
         try:
             wanted = msgspec.json.decode(await read_body(request, MAX_BODY_BYTES), type=Wanted)
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
-            raise InvalidInput(f"the body is not as POST /demos wants it: {error}") from None
+            raise InvalidInput(f"invalid body for POST /demos: {error}") from None
         steps = self._steps(wanted)
         if LINES in request.headers.get("accept", ""):
             return StreamingResponse(_lines(steps), media_type=LINES)
         async for step in steps:
             if step.chosen is not None:
                 return answer(msgspec.to_builtins(step.chosen))
-        raise MeshError("the node stopped before it had chosen")
+        raise MeshError("the node stopped before demo selection finished")
 
     def _steps(self, wanted: Wanted) -> AsyncIterator[Told]:
         mesh = self._node.mesh

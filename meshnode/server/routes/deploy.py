@@ -1,11 +1,11 @@
-"""Apps that are sent to hosts, over HTTP.
+"""App deployment over HTTP.
 
-GET /app             which hosts accept apps, and what each was sent
+GET /app             the hosts that accept apps, and their deployed versions
 POST /app/push       {"files": [{"path", "data" (base64), "executable"}], "to": [names], "tags": {K: V}}
 POST /app/rollback   {"to": [names], "tags": {K: V}}
 
-Both answer {"hosts": [{"host", "version", "programs", "added", "changed", "removed"} or {"host", "error"}],
-"others": {version: [hosts]}}: the last are hosts that offer the same programs from another version.
+Both POSTs return {"hosts": [{"host", "version", "programs", "added", "changed", "removed"} or {"host", "error"}],
+"others": {version: [hosts]}}. "others" lists hosts that run the same programs from another version.
 """
 
 from __future__ import annotations
@@ -39,26 +39,26 @@ class SentFile(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class Chosen(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
-    """Which hosts are meant; nothing: all that accept apps."""
+    """The target hosts. Empty means all hosts that accept apps."""
 
     to: list[str] = []
     tags: dict[str, str] = {}
 
 
 class Pushed(Chosen, forbid_unknown_fields=True, kw_only=True):
-    """An app and its hosts."""
+    """Body of POST /app/push."""
 
     files: list[SentFile]
 
 
 class AppRoutes:
-    """The endpoints of one node."""
+    """Handlers for /app."""
 
     def __init__(self, node: Served) -> None:
         self._node = node
 
     def routes(self) -> list[Route]:
-        """Where they hang."""
+        """Return the routes to mount."""
         return [
             Route("/app", self.listed),
             Route("/app/push", self.push, methods=["POST"]),
@@ -66,18 +66,18 @@ class AppRoutes:
         ]
 
     async def listed(self, _: Request) -> Response:
-        """Hosts that accept apps."""
+        """List the hosts that accept apps."""
         return answer(await held_by_all(self._node.mesh, self._node.members()))
 
     async def push(self, request: Request) -> Response:
-        """Send an app."""
+        """Deploy an app to the selected hosts."""
         content = await read_body(request, MAX_BODY_BYTES)
-        body = await asyncio.to_thread(_decoded, content, Pushed)  # many megabytes: not on the loop
+        body = await asyncio.to_thread(_decoded, content, Pushed)  # large, so decode off the event loop
         files = [file_of(one.path, one.data, executable=one.executable) for one in body.files]
         return answer(_with_others(self._node.mesh, await push(self._node.mesh, files, body.to, body.tags)))
 
     async def rollback(self, request: Request) -> Response:
-        """Go back to the app before."""
+        """Roll the selected hosts back to their previous app."""
         body = _decoded(await read_body(request, MAX_BODY_BYTES) or b"{}", Chosen)
         return answer(_with_others(self._node.mesh, await go_back(self._node.mesh, body.to, body.tags)))
 
@@ -90,7 +90,7 @@ def _decoded(content: bytes, kind: Any) -> Any:
 
 
 def _with_others(mesh: Mesh, hosts: list[Told]) -> dict[str, Any]:
-    """Beside them, who offers the same programs from another version of the app."""
+    """Build the response, adding hosts that run the same programs from another app version."""
     versions = {one["version"] for one in hosts if "error" not in one}
     programs = {name for one in hosts for name in one.get("programs", ())}
     told = {one["host"] for one in hosts}

@@ -1,7 +1,7 @@
-"""Ecosystems over HTTP, for people: how each role does on each node, and a way to start one anew.
+"""Ecosystem role status and restarts over HTTP.
 
-GET /ecosystems            every role of the mesh, by node
-POST /ecosystems/restart   {"role": "inference.cache" or "inference", "node": a name or an id; all, if it is left out}
+GET /ecosystems            every role in the mesh, by node
+POST /ecosystems/restart   {"role": "inference.cache" or "inference", "node": name or id (default: all)}
 """
 
 from __future__ import annotations
@@ -21,31 +21,31 @@ MAX_BODY_BYTES = 4096
 
 
 class RestartBody(msgspec.Struct, forbid_unknown_fields=True):
-    """What POST /ecosystems/restart takes."""
+    """Body of POST /ecosystems/restart."""
 
     role: str
     node: str | None = None
 
 
 class EcosystemRoutes:
-    """The endpoints of one node."""
+    """Handlers for /ecosystems."""
 
     def __init__(self, node: Served) -> None:
         self._node = node
 
     def routes(self) -> list[Route]:
-        """Where they hang."""
+        """Return the routes to mount."""
         return [
             Route("/ecosystems", self.listed),
             Route("/ecosystems/restart", self.restart, methods=["POST"]),
         ]
 
     async def listed(self, _: Request) -> Response:
-        """All roles of all living nodes."""
+        """List the roles on all live nodes."""
         return answer(await self._node.ecosystems.look())
 
     async def restart(self, request: Request) -> Response:
-        """Answers {node: [role, …]}."""
+        """Restart roles and return {node: [role, …]}."""
         try:
             body = msgspec.json.decode(await read_body(request, MAX_BODY_BYTES), type=RestartBody)
         except UNDECODABLE as error:

@@ -1,12 +1,12 @@
-"""POST /evaluate: JSON lines in, JSON lines out, both at once.
+"""POST /evaluate: full-duplex streaming of JSON lines.
 
-The body's first line is the options, each further line one example; the answer is `{"progress": …}` lines, at most
-one every `PROGRESS_EVERY_S`, then one `{"result": …}` or `{"error": {"code", "message"}}`. Examples are read only as
-fast as the evaluation takes them, so a file of any size passes through in bounded memory. A client that goes away
-cancels the evaluation. An error before anything was answered has its own status instead.
+The request's first line holds the options, and each further line one example. The response is `{"progress": …}` lines,
+at most one per `PROGRESS_EVERY_S`, then `{"result": …}` or `{"error": {"code", "message"}}`. An error before the first
+line also sets the HTTP status. Backpressure keeps memory bounded for any input size, and a client disconnect cancels
+the evaluation.
 
-Who sends `Prefer: rows=streamed` gets each row as a `{"row": …}` line, in the order of the examples and as soon as all
-before it are there, and a result without them: so neither side holds them. `Prefer: keep=no` keeps nothing of it.
+`Prefer: rows=streamed` sends rows as `{"row": …}` lines in input order instead of in the result, so neither side
+buffers them. `Prefer: keep=no` disables saving the run.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ QUEUED_CHUNKS = 4
 PROGRESS_EVERY_S = 0.1
 HEARTBEAT_S = 2.0
 LAST_WORD_S = 1.0
-BEHIND_BYTES = 1024 * 1024  # of rows that the client has not taken: no more examples are read meanwhile
+BEHIND_BYTES = 1024 * 1024  # unsent row data above which reading examples pauses
 
 log = structlog.get_logger("meshnode.http")
 
@@ -59,7 +59,7 @@ class EvaluateEndpoint:
         self._node = node
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Evaluate while the client listens."""
+        """Run the evaluation until it finishes or the client disconnects."""
         preferences = _preferences(scope)
         body = _Body(receive)
         reply = _Reply(send)
@@ -72,11 +72,11 @@ class EvaluateEndpoint:
         try:
             await asyncio.wait([reading, work], return_when=asyncio.FIRST_COMPLETED)
             if not work.done():
-                log.info("evaluation cancelled: the client went away")
-        except asyncio.CancelledError:  # by the server, which closes with its node
+                log.info("evaluation cancelled: the client disconnected")
+        except asyncio.CancelledError:  # the server is shutting down
             is_cut = True
         finally:
-            # Always all three, also when this request itself is cancelled: nothing may outlive it.
+            # Stop all three tasks even on cancellation, so that none outlives the request.
             for task in (progress, reading) if work.done() else tasks:
                 task.cancel()
             await asyncio.wait(tasks)
@@ -85,7 +85,7 @@ class EvaluateEndpoint:
         elif is_cut:
             error = Unreachable(f"{self._node.ready['name']} was stopped before the evaluation ended")
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(LAST_WORD_S):  # a client that takes nothing must not hold the node
+                async with asyncio.timeout(LAST_WORD_S):  # a stalled client must not delay shutdown
                     await reply.finish(status_of(error), {"error": {"code": error.code, "message": str(error)}})
 
     async def _evaluate(self, body: _Body, reply: _Reply, preferences: frozenset[str]) -> tuple[int, dict[str, Any]]:
@@ -122,7 +122,7 @@ class EvaluateEndpoint:
 
 
 class _Body:
-    """The request body as lines, with a bounded queue between the socket and whoever takes them."""
+    """The request body as lines, read through a bounded queue."""
 
     def __init__(self, receive: Receive) -> None:
         self._receive = receive
@@ -132,7 +132,7 @@ class _Body:
         self._ended = False
 
     async def read(self) -> None:
-        """Move the body into the queue; returns when the client has gone."""
+        """Feed the body into the queue. Returns when the client disconnects."""
         while True:
             message = await self._receive()
             if message["type"] == "http.disconnect":
@@ -143,7 +143,7 @@ class _Body:
                 await self._chunks.put(None)
 
     async def lines(self) -> AsyncIterator[bytes]:
-        """The lines not yet taken, without their ends; may be called again to go on."""
+        """Yield the remaining lines without newlines. A later call resumes where this one stopped."""
         while True:
             while self._ready:
                 yield self._ready.pop()
@@ -154,7 +154,7 @@ class _Body:
                 self._ended = True
                 self._ready = [bytes(self._rest)] if self._rest else []
                 continue
-            # Only the new part is looked through: a long line comes in hundreds of chunks.
+            # Scan only the new chunk, because a long line spans hundreds of them.
             first, *others = chunk.split(b"\n")
             self._rest += first
             if others:
@@ -165,7 +165,7 @@ class _Body:
 
 
 class _Reply:
-    """Answers with JSON lines; the head goes out with the first of them."""
+    """Writes the JSON lines response, sending the headers with the first line."""
 
     def __init__(self, send: Send) -> None:
         self._send = send
@@ -183,18 +183,18 @@ class _Reply:
         self._noted.set()
 
     def row(self, row: Row) -> None:
-        """One more row to be sent."""
+        """Queue a row for sending."""
         self._rows += to_json({"row": row_with_its_run(row)}) + b"\n"
         self._noted.set()
         if len(self._rows) > BEHIND_BYTES:
             self._caught_up.clear()
 
     async def caught_up(self) -> None:
-        """Wait until the client has taken most of the rows there are."""
+        """Wait until at most `BEHIND_BYTES` of rows are unsent."""
         await self._caught_up.wait()
 
     async def report(self) -> None:
-        """Send what was noted, not too often; repeat it (or null) now and then, so that a dead link is noticed."""
+        """Send throttled progress updates, repeating the last as a heartbeat to detect dead connections."""
         while True:
             with contextlib.suppress(TimeoutError):
                 # Not wait_for: before Python 3.12 it can swallow a cancellation.
@@ -207,7 +207,7 @@ class _Reply:
                 await asyncio.sleep(PROGRESS_EVERY_S)
 
     async def finish(self, status: int, last: dict[str, Any]) -> None:
-        """Send the last line and end the answer."""
+        """Send the last line and end the response."""
         await self._line(status, last, more=False)
 
     async def _line(self, status: int, value: dict[str, Any], *, more: bool = True) -> None:
@@ -225,7 +225,7 @@ class _Reply:
 
 
 def _preferences(scope: Scope) -> frozenset[str]:
-    """What the client would like, if the node knows of it (RFC 7240)."""
+    """Parse the `Prefer` headers (RFC 7240)."""
     given = [value.decode("latin-1") for name, value in scope["headers"] if name.lower() == b"prefer"]
     return frozenset(part.strip().lower() for value in given for part in value.split(","))
 
@@ -239,7 +239,7 @@ def _decode_options(line: bytes) -> Options:
         return from_json(line, Options)
     except UNDECODABLE as error:
         raise InvalidInput(
-            f"line 1, the options: {error}; send {{program, metric}}, if need be {{distributed, total, keep, run}}"
+            f"line 1, the options: {error}; send {{program, metric}} and optionally {{distributed, total, keep, run}}"
         ) from None
 
 
@@ -253,4 +253,4 @@ async def _examples(body: _Body, reply: _Reply) -> AsyncIterator[dict[str, Any]]
         try:
             yield from_json(line, dict[str, Any])
         except UNDECODABLE as error:
-            raise InvalidInput(f"line {number}: {error}; each line is one JSON object") from None
+            raise InvalidInput(f"line {number}: {error}; each line must be one JSON object") from None

@@ -1,4 +1,4 @@
-"""Members with what gossip measures of them; events and queries to all of them."""
+"""Membership, gossip events and queries over HTTP."""
 
 from __future__ import annotations
 
@@ -17,31 +17,31 @@ from meshnode.server.node_protocol import Served
 from meshnode.server.request_body import read_body
 from meshnode.server.responses import answer
 
-MAX_BYTES = 16 * 1024  # gossip itself allows less and says so
+MAX_BYTES = 16 * 1024  # gossip enforces and reports its own lower limit
 MAX_QUERY_S = 300.0
 
 
 class EventBody(msgspec.Struct, forbid_unknown_fields=True):
-    """What POST /event takes."""
+    """Body of POST /event."""
 
     name: str
     payload: Any = None
 
 
 class QueryBody(EventBody):
-    """What POST /query takes; `timeout_s`: how long answers are gathered if not all come."""
+    """Body of POST /query. timeout_s: the longest time to wait for responses."""
 
     timeout_s: float = 5.0
 
 
 class GossipRoutes:
-    """/members, /event and /query of one node."""
+    """Handlers for /members, /event and /query."""
 
     def __init__(self, node: Served) -> None:
         self._node = node
 
     def routes(self) -> list[Route]:
-        """To be put into the app."""
+        """Return the routes to mount."""
         return [
             Route("/members", self.members),
             Route("/event", self.event, methods=["POST"]),
@@ -49,7 +49,7 @@ class GossipRoutes:
         ]
 
     async def members(self, request: Request) -> Response:
-        """Everyone, as `meshnode members --json` prints it; with `?releases` what each runs, too."""
+        """List members as `meshnode members --json` does. `?releases` adds their versions."""
         round_trips = self._node.round_trips()
         tell = describe_release if "releases" in request.query_params else lambda _: {}
         return answer(
@@ -60,13 +60,13 @@ class GossipRoutes:
         )
 
     async def event(self, request: Request) -> Response:
-        """Tell every node."""
+        """Broadcast an event to every node."""
         body = await _decoded(request, EventBody, "{name, payload}")
         self._node.events.send(body.name, body.payload)
         return answer({"sent": body.name})
 
     async def query(self, request: Request) -> Response:
-        """Ask every node; who answered what, sorted by name, and how many were asked."""
+        """Query every node. Return the responses sorted by node name, and the number of nodes queried."""
         body = await _decoded(request, QueryBody, "{name, payload, timeout_s}")
         if not 0 < body.timeout_s <= MAX_QUERY_S:
             raise InvalidInput(f"timeout_s: must be above 0 and at most {MAX_QUERY_S:g}, got {body.timeout_s}")
@@ -78,7 +78,7 @@ class GossipRoutes:
 
 
 def describe_member(member: Member, round_trip_s: float | None = None) -> dict[str, Any]:
-    """A member as the public surface shows it. `round_trip_s`: None where no probe has been answered yet."""
+    """Return a member's public JSON form. `round_trip_s` is None until a probe succeeds."""
     return {
         "name": member.name,
         "node_id": member.node_id,
@@ -94,7 +94,7 @@ def describe_member(member: Member, round_trip_s: float | None = None) -> dict[s
 
 
 def describe_release(member: Member) -> dict[str, Any]:
-    """What a member runs: its release, the newest format of shared state it understands, its app's version."""
+    """Return a member's release, newest supported state format and app version."""
     links = {"direct_links": True} if member.direct_links else {}
     return {"release": member.release, "format": member.format, "app": member.app, **links}
 

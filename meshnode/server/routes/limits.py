@@ -1,12 +1,10 @@
-"""Limits of the mesh's models, and what was spent, over HTTP.
+"""Rate limits, budgets and spend reports over HTTP.
 
-GET /models/limits    every limit: what it is for, its rules, and what is spent of its budget; and what calls wait for.
-                      ?model=NAME: of this one, with the refusals that calls of this node wait out, "refused": {why: for
-                      how many seconds}
-POST /models/limits   {"model" (or user, program, run, node): name, "requests", "tokens", "parallel", "budget"},
-                      or by the names that they have in the configuration;
-                      "end": true ends it, and what the configuration gives holds again
-GET /models/spent     sums of all nodes: ?by=model|program|run|node|user&since=SECONDS (since 1970)&only=NAME
+GET /models/limits    each limit's scope, rules and spent budget, and the waiting requests. ?model=NAME filters by
+                      model and adds this node's retry backoffs as "refused": {reason: seconds}
+POST /models/limits   {"model" (or user, program, run, node): name, "requests", "tokens", "parallel", "budget"};
+                      config file keys also work. "end": true reverts to the configured limit
+GET /models/spent     mesh-wide totals: ?by=model|program|run|node|user&since=UNIX_TIME&only=NAME
 """
 
 from __future__ import annotations
@@ -44,13 +42,13 @@ R = TypeVar("R")
 
 
 class LimitRoutes:
-    """The endpoints of one node."""
+    """Handlers for /models/limits and /models/spent."""
 
     def __init__(self, node: Served) -> None:
         self._node = node
 
     def routes(self) -> list[Route]:
-        """Where they hang."""
+        """Return the routes to mount."""
         return [
             Route("/models/limits", self.listed),
             Route("/models/limits", self.set, methods=["POST"]),
@@ -58,7 +56,7 @@ class LimitRoutes:
         ]
 
     async def listed(self, request: Request) -> Response:
-        """All limits, and what calls wait for, anywhere in the mesh."""
+        """List all limits and the requests waiting for them across the mesh."""
         model = request.query_params.get("model")
         state = self._node.mesh.state
         await state.freshness.require_known()
@@ -77,7 +75,7 @@ class LimitRoutes:
         return answer({"limits": limits, "waiting": its_own, "refused": self._node.models.waits(model)})
 
     async def set(self, request: Request) -> Response:
-        """Limit something from now on, or no more."""
+        """Set or remove a limit."""
         try:
             given = msgspec.json.decode(await read_body(request, MAX_BODY_BYTES), type=dict[str, Any])
         except UNDECODABLE as error:
@@ -85,16 +83,14 @@ class LimitRoutes:
         given = fields_of(given)
         scopes = [scope for scope in SCOPES if given.get(scope)]
         if len(scopes) != 1:
-            raise InvalidInput(
-                f"say what the limit is for: {', '.join(SCOPES[:-1])} or {SCOPES[-1]}, and only one of them"
-            )
+            raise InvalidInput(f"specify exactly one scope for the limit: {', '.join(SCOPES[:-1])} or {SCOPES[-1]}")
         account = f"{scopes[0]} {given[scopes[0]]}"
         state = self._node.mesh.state
         if given.get("end"):
             return answer(_rules(await end(self._node.mesh, account)))
         rules = read_rules(given)
         if rules == NONE:
-            raise InvalidInput("say how much: requests or tokens a minute, calls at once, or a budget")
+            raise InvalidInput("specify a limit: requests or tokens per minute, parallel calls, or a budget")
         if scopes[0] == "model":
             refuse_choice(given["model"], (offer for _, offer in self._node.models.offers()))
         await state.synced()
@@ -103,19 +99,19 @@ class LimitRoutes:
         return answer(_rules(limited.rules))
 
     async def spent(self, request: Request) -> Response:
-        """What all nodes that live have spent; `?by=run&only=RUN`: on that run."""
+        """Return the total spend of all live nodes. `?by=run&only=RUN` selects one run."""
         by, only = request.query_params.get("by", "model"), request.query_params.get("only", "")
         if by not in get_args(SumsBy):
-            raise InvalidInput(f"by: one of {', '.join(get_args(SumsBy))}, not {by[:50]!r}")
+            raise InvalidInput(f"by: must be one of {', '.join(get_args(SumsBy))}, not {by[:50]!r}")
         try:
             since = float(request.query_params.get("since", "0"))
         except ValueError:
-            raise InvalidInput("since: seconds since 1970") from None
+            raise InvalidInput("since: must be a Unix time in seconds") from None
         sums: dict[str, Sum] = {}
-        for one in await self._asked_all(Spent(by, since, only)):  # type: ignore[arg-type]  # as just checked
+        for one in await self._asked_all(Spent(by, since, only)):  # type: ignore[arg-type]  # validated above
             for part in one:
                 if only and part.name != only:
-                    continue  # a node of an earlier release tells of all
+                    continue  # older releases ignore the filter
                 sums[part.name] = sums[part.name].plus(part) if part.name in sums else part
         names = {member.node_id: member.name for member in self._node.members()} if by == "node" else {}
         ordered = sorted(sums.values(), key=lambda one: (-one.money, -one.calls, one.name))
@@ -135,7 +131,7 @@ class LimitRoutes:
         )
 
     async def _asked_all(self, question: Question[R]) -> list[R]:
-        """The answers of all who live and know the question."""
+        """Send a request to all live nodes and return the successful responses."""
         living = [member.node_id for member in self._node.members() if member.state == "alive"]
         asked = (self._node.mesh.request(node, question, timeout_s=ASK_S) for node in living)
         answers = await asyncio.gather(*asked, return_exceptions=True)
@@ -148,9 +144,9 @@ class LimitRoutes:
 
 
 def refuse_choice(model: str, offers: Iterable[Offer]) -> None:
-    """Raises InvalidInput for a name that stands for several models: a call counts for the one that answers it."""
+    """Raise InvalidInput if the model is a group, because requests are charged to its members."""
     if any(offer.model == model and offer.chooses for offer in offers):
-        raise InvalidInput(f"{model} stands for several models, and each call counts for one of those: limit them")
+        raise InvalidInput(f"{model} is a model group, and calls are charged to its members; limit those instead")
 
 
 def _described(account: str, state: Account, number: int) -> dict[str, Any]:
@@ -158,7 +154,7 @@ def _described(account: str, state: Account, number: int) -> dict[str, Any]:
     rules = state.rules
     period = state.periods.get(number)
     spent = {} if period is None or not rules.money else {"spent_usd": period.spent() / NANO}
-    # Where the model's own server allows less than anybody has set.
+    # The server's own limit is stricter than the configured and manual ones.
     learned = {"learned": True} if rules != state.ordered.over(state.configured) else {}
     return {"for": scope, "name": name, **_rules(rules), **spent, **learned}
 

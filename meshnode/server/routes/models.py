@@ -1,10 +1,10 @@
-"""The mesh's models over HTTP, for people: what there is, how it does, and what is wrong with it.
+"""Model administration over HTTP.
 
-GET /models           each endpoint with its node and figures
-POST /models/reload   this node reads again what it offers
-POST /models/check    asks endpoints one token each: [[node id, model], …]; the answer says which gave none, and why
+GET /models           each endpoint with its node and statistics
+POST /models/reload   reloads this node's model configuration
+POST /models/check    probes the endpoints [[node id, model], …] with one token each and reports failures
 
-Programs ask them at the door (`meshnode.server.gateway`).
+Inference requests go to `meshnode.server.gateway`.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from meshnode.server.routes.limits import LimitRoutes
 
 MAX_BODY_BYTES = 1024 * 1024
 CHECK_TIMEOUT_S = 30.0  # a server may load its model first
-#: One token, by each name that its limit has had; then one vector, for a model that only makes those.
+#: Minimal chat requests with each name of the token limit, then one for embedding-only models.
 _PROBES: tuple[tuple[str, dict[str, Any]], ...] = (
     ("chat", {"messages": [{"role": "user", "content": "Hi"}], "max_tokens": 1}),
     ("chat", {"messages": [{"role": "user", "content": "Hi"}], "max_completion_tokens": 16}),
@@ -39,13 +39,13 @@ _PROBES: tuple[tuple[str, dict[str, Any]], ...] = (
 
 
 class ModelRoutes:
-    """The endpoints of one node."""
+    """Handlers for /models."""
 
     def __init__(self, node: Served) -> None:
         self._node = node
 
     def routes(self) -> list[Route]:
-        """Where they hang."""
+        """Return the routes to mount."""
         return [
             Route("/models", self.listed),
             Route("/models/reload", self.reload, methods=["POST"]),
@@ -54,19 +54,18 @@ class ModelRoutes:
         ]
 
     async def listed(self, _: Request) -> Response:
-        """Every endpoint of the mesh, as gossip tells of it."""
+        """List every advertised endpoint in the mesh."""
         return answer([self._described(node_id, offer) for node_id, offer in self._node.models.offers()])
 
     async def reload(self, _: Request) -> Response:
-        """Read the configuration's models again; answers {"added", "changed", "removed"}, each a list of names.
+        """Reload the model configuration and return the "added", "changed" and "removed" names.
 
-        Servers that refused or failed are asked again at once; if there are such, "retried" names them. Calls under way
-        are not touched.
+        Also clears cooldowns, listing the affected models as "retried". In-flight requests are unaffected.
         """
         return answer(await self._node.models.reload())
 
     async def check(self, request: Request) -> Response:
-        """Ask all that are named at once."""
+        """Probe the given endpoints concurrently."""
         try:
             asked = msgspec.json.decode(await read_body(request, MAX_BODY_BYTES), type=set[tuple[str, str]])
         except UNDECODABLE as error:
@@ -79,7 +78,7 @@ class ModelRoutes:
         told = msgspec.structs.asdict(offer)
         del told["version"]
         if offer.state == "ok" and offer.failed and not offer.answered:
-            told["state"] = "failing"  # calls still go there, and find out when it works
+            told["state"] = "failing"  # display only: requests are still routed there
         return {"model": told.pop("model"), "node": names.get(node_id, node_id), "node_id": node_id, **told}
 
     async def _checked(self, node_id: str, offer: Offer) -> dict[str, Any]:
@@ -93,10 +92,10 @@ class ModelRoutes:
                 part = await self._node.mesh.request(node_id, AskModel(call), timeout_s=CHECK_TIMEOUT_S)
                 status, error = part.status, "" if part.status < 400 else _said(part)
                 if status not in (400, 404, 422):
-                    break  # else another way of asking may do
+                    break  # otherwise the next probe may succeed
                 refusals.append((status, error))
             else:
-                # Most models chat, and know one name of the limit: what the other forms are refused with is no news.
+                # Report the most useful error: a chat error that is not about the token limit's name.
                 status, error = next((one for one in refusals[:-1] if "max_" not in one[1]), refusals[0])
         except MeshError as failure:
             by_name(failure, node_id, described["node"])
@@ -112,9 +111,9 @@ class ModelRoutes:
 
 
 def _said(part: Part) -> str:
-    """The message of an error that a server answered with, whatever its form."""
+    """Extract the message from an error response in any format."""
     if part.status in (401, 403):
-        return "the model server refuses the node's key"  # its own words may quote that
+        return "the model server refuses the node's key"  # the upstream message may quote the key
     try:
         told = msgspec.json.decode(part.body)
         error = told.get("error", told)

@@ -20,17 +20,17 @@ LOOK_TIMEOUT_S = 2.0
 
 
 class ProgramRoutes:
-    """The route of one node."""
+    """Handler for /programs."""
 
     def __init__(self, node: Served) -> None:
         self._node = node
 
     def routes(self) -> list[Route]:
-        """Where it hangs."""
+        """Return the routes to mount."""
         return [Route("/programs", self.programs)]
 
     async def programs(self, _: Request) -> Response:
-        """[{"name", "nodes": that can run it, "unable": {node: why}, "versions": {version: nodes} if they differ}]"""
+        """List each program's "name", "nodes", "unable" ({node: error}) and, if they differ, "versions"."""
         members = [one for one in self._node.members() if one.state in ("alive", "suspect") and one.programs]
         unbuilt = dict(zip((one.node_id for one in members), await self._unbuilt(members), strict=True))
         found: list[dict[str, Any]] = []
@@ -47,7 +47,7 @@ class ProgramRoutes:
         return answer(found)
 
     async def _unbuilt(self, members: list[Member]) -> list[dict[str, str]]:
-        """What each could not build when it was last asked to; one that does not answer tells nothing."""
+        """Return each member's latest program build errors; empty for members that do not respond."""
 
         async def ask(member: Member) -> dict[str, str]:
             try:

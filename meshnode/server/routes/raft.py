@@ -1,6 +1,6 @@
-"""Operators and Raft over HTTP: `POST /raft` hands leadership over, lets a node learn, or takes one out.
+"""Raft administration: `POST /raft` transfers leadership, adds a learner or removes a node.
 
-The leader does it; any other node passes the request on.
+Any node accepts the request and forwards it to the leader.
 """
 
 from __future__ import annotations
@@ -25,24 +25,24 @@ MAX_BODY_BYTES = 4096
 
 
 class Change(msgspec.Struct, forbid_unknown_fields=True):
-    """What POST takes: `node` is a name or an id."""
+    """Body of POST /raft. `node` is a name or an id."""
 
     op: Literal["transfer", "add", "remove"]
     node: str
 
 
 class RaftRoutes:
-    """The endpoint of one node."""
+    """Handler for /raft."""
 
     def __init__(self, node: Served) -> None:
         self._node = node
 
     def routes(self) -> list[Route]:
-        """Where it hangs."""
+        """Return the routes to mount."""
         return [Route("/raft", self.change, methods=["POST"])]
 
     async def change(self, request: Request) -> Response:
-        """Carry it out; the answer is the configuration afterwards."""
+        """Apply the change and return the resulting Raft configuration."""
         try:
             body = msgspec.json.decode(await read_body(request, MAX_BODY_BYTES), type=Change)
         except UNDECODABLE as error:
@@ -58,21 +58,21 @@ class RaftRoutes:
 
 
 def one_meant(change: Change, members: Iterable[Member], deciding: Collection[str]) -> str:
-    """The id of the node that a change is about. deciding: ids of voters and learners, as far as known here.
+    """Resolve a change's target to a node id, given the known voter and learner ids.
 
-    Of two with one name the dead one is meant to be removed, and a living one all else. Raises InvalidInput.
+    If names collide, removal prefers the dead node and other operations the live one. Raises InvalidInput.
     """
     known = list(members)
     fitting = [one for one in known if change.node in (one.name, one.node_id)]
     if not fitting and change.node not in deciding:
         names = ", ".join(sorted({one.name for one in known if one.role == "node"}))
-        raise InvalidInput(f"no node is called {change.node!r}, so nothing was changed; there is: {names}")
+        raise InvalidInput(f"no node is called {change.node!r}, so nothing was changed; known nodes: {names}")
     wanted = [one for one in fitting if (one.state == "alive") == (change.op != "remove")]
     ids = [one.node_id for one in wanted or fitting] or [change.node]
     if change.op == "remove" and deciding:
         ids = [one for one in ids if one in deciding]
         if not ids:
-            raise InvalidInput(f"{change.node} neither votes nor learns, so nothing was changed")
+            raise InvalidInput(f"{change.node} is neither a voter nor a learner, so nothing was changed")
     if len(ids) > 1:
-        raise InvalidInput(f"{len(ids)} nodes are called {change.node!r}; say which by its id: {', '.join(ids)}")
+        raise InvalidInput(f"{len(ids)} nodes are called {change.node!r}; specify one by its id: {', '.join(ids)}")
     return ids[0]

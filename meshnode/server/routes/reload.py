@@ -1,4 +1,4 @@
-"""POST /reload: the node, or with `{"all": true}` every node of the mesh, loads its app anew."""
+"""POST /reload: reloads the app on this node, or on every node with `{"all": true}`."""
 
 from __future__ import annotations
 
@@ -18,24 +18,26 @@ MAX_BODY_BYTES = 4096
 
 
 class ReloadBody(msgspec.Struct, forbid_unknown_fields=True):
-    """What POST /reload takes; no body at all means this node."""
+    """Optional body of POST /reload."""
 
     all: bool = False
 
 
 class ReloadEndpoint:
-    """The route of one node."""
+    """Handler for /reload."""
 
     def __init__(self, node: Served) -> None:
         self._node = node
 
     def routes(self) -> list[Route]:
-        """Where it hangs."""
+        """Return the routes to mount."""
         return [Route("/reload", self.reload, methods=["POST"])]
 
     async def reload(self, request: Request) -> Response:
-        """Answers {"reloaded": [{"node", "version", "programs"} or {"node", "error"}, …]}; an error if it is this
-        node's alone."""
+        """Reload and return {"reloaded": [{"node", "version", "programs"} or {"node", "error"}, …]}.
+
+        A failed single-node reload returns an HTTP error instead.
+        """
         content = await read_body(request, MAX_BODY_BYTES)
         try:
             body = msgspec.json.decode(content.strip() or b"null", type=ReloadBody | None) or ReloadBody()

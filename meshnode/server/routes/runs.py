@@ -1,13 +1,13 @@
-"""Runs that are kept, for the pages at /runs: where this node keeps them, and, over the mesh, where the others do.
+"""Data API for the run browser at /runs, covering the runs stored on any node.
 
-GET /data/runs                        the newest runs of the whole mesh, each with the node that keeps it
-GET /data/runs/RUN                    one run: its settings, its score, its trials, its program's state
+GET /data/runs                        the mesh's newest runs, each with the node that stores it
+GET /data/runs/RUN                    one run's settings, score, trials and program state
 GET /data/runs/RUN/scores             every row's index and score, in columns
-GET /data/runs/RUN/rows?at=3,1,2      these rows, their cells cut short; with `whole` one row as it is
-GET /data/runs/RUN/search?text=…      the indexes of the rows that hold a text
-GET /data/runs/RUN/beside/OTHER       two runs compared
+GET /data/runs/RUN/rows?at=3,1,2      these rows, truncated unless `whole` is given
+GET /data/runs/RUN/search?text=…      the indexes of the rows that contain the text
+GET /data/runs/RUN/beside/OTHER       a comparison of two runs
 
-All take `node`, the id of the node that keeps the run, and those on rows `trial`, its number in an optimisation.
+All accept `node`, the id of the node that stores the run. Row queries also accept `trial`, a trial number.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ Read = Callable[[Mapping[str, str]], Any]
 
 
 class AskRuns(Request[bytes], array_like=True, frozen=True):
-    """What one node asks another of the runs it keeps; the answer is JSON."""
+    """Query of a peer's stored runs. The reply is JSON."""
 
     command: ClassVar[str] = "mesh.observe.runs"
     reply: ClassVar[type[bytes]] = bytes
@@ -44,7 +44,7 @@ class AskRuns(Request[bytes], array_like=True, frozen=True):
 
 
 def _questions() -> Mapping[str, Read]:
-    """What can be asked. Most nodes are never asked: what reads runs is loaded with the first question."""
+    """Return the query functions by name, imported lazily because most nodes never need them."""
     from meshnode.server import run_queries as answers
 
     return {
@@ -58,17 +58,17 @@ def _questions() -> Mapping[str, Read]:
 
 
 class KeptRoutes:
-    """The endpoints of one node."""
+    """Handlers for /data/runs."""
 
     def __init__(self, node: Served) -> None:
         self._node = node
 
     def serve(self) -> None:
-        """Answer other nodes."""
+        """Register the handler for peers' queries."""
         self._node.mesh.serve(AskRuns, lambda asked, _caller: _read(asked.question, asked.given))
 
     def routes(self) -> list[Route]:
-        """Where they hang."""
+        """Return the routes to mount."""
         return [
             Route("/data/runs", self.newest),
             Route("/data/runs/{run}", self._one("run")),
@@ -77,7 +77,7 @@ class KeptRoutes:
         ]
 
     async def newest(self, request: HttpRequest) -> Response:
-        """Of all nodes that answer in time. Those of one machine keep theirs in one place: each run is told once."""
+        """List the newest runs of all responsive nodes, deduplicated because nodes on one machine share a store."""
         given = dict(request.query_params)
         mine = self._node.mesh.me
         others = [one for one in self._node.members() if one.state == "alive" and one.node_id != mine.node_id]
@@ -86,7 +86,7 @@ class KeptRoutes:
         for member, told in zip([mine, *others], found, strict=False):
             for run in told:
                 runs.setdefault(run["run_id"], {**run, "node": member.node_id, "node_name": member.name})
-        from meshnode.server.run_queries import limit_of  # loaded by now, in the thread that read our own
+        from meshnode.server.run_queries import limit_of  # already imported by the local query's thread
 
         newest = sorted(runs.values(), key=lambda run: (run["created"], run["run_id"]), reverse=True)
         return answer(newest[: limit_of(given)])
@@ -98,7 +98,7 @@ class KeptRoutes:
             try:
                 told = await self._node.mesh.request(member.node_id, AskRuns("list", given), timeout_s=LIST_S)
             except MeshError:
-                return []  # one that is gone, busy or older; the others are shown
+                return []  # skip nodes that are down, busy or too old
         found: list[dict[str, Any]] = msgspec.json.decode(told)
         return found
 
@@ -119,8 +119,8 @@ async def _read(question: str, given: Mapping[str, str]) -> bytes:
     def read() -> bytes:
         answer_of = _questions().get(question)
         if answer_of is None:
-            raise InvalidInput(f"this node can't tell {question!r} of a run; it is of another version")
+            raise InvalidInput(f"this node's version does not support the run query {question!r}")
         return to_json(answer_of(given))
 
-    # Reading a large run takes a while, and so does its JSON: neither is the loop's.
+    # Reading and encoding a large run would block the event loop.
     return await asyncio.to_thread(read)

@@ -1,6 +1,6 @@
-"""Keys and revocations over HTTP: which keys a node uses (by id), and the two things it can be told about them.
+"""Key status, key reload and certificate revocation over HTTP.
 
-No key ever travels here: a node is told to read its own file again, and a revocation is signed by the authority.
+Keys are never transmitted: a node reloads its own key file, and revocations are signed by the authority.
 """
 
 from __future__ import annotations
@@ -19,19 +19,19 @@ MAX_BODY_BYTES = 4096
 
 
 class Revocation(msgspec.Struct, forbid_unknown_fields=True):
-    """What POST /security/revoke takes: an encoded revocation in hexadecimal."""
+    """Body of POST /security/revoke: a hex-encoded revocation."""
 
     statement: str
 
 
 class SecurityRoutes:
-    """The endpoints of one node."""
+    """Handlers for /security."""
 
     def __init__(self, node: Served) -> None:
         self._node = node
 
     def routes(self) -> list[Route]:
-        """Where they hang."""
+        """Return the routes to mount."""
         return [
             Route("/security", self.show),
             Route("/security/reload", self.reload, methods=["POST"]),
@@ -39,7 +39,7 @@ class SecurityRoutes:
         ]
 
     async def show(self, _: Request) -> Response:
-        """Whether it is encrypted, and with which keys."""
+        """Return the encryption status and key ids."""
         return answer(self._node.security())
 
     async def reload(self, _: Request) -> Response:
@@ -47,7 +47,7 @@ class SecurityRoutes:
         return answer(self._node.reload_keys())
 
     async def revoke(self, request: Request) -> Response:
-        """Pass on what the certificate authority has revoked."""
+        """Broadcast a revocation signed by the certificate authority."""
         try:
             body = msgspec.json.decode(await read_body(request, MAX_BODY_BYTES), type=Revocation)
             statement = bytes.fromhex(body.statement)

@@ -1,8 +1,8 @@
-"""GET /events: the live picture as server-sent events (WHATWG HTML, section 9.2), each one JSON object of sections.
+"""GET /events: live mesh status as server-sent events (WHATWG HTML, section 9.2).
 
-The first event holds every section, each later one those that changed. An event is written only when the client has
-taken the one before (the server's `send` waits for its socket), and at most every PAUSE_S: what changes meanwhile is
-told once, in its newest form. A comment line every BEAT_S shows a quiet link to be alive.
+Each event is a JSON object of sections: all of them at first, then only changed ones. Events are sent at most every
+PAUSE_S and no faster than the client reads; changes in between are coalesced. An idle stream gets a keepalive comment
+every BEAT_S.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ class EventsEndpoint:
         self._picture = picture
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Tell what changes until the client goes away."""
+        """Stream changes until the client disconnects."""
         headers = [(b"content-type", b"text/event-stream"), (b"x-accel-buffering", b"no")]
         viewer = self._picture.join() if scope["method"] == "GET" else None
         if viewer is None:

@@ -1,7 +1,7 @@
-"""GET /tap: the live stream of what all nodes do, spans and events, as JSON lines.
+"""GET /tap: a live JSON lines stream of all nodes' spans and events.
 
-Each node is asked for its spans by one streamed request over telemetry that lasts while somebody reads, so a mesh that
-nobody listens to sends nothing. A node filters before it sends. What a reader is too slow for is dropped and counted.
+Each node streams its spans over the telemetry channel only while a client is connected, and filters them before
+sending. Spans that a slow client misses are dropped and counted.
 
     {"kind": "span", "name": …, "node": …, "trace": …, "id": …, "parent": …, "start_ns": …, "seconds": …, "error": …, …}
     {"kind": "event", "what": "member", "text": …}
@@ -31,20 +31,20 @@ STREAM_S = 3600.0
 
 
 class TapRoutes:
-    """The route."""
+    """Handler for /tap."""
 
     def __init__(self, node: Served) -> None:
         self._node = node
 
     def routes(self) -> list[Route]:
-        """Where it hangs."""
+        """Return the routes to mount."""
         return [Route("/tap", self.tap)]
 
     async def tap(self, request: HttpRequest) -> Response:
-        """All nodes' spans and this node's view of events, merged, without end."""
+        """Stream all nodes' spans, merged with the events seen by this node."""
         wanted = request.query_params.get("filter", "")
         fits = matcher(wanted)
-        if request.method == "HEAD":  # has no end to wait for
+        if request.method == "HEAD":  # do not start an endless stream
             return Response(media_type="application/x-ndjson")
         return StreamingResponse(self._merged(wanted, fits), media_type="application/x-ndjson")
 
@@ -101,7 +101,7 @@ class TapRoutes:
                 text = f"{change.name} {change.what}: {change.value!r} by {change.writer}"
                 if change.missed is not None:
                     first, last = change.missed
-                    text += f" (changes are missing before it, of versions {first} to {last})"
+                    text += f" (missed changes in versions {first} to {last})"
                 await lines.put(_line("event", {"what": "variable", "text": text, "missed": change.missed}))
         finally:
             watch.close()

@@ -1,6 +1,6 @@
 """Variables over HTTP: `GET /variables` lists them, `GET /variables/NAME` reads, `POST /variables/NAME` writes.
 
-What a person types is text: `typed` turns it into the variable's own type before it goes to the mesh.
+Values arrive as strings and are parsed into the variable's type before they are written.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from meshnode.server.node_protocol import Served
 from meshnode.server.request_body import read_body
 from meshnode.server.responses import answer, error_answer, to_json
 
-MAX_BODY_BYTES = 1024 * 1024  # two of the longest texts, each character escaped
+MAX_BODY_BYTES = 1024 * 1024  # fits two maximum-length strings, fully escaped
 BEAT_S = 5.0
 
 
 class Write(msgspec.Struct, forbid_unknown_fields=True):
-    """What POST takes. Texts are read by the variable's type; `kind` and the bounds are for `register`."""
+    """Body of POST /variables/NAME. `kind` and the bounds apply only to `register`."""
 
     op: Literal["set", "cas", "register", "unregister"]
     value: str = ""
@@ -43,13 +43,13 @@ class Write(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class VariableRoutes:
-    """The endpoints of one node."""
+    """Handlers for /variables."""
 
     def __init__(self, node: Served) -> None:
         self._node = node
 
     def routes(self) -> list[Route]:
-        """Where they hang."""
+        """Return the routes to mount."""
         return [
             Route("/variables", self.all),
             Route("/variables/{name:path}/history", self.history),
@@ -59,34 +59,34 @@ class VariableRoutes:
         ]
 
     async def all(self, _: Request) -> Response:
-        """Each with its declaration, value and version."""
+        """List each variable's declaration, value and version."""
         await self._node.variables.state.freshness.require_known()
         return answer(self._node.variables.describe())
 
     async def one(self, request: Request) -> Response:
-        """One value, as fresh as `?consistency=` says."""
+        """Read a value at the level given by `?consistency=`."""
         name, consistency = request.path_params["name"], request.query_params.get("consistency", "cached")
         if consistency not in get_args(Consistency):
-            raise InvalidInput(f"consistency {consistency!r}: take one of {', '.join(get_args(Consistency))}")
+            raise InvalidInput(f"consistency {consistency!r}: must be one of {', '.join(get_args(Consistency))}")
         value = await self._node.variables.get(name, consistency=cast("Consistency", consistency))
         known = next((each for each in self._node.variables.describe() if each["name"] == name), None)
         stale = {} if self._node.variables.freshness == "current" else {"stale": True}
         return answer({"name": name, "value": value, "version": known["version"] if known else 0, **stale})
 
     async def history(self, request: Request) -> Response:
-        """The changes that are kept, oldest first."""
+        """Return a variable's retained changes, oldest first."""
         return answer(await self._node.variables.history(request.path_params["name"]))
 
     async def watch(self, request: Request) -> Response:
-        """Changes as JSON lines, without end; `?after=VERSION` begins there. An empty line says that it lives.
+        """Stream changes as JSON lines, starting from `?after=VERSION`. Empty lines are keepalives.
 
-        `missed`: null, or the first and last version between which changes are left out before this one.
+        `missed` is null, or the first and last version of a gap before this change.
         """
         name, after = request.path_params["name"], request.query_params.get("after")
         if after is not None and not after.isdecimal():
-            raise InvalidInput(f"after {after!r}: a version is a number")
+            raise InvalidInput(f"after {after!r}: a version must be a number")
         await self._node.variables.history(name)  # raises if there is no such variable
-        if request.method == "HEAD":  # has no end to wait for
+        if request.method == "HEAD":  # do not start an endless stream
             return Response(media_type="application/x-ndjson")
         watch = self._node.variables.watch(name, after=None if after is None else int(after))
 
@@ -107,9 +107,11 @@ class VariableRoutes:
         return StreamingResponse(lines(), media_type="application/x-ndjson")
 
     async def write(self, request: Request) -> Response:
-        """Set, compare and set, register or unregister; from a page in a browser only if the node allows that."""
+        """Set, compare-and-set, register or unregister a variable. Browser requests require `page_edits`."""
         if "origin" in request.headers and not self._node.config.page_edits:
-            return error_answer("edits_off", "this node's page only shows; start it with --page-edits to edit", 403)
+            return error_answer(
+                "edits_off", "the dashboard is read-only; start the node with --page-edits to edit", 403
+            )
         try:
             body: Write = from_json(await read_body(request, MAX_BODY_BYTES), Write)
         except UNDECODABLE as error:
@@ -141,7 +143,7 @@ class VariableRoutes:
                 return answer({"name": name, "registered": False})
 
     async def _value(self, name: str, text: str) -> Any:
-        await self._node.variables.get(name)  # so that an unknown one is said to be unknown
+        await self._node.variables.get(name)  # raises if the variable is unknown
         known = next((each for each in self._node.variables.describe() if each["name"] == name), None)
         return text if known is None else _read(name, text, known["type"], known["choices"])
 
@@ -156,5 +158,5 @@ def _read(name: str, text: str, kind: str, choices: list[str]) -> Any:
 def _choices(body: Write) -> Any:
     if not body.choices:
         return None
-    # A module maps names to builders; those live in apps, here only the names count.
+    # A module variable maps names to builders. Apps define the builders, so only the names matter here.
     return dict.fromkeys(body.choices, str) if body.kind == "module" else body.choices

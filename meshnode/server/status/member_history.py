@@ -1,7 +1,7 @@
-"""What became of members lately: who joined, came back, is suspected, died or left; for pages opened after it.
+"""Recent membership changes, for dashboards opened after they happened.
 
-It is seen by whoever looks at the mesh. What happened while nobody did is found when somebody looks again: it is told
-as `late`, with the time at which it was found.
+Changes are only observed while a viewer is connected. Others are detected when the next viewer connects, and are marked
+`late` with the time of detection.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ KEPT = 50
 
 
 class Moves:
-    """The last changes of members' states, oldest first, in plain values: `describe`."""
+    """A bounded history of member state changes."""
 
     def __init__(self) -> None:
         self._states: dict[str, MemberState] = {}
@@ -25,13 +25,13 @@ class Moves:
         self._begun = False
 
     def see(self, members: Iterable[Member], *, late: bool = False) -> None:
-        """Compare with who was there the last time. late: nobody has looked since."""
+        """Record changes since the last call. late: no viewer was connected in between."""
         states = {one.node_id: one.state for one in members}
         if states == self._states:
             return
         for one in members:
             before = self._states.get(one.node_id)
-            # Of who was there before anybody looked, only what is wrong is worth a word.
+            # On the first observation, record only unhealthy members.
             is_news = before != one.state if self._begun else one.state in ("dead", "suspect")
             if is_news and (before is not None or one.state != "left"):
                 told = {"node_id": one.node_id, "name": one.name, "state": one.state, "before": before}
@@ -39,5 +39,5 @@ class Moves:
         self._states, self._begun = states, True
 
     def describe(self) -> list[dict[str, Any]]:
-        """All that are kept."""
+        """Return the recorded changes, oldest first."""
         return list(self._kept)

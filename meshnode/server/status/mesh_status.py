@@ -1,21 +1,20 @@
-"""The whole mesh as one node sees it, kept up to date only while somebody looks.
+"""Live status of the whole mesh, maintained only while a viewer is connected.
 
-    members, variables   pushed by the facade as they change
-    nodes                each member's Glance, asked for over telemetry, a hundred a second in turn: of a smaller mesh,
-                         each once a second; gone once it is dead, has left, or is silent
+Members and variables are pushed as they change. Node status is polled over the telemetry channel, once a second per
+node and at most a hundred nodes a second, and is dropped when a node dies, leaves or stops responding.
 
-The picture is a set of sections, each encoded once when it changed. A viewer holds only the names of the sections it
-has not sent yet: a slow one skips what became old meanwhile, and costs no memory.
+The status consists of sections, each encoded once per change. A viewer tracks only the names of its unsent sections, so
+a slow one skips outdated values and buffers nothing.
 
-    hello           which node this is, and what the page may do
+    hello           this node's identity and the dashboard's permissions
     members         all members
-    moves           what became of members lately, oldest first
+    moves           recent membership changes, oldest first
     variables       the mesh's variables
-    changes         the latest changes of variables, oldest first
-    sessions        those that live, the newest first
-    rounds          the last rounds of demo selection: who has spoken, the votes, the certificate
-    models          each endpoint of a model: who offers it, and how it does there; once there is one
-    node:ID         that member's Glance; null once it is gone
+    changes         recent variable changes, oldest first
+    sessions        live sessions, newest first
+    rounds          recent demo selection rounds: participation, votes, certificate
+    models          each model endpoint's node and statistics, once there is one
+    node:ID         that member's NodeStatusReport; null once it is gone
 """
 
 from __future__ import annotations
@@ -46,11 +45,11 @@ from meshnode.state.variables import Watch
 
 LOOK_EVERY_S = 1.0
 LOOK_TIMEOUT_S = 2.0
-SILENT = 2  # looks in a row without an answer: telemetry loses one now and then
+SILENT = 2  # consecutive missed polls before a node is dropped; telemetry is lossy
 LOOKS_AT_ONCE = 32
-MOST_LOOKS = 100  # begun in each LOOK_EVERY_S
+MOST_LOOKS = 100  # per poll interval
 COALESCE_S = 0.05  # members and variables often change in bursts
-MEMBERS_A_S = 1_000  # described anew: all of them are, whichever changed, and the more, the more often one changes
+MEMBERS_A_S = 1_000  # members encoded per second; any change re-encodes all of them
 KEPT_CHANGES = 50
 MAX_VARIABLES = 500
 MAX_ENDPOINTS = 500
@@ -60,28 +59,28 @@ log = structlog.get_logger("meshnode.picture")
 
 
 class Viewer:
-    """Somebody who looks. `take` gives what changed since the last time; the first time everything."""
+    """A subscriber to the mesh status. `take` returns everything at first, then only changes."""
 
     def __init__(self, picture: Picture) -> None:
         self._picture = picture
-        self._stale: dict[str, None] = dict.fromkeys(picture.sections)  # in order
+        self._stale: dict[str, None] = dict.fromkeys(picture.sections)  # ordered set
         self._wake = asyncio.Event()
         self._wake.set()
 
     def note(self, section: str) -> None:
-        """A section changed."""
+        """Mark a section as changed."""
         self._stale[section] = None
         self._wake.set()
 
     async def changed(self, timeout_s: float) -> bool:
-        """Wait until there is something to take; False after `timeout_s`."""
+        """Wait for a change. Return False on timeout."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 await self._wake.wait()
         return self._wake.is_set()
 
     def take(self) -> bytes:
-        """The sections that changed, as they are now: one JSON object."""
+        """Return the changed sections' current values as one JSON object."""
         stale, self._stale = self._stale, {}
         self._wake.clear()
         sections = self._picture.sections
@@ -89,7 +88,7 @@ class Viewer:
 
 
 class Picture:
-    """Of one node's mesh. `join` and `leave` viewers; with the first it wakes, with the last it sleeps."""
+    """One node's view of the mesh. Updates start with the first viewer and stop with the last."""
 
     def __init__(self, node: Served) -> None:
         self._node = node
@@ -97,20 +96,20 @@ class Picture:
         self._viewers: set[Viewer] = set()
         self._tasks: list[asyncio.Task[None]] = []
         self._looks: dict[str, asyncio.Task[None]] = {}
-        self._due: deque[str] = deque()  # who is looked at next, in this second
-        self._looked: dict[str, float] = {}  # when each was looked at last, on the loop's clock
-        self._missed: dict[str, int] = {}  # looks without an answer, since the last that had one
+        self._due: deque[str] = deque()  # nodes still to poll in this interval
+        self._looked: dict[str, float] = {}  # each node's last poll, in loop time
+        self._missed: dict[str, int] = {}  # consecutive missed polls per node
         self._changes: deque[Any] = deque(maxlen=KEPT_CHANGES)
         self._rounds = Rounds()
-        self._moves = Moves()  # outlives those who look
+        self._moves = Moves()  # persists while there are no viewers
         self._stale = asyncio.Event()
         self._stop_listening: list[Callable[[], None]] = []
         self.sections: dict[str, bytes] = {}
 
     def join(self) -> Viewer:
-        """One more viewer. Raises MeshError if there are too many."""
+        """Add a viewer. Raises MeshError if there are too many."""
         if len(self._viewers) >= MAX_VIEWERS:
-            raise MeshError(f"{MAX_VIEWERS} viewers look at this node already; look at another")
+            raise MeshError(f"this node already has {MAX_VIEWERS} viewers; connect to another node")
         if not self._viewers:
             self._open()
         viewer = Viewer(self)
@@ -118,7 +117,7 @@ class Picture:
         return viewer
 
     async def leave(self, viewer: Viewer) -> None:
-        """One viewer less."""
+        """Remove a viewer, and stop updating if it was the last."""
         self._viewers.discard(viewer)
         if not self._viewers:
             for stop in self._stop_listening:
@@ -138,7 +137,7 @@ class Picture:
         self._changes.clear()
         self._put("hello", self._hello())
         self._put_members(late=True)
-        # From version 0: what the histories still hold comes first, so the page begins with the latest changes.
+        # Watch from version 0, so that the dashboard starts with the retained history.
         watch = self._node.variables.watch(after=0)
         self._changes.extend(watch.take())
         self._put_variables()
@@ -200,7 +199,7 @@ class Picture:
         if offers or "models" in self.sections:
             self._put("models", [_offered(*one) for one in offers])
 
-    # What it follows.
+    # Update sources.
 
     def _note(self, changes: list[Any]) -> None:
         if not changes or any(isinstance(change, SessionChange | RoundChange) for change in changes):
@@ -216,14 +215,14 @@ class Picture:
             await asyncio.sleep(COALESCE_S)
             self._stale.clear()
             own = self._node.mesh.me.node_id
-            with contextlib.suppress(MeshError):  # what it tells others of its rounds does not come back to itself
+            with contextlib.suppress(MeshError):  # a node does not receive its own broadcasts
                 for told in await self._node.mesh.request(own, Recent(), timeout_s=LOOK_TIMEOUT_S):
                     self._rounds.hear(own, told)
             self._put_shared()
 
     async def _follow_members(self) -> None:
         while True:
-            watch = self._node.mesh.watch()  # a new one: what changed before is all in the members
+            watch = self._node.mesh.watch()  # a fresh watch, since the snapshot below covers earlier changes
             members = self._put_members()
             await anext(watch)
             await asyncio.sleep(max(COALESCE_S, len(members) / MEMBERS_A_S))
@@ -304,4 +303,4 @@ def _offered(node_id: str, offer: Offer) -> dict[str, Any]:
 
 def _tell_failure(task: asyncio.Task[None]) -> None:
     if not task.cancelled() and (error := task.exception()) is not None:
-        log.error("the live picture stands still", error=repr(error), exc_info=error)
+        log.error("mesh status updates failed", error=repr(error), exc_info=error)

@@ -1,8 +1,7 @@
-"""What one node tells of itself to who shows the mesh: asked for, never sent unasked, so an unwatched mesh is silent.
+"""A node's status report. It is only sent on request, so an unwatched mesh has no status traffic.
 
-A page or a terminal asks each member once a second (`Look`, on telemetry: losing it harms nothing) and draws what came
-back. Counters are since the node's start: who shows them takes the differences. A glance is made at most every
-`FRESH_S`, however many ask.
+The dashboard and `meshnode top` poll each member once a second over the lossy telemetry channel. Counters are
+cumulative, and viewers compute rates. A report is cached for `FRESH_S`.
 """
 
 from __future__ import annotations
@@ -21,14 +20,14 @@ from meshnode.mesh import ChannelName, Request
 from meshnode.server.node_protocol import Served
 
 FRESH_S = 0.4
-MAX_LINKS = 256  # the busiest; what is beyond could not be drawn either
+MAX_LINKS = 256  # the busiest links; more could not be displayed
 MAX_EVALUATIONS = 16
 
 
 class Traffic(msgspec.Struct, frozen=True):
-    """One channel of one node: messages and bytes since its start, what waits, and round trips in seconds.
+    """One channel's cumulative traffic, queue depth and round-trip times in seconds.
 
-    rtt_s: the middle of the peers' latest; rtt_max_s: the slowest's; None while nothing was measured.
+    rtt_s, rtt_max_s: the median and maximum of the peers' latest RTTs, or None if unmeasured.
     """
 
     sent: int
@@ -43,7 +42,7 @@ class Traffic(msgspec.Struct, frozen=True):
 
 
 class Link(msgspec.Struct, frozen=True, array_like=True):
-    """What went over one channel to and from one peer. rtt_s: the latest round trip, 0.0 if none was measured."""
+    """Traffic with one peer on one channel. rtt_s: the latest RTT, or 0.0 if unmeasured."""
 
     peer: str
     channel: str
@@ -53,11 +52,10 @@ class Link(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Glance(msgspec.Struct, frozen=True, kw_only=True):
-    """One node at one moment. `at_s`: its monotonic clock, for rates; `health`: component to status.
+    """A snapshot of one node. at_s: its monotonic clock, for rates. health: status by component.
 
-    asked_by: calls to its models that it answers now, by the id of each other node that asks. roles: of ecosystems, as
-    `meshnode.workers.ecosystems.role_processes` describes them. unbuilt: programs that it offers and could not build,
-    each with why.
+    asked_by: in-flight model requests by calling node id. roles: ecosystem role status (see
+    `meshnode.workers.ecosystems.role_processes`). unbuilt: build errors by program.
     """
 
     name: str
@@ -84,7 +82,7 @@ class Glance(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Look(Request[Glance], array_like=True, frozen=True):
-    """How are you?"""
+    """Request for a node's status report."""
 
     command: ClassVar[str] = "mesh.observe.look"
     channel: ClassVar[ChannelName] = "telemetry"
@@ -92,7 +90,7 @@ class Look(Request[Glance], array_like=True, frozen=True):
 
 
 def glancer(node: Served) -> Callable[[], Glance]:
-    """A function that tells how the node is, made anew only when the last answer is older than FRESH_S."""
+    """Return a function that reports the node's status, cached for FRESH_S."""
     last: Glance | None = None
 
     def glance() -> Glance:
@@ -108,7 +106,7 @@ def _glance(node: Served) -> Glance:
     status = node.status()
     channels: dict[str, Any] = status.get("channels") or {}
     health = node.health()
-    workers = health.get("workers") or {}  # gossip's word of our own load may be older
+    workers = health.get("workers") or {}  # fresher than the gossiped load
     return Glance(
         name=str(node.ready["name"]),
         node_id=status["node_id"],
@@ -170,5 +168,5 @@ def _memory_bytes() -> int:
     try:
         pages = int(Path("/proc/self/statm").read_text().split()[1])
     except (OSError, ValueError, IndexError):
-        return int(resource.getrusage(resource.RUSAGE_SELF).ru_maxrss) * 1024  # not on Linux: the most it ever had
+        return int(resource.getrusage(resource.RUSAGE_SELF).ru_maxrss) * 1024  # not Linux: use peak RSS
     return pages * os.sysconf("SC_PAGE_SIZE")

@@ -1,7 +1,6 @@
-"""What a node answers other nodes while somebody looks at the mesh there: how it does, and the spans that end here.
+"""Serves this node's status and spans to peers, for their dashboards and `meshnode tap`.
 
-It is asked by their pages and `meshnode tap`. An own file, for it is there from a node's start, and its HTTP server is
-not.
+These handlers are registered at startup, independently of the HTTP server.
 """
 
 from __future__ import annotations
@@ -20,21 +19,21 @@ from meshnode.mesh import ChannelName, Request
 from meshnode.server.node_protocol import Served
 from meshnode.server.status.node_status import Look, glancer
 
-WAITING = 1000  # spans that may wait for a slow reader
+WAITING = 1000  # spans buffered for a slow reader
 BATCH_S = 0.1
 BEAT_S = 5.0
 MAX_FILTER = 256
 
 
 class Batch(msgspec.Struct, frozen=True):
-    """Spans that ended lately, and how many there was no room for."""
+    """Recently finished spans, and the number dropped."""
 
     spans: list[Span]
     dropped: int = 0
 
 
 class Tap(Request[Batch], array_like=True, frozen=True):
-    """Stream your spans that fit this filter."""
+    """Request to stream the spans that match a filter."""
 
     command: ClassVar[str] = "mesh.observe.tap"
     channel: ClassVar[ChannelName] = "telemetry"
@@ -44,9 +43,9 @@ class Tap(Request[Batch], array_like=True, frozen=True):
 
 
 def matcher(text: str) -> Callable[[Span], bool]:
-    """A test of spans: each word of `text` must occur in the name, node, trace, error or `key=value`.
+    """Build a span filter: each word of `text` must occur in the name, node, trace, error or `key=value`.
 
-    `slow>0.1` keeps spans of more than so many seconds, `error` those that failed. Raises InvalidInput.
+    `slow>0.1` selects spans longer than 0.1 s, and `error` selects failed spans. Raises InvalidInput.
     """
     if len(text) > MAX_FILTER:
         raise InvalidInput(f"filter: at most {MAX_FILTER} characters")
@@ -58,7 +57,7 @@ def matcher(text: str) -> Callable[[Span], bool]:
             try:
                 slow = float(word[5:])
             except ValueError:
-                raise InvalidInput(f"filter {word!r}: write seconds, as in slow>0.1") from None
+                raise InvalidInput(f"filter {word!r}: expected seconds, as in slow>0.1") from None
         else:
             words.append(word)
 
@@ -74,14 +73,14 @@ def matcher(text: str) -> Callable[[Span], bool]:
 
 
 def answer_viewers(node: Served) -> None:
-    """Answer other nodes that look, whether or not somebody looks here."""
+    """Register the handlers for peers' status and span requests."""
     glance = glancer(node)
     node.mesh.serve(Look, lambda _message, _caller: glance())
     node.mesh.serve(Tap, lambda message, _caller: own_spans(node, matcher(message.filter)))
 
 
 async def own_spans(node: Served, fits: Callable[[Span], bool]) -> AsyncGenerator[Batch, None]:
-    """What this node does from now on, as far as it fits, without end."""
+    """Yield batches of this node's new matching spans indefinitely."""
     waiting: deque[Span] = deque()
     dropped = 0
     came = asyncio.Event()
@@ -104,7 +103,7 @@ async def own_spans(node: Served, fits: Callable[[Span], bool]) -> AsyncGenerato
             came.clear()
             batch, dropped_now, dropped = list(waiting), dropped, 0
             waiting.clear()
-            yield Batch(batch, dropped_now)  # an empty one now and then notices that the reader is gone
+            yield Batch(batch, dropped_now)  # empty batches act as heartbeats that detect a lost reader
             await asyncio.sleep(BATCH_S)
     finally:
         stop()

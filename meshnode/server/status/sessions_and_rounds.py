@@ -1,9 +1,9 @@
-"""What the mesh shares beside variables, as the page shows it: sessions, and rounds of demo selection.
+"""Dashboard views of sessions and demo selection rounds.
 
-Sessions and what a round has come to are in the log. How a vote goes is not: each validator tells that itself, on
-telemetry (`demos.progress`), and what is lost of it the next word or the log makes good.
+Sessions and round outcomes come from the replicated log. Validators report voting progress over telemetry; a lost
+report is superseded by the next one or by the log.
 
-A session's id is as good as its key, so what is shown of it is a hash.
+A session id is a credential, so only its hash is shown.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ STEPS = ("candidates", "commitments", "reveals", "vote", "decided")
 
 
 def describe_sessions(machine: Machine) -> list[dict[str, Any]]:
-    """The sessions that live, the newest first. left_s: by the mesh's own time, as of its last entry."""
+    """List live sessions, newest first. `left_s` is relative to the time of the last log entry."""
     owned: dict[str, list[str]] = {}
     for variable in machine.variables:
         if variable.declaration.session:
@@ -43,26 +43,26 @@ def describe_sessions(machine: Machine) -> list[dict[str, Any]]:
 
 
 class Rounds:
-    """What validators said of the last rounds, by round and validator; `describe` puts it together with the log."""
+    """The latest progress reports of recent rounds, by round and validator."""
 
     def __init__(self) -> None:
         self._told: dict[str, dict[str, RoundProgress]] = {}
 
     def hear(self, peer: str, told: RoundProgress) -> None:
-        """A validator, or who asked for the round, told where it is."""
+        """Record a progress report from a validator or the round's initiator."""
         self._told.setdefault(told.round_id, {})[peer] = told
         while len(self._told) > MAX_ROUNDS:
             del self._told[next(iter(self._told))]
 
     def describe(self, machine: Machine) -> list[dict[str, Any]]:
-        """The last rounds, the newest first."""
+        """Return recent rounds, newest first, merging the reports with the log."""
         kept = {one.id: one for one in machine.rounds}
         ids = [*kept, *(one for one in self._told if one not in kept)]
         return [_describe(one, kept.get(one), self._told.get(one, {})) for one in ids[: -MAX_ROUNDS - 1 : -1]]
 
 
 def _describe(round_id: str, state: RoundState | None, told: Mapping[str, RoundProgress]) -> dict[str, Any]:
-    # Who knows most speaks for all: the one that is furthest in the round.
+    # The most advanced report represents the round.
     furthest = max(told.values(), key=_progress, default=None)
     spoken = _spoken(state)
     phase: str = "invited" if state is None else state.phase
