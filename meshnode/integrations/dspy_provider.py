@@ -1,9 +1,9 @@
-"""`dspy.LM("mesh/small")`: the mesh's models as a provider of DSPy's, behind the door of the nearest node.
+"""`dspy.LM("mesh/small")`: a DSPy provider that calls the nearest node's model gateway.
 
-DSPy translates, counts, caches and keeps its history as for any provider. Only the name of the model is part of a
-program, so one that was saved, or sent to a node, asks the mesh from wherever it runs.
+DSPy handles translation, usage, caching and history as for any provider. A program stores only the model name, so it
+still works after being saved or sent to a node.
 
-Apart from the package `integrations.dspy`, which takes a second to import: who merely asks a model needs none of it.
+Separate from `integrations.dspy`, which takes a second to import and is not needed just to call a model.
 """
 
 from __future__ import annotations
@@ -20,29 +20,28 @@ from meshnode.models.gateway_address import BASE_VARIABLE, Reach, reach_here, ru
 
 PROVIDER = "mesh"
 PREFIX = f"{PROVIDER}/"
-#: Of DSPy's, within a node's workers: the program and the run.
+#: The DSPy setting that holds the program and run inside a worker.
 SETTING = "_mesh_run"
 
 
-#: Where there is no door.
+#: Placeholder for a node without a gateway.
 _NOWHERE = Reach("http://127.0.0.1:0/v1", "")
-#: The meshes that this process is in and has registered, the newest last: that one is asked.
+#: The meshes registered in this process. Requests go to the last one.
 _offered: list[Reach] = []
 _HOST = "127.0.0.1"
 
 
 @cache
 def _held() -> socket.socket:
-    """Holds the port of this process's own doors. Nobody listens on this socket itself.
+    """Reserve the port for this process's gateways, without listening on it.
 
-    A `dspy.LM` keeps the address that it was made with. One port for all meshes, one after the other, lets it outlive
-    them, and be made before there is any.
+    A `dspy.LM` keeps the address it was created with. Reusing one port lets it be created before a mesh and outlive it.
     """
     return _bound(0)
 
 
 def _bound(port: int) -> socket.socket:
-    # The protocol is named, for asyncio sets TCP_NODELAY on no other.
+    # asyncio only sets TCP_NODELAY if the protocol is explicit.
     bound = socket.socket(socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_TCP)
     bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
     bound.bind((_HOST, port))
@@ -55,13 +54,13 @@ def _unconnected() -> Reach:
 
 
 def own_place() -> socket.socket:
-    """Where a mesh of this process is to open a door of its own; another mesh may be at the usual place now."""
+    """Bind a socket for an in-process gateway, on the reserved port unless another mesh uses it."""
     is_taken = any(reach.base == _unconnected().base for reach in _offered)
     return _bound(0 if is_taken else _held().getsockname()[1])
 
 
 def expect_a_mesh() -> None:
-    """Have DSPy know mesh/… before there is a mesh: who asks too early is told what to do, and may ask again."""
+    """Register mesh/… before connecting, so that an early request gets a helpful error and can be retried."""
 
     def begin() -> None:
         if not _offered:
@@ -71,9 +70,9 @@ def expect_a_mesh() -> None:
 
 
 def offer(reach: Callable[[], Reach]) -> Callable[[], None]:
-    """Register the mesh with DSPy, now if that is imported, else once it is. Returns the way to stop.
+    """Register the mesh with DSPy as soon as DSPy is imported. Return a function that unregisters it.
 
-    Of several meshes in one process the newest is asked, and when it stops the one before.
+    Requests go to the most recently registered mesh that is still open.
     """
     mine: list[Reach] = []
 
@@ -96,7 +95,7 @@ def offer(reach: Callable[[], Reach]) -> Callable[[], None]:
 
 
 def offer_here() -> None:
-    """The same in a worker process. If its node has no door to the models, who asks for one is told so."""
+    """Register the provider in a worker process. If the node has no gateway, requests fail with an explanation."""
     if BASE_VARIABLE in os.environ:
         offer(reach_here)
     else:
@@ -104,18 +103,18 @@ def offer_here() -> None:
 
 
 def register(reach: Reach) -> None:
-    """Have each `dspy.LM` that is made from now on ask there for what is called mesh/…"""
+    """Route mesh/… models to this gateway for every `dspy.LM` created from now on."""
     try:
         from dspy.lm15 import AccessPolicy, OpenAIChatCompat, ProviderDefinition, register_provider
     except ImportError:
-        # Who uses an older DSPy, and perhaps nothing of ours with it, must be able to import it.
+        # Importing an older DSPy must not fail.
         import structlog  # rarely needed, and each worker process loads this file
 
         log = structlog.get_logger("meshnode.dspy")
-        log.info("DSPy can't ask the mesh's models as mesh/NAME; it can from version 3.4 on")
+        log.info("mesh/NAME models need DSPy 3.4 or newer")
         return
 
-    # What every server understands that is compatible with OpenAI's; what more one can do is not known here.
+    # The upstream server is unknown, so use only what every OpenAI-compatible server supports.
     compat = OpenAIChatCompat(
         instruction_role="system",
         max_tokens_field="max_tokens",
@@ -134,25 +133,24 @@ def register(reach: Reach) -> None:
 
 
 def _key_at(base: str) -> str:
-    """The key of the mesh whose door is there now. Raises ConfigError, which says what to do, if there is none."""
+    """Return the API key of the gateway at `base`. Raises ConfigError if there is none."""
     for reach in reversed(_offered):
         if reach.base == base:
             return _key(reach)
     if base == _NOWHERE.base:
         raise ConfigError(
-            "mesh/… is a model of the mesh, and DSPy asks for it at a node's HTTP port, but this program's node has "
-            "none; leave out --app, so that a running node evaluates the program, or start this node with HTTP"
+            "mesh/… models need a node's HTTP port, but this program's node has none; leave out --app, "
+            "so that a running node evaluates the program, or start this node with HTTP"
         )
     if _offered:
-        raise ConfigError("the mesh that this model was made for is closed; make it anew for the one that is open")
+        raise ConfigError("the mesh that this model was made for is closed; create a new dspy.LM for the open mesh")
     raise ConfigError('mesh/… is a model of the mesh; connect to a mesh first: meshnode.connect("HOST:PORT")')
 
 
 def _key(reach: Reach) -> str:
-    """The key, with a word on whose behalf is asked: the program that runs here, in whatever thread.
+    """Return the API key, tagged with the running program for usage attribution.
 
-    DSPy takes its settings along into threads of its own. Outside of a node's workers the outermost of the caller's own
-    modules that run now is the program.
+    DSPy propagates its settings to its threads. Outside a worker, the program is the outermost running user module.
     """
     import dspy
 
@@ -167,7 +165,7 @@ def _outermost(modules: Sequence[Any]) -> str:
 
 
 def is_registered() -> bool:
-    """Whether `mesh/…` leads anywhere in this process."""
+    """Return whether the `mesh/…` provider is registered in this process."""
     from dspy.lm15 import registered_providers
 
     return any(provider.id == PROVIDER for provider in registered_providers())

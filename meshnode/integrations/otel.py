@@ -1,9 +1,9 @@
-"""Spans to an OpenTelemetry collector, by OTLP over HTTP. Needs the extra: pip install 'meshnode[otel]'.
+"""Exports spans to an OpenTelemetry collector over OTLP/HTTP. Needs the extra: pip install 'meshnode[otel]'.
 
     meshnode start --otlp http://collector:4318
 
-Our spans keep their ids, so those of all nodes meet in one trace. A thread sends them in batches; a collector that
-is away costs spans, never the node.
+Span ids are preserved, so spans from all nodes form one trace. A thread sends them in batches. If the collector is
+down, spans are dropped and the node is unaffected.
 """
 
 from __future__ import annotations
@@ -45,9 +45,9 @@ TIMEOUT_S = 5.0
 
 
 def traces_url(given: str) -> str:
-    """Where a collector takes spans, of its address as people have it: "collector", "http://collector:4318".
+    """Return the traces URL for an address such as "collector" or "http://collector:4318".
 
-    A path of its own stays. Raises ConfigError for the port at which collectors speak gRPC.
+    A custom path is preserved. Raises ConfigError for the gRPC port.
     """
     url = urlsplit(given if "://" in given else f"http://{given}")
     if url.path.rstrip("/") and not url.path.rstrip("/").endswith("/otlp"):
@@ -59,7 +59,7 @@ def traces_url(given: str) -> str:
 
 
 def export(spans: Spans, endpoint: str, *, exporter: SpanExporter | None = None) -> Callable[[], None]:
-    """Send each span that ends to `endpoint` (or `exporter`); returns what sends the rest and stops, and may block.
+    """Export finished spans to `endpoint` or `exporter`. Return a blocking function that flushes and stops.
 
     Raises ConfigError; see `traces_url`.
     """
@@ -79,7 +79,7 @@ def export(spans: Spans, endpoint: str, *, exporter: SpanExporter | None = None)
 
 
 def convert(span: Span, resource: Resource) -> ReadableSpan:
-    """One of our spans as OpenTelemetry has them; a failed one has its error's code as description."""
+    """Convert a span to OpenTelemetry's type. The error code becomes the status description."""
     status = Status(StatusCode.ERROR, span.error) if span.error else Status(StatusCode.OK)
     return ReadableSpan(
         span.name,
@@ -87,7 +87,7 @@ def convert(span: Span, resource: Resource) -> ReadableSpan:
         parent=_context(span.trace, span.parent) if span.parent else None,
         resource=resource,
         attributes=dict(starmap(_attribute, span.attributes.items())),
-        # A call to a model; what else we trace is told apart by its name alone.
+        # Only model calls are client spans.
         kind=SpanKind.CLIENT if "gen_ai.operation.name" in span.attributes else SpanKind.INTERNAL,
         status=status,
         start_time=span.start_ns,
@@ -97,7 +97,7 @@ def convert(span: Span, resource: Resource) -> ReadableSpan:
 
 
 def _attribute(name: str, value: str) -> tuple[str, AttributeValue]:
-    """One of ours below our own name; one of OpenTelemetry's conventions as it is, in the type that it has there."""
+    """Prefix our own attributes with "meshnode.", and cast semantic-convention ones to their specified type."""
     return (name, _TYPES.get(name, str)(value)) if "." in name else (f"meshnode.{name}", value)
 
 

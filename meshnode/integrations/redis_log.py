@@ -1,12 +1,11 @@
-"""Shared variables in Redis, or Valkey: implements `meshnode.state.backends.log_protocol.Log` on two keys.
+"""A Redis or Valkey state backend: implements `meshnode.state.backends.log_protocol.Log` on two keys.
 
-    {PREFIX}:log     a stream: an entry's id is its index, `5-0`; its fields are its mark and its data
-    {PREFIX}:state   a hash: home, index and mark of the newest entry; kept, kept_mark and snapshot of all up to there
+    {PREFIX}:log     a stream: an entry's id is its index (`5-0`); its fields are mark (a chained hash) and data
+    {PREFIX}:state   a hash: home (backend id), the newest index and mark, and the snapshot at kept and kept_mark
 
-Each step is one script, which Redis runs alone and whole: entries, place and snapshot always fit together, and an
-answer that was lost on the way leaves nothing half-done. What Redis itself may lose (the last second of its append-only
-file, what a replica did not have yet) shows by the marks; `meshnode.state.backends.log_backed_state` says what becomes
-of it.
+Each operation is one atomic script, so entries, position and snapshot stay consistent even if a response is lost. The
+marks reveal data that Redis lost (the last second of its append-only file, or replication lag); see
+`meshnode.state.backends.log_backed_state` for recovery.
 """
 
 from __future__ import annotations
@@ -27,11 +26,11 @@ from meshnode.core.config.state_url import HomeUrl
 from meshnode.errors import ConfigError, MeshError, Overloaded
 from meshnode.state.backends.log_protocol import Entry, Log, Page, Parted, Place, Trouble, Whole
 
-ANSWER_S = 5.0  # for one answer, more than WAIT_MS
-WAIT_MS = 2000  # between looks whether the home is still what it was
+ANSWER_S = 5.0  # per response; must exceed WAIT_MS
+WAIT_MS = 2000  # interval between checks of the server's role
 CONNECT_S = 3.0
 
-# Redis counts a script as one command, and its keys as those named to it.
+# Redis treats a script as one command on the keys passed to it.
 _EXCHANGE = """
 local newest = redis.call('HMGET', KEYS[2], 'index', 'mark', 'kept', 'kept_mark')
 if not newest[1] then return false end
@@ -62,7 +61,7 @@ while size < 4194304 do
 end
 return {index, first, tonumber(newest[3]), entries}
 """
-# What the former snapshot stood for stays until the next one, for those who are a little behind.
+# Trim only up to the previous snapshot, so that slightly lagging readers can catch up.
 _KEEP = """
 local newest = redis.call('HMGET', KEYS[2], 'index', 'mark', 'kept')
 if not newest[1] or tonumber(newest[3]) >= tonumber(ARGV[1]) then return 0 end
@@ -90,10 +89,10 @@ _FIELDS = ("home", "index", "mark", "kept", "kept_mark", "snapshot")
 
 
 class RedisLog(Log):
-    """One connection asks, another waits. Both are made when they are needed, and anew after a failure."""
+    """A log in Redis, with one connection for commands and one for blocking reads. Both reconnect on demand."""
 
     def __init__(self, url: HomeUrl) -> None:
-        """Raises ConfigError for an option of the URL that there is not."""
+        """Raises ConfigError for an unknown URL option."""
         self.name = url.name
         self._keys = (f"{{{url.prefix}}}:log", f"{{{url.prefix}}}:state")
         self._asking, self._waiting = _client(url.server), _client(url.server)
@@ -101,7 +100,7 @@ class RedisLog(Log):
         self._unsupported: set[str] = set()  # administrative commands that the server has rejected
 
     async def exchange(self, at: Place, entries: Sequence[bytes], *, above: int = 0) -> Page:
-        """Append, and tell what follows `at`."""
+        """Append entries and return those after `at`."""
         await self._connected(self._asking)
         found = await self._told(self._run_script(_EXCHANGE, at.index, at.mark, above, *entries))
         if found is None:
@@ -111,7 +110,7 @@ class RedisLog(Log):
         return Page(page, newest, first, kept)
 
     async def load(self) -> Whole | None:
-        """All there is."""
+        """Return the snapshot and newest position, or None if the log does not exist."""
         await self._connected(self._asking)
         found = await self._told(self._asking.hmget(self._keys[1], _FIELDS))
         if found[0] is None:
@@ -120,23 +119,23 @@ class RedisLog(Log):
         return Whole(home.decode(), Place(int(kept), kept_mark.decode()), Place(int(index), mark.decode()), snapshot)
 
     async def keep(self, at: Place, snapshot: bytes) -> None:
-        """Let a snapshot stand for what is old."""
+        """Store a snapshot and trim old entries."""
         await self._connected(self._asking)
         await self._told(self._run_script(_KEEP, at.index, at.mark, snapshot))
 
     async def begin(self, instead_of: Place | None, whole: Whole) -> bool:
-        """Begin, or begin anew."""
+        """Create or replace the log, if it is still at `instead_of`."""
         await self._connected(self._asking)
         present = ("", "") if instead_of is None else (instead_of.index, instead_of.mark)
         begun = (*present, whole.home, whole.at.index, whole.at.mark, whole.snapshot)
         return bool(await self._told(self._run_script(_BEGIN, *begun)))
 
     async def wait(self, index: int) -> int:
-        """Until there is more."""
+        """Wait for an entry after `index` and return its index, or 0 on timeout."""
         await self._connected(self._waiting)
         found = await self._told(self._waiting.xread({self._keys[0]: f"{index}-0"}, count=1, block=WAIT_MS))
         if not found:
-            await self._check_role(self._waiting)  # one that was a primary may have become a replica
+            await self._check_role(self._waiting)  # the primary may have been demoted
             return 0
         ((_, ((place, _),)),) = found
         return int(place.partition(b"-")[0])
@@ -147,7 +146,7 @@ class RedisLog(Log):
         await self._waiting.aclose()
 
     async def _connected(self, client: Any) -> None:
-        """Connect if need be: what fails here was not sent."""
+        """Connect if necessary. A failure here means that the command was not sent."""
         connection = client.connection
         if connection is not None and connection.is_connected:
             return
@@ -208,7 +207,7 @@ class RedisLog(Log):
             raise Trouble(_REPLICA, is_sure=True)
 
     async def _leave(self) -> None:
-        """Close both connections: a replica would go on to answer, with what is old."""
+        """Disconnect both clients, because a replica would keep serving stale data."""
         for client in (self._asking, self._waiting):
             if client.connection is not None:
                 await client.connection.disconnect()
@@ -217,7 +216,7 @@ class RedisLog(Log):
         try:
             async with asyncio.timeout(ANSWER_S):
                 return await asked
-        except TimeoutError:  # redis-py has closed the connection: its answer would be taken for the next one's
+        except TimeoutError:  # redis-py closed the connection, so a late response cannot be mismatched
             raise Trouble("it does not answer", is_sure=False) from None
         except (exceptions.RedisError, OSError) as error:
             ours = _as_ours(error, self.name, is_sure=False)
@@ -227,7 +226,7 @@ class RedisLog(Log):
 
 
 def open_redis(url: HomeUrl) -> RedisLog:
-    """The home there; it is reached when it is first asked. Raises ConfigError for options that there are not."""
+    """Create a Redis log that connects on first use. Raises ConfigError for invalid options."""
     try:
         return RedisLog(url)
     except (TypeError, ValueError, exceptions.RedisError) as error:
@@ -237,8 +236,8 @@ def open_redis(url: HomeUrl) -> RedisLog:
 
 
 def _client(server: str) -> Any:
-    # Trying again is our caller's: only he knows what may be sent twice. Time limits are ours as well: with one of its
-    # own redis-py sends by `asyncio.wait_for`, which before Python 3.12 may swallow that a task is cancelled.
+    # Only the caller knows what is safe to retry. Timeouts are ours too: with its own, redis-py uses
+    # `asyncio.wait_for`, which can swallow a cancellation before Python 3.12.
     try:
         client = redis.Redis.from_url(
             server,
@@ -247,18 +246,20 @@ def _client(server: str) -> Any:
             retry=Retry(NoBackoff(), 0),
             protocol=2,
         )
-        client.connection_pool.make_connection()  # connects to nothing, but looks at what stands behind the "?"
+        client.connection_pool.make_connection()  # validates the URL options without connecting
     except (TypeError, ValueError) as error:
         named = _QUOTED.search(str(error))
         what = f"the option {named[0]}" if named else "an option"
-        raise ConfigError(f"{what} behind the ? is none of redis-py's, or has a wrong value; ours is prefix") from None
+        raise ConfigError(
+            f"{what} in the URL is unknown or has an invalid value; use prefix or a redis-py option"
+        ) from None
     return client
 
 
 _TLS = "rediss:"
 _OTHER_HOST = (62, 64)  # OpenSSL's X509_V_ERR_HOSTNAME_MISMATCH and …_IP_ADDRESS_MISMATCH
-_REPLICA = "it is a replica, which can't be written; name the primary"
-#: What an error means, by its class or, for those that have none, its code: why nothing was done, whether it may pass.
+_REPLICA = "it is a replica and read-only; use the primary's address"
+#: Error class or code -> (message, whether the error is transient).
 _MEANINGS: dict[type[Exception] | str, tuple[str, bool]] = {
     exceptions.ReadOnlyError: (_REPLICA, True),
     exceptions.BusyLoadingError: ("it is loading its data", True),
@@ -268,8 +269,8 @@ _MEANINGS: dict[type[Exception] | str, tuple[str, bool]] = {
     "BUSY": ("it is busy with a script; see SCRIPT KILL", True),
     "MISCONF": ("it can't save to its disk, and so takes no writes; see its log", True),
     "NOREPLICAS": ("it has too few replicas to take writes", True),
-    "WRONGTYPE": ("its keys there hold something else; choose others by ?prefix=NAME", False),
-    exceptions.MovedError: ("its cluster has these keys elsewhere; name the node that has them", False),
+    "WRONGTYPE": ("its keys hold other data; choose different keys with ?prefix=NAME", False),
+    exceptions.MovedError: ("another cluster node holds these keys; use that node's address", False),
     exceptions.NoPermissionError: ("this user may not run EVALSHA, SCRIPT LOAD, HMGET or XREAD on these keys", False),
     exceptions.AuthenticationError: ("it refuses these credentials; check user and password in the URL", False),
     exceptions.AuthorizationError: ("it refuses these credentials; check user and password in the URL", False),
@@ -277,31 +278,37 @@ _MEANINGS: dict[type[Exception] | str, tuple[str, bool]] = {
 
 
 def _not_connected(error: Exception, name: str, *, was_reached: bool) -> Trouble | MeshError | None:
-    """What keeps TLS from being spoken; None: it is something else."""
+    """Explain a TLS connection failure, or return None for any other error."""
     cause = error.__cause__ or error.__context__
     if isinstance(cause, ssl.SSLCertVerificationError):
         why = cause.verify_message.rstrip(".")
         is_other = cause.verify_code in _OTHER_HOST
-        then = "use a name that stands in it" if is_other else "name its authority's: ?ssl_ca_certs=FILE"
+        then = (
+            "use a host name listed in the certificate"
+            if is_other
+            else "pass the CA certificate with ?ssl_ca_certs=FILE"
+        )
         return ConfigError(f"{name}: its certificate is not trusted ({why}); {then}")
     if name.startswith(_TLS) and isinstance(cause, FileNotFoundError | PermissionError | ssl.SSLError):
-        return ConfigError(f"{name}: TLS can't begin ({cause.strerror}); are the files behind the ? there, and whole?")
+        return ConfigError(
+            f"{name}: TLS setup failed ({cause.strerror}); check the certificate and key files in the URL"
+        )
     if isinstance(cause, ConnectionResetError) and not name.startswith(_TLS) and not was_reached:
-        return Trouble("it hangs up at once; if it speaks TLS, write rediss://", is_sure=True)
+        return Trouble("it closed the connection immediately; if it uses TLS, write rediss://", is_sure=True)
     return None
 
 
 def _as_ours(error: Exception, name: str, *, is_sure: bool) -> Trouble | MeshError:
-    """What to tell of an error. Redis' own words may quote what was sent, and are not passed on."""
+    """Translate a Redis error. Its message is dropped, because it may quote the data sent."""
     said = str(error)
     code = getattr(error, "status_code", None) or said.partition(" ")[0]
     if isinstance(error, exceptions.OutOfMemoryError) or code == "OOM":
-        return Overloaded(f"{name} is full (maxmemory): give it more, or unregister something; nothing was written")
+        return Overloaded(f"{name} is full (maxmemory): raise the limit or unregister variables; nothing was written")
     for sign, (why, passes) in _MEANINGS.items():
         if sign == code if isinstance(sign, str) else isinstance(error, sign):
             return Trouble(why, is_sure=True) if passes else ConfigError(f"{name}: {why}")
     if isinstance(error, exceptions.ResponseError):
-        what = "has no such database" if "DB index" in said else f"does not do what is asked ({code})"
+        what = "has no such database" if "DB index" in said else f"rejected the command ({code})"
         return ConfigError(f"{name}: it {what}; it must be Redis 6.2 or newer, or Valkey")
     if isinstance(error, exceptions.TimeoutError):
         return Trouble("it does not answer", is_sure=is_sure)

@@ -1,13 +1,12 @@
-"""Improve a program's state (instructions, demos, variables) by trying candidates on the mesh.
+"""Improves a program's state (instructions, demos, variables) by evaluating candidates on the mesh.
 
-    space       what may vary, and how far; variation: drawing, changing and crossing states
-    strategies  decide, pure: which candidates come next. random, bootstrap, beam, genetic; registry: by name, third
-                parties' by the entry points of group "meshnode.strategies"
-    stateless   whether a program can be given demos and instructions at all
-    pace        at most so many program runs a second, over all candidates together
-    history     what a run keeps: every candidate with its state and score, and each finished example; keeping: where
-    optimizer   performs a strategy over a `Mesh`: the front door, `optimize`
+    search_space, mutation   the states that may be tried; sampling, mutation and crossover
+    strategies, registry     random, bootstrap, beam, genetic, and plugins of the group "meshnode.strategies"
+    state_precheck           checks whether a program accepts demos and instructions
+    rate_limiter             limits program runs per second across all candidates
+    history, autosave        persist every trial and finished example
+    optimizer                runs a strategy on a `Mesh`; `optimize` is the public API
 
-A strategy knows no clock and no mesh: the same seed, data and scores give the same candidates. So a run is resumed by
-letting its strategy decide again, with the scores that are known; nothing that finished is evaluated twice.
+Strategies are deterministic given the seed, data and scores. A run is resumed by replaying its strategy with the stored
+scores, so no finished work is repeated.
 """

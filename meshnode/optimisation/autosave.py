@@ -1,6 +1,6 @@
-"""Where an optimisation is kept: in the store that was asked for, else by itself in the user's own.
+"""Saves an optimisation to the requested store, or autosaves it to the user's default store.
 
-What is kept by itself never fails the optimisation, nor outlives its bounds: see `meshnode.evaluation.autosave`.
+Autosave never fails the optimisation and has retention limits; see `meshnode.evaluation.autosave`.
 """
 
 from __future__ import annotations
@@ -41,9 +41,9 @@ class UnaskedHistory(History):
 async def open_history(
     run: str | None, runs: Runs | str | None, program: str, told: Mapping[str, Any], *, every: int, keep: bool
 ) -> AsyncIterator[History | None]:
-    """The history that was asked for by `run` and `runs`; else, with `keep`, one in the user's own store.
+    """Open the history selected by `run` and `runs`, or an autosaved one if `keep` is set.
 
-    A store opened here is closed here. A run that was refused before its first row leaves nothing behind.
+    Closes any store that it opened. A run rejected before its first row is deleted.
     """
     if run is None and runs is None:
         async with _unasked(program, told, every=every) if keep else _none() as unasked:

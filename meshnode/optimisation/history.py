@@ -1,12 +1,11 @@
-"""What a run of an optimisation keeps, so that it can be shown, and gone on with.
+"""Persists an optimisation run for display and resumption.
 
-    settings      what was asked for; resumed with anything else, it is refused
-    finished      each example of each trial as soon as it is done: trial n has the rows from n * SPAN on
-    metrics       "score" of each trial, its number as the step, and "best" whenever there is a better one
-    checkpoints   every so many trials: all that are done, with their states
+    settings      the run's options, which must match on resume
+    finished      each finished example; trial n has the rows from n * SPAN on
+    metrics       "score" per trial (its number is the step), and "best" on each improvement
+    checkpoints   periodic snapshots of all finished trials, with their states
 
-After SIGKILL the trials of the last checkpoint are taken as they are, the later ones are put together from their
-finished rows, and only what is not there is run.
+After SIGKILL, checkpointed trials are reused, later ones are rebuilt from their rows, and only missing examples run.
 """
 
 from __future__ import annotations
@@ -43,7 +42,7 @@ class History:
         self._runs = runs
         self._run = run
         self._every = every
-        self._told = set(told)  # numbers whose score the store has
+        self._told = set(told)  # trials whose score is stored
         self._best = max(told.values(), default=-1.0)
         self._kept = len(known)
         self._signs = SignsOfLife(runs, run.run_id)
@@ -55,15 +54,15 @@ class History:
         return None
 
     def journal(self, number: int) -> Journal | None:
-        """Where a trial's rows go; they are there again when the run is resumed."""
+        """Return the journal for a trial's rows."""
         return RunJournal(self._runs, self._run, first=number * SPAN, end=go_on)
 
     async def add(self, trial: Trial, done: Sequence[Trial]) -> None:
-        """A trial is done; `done` are all, this one included."""
+        """Record a finished trial. `done` lists all finished trials, including this one."""
         await asyncio.get_running_loop().run_in_executor(self._thread, partial(self._add, trial, list(done)))
 
     async def end(self, state: State, done: Sequence[Trial]) -> None:
-        """Keep what is done, and say how the run ended."""
+        """Checkpoint the finished trials and record the run's final state."""
         await asyncio.get_running_loop().run_in_executor(self._thread, partial(self._end, state, list(done)))
         self._thread.shutdown(wait=False)
 
@@ -95,21 +94,23 @@ class History:
 
 
 def begin(runs: Runs, program: str, settings: Mapping[str, Any], *, every: int) -> History:
-    """A new run. Blocks; raises StorageError."""
+    """Create a run. Blocks; raises StorageError."""
     return History(runs, runs.create_run(program, kind=KIND, settings={**settings, "by": who()}), {}, {}, every)
 
 
 def resume(runs: Runs, run_id: str, program: str, settings: Mapping[str, Any], *, every: int) -> History:
-    """Go on with a run. Blocks. Raises StorageError, or InvalidInput if there is no such run or it was another."""
+    """Resume a run. Blocks. Raises StorageError, or InvalidInput if it is unknown or its settings differ."""
     run = run_called(runs, run_id)
     run_id = run.run_id
     if run.kind != KIND:
         raise InvalidInput(f"run {run_id} is an {run.kind}; resume it with that command")
     now = msgspec.json.decode(msgspec.json.encode({"program": program, **settings}))
     for name, before in {"program": run.program, **run.settings}.items():
-        # More trials than were asked for at first are the same run, gone on with. Who began it is no matter.
+        # The budget and the owner may change on resume.
         if name != "budget" and name in now and now[name] != before:
-            raise InvalidInput(f"run {run_id} has {name} {before!r}, not {now[name]!r}; resume it as it was")
+            raise InvalidInput(
+                f"run {run_id} has {name} {before!r}, not {now[name]!r}; resume it with its original settings"
+            )
     take_up(runs, run_id)
     told = {point.step: point.value for point in runs.load_history(run_id, "score")}
     return History(runs, run, {trial.number: trial for trial in load_trials(runs, run_id)}, told, every)
@@ -122,4 +123,4 @@ def load_trials(runs: Runs, run_id: str) -> list[Trial]:
 
 
 def go_on(_: EvaluationResult | None) -> None:
-    """The end of a trial is not the end of the run."""
+    """Do nothing: the run stays open when a trial ends."""

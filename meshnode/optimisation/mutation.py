@@ -1,4 +1,4 @@
-"""Draws, changes and crosses states within a space. All chance comes from the generator that is passed in."""
+"""Sampling, mutation and crossover of states. All randomness comes from the given RNG."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from meshnode.optimisation.search_space import Domain, OneOf, Space, State, dige
 
 
 def draw(space: Space, rng: random.Random) -> dict[str, Any]:
-    """A state drawn evenly: how many demos and which, the instructions, each variable."""
+    """Sample a state uniformly: demos, instructions and variables."""
     state = dict(space.base)
     for axis in space.axes:
         state[axis] = _draw_axis(axis, space, rng)
@@ -18,7 +18,7 @@ def draw(space: Space, rng: random.Random) -> dict[str, Any]:
 
 
 def mutate(state: State, space: Space, rng: random.Random) -> dict[str, Any]:
-    """One small change: a demo added, left out or replaced, other instructions, or one variable anew."""
+    """Make one change: add, drop or replace a demo, switch instructions, or resample a variable."""
     changed = dict(state)
     axis = rng.choice(space.axes)
     if axis == "demos":
@@ -33,7 +33,7 @@ def mutate(state: State, space: Space, rng: random.Random) -> dict[str, Any]:
 
 
 def cross(first: State, second: State, space: Space, rng: random.Random) -> dict[str, Any]:
-    """A child of two: demos of both, each other part from either."""
+    """Cross two states: mix their demos and take every other part from either parent."""
     child = dict(first)
     for axis in space.axes:
         if axis == "demos":
@@ -56,7 +56,7 @@ def cross(first: State, second: State, space: Space, rng: random.Random) -> dict
 
 
 def draw_value(domain: Domain, rng: random.Random) -> Any:
-    """A value of a variable."""
+    """Sample a value from a variable's domain."""
     if isinstance(domain, OneOf):
         return rng.choice(domain.values)
     low, high = domain.low, domain.high

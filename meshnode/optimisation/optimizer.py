@@ -1,6 +1,6 @@
-"""Performs a strategy over a mesh: runs what it proposes, tells it the scores, and keeps the best state.
+"""Runs a search strategy on a mesh: evaluates its candidates, feeds back the scores, and returns the best state.
 
-strategy -> candidates -> Evaluation of each, `parallel` at a time, through one Pace -> trials -> strategy
+strategy -> candidates -> evaluations (`parallel` at a time, rate limited) -> trials -> strategy
                                       |-> history: rows, scores, checkpoints
 """
 
@@ -45,11 +45,14 @@ log = structlog.get_logger("meshnode.optimisation")
 
 @dataclass(frozen=True, kw_only=True)
 class Plan:
-    """How to optimise.
+    """Optimisation settings.
 
-    budget: how many candidates to try, the base among them. parallel: how many of them side by side. rate: program
-    runs a second over all of them, retries included; None: as fast as the mesh takes them. threshold: what a run must
-    score, 0 to 1, for a teacher's prediction to become a demo. seed: of all choices. options: the strategy's own.
+    budget: the number of candidates to try, including the base.
+    parallel: the number evaluated concurrently.
+    rate: total program runs per second, including retries; None for no limit.
+    threshold: the minimum score, 0 to 1, for a teacher's prediction to become a demo.
+    seed: seeds all random choices.
+    options: passed to the strategy.
     """
 
     strategy: str = "random"
@@ -83,17 +86,21 @@ async def optimize(
     keep: bool = False,
     **settings: Any,
 ) -> OptimisationResult:
-    """Look for the state with which a program scores best, and return it. `settings` are those of `Plan`.
+    """Search for the program state with the best score. `settings` are the fields of `Plan`.
 
-    examples: what candidates are scored on. train: solved examples to take demos from; without it half of `examples`,
-    drawn by the seed, and the other half is scored: what is shown is never asked. max_demos: shown at once, 0 for none.
-    instructions: texts to choose among. variables: name to `OneOf` or `Range`. base: the state to start from.
-    `runs`: a store of runs, or its URL, in which this one is kept; `run`: the id of one to go on with there, with all
-    else as it was; what finished is not run again. keep: without both, keep it in the user's own store until it is old.
-    Cancelling it keeps what is done. `on_run` is called with the id before anything is run, if it is kept.
+    examples: the data that candidates are scored on.
+    train: labelled examples for demos. Defaults to a seeded half of `examples`, which is then excluded from scoring.
+    max_demos: the maximum per candidate; 0 for none.
+    instructions: alternatives to choose among.
+    variables: maps names to `OneOf` or `Range`.
+    base: the initial state.
+    runs: the run store or its URL.
+    run: the id of a run to resume with the same settings. Finished work survives cancellation and is not repeated.
+    keep: autosave to the user's default store if neither `run` nor `runs` is given.
+    on_run: called with the id of a saved run before it starts.
 
-    Raises InvalidInput (nothing varies or can, bad data, no such strategy), MeshError if each example fails for want of
-    a key, a model or a file, and what `evaluate` raises.
+    Raises InvalidInput (nothing to vary, bad data, unknown strategy), MeshError if every example fails because of a
+    missing key, model or file, and anything that `evaluate` raises.
     """
     if unknown := settings.keys() - Plan.__dataclass_fields__.keys():
         known = sorted({*Plan.__dataclass_fields__, *(optimize.__kwdefaults__ or {})})
@@ -177,7 +184,7 @@ class Optimizer:
         return self.result()
 
     def result(self) -> OptimisationResult:
-        """What was found so far; there is nothing before the base is done."""
+        """Return the result so far. Requires the base trial to have finished."""
         trials = sorted(self.done, key=lambda trial: trial.number)
         best = best_of(trials)
         return OptimisationResult(
@@ -221,7 +228,9 @@ class Optimizer:
     def _known(self, number: int, key: str) -> Trial | None:
         known = None if self._history is None else self._history.known.get(number)
         if known is not None and digest(known.candidate.state) != key:
-            raise InvalidInput(f"trial {number} of this run was of another state: its strategy has changed; start anew")
+            raise InvalidInput(
+                f"trial {number} of this run had a different state: its strategy has changed; start a new run"
+            )
         return known
 
     async def _evaluate(self, number: int, candidate: Candidate) -> Trial:
@@ -236,7 +245,7 @@ class Optimizer:
             retry_timeouts=False,
             keep_results=bool(candidate.collect),
             run_id="" if self._history is None else f"{self._history.run_id}.{number}",
-            # A second send of what is merely late would be a run that the rate does not need.
+            # Hedged requests would waste the rate limit.
             limits=Limits() if self._pace is None else replace(Limits(), hedge_factor=0.0),
             seed=plan.seed,
             pace=self._pace,
@@ -261,7 +270,7 @@ class Optimizer:
                     f"program {self._program!r} takes no state, so there is nowhere to put demos or instructions: give "
                     "it an argument `state` or a method load_state(state), or vary shared variables that it reads"
                 ) from None
-            # Its state can't be built into a program: no score, but no reason to give up the others either.
+            # The program cannot be built with this state: fail this trial only.
             return Trial(
                 number=number, candidate=candidate, score=0.0, examples=len(over), failed=len(over), error=str(error)
             )
@@ -269,7 +278,9 @@ class Optimizer:
         why = failures[0].error if failures else None
         told = f"{why.type}: {why.message}" if why is not None else ""
         if why is not None and number == 0 and result.failed == result.examples and self._is_beyond_states(why.type):
-            raise MeshError(f"each example failed, and no candidate could change why: {told}; mend that and start anew")
+            raise MeshError(
+                f"each example failed for a reason that no candidate can change: {told}; fix it and start again"
+            )
         return Trial(
             number=number,
             candidate=candidate,
@@ -281,7 +292,7 @@ class Optimizer:
         )
 
     def _is_beyond_states(self, error: str) -> bool:
-        """Whether this lies with a key, a model or a file. A variable may choose another of these."""
+        """Return whether the error concerns a key, model or file, and no variable could select another."""
         return not self._space.variables and category_of_name(error).severity is Severity.ERROR
 
     def _solved(self, over: Sequence[Mapping[str, Any]], result: EvaluationResult) -> list[dict[str, Any]]:
@@ -320,7 +331,7 @@ def _as_json(base: State) -> dict[str, Any]:
     try:
         digest(base)
     except (TypeError, msgspec.MsgspecError) as error:
-        raise InvalidInput(f"base: a state holds what JSON can, by names that are texts ({error})") from None
+        raise InvalidInput(f"base: a state must be JSON-serializable, with string keys ({error})") from None
     return dict(base)
 
 
@@ -329,9 +340,9 @@ async def _takes_state(mesh: Mesh, program: str, plan: Plan) -> bool:
 
 
 def _split(examples: Sequence[Mapping[str, Any]], seed: int) -> tuple[list[Mapping[str, Any]], list[Mapping[str, Any]]]:
-    """(what is scored, what demos come from)."""
+    """Split examples into (scoring set, demo source)."""
     if len(examples) < 2:
-        raise InvalidInput("one example can't be both shown and scored; give more, or a train set of its own")
+        raise InvalidInput("one example can't be both shown and scored; give more, or a separate train set")
     order = random.Random(seed).sample(range(len(examples)), len(examples))
     taught = set(order[: len(examples) // 2])
     return (
@@ -341,7 +352,7 @@ def _split(examples: Sequence[Mapping[str, Any]], seed: int) -> tuple[list[Mappi
 
 
 def _told(plan: Plan, space: Space) -> dict[str, Any]:
-    """What a run of it must agree with to be gone on with, in plain values."""
+    """Return the settings that must match when the run is resumed."""
     metric = plan.metric
     return {
         "strategy": plan.strategy,
@@ -366,7 +377,7 @@ def _digest(examples: Sequence[Mapping[str, Any]]) -> str:
 
 @asynccontextmanager
 async def _group() -> AsyncIterator[asyncio.TaskGroup]:
-    """A task group whose one failure is raised as itself, as callers of `evaluate` know it."""
+    """Open a task group that raises its first failure unwrapped, as `evaluate` does."""
     try:
         async with asyncio.TaskGroup() as group:
             yield group

@@ -1,8 +1,8 @@
-"""How much each setting of an optimisation had to do with the scores.
+"""Estimates each parameter's effect on the scores of an optimisation.
 
-For each setting that varied: the part of the scores' variance that lies between its values and not within them
-(eta squared; Cohen, 1973), numbers of many values taken in five parts. It tells what went together in these trials,
-not why, and of a few trials little: a setting that had another value in every trial is left out.
+Importance is the fraction of score variance explained by the parameter (eta squared; Cohen, 1973). Numbers with many
+values are binned into quintiles. It shows correlation only and is weak with few trials. A parameter that differs in
+every trial is omitted.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ def _grouped(values: Sequence[Any]) -> list[Hashable]:
 
 
 def _between(groups: list[list[float]]) -> float | None:
-    """Eta squared; None where it would say nothing."""
+    """Return eta squared, or None if there is too little data."""
     count = sum(map(len, groups))
     if len(groups) < 2 or count <= len(groups):
         return None

@@ -1,9 +1,8 @@
-"""Live progress for people: in a notebook's cell, in a terminal's line, else a line now and then.
+"""Displays live progress in a notebook cell, on a terminal line, or as periodic log lines.
 
     mesh.evaluate("qa", examples, on_progress=meshnode.show_progress())
 
-What it returns is a plain callable, to be given as `on_progress` to `evaluate` or `optimize`; any other does as well.
-IPython is used where it already runs, and never imported otherwise.
+The result is an ordinary `on_progress` callback for `evaluate` or `optimize`. IPython is only used if already loaded.
 """
 
 from __future__ import annotations
@@ -21,11 +20,11 @@ from meshnode.optimisation.results import OptimisationProgress
 Told: TypeAlias = Progress | OptimisationProgress
 
 NODES_SHOWN = 6
-LINE_EVERY_S = 10.0  # where lines can't be written over
+LINE_EVERY_S = 10.0  # when the stream is not a terminal
 
 
 def show_progress(label: str = "", *, to: TextIO | None = None) -> Callable[[Told], None]:
-    """A callable that shows each progress it is given over the last one. Text goes to `to`, or stderr."""
+    """Return a callback that displays progress in place. Text goes to `to`, or stderr."""
     display = None if to is not None else _notebook_display()
     if display is not None:
         return _Cell(label, display)
@@ -52,7 +51,7 @@ def describe(progress: Told) -> str:
 
 
 class _Shown:
-    """What a notebook draws: as HTML, or as text where it can't."""
+    """A notebook display object, rendered as HTML or plain text."""
 
     def __init__(self, label: str, progress: Told) -> None:
         self._label, self._progress = label, progress
@@ -68,7 +67,7 @@ class _Shown:
 
 
 class _Cell:
-    """One place in a notebook's output, drawn anew each time."""
+    """Updates one notebook output in place."""
 
     def __init__(self, label: str, display: Any) -> None:
         self._label, self._display = label, display
@@ -83,7 +82,7 @@ class _Cell:
 
 
 class _Line:
-    """One line of a terminal, written over; ended when all is done."""
+    """Overwrites one terminal line until the run finishes."""
 
     def __init__(self, label: str, stream: TextIO) -> None:
         self._label, self._stream = label, stream
@@ -95,7 +94,7 @@ class _Line:
 
 
 class _Log:
-    """A line now and then, and the last."""
+    """Prints a line periodically and at the end."""
 
     def __init__(self, label: str, stream: TextIO) -> None:
         self._label, self._stream = label, stream

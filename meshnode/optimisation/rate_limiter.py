@@ -1,4 +1,4 @@
-"""At most so many program runs a second, evenly spaced, whoever asks."""
+"""A rate limiter that spaces program runs evenly across all callers."""
 
 from __future__ import annotations
 
@@ -9,11 +9,10 @@ from meshnode.errors import InvalidInput
 
 
 class Pace:
-    """`await pace()` returns when the next run may be sent: any `n` of them span at least `(n - 1) / rate` seconds.
+    """Await an instance before each send: any `n` sends span at least `(n - 1) / rate` seconds.
 
-    It spaces what is sent: what a node holds back (while it builds a program, say) it may then run at once, as many as
-    it has in hand. rate: runs a second. Retries wait their turn as first tries do. Raises InvalidInput for a rate that
-    is none.
+    Only sends are spaced, retries included. A node may still run queued tasks in a burst, for example after building a
+    program. Raises InvalidInput unless `rate` (runs per second) is positive.
     """
 
     def __init__(self, rate: float) -> None:
@@ -27,7 +26,7 @@ class Pace:
         """Wait for the next turn."""
         loop = asyncio.get_running_loop()
         async with self._turn:
-            while (wait_s := self._next_at - loop.time()) > 0:  # noqa: ASYNC110 - a timer may be early, by its clock's tick
+            while (wait_s := self._next_at - loop.time()) > 0:  # noqa: ASYNC110 - timers can fire one tick early
                 await asyncio.sleep(wait_s)
-            # From when it really goes, not from when it was due: a late one is not made up for by a hasty next.
+            # Measure from the actual send time, so that a delay is not followed by a burst.
             self._next_at = loop.time() + self._gap_s

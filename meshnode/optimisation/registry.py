@@ -24,20 +24,19 @@ _known: dict[str, Factory] = {"random": RandomSearch, "bootstrap": Bootstrap, "b
 
 
 def register(name: str, factory: Factory) -> None:
-    """Make a strategy known in this process. Raises AppError if the name is taken."""
+    """Register a strategy in this process. Raises AppError if the name is taken."""
     if name in _known:
         raise AppError(f"there is a strategy {name!r} already; choose another name")
     _known[name] = factory
 
 
 def names() -> list[str]:
-    """All that can be asked for, sorted."""
+    """Return the sorted names of all strategies."""
     return sorted({*_known, *(point.name for point in entry_points(group=GROUP))})
 
 
 def make(name: str, space: Space, rng: random.Random, options: Mapping[str, Any]) -> Strategy:
-    """A new strategy. Raises InvalidInput (no such strategy, or it does not take these options), AppError (it can't
-    be imported)."""
+    """Create a strategy. Raises InvalidInput (unknown name or options) or AppError (import failed)."""
     factory = _known.get(name) or _find(name)
     try:
         return factory(space, rng, **options)
@@ -52,4 +51,4 @@ def _find(name: str) -> Factory:
         except Exception as error:  # another package's code, imported here
             raise AppError(f"strategy {name!r}: importing {point.value} raised {error!r}") from error
         return factory
-    raise InvalidInput(f"there is no strategy {name!r}; there is: {', '.join(names())}")
+    raise InvalidInput(f"there is no strategy {name!r}; available: {', '.join(names())}")

@@ -1,4 +1,4 @@
-"""What an optimisation gives, and how far one is."""
+"""The result and progress types of an optimisation."""
 
 from __future__ import annotations
 
@@ -10,12 +10,14 @@ from meshnode.optimisation.search_space import Trial
 
 
 class OptimisationResult(msgspec.Struct, frozen=True, kw_only=True):
-    """The best state found, and every trial in order of its number; the first is the base.
+    """The best state found, and all trials in order, starting with the base.
 
-    score and base_score: 100 * mean over the examples scored, rounded to 2 places. train, examples: how many were for
-    demos, and how many for scores. evaluated: program runs this time, without those an earlier run had finished.
-    complete: False if it was stopped. run: the id it is kept by, if it is.
-    save_error: the reason why autosave failed; `run` is then None.
+    score, base_score: 100 * the mean score, rounded to 2 places.
+    train, examples: the sizes of the demo source and the scoring set.
+    evaluated: program runs, excluding resumed ones.
+    complete: False if it was stopped.
+    run: the run id, if it was saved.
+    save_error: why autosave failed; `run` is then None.
     """
 
     state: dict[str, Any]
@@ -33,7 +35,7 @@ class OptimisationResult(msgspec.Struct, frozen=True, kw_only=True):
     save_error: str | None = None
 
     def to_json(self) -> dict[str, Any]:
-        """What `meshnode optimize --json` prints; "run" only if it was kept, "complete" only if it was not finished."""
+        """Return the output of `meshnode optimize --json`. "run" appears only if saved, "complete" only if false."""
         value: dict[str, Any] = {
             "score": self.score,
             "base_score": self.base_score,
@@ -56,7 +58,7 @@ class OptimisationResult(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class OptimisationProgress(msgspec.Struct, frozen=True, kw_only=True):
-    """How far an optimisation is: trials done of `budget`, runs of the program, and the best score so far."""
+    """Optimisation progress: trials done out of `budget`, program runs, and the best score so far."""
 
     done: int
     budget: int
@@ -69,7 +71,7 @@ class OptimisationProgress(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def summary(trial: Trial) -> dict[str, Any]:
-    """A trial in plain values, without its whole state: how many demos, which variables."""
+    """Summarize a trial for JSON, with a count in place of its demos."""
     state = trial.candidate.state
     told: dict[str, Any] = {
         "number": trial.number,

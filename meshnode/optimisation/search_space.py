@@ -1,4 +1,4 @@
-"""What an optimiser may vary of a program's state, and what came of a candidate."""
+"""The search space of an optimisation, and its candidates and trials."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class OneOf(msgspec.Struct, frozen=True):
 
 
 class Range(msgspec.Struct, frozen=True):
-    """A variable that takes any number from `low` to `high`, both included; whole ones only, if both are ints."""
+    """An inclusive numeric range; integers only if both bounds are ints."""
 
     low: float
     high: float
@@ -61,9 +61,9 @@ class Space:
 
 
 class Candidate(msgspec.Struct, frozen=True):
-    """A state to try. `parents` are the numbers of the trials it comes from, `note` says how.
+    """A state to try. `parents` are the trials it was derived from, and `note` says how.
 
-    collect: places in the space's demos to run it over, to see which it solves, instead of scoring it.
+    collect: indices into the space's demos. If set, the candidate collects demos from these instead of being scored.
     """
 
     state: dict[str, Any]
@@ -73,11 +73,11 @@ class Candidate(msgspec.Struct, frozen=True):
 
 
 class Trial(msgspec.Struct, frozen=True, kw_only=True):
-    """What came of a candidate. Numbers count from 0, the base.
+    """The outcome of a candidate. Trial 0 is the base.
 
-    score: 100 * mean over `examples` of them, rounded to 2 places. demos: of a collecting one, the examples it solved,
-    each with the fields it predicted. error: why it could not be run at all, with a score of 0, or why the first of the
-    examples that failed did.
+    score: 100 * the mean score, rounded to 2 places.
+    demos: for a collecting trial, the solved examples with their predicted fields.
+    error: why the trial could not run (score 0), or the error of its first failed example.
     """
 
     number: int
@@ -90,17 +90,17 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_scored(self) -> bool:
-        """Whether it stands for comparison; what was run to collect demos does not."""
+        """Whether the score is comparable; False for trials that collect demos."""
         return not self.candidate.collect
 
 
 def digest(state: State) -> str:
-    """The same for equal states."""
+    """Return a deterministic hash of a state."""
     return hashlib.sha256(msgspec.json.encode(state, order="deterministic")).hexdigest()[:16]
 
 
 def best_of(trials: Sequence[Trial]) -> Trial:
-    """The highest score; of equals the one with fewest demos, then the earliest."""
+    """Return the highest-scoring trial. Ties go to the fewest demos, then the earliest."""
     return min(
         (trial for trial in trials if trial.is_scored),
         key=lambda trial: (-trial.score, len(trial.candidate.state.get("demos", ())), trial.number),
@@ -108,9 +108,9 @@ def best_of(trials: Sequence[Trial]) -> Trial:
 
 
 def by_name(variables: Mapping[str, Any] | Iterable[str] | None) -> Mapping[str, Any]:
-    """What is wanted of each variable; None for those of which only the name was given, be it a single one.
+    """Normalize `variables` to a mapping from name to domain, with None for a bare name.
 
-    Raises InvalidInput for what names none, and for values that are none.
+    Raises InvalidInput for invalid names or domains.
     """
     if isinstance(variables, Mapping):
         pairs = list(variables.items())
@@ -120,9 +120,9 @@ def by_name(variables: Mapping[str, Any] | Iterable[str] | None) -> Mapping[str,
         pairs = [(variables, None)] if variables is not None else []
     for name, domain in pairs:
         if not isinstance(name, str):
-            raise InvalidInput(f"variables: {name!r} is no name; give names, or a dict of each name's values")
+            raise InvalidInput(f"variables: {name!r} is not a name; give names, or a dict of each name's values")
         if not isinstance(domain, OneOf | Range | Iterable | None):
-            raise InvalidInput(f"variable {name!r}: {domain!r} is no list; give the values to try: [{domain!r}, …]")
+            raise InvalidInput(f"variable {name!r}: {domain!r} is not a list; give the values to try: [{domain!r}, …]")
     return dict(pairs)
 
 
@@ -130,11 +130,9 @@ def domains(
     variables: Mapping[str, Domain | Sequence[Any] | str | None] | Iterable[str] | None,
     described: Iterable[Mapping[str, Any]],
 ) -> dict[str, Domain]:
-    """Domains by name: from domains, lists of values, a text as people type it ("plain, rich"), or, for names alone (or
-    None), what `described` tells.
+    """Resolve each variable's domain from a domain, a list, a string ("plain, rich") or its declaration.
 
-    described: as `Variables.describe` does. Raises InvalidInput for a name that is not described, and for a value that
-    the variable can't have: it would only make trials fail.
+    described: the output of `Variables.describe`. Raises InvalidInput for an unknown name or an invalid value.
     """
     given = by_name(variables)
     known = {one["name"]: one for one in described}
@@ -145,16 +143,16 @@ def domains(
             continue
         near = did_you_mean(name, known, cutoff=0.7)
         if domain is None or near:
-            hint = near or f"there is: {', '.join(sorted(known)) or 'none'}"
+            hint = near or f"available: {', '.join(sorted(known)) or 'none'}"
             raise InvalidInput(f"there is no variable {name!r}; {hint}")
-        if isinstance(domain, str):  # read by the program from its session only: nobody says of what kind it is
+        if isinstance(domain, str):  # an undeclared session variable, so its type is unknown
             domain = [json_or_text(part.strip()) for part in domain.split(",")]
         found[name] = domain if isinstance(domain, OneOf | Range) else OneOf(tuple(domain))
     return found
 
 
 def _checked(name: str, domain: Domain | Sequence[Any] | str | None, described: Mapping[str, Any]) -> Domain:
-    """The domain of a variable that is declared, each of its values one that it can have."""
+    """Return a declared variable's domain, validating each value."""
     if domain is None:
         return domain_of(name, described)
     variable = declared_as(described)
@@ -171,7 +169,7 @@ def _checked(name: str, domain: Domain | Sequence[Any] | str | None, described: 
 
 
 def domain_of(name: str, described: Mapping[str, Any]) -> Domain:
-    """The domain of a mesh's variable as `Variables.describe` tells it; raises InvalidInput if it has no bounds."""
+    """Derive a domain from `Variables.describe` output. Raises InvalidInput if the variable is unbounded."""
     kind, low, high = described["type"], described.get("ge"), described.get("le")
     if described.get("choices"):
         return OneOf(tuple(described["choices"]))

@@ -1,7 +1,7 @@
-"""Whether a program takes a state at all, found out before any is tried.
+"""Checks whether a program accepts a state before any candidate is tried.
 
-One that only reads variables has nowhere to put demos and instructions. Whoever builds it says so, and nobody else
-knows: a client has no app. So a node is asked to build it with a state, and to run it on what no program runs on.
+A program that only reads variables cannot use demos or instructions. Only building it reveals this, and a client has no
+app. So a node builds it with a state, and gets invalid inputs that prevent it from running.
 """
 
 from __future__ import annotations
@@ -24,19 +24,19 @@ _NO_INPUTS = pack(None)
 
 
 class _Build(Evaluation):
-    """An evaluation that ends where the program is built: its inputs are refused then, for they are no mapping."""
+    """An evaluation that only builds the program: its inputs are not a mapping, so they are rejected."""
 
     def task(self, send: Send) -> RunTask:
-        """As it travels."""
+        """Return the task with invalid inputs."""
         return msgspec.structs.replace(super().task(send), example=_NO_INPUTS)
 
 
 async def takes_state(
     mesh: Mesh, program: str, *, distributed: Distributed, tags: Mapping[str, str], timeout_s: float
 ) -> bool:
-    """False if the program can be given neither demos nor instructions. It is built for this, and not run.
+    """Return whether the program accepts demos or instructions. Builds it without running it.
 
-    Raises Unreachable. What else is wrong with the program is left to its first run to tell.
+    Raises Unreachable. Other program errors surface on its first run.
     """
     settings = Settings(
         distributed=distributed, state=to_json({"demos": []}), tags=tags, task_timeout_s=timeout_s, retry_timeouts=False

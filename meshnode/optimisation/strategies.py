@@ -1,9 +1,9 @@
-"""The strategies: each proposes candidates, is told what came of them, and proposes again. Pure but for its generator.
+"""Search strategies: each proposes candidates and learns from their scores. Deterministic given the RNG.
 
-random     draws states evenly; the measure of all others
-bootstrap  runs the program on solved examples, keeps what it gets right, and shows that (Khattab et al. 2023)
-beam       keeps the best `width` states and tries `branches` small changes of each
-genetic    a population; tournaments choose parents, children mix them and mutate, the best survive (Holland 1975)
+random     samples states uniformly; the baseline
+bootstrap  runs the program on labelled examples and uses its correct runs as demos (Khattab et al. 2023)
+beam       keeps the best `width` states and tries `branches` mutations of each
+genetic    tournament selection, crossover, mutation and elitism (Holland 1975)
 """
 
 from __future__ import annotations
@@ -21,34 +21,33 @@ class Strategy(Protocol):
     """Decides what to try. Made by `factory(space, rng, **options)`; see `registry`."""
 
     def propose(self) -> Sequence[Candidate]:
-        """The next candidates, tried side by side; none: it has no more ideas. Only what the budget leaves is run."""
+        """Return the next candidates to evaluate concurrently, or none to stop. Truncated to the budget."""
         ...
 
     def learn(self, trials: Sequence[Trial]) -> None:
-        """What came of what it proposed last, in that order; before its first proposal, of the base."""
+        """Receive the trials of the last proposal, in order. The first call gets the base trial."""
         ...
 
 
 class RandomSearch:
-    """`batch` states at a time, drawn evenly."""
+    """Samples `batch` states at a time, uniformly."""
 
     def __init__(self, space: Space, rng: random.Random, *, batch: int = 8) -> None:
         self._space, self._rng, self._batch = space, rng, batch
 
     def propose(self) -> Sequence[Candidate]:
-        """Another batch."""
+        """Sample another batch."""
         return [Candidate(variation.draw(self._space, self._rng), note="drawn") for _ in range(self._batch)]
 
     def learn(self, trials: Sequence[Trial]) -> None:
-        """Nothing: each draw is like the first."""
+        """Do nothing: samples are independent."""
 
 
 class Bootstrap:
-    """Collects demos that score, then tries sets of them.
+    """Collects demos from successful runs, then tries subsets of them.
 
-    A teacher, the base with some solved examples to show, runs over others of them (at most `collect`); what it gets
-    right is shown with all that it predicted, reasoning included. If it gets nothing right, the examples themselves
-    are shown.
+    A teacher (the base with some labelled demos) runs on up to `collect` other examples. Its correct predictions become
+    demos, reasoning included. If there are none, the labelled examples are used.
     """
 
     def __init__(self, space: Space, rng: random.Random, *, batch: int = 8, collect: int = 100) -> None:
@@ -56,13 +55,13 @@ class Bootstrap:
         self._is_taught = space.shown == 0
 
     def propose(self) -> Sequence[Candidate]:
-        """First the teacher, then sets of what it solved."""
+        """Propose the teacher first, then subsets of its demos."""
         if not self._is_taught:
             return [self._teacher()]
         return [Candidate(variation.draw(self._space, self._rng), note="bootstrapped") for _ in range(self._batch)]
 
     def learn(self, trials: Sequence[Trial]) -> None:
-        """Take over what the teacher solved."""
+        """Adopt the demos that the teacher collected."""
         for trial in trials:
             if not trial.is_scored:
                 self._is_taught = True
@@ -70,7 +69,7 @@ class Bootstrap:
                     self._space = replace(self._space, demos=trial.demos)
 
     def _teacher(self) -> Candidate:
-        # What it is shown is not what it is asked: it would repeat the answers.
+        # Keep the teacher's demos and inputs disjoint, or it would copy the answers.
         places = self._rng.sample(range(len(self._space.demos)), len(self._space.demos))
         shown = min(self._space.shown, len(places) // 2)
         asked = places[shown : shown + self._collect]
@@ -79,7 +78,7 @@ class Bootstrap:
 
 
 class Beam:
-    """The best `width` states, each with `branches` small changes at a time."""
+    """Beam search over the best `width` states, with `branches` mutations of each."""
 
     def __init__(self, space: Space, rng: random.Random, *, width: int = 3, branches: int = 3) -> None:
         self._space, self._rng, self._width, self._branches = space, rng, width, branches
@@ -87,7 +86,7 @@ class Beam:
         self._is_drawn = False
 
     def propose(self) -> Sequence[Candidate]:
-        """Changes of all that are kept; at first as many states drawn, to stand beside the base."""
+        """Propose mutations of the beam, or random states on the first call."""
         if not self._is_drawn:
             self._is_drawn = True
             count = self._width * self._branches
@@ -101,12 +100,12 @@ class Beam:
         ]
 
     def learn(self, trials: Sequence[Trial]) -> None:
-        """Keep the best of old and new; of equals the older."""
+        """Keep the best trials, preferring older ones on ties."""
         self._beam = _fittest([*self._beam, *trials])[: self._width]
 
 
 class Genetic:
-    """A population of `size`, of which `elite` survive each time; `mutation` is a child's chance to be changed."""
+    """A genetic search over `size` states, with `elite` survivors per generation and mutation rate `mutation`."""
 
     def __init__(
         self,
@@ -123,7 +122,7 @@ class Genetic:
         self._population: list[Trial] = []
 
     def propose(self) -> Sequence[Candidate]:
-        """The first generation is drawn, later ones are born."""
+        """Sample the first generation and breed later ones."""
         if len(self._population) < 2:
             return [Candidate(variation.draw(self._space, self._rng), note="drawn") for _ in range(self._size - 1)]
         return [self._child() for _ in range(self._size - self._elite)]

@@ -1,8 +1,7 @@
-"""`mesh.remote`: a program of the same class whose forward runs on the mesh.
+"""`mesh.remote`: a proxy for a program, whose forward runs on the mesh.
 
-The class is made anew, a subclass with the same name, module and code for whoever looks (`inspect.getsource`,
-`isinstance`, `type(program).__name__`). Copies, as optimizers make them, stay remote; a pickled one is local again, for
-a mesh is not in a file.
+The proxy is a generated subclass that looks like the original to `inspect.getsource`, `isinstance` and `__name__`.
+Copies made by optimizers stay remote. A pickled proxy becomes local, because a connection cannot be saved.
 """
 
 from __future__ import annotations
@@ -28,11 +27,11 @@ _NAME = "_meshnode_program"
 
 
 def remote(link: Link, name: str, program: Any = None) -> Any:
-    """The program `name` with its forward on the mesh.
+    """Return a proxy for the program `name`.
 
-    program: one of the same shape to begin with, copied; or a state, as `given_state` reads them.
+    program: a program of the same structure to copy, or a state in any format that `state_loading` reads.
 
-    Raises AppError (no such program, or no dspy.Module), InvalidInput (`program` has another shape).
+    Raises AppError (unknown program, or not a dspy.Module) or InvalidInput (`program` has a different structure).
     """
     module = link.build(name)
     if program is not None and not isinstance(program, dspy.Module):
@@ -40,16 +39,16 @@ def remote(link: Link, name: str, program: Any = None) -> Any:
     elif program is not None:
         module = local(program)
         if not link.fits(name, module):
-            raise InvalidInput(f"this program is not of the shape that the app's {name!r} has; the nodes can't run it")
+            raise InvalidInput(f"this program differs in shape from the app's {name!r}, so the nodes cannot run it")
     if "forward" in module.__dict__:
-        log.warning(f"{name} runs here: its forward belongs to this one instance")
+        log.warning(f"{name} runs locally: its forward is an instance attribute")
         return module
     module.__class__ = proxied(link, name, type(module))
     return module
 
 
 def local(program: Any) -> Any:
-    """A copy that runs in this process, as do all programs within it."""
+    """Return a copy that runs in this process, submodules included."""
     made = program.deepcopy()
     for part in submodules(made):
         if is_remote(part):
@@ -58,17 +57,17 @@ def local(program: Any) -> Any:
 
 
 def is_remote(program: Any) -> bool:
-    """Whether its forward runs on a mesh."""
+    """Return whether the program's forward runs on a mesh."""
     return hasattr(type(program), _LOCAL)
 
 
 def program_of(program: Any) -> str | None:
-    """The name of a remote program in the app; None if it is none."""
+    """Return a remote program's name in the app, or None for a local program."""
     return getattr(type(program), _NAME, None)
 
 
 def proxied(link: Link, name: str, base: type) -> type:
-    """The subclass of a program's class whose forward is the link's."""
+    """Create a subclass of `base` that delegates forward to the link."""
 
     @functools.wraps(base.forward)  # type: ignore[attr-defined]  # every program has one
     def forward(self: Any, *args: Any, **kwargs: Any) -> Any:
@@ -81,7 +80,7 @@ def proxied(link: Link, name: str, base: type) -> type:
         return made
 
     def copied(self: Any) -> Any:
-        """As DSPy does it; but large arrays take no memory of their own until they are written to."""
+        """Deep-copy like DSPy, but map large arrays copy-on-write."""
         made = base.deepcopy(self)  # type: ignore[attr-defined]  # a Module has it
         for mine, theirs in zip(submodules(self), submodules(made), strict=True):
             for name, value in vars(mine).items():

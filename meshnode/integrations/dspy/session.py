@@ -1,4 +1,4 @@
-"""`with mesh.session(run="…")`: while it lasts, every forward of the mesh's remote programs is kept."""
+"""`with mesh.session(run="…")`: persists every remote forward made inside the block."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from meshnode.integrations.dspy.link import Link
 
 
 class DspySession:
-    """A run that can be resumed by running it again. `resumed`: forwards that an earlier run had done."""
+    """A run that resumes where it stopped when it is executed again."""
 
     def __init__(self, link: Link, run: str, runs: str | None) -> None:
         self.run = run
@@ -20,12 +20,12 @@ class DspySession:
 
     @property
     def resumed(self) -> int:
-        """How many forwards were taken from an earlier run so far."""
+        """The number of forwards replayed from an earlier run so far."""
         return 0 if self._journal is None else self._journal.resumed
 
     def __enter__(self) -> DspySession:
         if self._link.journal is not None:
-            raise MeshError("a session is open already; one mesh keeps one run at a time")
+            raise MeshError("a session is open already; close it before opening another")
         self._journal = self._link.journal = Journal(self.run, self._runs)
         return self
 

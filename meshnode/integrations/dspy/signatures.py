@@ -1,10 +1,8 @@
-"""Signatures of predictors that a program makes as it runs: they are in its trace, and in none of its attributes.
-
-They travel as data:
+"""Serializes the signatures of predictors created at run time, which appear only in a program's trace.
 
     {"instructions": "…", "fields": [[name, "input" | "output", type, prefix, description], …]}
 
-A type is the name of a plain one, or a list of a generic's name and what it is given, which are types again:
+A type is either the name of a built-in, or a list of a generic's name and its type arguments:
 
     "int"   ["list", "str"]   ["dict", "str", ["Union", "int", "None"]]   ["Literal", ["yes", "no"]]   ["class", "Fact"]
 """
@@ -30,12 +28,12 @@ MAX_DEPTH = 10
 
 
 def signature_as_data(signature: Any, classes: Classes = _NO_CLASSES) -> dict[str, Any]:
-    """Raises NotCarried if a field's type is neither plain nor one of the classes."""
+    """Serialize a signature. Raises NotCarried if a field's type is neither built in nor in `classes`."""
     return _as_data(signature, lambda kind: _type_as_data(kind, classes))
 
 
 def signature_as_data_that_can(signature: Any, classes: Classes) -> dict[str, Any]:
-    """As `signature_as_data`; a type that can't travel becomes Any."""
+    """Serialize a signature, replacing unsupported types with Any."""
 
     def described(kind: Any) -> Any:
         try:
@@ -56,18 +54,18 @@ def _as_data(signature: Any, described: Callable[[Any], Any]) -> dict[str, Any]:
 
 
 def signature_from_data(data: Any, classes: Classes = _NO_CLASSES) -> Any:
-    """Reverse of `signature_as_data`. Raises InvalidInput for what it has not made."""
+    """Deserialize a signature. Raises InvalidInput for malformed data."""
     if type(data) is not dict or data.keys() != {"instructions", "fields"} or type(data["fields"]) is not list:
-        raise InvalidInput("a signature is its instructions and its fields")
+        raise InvalidInput("a signature must consist of instructions and fields")
     if len(data["fields"]) > MAX_FIELDS or type(data["instructions"]) is not str:
-        raise InvalidInput(f"a signature has a text and at most {MAX_FIELDS} fields")
+        raise InvalidInput(f"a signature must have string instructions and at most {MAX_FIELDS} fields")
     fields, texts = {}, {}
     for field in data["fields"]:
         if type(field) is not list or len(field) != 5 or not all(type(field[place]) is str for place in (0, 1, 3, 4)):
-            raise InvalidInput("a field is its name, its kind, its type and two texts")
+            raise InvalidInput("a field must be [name, kind, type, prefix, description]")
         name, kind, annotation, prefix, description = field
         if not name.isidentifier() or name.startswith("_") or kind not in _KINDS:
-            raise InvalidInput(f"no field: {field[:3]}")
+            raise InvalidInput(f"invalid field: {field[:3]}")
         fields[name] = (_type_from_data(annotation, classes, 0), _KINDS[kind]())
         texts[name] = {"prefix": prefix, "description": description}
     made = dspy.Signature(fields, data["instructions"])
@@ -87,7 +85,7 @@ def _type_as_data(kind: Any, classes: Classes) -> Any:
     own = getattr(kind, "__qualname__", "")
     if own and classes.get(own) is kind:
         return ["class", own]
-    raise NotCarried(f"a trace of a predictor that the program makes as it runs, with {kind},")
+    raise NotCarried(f"the trace of a predictor created at run time, with type {kind},")
 
 
 def _type_from_data(data: Any, classes: Classes, depth: int) -> Any:
@@ -101,4 +99,4 @@ def _type_from_data(data: Any, classes: Classes, depth: int) -> Any:
             return found
         if name in _GENERIC:
             return _GENERIC[name][tuple(_type_from_data(arg, classes, depth + 1) for arg in args)]
-    raise InvalidInput(f"no type of a field: {str(data)[:80]}")
+    raise InvalidInput(f"invalid field type: {str(data)[:80]}")

@@ -1,14 +1,14 @@
-"""The state of a program as it travels: per predictor its demos, its instructions and its fields' texts. No more.
+"""Serializes a program's state: each predictor's demos, instructions and field descriptions.
 
-As JSON, in the shape of DSPy's own `dump_state`, with typed values tagged by the codec:
+The format is the JSON of DSPy's `dump_state`, with typed values tagged by the codec:
 
     {"predict": {"demos": [{"question": "…", "answer": "…"}],
                  "signature": {"instructions": "…", "fields": [{"prefix": "…", "description": "…"}]},
                  "config": {"temperature": 1.0}, "lm": {…} | null},
      "structure": "9f…"}
 
-A file that `program.save("best.json")` wrote is read as well, its metadata ignored. Nothing else is: DSPy's
-`load_state` sets whatever attribute it is given, so a state from the network never reaches it.
+Files from `program.save("best.json")` are also accepted, ignoring their metadata. A state from the network is never
+passed to DSPy's `load_state`, which would set arbitrary attributes.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ from meshnode.integrations.dspy.structure import digest, named_predictors
 MAX_BYTES = 2 * 1024 * 1024
 MAX_DEMOS = 2_000
 
-_BESIDE = frozenset({"structure", "metadata", "variables"})  # not the predictors'; variables are the session's
+_BESIDE = frozenset({"structure", "metadata", "variables"})  # not predictors; variables go to the session
 _INSTRUCTIONS = "instructions"
 _KEYS = frozenset({"demos", "signature", "config", "lm", "traces", "train"})
 _LM_OF_DSPY = frozenset({"_dspy_lm_class", "model", "model_type", "cache", "num_retries"})
 
 
 def dump(module: Any, classes: Classes) -> bytes:
-    """A program's state. Raises NotCarried if something in it can't travel, InvalidInput if it is too large."""
+    """Serialize a program's state. Raises NotCarried (not serializable) or InvalidInput (too large)."""
     state: dict[str, Any] = {"structure": digest(module)}
     for name, predictor in named_predictors(module).items():
         state[name] = {
@@ -51,9 +51,9 @@ def dump(module: Any, classes: Classes) -> bytes:
 
 
 def apply(data: bytes, module: Any, classes: Classes, models: Sequence[Any]) -> None:
-    """Give a program a state; all of it is checked before anything changes.
+    """Validate a whole state, then apply it to a program.
 
-    Raises InvalidInput for a state that holds what may not travel, AppError if it belongs to another program.
+    Raises InvalidInput for forbidden content, or AppError if the state belongs to another program.
     """
     state = _read(data)
     predictors = named_predictors(module)
@@ -69,7 +69,7 @@ def apply(data: bytes, module: Any, classes: Classes, models: Sequence[Any]) -> 
         return
     if given != predictors.keys():
         wrong = ", ".join(sorted(given ^ predictors.keys()))[:200]
-        raise InvalidInput(f"the state's predictors are not this program's: {wrong}")
+        raise InvalidInput(f"the state's predictors do not match this program's: {wrong}")
     changes = [(predictors[name], *_checked(name, state[name], predictors[name], classes, models)) for name in given]
     for predictor, demos, signature, config, lm in changes:
         predictor.demos = demos
@@ -80,10 +80,10 @@ def apply(data: bytes, module: Any, classes: Classes, models: Sequence[Any]) -> 
 
 
 def _instruct(predictors: Mapping[str, Any], instructions: str) -> None:
-    """As `optimize` has them, beside the demos."""
+    """Apply the top-level instructions that `optimize` produces."""
     if len(predictors) != 1:
         known = ", ".join(predictors) or "none"
-        raise InvalidInput(f"instructions of a state are for a program of one predictor; this one has {known}")
+        raise InvalidInput(f"top-level instructions need a program with one predictor; this one has {known}")
     for predictor in predictors.values():
         predictor.signature = predictor.signature.with_instructions(instructions)
 
@@ -92,7 +92,7 @@ def _read(data: bytes) -> dict[str, Any]:
     if len(data) > MAX_BYTES:
         raise InvalidInput(f"the state is {len(data)} bytes; the limit is {MAX_BYTES}")
     try:
-        state = msgspec.json.decode(data)  # deep nesting ends in a RecursionError, and in the codec at its own limit
+        state = msgspec.json.decode(data)  # deep nesting raises RecursionError; the codec has its own limit
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise InvalidInput(f"the state is not JSON ({error})") from None
     if type(state) is not dict:
@@ -107,14 +107,14 @@ def _checked(
     if refused := sorted(given.keys() - _KEYS):
         raise InvalidInput(f"{name}: a state holds demos and a signature, not {', '.join(refused)[:200]}")
     if given.get("traces") or given.get("train"):
-        raise InvalidInput(f"{name}: traces and train sets do not travel")
+        raise InvalidInput(f"{name}: traces and train sets are not allowed in a state")
     demos = given.get("demos", [])
     if type(demos) is not list or len(demos) > MAX_DEMOS:
-        raise InvalidInput(f"{name}: demos are a list of at most {MAX_DEMOS}")
+        raise InvalidInput(f"{name}: demos must be a list of at most {MAX_DEMOS}")
     config = dict(predictor.config)
     if "config" in given:
         config = dict(_object(decode(given["config"], {}), name))
-        # What the builder set may stay, whatever it is; what comes in from outside must be on the list.
+        # Values set by the builder are trusted; changed values must be on the allowlist.
         check_sampling({k: v for k, v in config.items() if predictor.config.get(k, predictor) != v})
     return (
         [_demo(name, demo, classes) for demo in demos],
@@ -127,7 +127,7 @@ def _checked(
 def _demo(name: str, value: Any, classes: Classes) -> Any:
     fields = decode(_object(value, f"{name}: a demo"), classes)
     if type(fields) is not dict or not all(type(key) is str for key in fields):
-        raise InvalidInput(f"{name}: a demo is an object by name")
+        raise InvalidInput(f"{name}: a demo must be an object keyed by name")
     return dspy.Example(fields)
 
 
@@ -135,16 +135,16 @@ def _signature(name: str, given: Any, signature: Any) -> Any:
     given = _object(given, f"{name}: its signature")
     texts = given.get("fields")
     if given.keys() != {"instructions", "fields"} or type(given["instructions"]) is not str or type(texts) is not list:
-        raise InvalidInput(f"{name}: a signature is its instructions, a text, and its fields, a list")
+        raise InvalidInput(f"{name}: a signature must have instructions (a string) and fields (a list)")
     if len(texts) != len(signature.fields):
         raise InvalidInput(f"{name}: its signature has {len(signature.fields)} fields, the state {len(texts)}")
     for text in texts:
         if type(text) is not dict or text.keys() != {"prefix", "description"}:
-            raise InvalidInput(f"{name}: a field is its prefix and its description")
+            raise InvalidInput(f"{name}: a field must consist of a prefix and a description")
         if not all(type(part) is str for part in text.values()):
-            raise InvalidInput(f"{name}: a field's prefix and description are texts")
+            raise InvalidInput(f"{name}: a field's prefix and description must be strings")
     if given == signature.dump_state():
-        return signature  # the very class: equal ones are not the same to everyone
+        return signature  # keep the class: some callers compare by identity
     return signature.load_state(given)
 
 
@@ -152,7 +152,7 @@ def _model(given: Any, predictor: Any, models: Sequence[Any]) -> Any:
     if given is None:
         return None
     given = dict(_object(given, "lm"))
-    if "model_type" in given:  # as DSPy saves it: its settings flat beside the name
+    if "model_type" in given:  # DSPy's saved format, with the settings at the top level
         flat = {name: value for name, value in given.items() if name not in _LM_OF_DSPY and value is not None}
         given = {
             "model": given.get("model"), "type": given["model_type"], "cache": given.get("cache", True), "kwargs": flat

@@ -1,7 +1,7 @@
-"""A program's shape: its predictors by name, what tells two shapes apart, and which types its values may have.
+"""A program's structure: its named predictors, its digest, and the types its values may have.
 
-Both ends build the program by the app's builder. What differs between them travels as state; what must not differ is
-the shape, and `digest` tells it.
+Caller and node both build the program with the app's builder. Differences are sent as state, but the structure must
+match, which `digest` verifies.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ from meshnode.integrations.dspy.codec import TOOL, known_classes
 _MODULE_PATH = re.compile(r"\b(?:\w+\.)+(?=\w)")
 
 
-#: Lists that grow without end and hold no modules; DSPy's own walk goes through each of their items.
+#: Unbounded lists that hold no modules. DSPy's own traversal visits every item.
 _PASSED_OVER = frozenset({"history", "callbacks", "demos", "traces", "train"})
 
 
 def named_modules(module: Any) -> dict[str, Any]:
-    """A program and all modules in it by name, in an order that is the same at both ends; its own name is "self".
+    """Return the program ("self") and its submodules by name, in a deterministic order.
 
-    As `BaseModule.named_parameters` walks: attributes, and one level into lists and dicts. Unlike there, those in
-    compiled submodules are not passed over.
+    Like `BaseModule.named_parameters`, this visits attributes and one level of lists and dicts, but it also enters
+    compiled submodules.
     """
     found = {"self": module}
     seen = {id(module)}
@@ -63,12 +63,12 @@ def named_predictors(module: Any) -> dict[str, Any]:
 
 
 def submodules(module: Any) -> list[Any]:
-    """All modules of a program, the first is the program itself."""
+    """Return all modules of a program, starting with the program itself."""
     return list(named_modules(module).values())
 
 
 def plain_attributes(module: Any) -> dict[str, Any]:
-    """The numbers and texts that a program's modules hold beside their predictors: they do not travel."""
+    """Return the scalar attributes of a program's modules, which are not part of its state."""
     return {
         f"{name}.{attribute}": value
         for name, part in named_modules(module).items()
@@ -79,7 +79,7 @@ def plain_attributes(module: Any) -> dict[str, Any]:
 
 
 def digest(module: Any) -> str:
-    """What two programs of one shape have in common: predictors' names, their fields and their fields' types."""
+    """Hash a program's structure: predictor names, fields and field types."""
     lines = []
     for name, predictor in named_predictors(module).items():
         signature = predictor.signature
@@ -90,9 +90,9 @@ def digest(module: Any) -> str:
 
 
 def classes_of(module: Any) -> dict[str, Any]:
-    """The types that values to and from this program may have, and the tools that it has.
+    """Return the types allowed in this program's inputs and outputs, plus its tools.
 
-    Beside them are those that the modules of its classes define or import: from now on they are found there.
+    Also registers the Python modules that define its classes for later type lookups.
     """
     for part in submodules(module):
         if not type(part).__module__.startswith("dspy."):
@@ -100,13 +100,13 @@ def classes_of(module: Any) -> dict[str, Any]:
     annotations: list[Any] = []
     for predictor in named_predictors(module).values():
         annotations += [info.annotation for info in predictor.signature.fields.values()]
-    with contextlib.suppress(AttributeError, NameError, TypeError):  # annotations that name what is out of reach
+    with contextlib.suppress(AttributeError, NameError, TypeError):  # unresolvable annotations
         annotations += inspect.get_annotations(type(module).forward, eval_str=True).values()
     return {**known_classes(annotations), **tools_of(module)}
 
 
 def tools_of(module: Any) -> dict[str, Any]:
-    """The tools that a program's modules hold, by name; of two with one name the first."""
+    """Return a program's tools by name. The first wins if names collide."""
     found: dict[str, Any] = {}
     for part in submodules(module):
         for _, value in _parts(part):

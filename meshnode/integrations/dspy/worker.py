@@ -1,11 +1,10 @@
-"""A node's side: runs a program for a caller that wants all of it back, the trace, the usage and the LM's history.
+"""Runs a DSPy program on a node and returns its prediction, trace, usage and LM history.
 
-A call comes as a task whose inputs are one key, `CALL`, and its reply is one key, `REPLY`; see `forward`. A task with
-any other inputs is one example of an evaluation: the program's inputs are chosen from its fields, and its prediction's
-fields are the reply.
+A remote call is a task with the single input `CALL`, and its reply has the single key `REPLY`; see `forward`. Any other
+task is an evaluation example: the inputs are selected from its fields, and the reply holds the prediction's fields.
 
-The state of a call was checked and applied to a variant by `with_state`, which the worker keeps for the calls to come.
-Each call runs on a copy of it, so that nothing it leaves in the program reaches another; its caller is told of that.
+`with_state` validates a state and applies it to a variant that the worker caches. Each call runs on a copy, so its
+changes cannot leak into other calls; they are reported to the caller.
 """
 
 from __future__ import annotations
@@ -37,18 +36,18 @@ from meshnode.programs.isolation.program_copies import Built, copied_also
 
 CALL = "mesh.dspy.call"
 REPLY = "mesh.dspy.reply"
-#: What `dspy.Predict` takes beside its inputs; "config" may come with sampling settings only.
+#: Special arguments of `dspy.Predict`. Only "config" is allowed, and only with sampling settings.
 PRIVILEGED = ("signature", "demos", "config", "lm", "new_signature", "_trace")
 _CALL = {"args", "kwargs", "lm", "adapter", "async", "settings"}
-_MAY_HAVE = {"held", "own"}  # what its caller keeps in the program; names that the caller added to DSPy's settings
-_TEXT = 200_000  # characters of one text in the LM's history
+_MAY_HAVE = {"held", "own"}  # caller-owned attributes; user-defined DSPy settings
+_TEXT = 200_000  # maximum characters per string in the LM history
 
 
 copied_also(demos.Bootstrapping)
 
 
 class Served:
-    """A built `dspy.Module` as a worker calls it: `(inputs) -> dict`, or an awaitable of one for `acall`."""
+    """Wraps a built `dspy.Module` for a worker: `(inputs) -> dict`, or an awaitable for `acall`."""
 
     def __init__(
         self,
@@ -69,18 +68,18 @@ class Served:
 
     def _take(self, built: Built) -> None:
         self._built = built
-        self._module = built.program  # whose attributes are read; it runs only if a worker's calls share it
+        self._module = built.program  # only inspected, unless the worker's calls share one instance
         self._classes = classes_of(self._module)
 
     def with_state(self, data: bytes) -> Callable[[Mapping[str, Any]], Any]:
-        """A copy that has this state. Raises InvalidInput or AppError; this one never changes."""
+        """Return a copy with this state applied. Raises InvalidInput or AppError."""
         data, shown, wanted = demos.take(data)
 
         def change(module: Any) -> None:
             try:
                 state.apply(data, module, self._classes, self._known_models())
             except NotCarried as error:
-                raise InvalidInput(f"the state asks for {error} can't be had here") from None
+                raise InvalidInput(f"the state needs {error} is not available here") from None
             for predictor in named_predictors(module).values():
                 if predictor.lm is not None:
                     predictor.lm = _recorded(predictor.lm)
@@ -105,11 +104,11 @@ class Served:
             return self._serve(inputs[CALL])
         given = self._inputs_of(inputs)
         if not given and (wanted := self._required()):
-            # DSPy would only warn, and ask the model about nothing.
+            # DSPy would only warn, then call the model without inputs.
             there = ", ".join(map(str, inputs)) or "nothing"
             raise LookupError(
-                f"the program takes {', '.join(wanted)}, and the example has {there}; say which is it by --map "
-                f"{wanted[0]}=COLUMN"
+                f"the program takes {', '.join(wanted)}, and the example has {there}; choose a column "
+                f"with --map {wanted[0]}=COLUMN"
             )
         with self._plainly():
             module = self._fresh()
@@ -119,27 +118,29 @@ class Served:
                 _tell_steps(module)
 
     def _plainly(self) -> Any:
-        """DSPy's settings for a run of which nobody wants more than its outcome."""
+        """Return the DSPy context for a run that records only its result."""
         counted = {"usage_tracker": Counting(), "callbacks": _with(Failures()), SETTING: running_here.get()}
         return dspy.context(lm=self._default_model(), trace=[], disable_history=True, **counted)
 
     def _serve(self, call: Any) -> Any:
         if type(call) is not dict or not _CALL <= call.keys() <= _CALL | _MAY_HAVE:
-            raise InvalidInput(f"a call is {', '.join(sorted(_CALL))}, and may have {' and '.join(sorted(_MAY_HAVE))}")
+            raise InvalidInput(
+                f"a call requires {', '.join(sorted(_CALL))}, and may have {' and '.join(sorted(_MAY_HAVE))}"
+            )
         args, kwargs = decode(call["args"], self._classes), decode(call["kwargs"], self._classes)
         if type(args) is not list or type(kwargs) is not dict:
-            raise InvalidInput("a call's args are a list, its kwargs an object by name")
+            raise InvalidInput("a call's args must be a list, and its kwargs an object")
         check_privileged(self._module, kwargs)
         try:
             lm = self._default_model() if call["lm"] is None else make(call["lm"], self._known_models())
         except NotCarried as error:
-            return {REPLY: {"refused": f"it needs {error} can't be had on a node"}}
+            return {REPLY: {"refused": f"it needs {error} is not available on a node"}}
         settings = {"lm": _recorded(lm), "adapter": make_adapter(call["adapter"]), **_settings(call["settings"])}
         settings |= read_settings(call.get("own", {}), self._classes)
         module = self._fresh()
         if "held" in call:
             if self._keeps != "caller":
-                raise InvalidInput('what its caller keeps in a program travels if it is declared with keeps="caller"')
+                raise InvalidInput('program attributes can only be sent if the program is declared with keeps="caller"')
             program_attributes.put_all(module, call["held"], self._classes)
         recording = Recording(module, self._classes, None if self._keeps == "worker" else self._before(call))
         if call["async"]:
@@ -152,7 +153,7 @@ class Served:
         return {REPLY: recording.reply()}
 
     def _before(self, call: Mapping[str, Any]) -> Any:
-        """The program as this call finds it, to be compared with what it leaves."""
+        """Return the program as it is before the call, for detecting changes."""
         if "held" not in call:
             return self._built
         module = self._built.fresh()
@@ -181,11 +182,11 @@ class Served:
         return {name: value for name, value in example.items() if name in names}
 
     def _required(self) -> list[str]:
-        """Those that it can't do without."""
+        """Return the names of the required inputs."""
         return [name for name, is_required in self._takes().items() if is_required]
 
     def _takes(self) -> dict[str, bool]:
-        """What the program may be given, by name, and whether it has to be."""
+        """Map each input name to whether it is required."""
         parameters = inspect.signature(type(self._module).forward).parameters.values()
         named = [p for p in parameters if p.kind in (p.POSITIONAL_OR_KEYWORD, p.KEYWORD_ONLY) and p.name != "self"]
         names = {p.name: p.default is p.empty for p in named}
@@ -198,7 +199,7 @@ class Served:
 
 
 class Counting(UsageTracker):
-    """DSPy's own record of a run's usage, which the node's metrics also get to know; a cache's answers are none.
+    """A DSPy usage tracker that also updates the node's metrics. Cache hits are not counted.
 
     `dspy.Parallel` gives each of its threads a copy.
     """
@@ -208,16 +209,16 @@ class Counting(UsageTracker):
         self._run = usage.counted_also.get()
 
     def add_usage(self, lm: str, usage_entry: dict[str, Any]) -> None:
-        """One answered request."""
+        """Record one successful request."""
         prompt, completion = (usage_entry.get(name) or 0 for name in ("prompt_tokens", "completion_tokens"))
         usage.count(lm, prompt_tokens=prompt, completion_tokens=completion, run=self._run)
         super().add_usage(lm, usage_entry)
 
 
 class Failures(BaseCallback):
-    """Counts the requests that no model answered, after all of DSPy's own tries.
+    """Counts model requests that failed after all of DSPy's retries.
 
-    place: the `place_of` the last such model. acted: whether a tool was called; then the run is not to be repeated.
+    endpoint: that of the last failed model. called_tool: whether a tool ran, in which case the run must not be retried.
     """
 
     def __init__(self) -> None:
@@ -227,13 +228,13 @@ class Failures(BaseCallback):
         self.acted = False
 
     def on_lm_start(self, call_id: str, instance: Any, inputs: dict[str, Any]) -> None:
-        """A model is asked."""
+        """Track the request and register its API key for redaction."""
         del inputs
         register_secret(getattr(instance, "kwargs", {}).get("api_key"))
         self._asked[call_id] = instance
 
     def on_lm_end(self, call_id: str, outputs: dict[str, Any] | None, exception: Exception | None = None) -> None:
-        """It answered, or not."""
+        """Count the request if it failed."""
         del outputs
         lm = self._asked.pop(call_id, None)
         if exception is not None:
@@ -242,15 +243,15 @@ class Failures(BaseCallback):
             usage.count(model, error=why, run=self._run)
 
     def on_tool_start(self, call_id: str, instance: Any, inputs: dict[str, Any]) -> None:
-        """A tool is called."""
+        """Record that a tool was called."""
         del call_id, instance, inputs
         self.acted = True
 
 
 class Recording:
-    """What one run of a program leaves: its outcome, the trace, the usage, the LM's history, what it changed in itself.
+    """The record of one run: outcome, trace, usage, LM history and changed attributes.
 
-    before: the program as the run found it; None if it is the caller's own, which has the changes.
+    before: the program before the run, or None if changes need not be sent back.
     """
 
     def __init__(self, module: Any, classes: Classes, before: Any = None) -> None:
@@ -275,7 +276,7 @@ class Recording:
         return [(lm, entry) for lm, entries in self._usage.usage_data.items() for entry in entries]
 
     def reply(self) -> dict[str, Any]:
-        """All of it as it travels; what can't is marked and named in "absent". "trouble": try another host."""
+        """Serialize the recording. "absent" lists unserializable values; "trouble" means retry on another host."""
         predictors = named_predictors(self._module)
         names = {id(predictor): name for name, predictor in predictors.items()}
 
@@ -297,7 +298,7 @@ class Recording:
         place = next((i for i, step in enumerate(self.trace) if step[2] is self.prediction), None)
         reply = {
             "prediction": told(self.prediction, "prediction") if place is None else None,
-            "place": place,  # the prediction is this step's, the very object
+            "place": place,  # the trace step whose output is the prediction object
             "trace": trace,
             "usage": [[lm, _plain(entry)] for lm, entry in self.usage],
             "history": self._told_history(),
@@ -320,7 +321,7 @@ class Recording:
         return reply
 
     def remember(self, entry: dict[str, Any]) -> None:
-        """One call of a model, made by the modules that run now."""
+        """Record one model call and the modules that made it."""
         if not dspy.settings.disable_history:
             self._history.append((entry, list(dspy.settings.caller_modules or [])))
 
@@ -347,7 +348,7 @@ def as_mapping(prediction: Any) -> dict[str, Any]:
 
 
 def _tell_steps(module: Any) -> None:
-    """Have the run's account tell what each predictor was asked, and what it said."""
+    """Report each predictor's inputs and outputs as the steps of this run."""
     names = {id(predictor): name for name, predictor in named_predictors(module).items()}
     account.steps(
         (names.get(id(predictor), type(predictor).__name__), inputs, dict(outputs))
@@ -356,18 +357,18 @@ def _tell_steps(module: Any) -> None:
 
 
 def check_privileged(module: Any, kwargs: Mapping[str, Any]) -> None:
-    """Refuse what would reach `dspy.Predict` beside its inputs, but sampling settings. Raises InvalidInput."""
+    """Raise InvalidInput for special `dspy.Predict` arguments other than sampling settings."""
     own = inspect.signature(type(module).forward).parameters
     for name in PRIVILEGED:
         if name in kwargs and (name not in own or isinstance(module, dspy.Predict)):
             if name == "config":
                 check_sampling(kwargs[name])
             else:
-                raise InvalidInput(f"{name!r} may not travel; run it locally (mesh.local)")
+                raise InvalidInput(f"{name!r} is not allowed in a remote call; run it locally (mesh.local)")
 
 
 def adapt(module: Any, app: App, name: str = "") -> Callable[[Mapping[str, Any]], Any]:
-    """What a worker calls for a program that is a `dspy.Module`; the models are those of `@app.lm`."""
+    """Wrap a `dspy.Module` as a worker callable that uses the models of `@app.lm`."""
     models = models_of(app)
     share_in_worker()  # last: the builders may have configured a cache
     look_for_types(app)
@@ -375,7 +376,7 @@ def adapt(module: Any, app: App, name: str = "") -> Callable[[Mapping[str, Any]]
 
 
 def keeps_of(app: App, name: str) -> str:
-    """Whose is what a program changes in itself: "nothing", "caller" or "worker"."""
+    """Return who keeps a program's attribute changes: "nothing", "caller" or "worker"."""
     return app.keeps.get(name, "nothing")
 
 
@@ -385,18 +386,18 @@ def _home_of(app: App, name: str) -> str:
 
 
 def look_for_types(app: App) -> None:
-    """Let values be of the types that the modules of an app's programs define or import."""
+    """Allow the types that the modules of the app's programs define or import."""
     for builder in app.programs.values():
         look_in(builder.__module__)
 
 
 def models_of(app: App) -> list[Any]:
-    """What `@app.lm` makes; empty if it is not declared."""
+    """Return the models built by `@app.lm`, if it is declared."""
     return [] if app.lm_builder is None else as_models(app.lm_builder())
 
 
 def _recorded(lm: Any) -> Any:
-    """The model, its calls kept with the run that makes them and nowhere else: a worker would grow without end."""
+    """Redirect the model's history to the current run, so that worker memory stays bounded."""
     if lm is not None:
         lm.update_history = _remember
     return lm
@@ -414,14 +415,14 @@ def _remember(entry: dict[str, Any]) -> None:
 
 def _settings(given: Any) -> dict[str, Any]:
     if type(given) is not dict or given.keys() != {"max_trace_size", "disable_history", "max_errors", "num_threads"}:
-        raise InvalidInput("a call's settings are not those that travel")
+        raise InvalidInput("a call's settings have missing or unknown keys")
     if not all(type(value) is int for name, value in given.items() if name != "disable_history"):
-        raise InvalidInput("a call's settings are whole numbers")
+        raise InvalidInput("a call's settings must be integers")
     return {**given, "disable_history": bool(given["disable_history"]), "max_history_size": 0}
 
 
 def _plain(value: Any) -> Any:
-    """For the record only: what is neither plain nor a container of it becomes its text."""
+    """Convert a value to built-in types for the history, falling back to `str`."""
     if isinstance(value, str):
         return str(value)[:_TEXT]
     if value is None or isinstance(value, bool | int | float):

@@ -1,21 +1,21 @@
-"""Demos that the whole mesh chose: every node proposes, every node scores, and up to f of 3f + 1 may lie.
+"""Demo selection by consensus: every node proposes and scores, and up to f of 3f + 1 may be Byzantine.
 
     chosen = await node.demos.select("qa", train, k=8, deadline_s=60)
     chosen.demos, chosen.digest, chosen.decided, chosen.reason
 
-    select      opens a round, takes part in others' rounds, or chooses alone and says why
-    validator   one node's part in a round: propose, score, commit, reveal, vote
-    bench       runs the program on this node's workers, for candidates and scores
-    contexts    which candidates are shown together when they are scored
-    origin      whether a candidate says what the training set says
-    trace       the run a candidate came from, as it travels
-    journal     what was signed and revealed, on disk before it is sent; a restarted validator goes on from it
-    weights     what quality, diversity and cost count: variables of the mesh
-    progress    where a round is, told as it goes on
-    result      what was chosen, and the proof that anyone can check offline
+    select            opens or joins a round, or falls back to local selection
+    validator         one node's part in a round: propose, score, commit, reveal, vote
+    program_runner    generates and scores candidates on this node's workers
+    scoring_contexts  groups candidates for scoring
+    provenance        checks candidates against the training set
+    trace             serializes the run that produced a candidate
+    journal           write-ahead log of signed messages, for resuming after a restart
+    weights           shared variables that weight quality, diversity and cost
+    progress          progress events
+    result            the selection and its proof, which can be verified offline
 
-What decides is `consensus.selection`, `consensus.bft` and `consensus.machines.rounds`. docs/demos.md says what is
-Byzantine-tolerant here and what is crash-tolerant only.
+The decision logic is in `consensus.selection`, `consensus.bft` and `consensus.machines.rounds`. docs/demos.md explains
+which parts tolerate Byzantine faults and which only crashes.
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
-"""What a validator must not forget: all it signed in a round, and the round itself, until it is over.
+"""Persists a validator's open rounds and everything it signed in them.
 
-    ROUND.signed   a line each: ["ballot", …], ["submission", …], ["reveal", …]; synced before the thing is sent
-    ROUND.task     what to go on with after a restart; gone once the round is over
+    ROUND.signed   a line each: ["ballot", …], ["submission", …], ["reveal", …]; synced before sending
+    ROUND.task     the round to resume after a restart; deleted when it ends
 
-A node that comes back hands all of it in again, so it signs nothing that contradicts what it signed, and shows the very
-scores it committed to. The last KEPT_ROUNDS files stay; a round older than that has long left the log, and one opened
-anew under its id is another vote (see `consensus.machines.rounds`).
+A restarted node replays these, so it never equivocates and reveals exactly the scores it committed to. The last
+KEPT_ROUNDS files are retained. Older rounds have left the log, and reusing their id starts a separate vote (see
+`consensus.machines.rounds`).
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ KEPT_ROUNDS = 32
 
 
 class _Ballot(msgspec.Struct, array_like=True, frozen=True):
-    """As `Persist`; the digest in hexadecimal. Earlier versions kept no certificate."""
+    """A stored `Persist` with a hex digest. Earlier versions stored no certificate."""
 
     iteration: int
     phase: int
@@ -47,7 +47,7 @@ class _Saved(msgspec.Struct, frozen=True):
 
 @dataclass
 class Signed:
-    """All that was signed in a round, as far as it was kept."""
+    """The signed messages recovered for a round."""
 
     ballots: list[Persist] = field(default_factory=list)
     submission: Submit | None = None
@@ -61,13 +61,13 @@ _reveal_decoder = msgspec.json.Decoder(Reveal)
 
 
 class Kept:
-    """What this node signed in one round, durable before it is sent; without a path it lives as long as the process."""
+    """The write-ahead log of this node's signed messages in one round. Without a path, nothing is persisted."""
 
     def __init__(self, path: Path | None) -> None:
         self._path = path
 
     def read(self) -> Signed:
-        """All of it. A torn last line was never answered for, so nothing of it was sent: it is cut off."""
+        """Read all records. A torn last line was never sent, so it is truncated."""
         found = Signed()
         if self._path is None or not self._path.exists():
             return found
@@ -89,7 +89,7 @@ class Kept:
         return found
 
     def add(self, signed: Persist | Submit | Reveal) -> None:
-        """Write and sync; blocks for as long as the disk does. Raises OSError: then it must not be sent."""
+        """Append and fsync a message (blocking). On OSError, the message must not be sent."""
         if self._path is None:
             return
         match signed:
@@ -111,11 +111,11 @@ class Journal:
         self._folder = folder
 
     def kept(self, round_id: str) -> Kept:
-        """What was and will be signed in a round."""
+        """Return a round's log of signed messages."""
         return Kept(None if self._folder is None else self._folder / f"{round_id}.signed")
 
     def begin(self, task: Task) -> None:
-        """Remember that we take part, and make room: older rounds are over."""
+        """Record participation in a round and prune old rounds."""
         if self._folder is None:
             return
         saved = _Saved(task, time.time() + task.deadline_s)
@@ -126,7 +126,7 @@ class Journal:
                 old.unlink(missing_ok=True)
 
     def end(self, round_id: str) -> None:
-        """The round is over for us."""
+        """Mark a round as finished on this node."""
         if self._folder is not None:
             (self._folder / f"{round_id}.task").unlink(missing_ok=True)
 
@@ -134,7 +134,7 @@ class Journal:
         """The rounds that a restart interrupted, with the time they have left."""
         found: list[Task] = []
         for path in sorted(self._folder.glob("*.task")) if self._folder is not None else ():
-            # A torn one was never begun.
+            # A torn file means that the round never started.
             with contextlib.suppress(OSError, *UNDECODABLE):
                 saved = msgspec.msgpack.decode(path.read_bytes(), type=_Saved)
                 left_s = min(saved.until_s - time.time(), saved.task.deadline_s)  # clocks jump
@@ -152,5 +152,5 @@ def _append(path: Path, line: bytes) -> None:
         file.write(line)
         file.flush()
         os.fsync(file.fileno())
-    if is_new:  # a file whose name is not on disk is not on disk
+    if is_new:  # the directory entry must be durable too
         sync_folder(path.parent)

@@ -1,8 +1,8 @@
-"""Runs a program on this node's own workers, for candidates and for scores.
+"""Generates and scores demo candidates on this node's workers.
 
-A candidate is an example with what else the program said to it, if the metric liked that, else a plain example. A DSPy
-program says so itself when it is asked to bootstrap: then DSPy's own BootstrapFewShot makes the candidates, one from
-the trace of each example, with a demo for each predictor (`meshnode.integrations.dspy.demos`).
+A candidate is an example plus the program's outputs if the metric accepted them, or otherwise the bare example. For a
+DSPy program, BootstrapFewShot builds one from each example's trace, with a demo per predictor
+(`meshnode.integrations.dspy.demos`).
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ from meshnode.optimisation.demos.round_spec import BOOTSTRAP, BOOTSTRAPPED, TRAC
 from meshnode.optimisation.demos.scoring_contexts import contexts
 from meshnode.optimisation.demos.trace import LABELLED, trace_of
 
-AT_ONCE = 4  # tasks this node is given at the same time, or as many as it has slots
+AT_ONCE = 4  # concurrent tasks, unless the node has more slots
 BUSY_S = 0.05
 
 
 class Bench:
-    """One round's runs. `source` and `held_out` are the places of the examples that demos are made of and scored on.
+    """Runs the program for one round. `source` and `held_out` index the examples used for demos and for scoring.
 
-    advanced: called after each run of scoring, with how many are done of how many.
+    advanced: called with (done, total) after each scoring run.
     """
 
     def __init__(self, mesh: Mesh, task: Task) -> None:
@@ -55,7 +55,7 @@ class Bench:
         return (prediction if isinstance(prediction, Mapping) else None), reply.score
 
     async def demos(self, indices: Iterable[int], most: int, seed: str, until: float) -> list[tuple[bytes, bytes]]:
-        """At most so many demos with their traces: first of runs that went well, then of plain examples."""
+        """Return a limited number of (demo, trace) pairs: successful runs first, then bare examples."""
         order = sorted(indices)
         random.Random(seed).shuffle(order)
         order = order[: 2 * most]
@@ -71,7 +71,7 @@ class Bench:
 
         async def all_of_them() -> None:
             if order:
-                await one(order[0])  # which also tells what kind of program it is
+                await one(order[0])  # also detects whether this is a DSPy program
             await asyncio.gather(*(one(index) for index in order[1:]))
 
         await _all_until([all_of_them()], until)
@@ -82,10 +82,10 @@ class Bench:
         return [pair for pair in dict.fromkeys(found) if demo_error(pair[0]) is None][:most]
 
     async def scores(self, merged: Sequence[Merged], shown: int, until: float) -> tuple[int, ...]:
-        """The mean score of the runs that showed each candidate, beside others (`shown` in all) drawn at random.
+        """Return each candidate's mean score over the runs that included it, in random groups of `shown`.
 
-        A run that fails counts 0; one that did not end in time does not count, and a candidate without any has 0, as
-        has one that is not true to the training set.
+        Failed runs score 0 and unfinished runs are ignored. A candidate scores 0 if it has no runs or contradicts the
+        training set.
         """
         is_true = true_to(self.examples)
         true = [place for place, one in enumerate(merged) if is_true(one.demo)]
@@ -109,10 +109,10 @@ class Bench:
         return tuple(to_fixed(total / count) if count else 0 for total, count in zip(sums, counts, strict=True))
 
     def _attempts(self, share: Sequence[Mapping[str, Any]]) -> Callable[[Mapping[str, Any]], Any]:
-        """What makes a demo of an example, and the steps of its run; None if the program does not do well on it."""
+        """Return a function that maps an example to (demo, steps), or to None if the run scores too low."""
         task = self._task
         wanted = {"metric": task.metric, "threshold": task.threshold, "labelled": share[: task.labelled]}
-        bootstraps: bool | None = None  # whether it is a DSPy program; None: nobody has asked it yet
+        bootstraps: bool | None = None  # whether it is a DSPy program; None until the first run
 
         async def attempt(example: Mapping[str, Any]) -> tuple[Mapping[str, Any], Sequence[Mapping[str, Any]]] | None:
             nonlocal bootstraps
@@ -143,7 +143,7 @@ class Bench:
                     reply = await self._mesh.request(
                         self._mesh.me.node_id, message, timeout_s=self._task.task_timeout_s + 5
                     )
-                except Overloaded as error:  # others' work is in the way; it says nothing about this run
+                except Overloaded as error:  # busy with other work, which is not a failure of this run
                     await asyncio.sleep(max(error.retry_after_s, BUSY_S))
                 except MeshError as error:
                     if not error.retry_after_s:
@@ -154,7 +154,7 @@ class Bench:
 
 
 async def _all_until(work: Sequence[Any], until: float) -> None:
-    """Run all of it, and cancel at a time on the loop's clock what has not ended."""
+    """Run everything concurrently, and cancel the rest at loop time `until`."""
     tasks = [asyncio.ensure_future(one) for one in work]
     try:
         async with asyncio.timeout_at(until):

@@ -1,9 +1,9 @@
-"""Where a round is, as each validator tells it: events on telemetry, for whoever shows them.
+"""Progress events that each validator publishes on the telemetry channel.
 
-    stop = mesh.subscribe(RoundProgress, lambda peer, told: ...)
+    stop = mesh.subscribe(RoundProgress, lambda peer, progress: ...)
 
-A validator tells whenever something changed: the phase, who has spoken, the votes it has seen. What is lost is made
-good by the next; the last says how it ended. The log has the truth, this is for people.
+Each change publishes a full snapshot, so a lost event is harmless; the last one holds the outcome. Events are for
+display only: the log is authoritative.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ KEPT_ROUNDS = 8
 
 
 class RoundProgress(Event, array_like=True, frozen=True, kw_only=True):
-    """A round as one validator sees it now.
+    """One validator's current view of a round.
 
-    phase: those of the log, and "invited" before it, "vote" while Simplex runs; at last "decided" (by the mesh),
-    "local" (told by who asked only: it chose alone) or "ended" (this validator's time is up).
-    spoken: how many of the `validators` have done what the phase asks for; while voting, the most votes seen for one
-    value. best: the score of the best candidate by the scores shown so far, 0 to 1; None before any.
-    result, certificate: SHA-256 digests in hex, of the demos and of the certificate; empty before a decision.
+    phase: "invited", then the log's phases, then "vote". It ends as "decided" (by the mesh), "local" (the initiator
+    fell back to local selection) or "ended" (this validator timed out).
+    spoken: the validators that completed the phase; during voting, the most votes seen for one value.
+    best: the best candidate's score so far, 0 to 1; None before scores are revealed.
+    result, certificate: hex SHA-256 digests of the demos and the certificate; empty before a decision.
     """
 
     command: ClassVar[str] = "mesh.demos.round"
@@ -46,7 +46,7 @@ class RoundProgress(Event, array_like=True, frozen=True, kw_only=True):
 
 
 class Board:
-    """The newest word of each of the last rounds that this node had a part in. `tell` also publishes it."""
+    """Stores and publishes the latest progress of this node's recent rounds."""
 
     def __init__(self, publish: Callable[[RoundProgress], None]) -> None:
         self._publish = publish
@@ -54,7 +54,7 @@ class Board:
         self._listeners: list[Callable[[RoundProgress], None]] = []
 
     def tell(self, told: RoundProgress) -> None:
-        """Something changed; what was told already is not told again."""
+        """Publish a round's progress if it changed."""
         if self._rounds.get(told.round_id) == told:
             return
         self._rounds.pop(told.round_id, None)
@@ -66,17 +66,17 @@ class Board:
             listener(told)
 
     def rounds(self) -> list[RoundProgress]:
-        """The last rounds, the one that changed last at the end."""
+        """Return the recent rounds, most recently updated last."""
         return list(self._rounds.values())
 
     def listen(self, listener: Callable[[RoundProgress], None]) -> Callable[[], None]:
-        """Call it with all that this node tells from now on; returns the way to stop."""
+        """Subscribe to this node's progress events. Return a function that unsubscribes."""
         self._listeners.append(listener)
         return lambda: self._listeners.remove(listener)
 
 
 def describe(told: RoundProgress) -> str:
-    """One line for a person."""
+    """Format progress as one human-readable line."""
     of = f"{told.spoken}/{told.validators}"
     match told.phase:
         case "invited":
@@ -98,5 +98,5 @@ def describe(told: RoundProgress) -> str:
 
 
 def plain(told: RoundProgress) -> dict[str, object]:
-    """By field, for JSON."""
+    """Convert progress to a dict for JSON."""
     return {field: getattr(told, field) for field in told.__struct_fields__}

@@ -1,9 +1,8 @@
-"""Whether a candidate says what the training set says. All validators have that, so none need believe a proposer.
+"""Checks candidates against the training set, so that validators need not trust a proposer.
 
-A demo of plain fields is an example of the training set, all its fields as they are there, and may have more: what else
-the program said. One with another label than the training set's scores nothing and is shown to no program. A demo with
-a part for each predictor (DSPy) holds what the program itself wrote, as a metric accepted it at its proposer; of that
-only its score can tell.
+A flat demo must contain a training example unchanged, and may add program outputs. One with a different label scores 0
+and is never shown to the program. A per-predictor (DSPy) demo holds generated text, so it can only be judged by its
+score.
 """
 
 from __future__ import annotations
@@ -17,12 +16,12 @@ from meshnode.core.text.json_text import to_common_json
 
 
 def written(fields: Mapping[str, Any]) -> bytes:
-    """Fields as a demo has them: JSON, sorted; what JSON does not know becomes text."""
+    """Encode demo fields as sorted JSON, converting unsupported types to strings."""
     return to_common_json(fields, str, order="sorted")
 
 
 def true_to(examples: Iterable[Mapping[str, Any]]) -> Callable[[bytes], bool]:
-    """What tells whether a demo is true to these examples."""
+    """Return a predicate that checks whether a demo is consistent with these examples."""
     known = {written(example) for example in examples}
     names = {tuple(sorted(msgspec.json.decode(example))) for example in known}
 

@@ -1,4 +1,4 @@
-"""What was chosen, and what of it a proof proves."""
+"""The result of demo selection, and verification of its proof."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def of_proof(proof: Proof) -> Selection:
-    """What a proof proves. Raises InvalidInput, which says what does not hold."""
+    """Verify a proof and return its selection. Raises InvalidInput if verification fails."""
     for node_id, key in proof.validators.items():
         if node_id_of(key) != node_id:
             raise InvalidInput(f"the key given for {node_id} is not its own")
@@ -47,7 +47,7 @@ def of_proof(proof: Proof) -> Selection:
 
 
 def selection_of(chosen: tuple[Chosen, ...], **how: Any) -> Selection:
-    """The chosen as users get them; `how` is the rest of it."""
+    """Build a `Selection` from the chosen candidates; `how` supplies the remaining fields."""
     return Selection(
         demos=[msgspec.json.decode(one.demo) for one in chosen],
         scores=[one.quality / SCALE for one in chosen],

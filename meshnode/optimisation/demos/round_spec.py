@@ -1,4 +1,4 @@
-"""What a round is about, as its validators are told, and how each finds its part of the training set."""
+"""The round specification sent to validators, and the training set split."""
 
 from __future__ import annotations
 
@@ -12,20 +12,22 @@ from meshnode.optimisation.demos.scoring_contexts import RUNS
 
 MAX_HELD_OUT = 256
 
-#: In a program's state: "run the example as DSPy's BootstrapFewShot does, and answer with the demos of its trace".
+#: State key: run the example as BootstrapFewShot does and return the demos from its trace.
 BOOTSTRAP = "mesh.bootstrap"
-#: In the prediction that answers this: {predictor: demo}, or None if the run was not good enough.
+#: Response key: {predictor: demo}, or None if the run scored too low.
 BOOTSTRAPPED = "mesh.bootstrapped"
-#: And the steps of that run: [{"predictor": name, "inputs": …, "outputs": …}].
+#: Response key for the run's steps: [{"predictor": name, "inputs": …, "outputs": …}].
 TRACED = "mesh.traced"
 
 
 class Task(msgspec.Struct, frozen=True):
-    """What a round is about. train: a packed list of examples.
+    """The specification of a round.
 
-    threshold: least score of a run worth showing; None: any that is true, as DSPy has it. state: the program's, JSON,
-    empty for as built. labelled: how many plain examples a DSPy program is shown while it bootstraps. runs: of the
-    program, at most, in which a validator scores all candidates (see `contexts`).
+    train: a packed list of examples.
+    threshold: the minimum score for a run to become a demo; None accepts any truthy score, as DSPy does.
+    state: the program's JSON state; empty for the default.
+    labelled: the number of labelled examples a DSPy program sees while bootstrapping.
+    runs: the maximum number of scoring runs per validator (see `scoring_contexts`).
     """
 
     round_id: str
@@ -41,7 +43,7 @@ class Task(msgspec.Struct, frozen=True):
 
 
 def split(examples: Sequence[Mapping[str, Any]], round_id: str) -> tuple[list[int], list[int]]:
-    """Which examples demos are made of, and which they are scored on; the same on every node."""
+    """Split example indices into (demo source, held out), identically on every node."""
     order = sorted(range(len(examples)), key=lambda i: hashlib.sha256(f"{round_id}/{i}".encode()).digest())
     held_out = order[: max(1, min(MAX_HELD_OUT, len(order) // 4))]
     return order[len(held_out) :] or held_out, held_out

@@ -1,18 +1,17 @@
-"""What validators show together when they score candidates: each beside others that are drawn at random.
+"""Groups candidates at random for scoring.
 
-A demo alone says little about a set that it will be one of: a model that sees one example mostly repeats it. So every
-run shows as many candidates as will be chosen, and a candidate's score is the mean over the runs that showed it. As all
-are shown with the same examples and equally often (but for what fills a last context up), two scores differ by what the
-candidates add beside others: an estimate of their Banzhaf values from samples that all candidates share (Wang and Jia,
-"Data Banzhaf", AISTATS 2023).
+Scoring a demo alone is misleading, because a model that sees one example mostly repeats it. Each run therefore shows k
+candidates, and a candidate's score is the mean of its runs. All candidates get the same examples equally often (apart
+from padding), so score differences estimate their Banzhaf values from shared samples (Wang and Jia, "Data Banzhaf",
+AISTATS 2023).
 
-    block     all candidates in a new random order, cut into contexts of as many as will be chosen
+    block     all candidates, reshuffled and split into contexts of k
     run       a context with one of the block's EXAMPLES_EACH held-out examples
 
-The seed is the round's, so all validators make the same runs: honest ones differ only as far as the program or the
-metric answers differently. What they differ by is what a liar may choose from, and a candidate adds far less than runs
-differ by chance: with runs drawn by each validator for itself the mesh's scores were surer, but one liar of four
-brought in all it was allowed to.
+All validators use the round's seed, so honest scores differ only through a nondeterministic program or metric. This
+matters because a Byzantine validator can move a score anywhere within the honest spread, and sampling noise far exceeds
+a candidate's effect. Independent sampling gave more precise scores, but let one Byzantine validator in four get its
+whole quota selected.
 """
 
 from __future__ import annotations
@@ -22,15 +21,15 @@ from collections.abc import Iterator, Sequence
 
 RUNS = 4096
 EXAMPLES_EACH = 4
-MAX_SEEN = 4  # times a candidate is shown with one example; with few examples more runs say little
+MAX_SEEN = 4  # runs per candidate and example; more add little information
 
 
 def contexts(
     candidates: int, shown: int, held_out: Sequence[int], runs: int, seed: str
 ) -> Iterator[tuple[int, tuple[int, ...]]]:
-    """(held-out example, places of the candidates shown with it): at most so many runs, but each candidate once.
+    """Yield up to `runs` pairs of (example index, candidate indices), but cover every candidate at least once.
 
-    candidates: how many there are; shown: how many are shown together; held_out: examples' places.
+    candidates: the total count. shown: the group size. held_out: example indices.
     """
     if not candidates or not held_out:
         return
@@ -40,7 +39,7 @@ def contexts(
     chance.shuffle(examples)
     places = list(range(candidates))
     parts = -(-candidates // size)
-    most = MAX_SEEN if parts > 1 else 1  # if all are shown at once, all have one score
+    most = MAX_SEEN if parts > 1 else 1  # with a single group, all candidates get the same score
     left = max(parts, min(runs, most * len(examples) * parts))
     start = 0
     while left >= parts:

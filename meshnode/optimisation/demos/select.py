@@ -1,8 +1,8 @@
-"""Choosing demos: opens a round and takes part in it, takes part in others', or chooses alone and says why.
+"""Demo selection: opens rounds, joins other nodes' rounds, and falls back to local selection.
 
-If the mesh can't decide (fewer than four validators, a partition, no time left), this node chooses by itself: `decided`
-is "local", and `reason` says why. It always ends within the deadline. A node that can't run the program, a client say,
-has one that can choose for it.
+If the mesh cannot decide (fewer than four validators, a partition, a timeout), `decided` is "local" and `reason`
+explains why. Selection always ends within the deadline. A node that cannot run the program, such as a client, delegates
+to one that can.
 """
 
 from __future__ import annotations
@@ -38,21 +38,21 @@ if TYPE_CHECKING:
     from meshnode.optimisation.demos.journal import Journal, Kept
     from meshnode.optimisation.demos.validator import Validator
 
-LEAST_VALIDATORS = 4  # with three, one liar can't be outvoted
-AT_ONCE = 4  # rounds a node takes part in at the same time
+LEAST_VALIDATORS = 4  # the minimum that tolerates one Byzantine validator
+AT_ONCE = 4  # per node
 REMEMBERED = 10_000  # rounds; the log has dropped older ones long since
-LOCAL_PART = 0.25  # of the deadline, kept back for choosing alone
-WAY_S = 1.0  # to a node that chooses for us, and back
+LOCAL_PART = 0.25  # fraction of the deadline reserved for local selection
+WAY_S = 1.0  # allowed for the round trip when delegating
 
 
 class Invited(msgspec.Struct, array_like=True, frozen=True):
-    """A node's Ed25519 public key, 32 bytes: its id is the key's hash, so no one can give another's."""
+    """A node's 32-byte Ed25519 public key. The node id is its hash, which prevents impersonation."""
 
     public_key: bytes
 
 
 class Invite(Request[Invited], array_like=True, frozen=True):
-    """Will you validate a round for this program?"""
+    """An invitation to validate a round for a program."""
 
     command: ClassVar[str] = "mesh.demos.invite"
     channel: ClassVar[ChannelName] = "coordination"
@@ -62,7 +62,7 @@ class Invite(Request[Invited], array_like=True, frozen=True):
 
 
 class Begin(Request[bool], array_like=True, frozen=True):
-    """Take part in a round that the log has, or soon will. Answered at once."""
+    """A request to join a round that is, or soon will be, in the log. Acknowledged immediately."""
 
     command: ClassVar[str] = "mesh.demos.begin"
     reply: ClassVar[Any] = bool
@@ -71,16 +71,16 @@ class Begin(Request[bool], array_like=True, frozen=True):
 
 
 class Told(msgspec.Struct, frozen=True):
-    """A step towards a choice: where the round is, and at last what was chosen."""
+    """One item of a selection stream: progress, or the final result."""
 
     progress: RoundProgress | None = None
     chosen: Selection | None = None
 
 
 class Choose(Request[Told], array_like=True, frozen=True):
-    """Choose demos, as `Demos.select` does, on the node that is asked. train: a packed list of examples.
+    """A request to run `Demos.select` on the receiving node. train: a packed list of examples.
 
-    Streamed: where the round is, whenever that changes; the last part has what was chosen.
+    The response streams progress updates and ends with the selection.
     """
 
     command: ClassVar[str] = "mesh.demos.select"
@@ -99,16 +99,17 @@ class Choose(Request[Told], array_like=True, frozen=True):
 
 
 class Recent(Request[list[RoundProgress]], array_like=True, frozen=True):
-    """The last rounds you took part in, as you saw them last."""
+    """A request for the latest progress of a node's recent rounds."""
 
     command: ClassVar[str] = "mesh.demos.recent"
     reply: ClassVar[Any] = list[RoundProgress]
 
 
 class Demos:
-    """A node's part in choosing demos. `sign` and `public_key` are the node's own; `mesh_id()` once it has joined.
+    """A node's demo selection service. `sign` and `public_key` are the node's; `mesh_id()` is valid after joining.
 
-    make: builds the validator of a round. weights_in: where the mesh keeps shared variables; None: in its own state.
+    make: the validator factory. weights_in: returns the state backend for shared variables; defaults to the mesh's
+    state.
     """
 
     def __init__(
@@ -149,7 +150,7 @@ class Demos:
         self._mesh.serve(Recent, lambda _message, _caller: self.rounds())
 
     def resume(self) -> None:
-        """Go on with the rounds that a restart interrupted; once the node can reach the log."""
+        """Resume rounds interrupted by a restart. Call once the log is reachable."""
         if self._folder is None or not self._folder.exists():
             return
         for task in self._journal.unfinished():
@@ -164,7 +165,7 @@ class Demos:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def rounds(self) -> list[RoundProgress]:
-        """The last rounds this node took part in, the one that changed last at the end."""
+        """Return this node's recent rounds, most recently updated last."""
         return self._board.rounds()
 
     async def select(
@@ -182,17 +183,17 @@ class Demos:
         runs: int = RUNS,
         on_progress: Callable[[RoundProgress], None] | None = None,
     ) -> Selection:
-        """Choose k demos for a program from a training set. Raises InvalidInput for what no node could choose from.
+        """Choose k demos for a program from a training set. Raises InvalidInput for invalid data or arguments.
 
-        train: examples from any source, or the path of a data file, as `evaluate` takes them.
-        weights: whole numbers, see `consensus.selection.choice`; None for the mesh's variables, see `weights`.
-        threshold: from which metric's value on a run of the program is worth showing as a demo; None: any that is true.
-        state: what the program starts from, as `evaluate` takes it. labelled: how many plain examples a DSPy program
-            sees as it bootstraps.
-        runs: of the program, at most, in which each node scores all candidates; the deadline may leave time for fewer.
-        on_progress: called with where the round is, as it goes on.
+        train: examples or the path of a data file, as for `evaluate`.
+        weights: integers (see `consensus.selection.choice`); None uses the shared variables (see `weights`).
+        threshold: the minimum score for a run to become a demo; None accepts any truthy score.
+        state: the program's initial state, as for `evaluate`.
+        labelled: the number of labelled examples a DSPy program sees while bootstrapping.
+        runs: the maximum number of scoring runs per node; the deadline may allow fewer.
+        on_progress: called with each progress update.
         """
-        from meshnode.evaluation.dataset import read_all  # with all that reads files, which most nodes never do
+        from meshnode.evaluation.dataset import read_all  # lazy: most nodes never read data files
         from meshnode.evaluation.state_loading import state_as_object
 
         examples = [dict(example) for example in await read_all(train)]
@@ -246,7 +247,7 @@ class Demos:
     async def _elsewhere(
         self, task: Task, k: int, weights: Weights | None, end: float, told: Callable[[RoundProgress], None]
     ) -> Selection:
-        """Have a node choose that can run the program; the next one if it is lost. Raises MeshError if none does."""
+        """Delegate to a node that can run the program, with failover. Raises MeshError if all fail."""
         from meshnode.evaluation.scheduler.eligible_nodes import can_run, why_none
 
         loop = asyncio.get_running_loop()
@@ -320,11 +321,11 @@ class Demos:
             RoundProgress(round_id=task.round_id, program=task.program, phase="invited", spoken=len(found))
         )
         if len(found) < LEAST_VALIDATORS:
-            raise MeshError(f"{len(found)} validators answered, {LEAST_VALIDATORS} are needed to outvote a liar")
+            raise MeshError(f"{len(found)} validators answered, {LEAST_VALIDATORS} are needed to outvote a faulty one")
         return found
 
     def _take_part(self, task: Task) -> tuple[Validator, asyncio.Task[None]]:
-        with contextlib.suppress(OSError):  # then a restart ends our part; what is signed is another file
+        with contextlib.suppress(OSError):  # only prevents resuming; signed messages are in another file
             self._journal.begin(task)
         kept: Kept = self._journal.kept(task.round_id)
         validator = self.make(self._mesh, task, self._sign, kept, tell=self._board.tell)
@@ -338,7 +339,7 @@ class Demos:
         def ended(done: asyncio.Task[None]) -> None:
             self._tasks.discard(done)
             self._validators.pop(task.round_id, None)
-            if not done.cancelled():  # cancelled: the node stops, and may go on when it is back
+            if not done.cancelled():  # cancelled means shutdown, and the round may resume after a restart
                 with contextlib.suppress(OSError):
                     self._journal.end(task.round_id)
 
@@ -353,11 +354,11 @@ class Demos:
         if task.round_id in self._validators:
             return True
         if task.round_id in self._begun:
-            return False  # without a data directory it would not know what it signed; a round is taken part in once
+            return False  # never rejoin: without a data directory, the node could equivocate
         if len(self._validators) >= AT_ONCE:
             raise Overloaded(f"this node takes part in {AT_ONCE} rounds already; retry later")
         if not task.round_id.isalnum() or not 0 < task.deadline_s <= 24 * 3600:
-            raise InvalidInput("a round has an id of letters and digits, and at most a day")
+            raise InvalidInput("a round needs an alphanumeric id and a deadline of at most a day")
         self._mesh.state.follow()
         self._take_part(task)
         return True
@@ -394,7 +395,7 @@ class Demos:
         if validator is not None:
             validator.hear(caller.peer, message.raw)
 
-    # Alone.
+    # Local fallback.
 
     async def _alone(self, task: Task, rules: Rules, end: float, reason: str) -> Selection:
         from meshnode.optimisation.demos.program_runner import Bench
@@ -411,7 +412,7 @@ class Demos:
         state = self._mesh.state.machine.rounds.get(task.round_id)
         if state is None:
             return "the round never began"
-        return f"{state.spoken} of {len(state.validators)} validators had spoken in phase {state.phase}"
+        return f"{state.spoken} of {len(state.validators)} validators had responded in phase {state.phase}"
 
     def _publish(self, told: RoundProgress) -> None:
         with contextlib.suppress(MeshError):
@@ -423,7 +424,7 @@ class Demos:
 
 
 def _validator(*given: Any, **named: Any) -> Validator:
-    """One that is as it should be. What it is made of is loaded for a node's first round."""
+    """Create the default validator, importing it on first use."""
     from meshnode.optimisation.demos.validator import Validator
 
     return Validator(*given, **named)

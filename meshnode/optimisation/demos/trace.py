@@ -1,11 +1,10 @@
-"""The trace of a run, as a candidate carries it: a list of steps, each with the inputs and outputs of one call.
+"""The trace attached to a candidate: a list of steps, each with the inputs and outputs of one call.
 
     [{"inputs": {"question": "…"}, "outputs": {"answer": "…"}, "score": 1.0}]                 a plain program's run
     [{"predictor": "query", "inputs": {…}, "outputs": {…}}, {"predictor": "reply", …}]        a DSPy program's
     []                                                                                        a plain example, not run
 
-What is no plain value is written as its JSON. What makes a trace too large (MAX_TRACE_BYTES) is left out by whole steps
-from the end, and a last step says how many: {"left_out": 2}.
+Complex values become JSON strings. Above MAX_TRACE_BYTES, trailing steps are replaced by a count: {"left_out": 2}.
 """
 
 from __future__ import annotations
@@ -24,19 +23,19 @@ _PLAIN = (str, int, float, bool, type(None))
 
 
 def trace_of(steps: Sequence[Mapping[str, Any]]) -> bytes:
-    """Steps as a candidate's trace: JSON, at most MAX_TRACE_BYTES."""
+    """Encode steps as a JSON trace of at most MAX_TRACE_BYTES."""
     written = [to_common_json(_step(step), order="sorted") for step in steps]
     left_out = 0
     while written and len(trace := _list(written, left_out)) > MAX_TRACE_BYTES:
         written.pop()
         left_out += 1
     trace = _list(written, left_out)
-    assert trace_error(trace) is None, "what is written above is a trace"
+    assert trace_error(trace) is None, "the encoded trace must be valid"
     return trace
 
 
 def steps_of(trace: bytes) -> list[dict[str, Any]]:
-    """A trace's steps. Raises msgspec.DecodeError for what is none."""
+    """Decode a trace. Raises msgspec.DecodeError if it is malformed."""
     return msgspec.json.decode(trace, type=list[dict[str, Any]])
 
 

@@ -1,12 +1,12 @@
-"""One validator's part in a round of demo selection: propose, score, commit, reveal, vote; each step within its time.
+"""One validator's part in a round of demo selection: propose, score, commit, reveal, vote.
 
-    own share of the training set -> program, metric -> candidates -> log
-    all candidates -> program with each as its demo, on the held-out part -> commitment -> log -> scores -> log
-    what the log holds -> Simplex over the coordination channel -> certificate -> log
+    own slice of the training set -> program, metric -> candidates -> log
+    all candidates -> scoring on held-out examples -> commitment -> log -> scores -> log
+    log contents -> Simplex over the coordination channel -> certificate -> log
 
-Nothing here decides: the log's machine says which phase a round is in, Simplex what it decides. A step whose time has
-run out goes on with what it has, so the end comes within the deadline whoever is silent. What it signs is on disk
-before it is sent, and a restarted validator goes on where the log and its disk say it was.
+The log's state machine sets the phase and Simplex makes the decision. A step that times out continues with partial
+results, so unresponsive peers cannot delay the deadline. Signed messages are persisted before sending, so a restarted
+validator can resume.
 """
 
 from __future__ import annotations
@@ -53,11 +53,11 @@ from meshnode.optimisation.demos.vote_message import Said
 
 TICK_S = 0.05
 TIMING = Timing(timeout=20, growth=5, resend=6, deadline=1 << 30)  # the round's own deadline ends it
-PROPOSE_S = 5.0  # a leader that is gone is not waited for longer
+PROPOSE_S = 5.0  # bounds the wait for a failed leader
 AGAIN_S = 0.25
-UNHEARD = 64  # messages on their way to one peer; more are dropped
-INBOX = 4096  # votes that wait; more are dropped, and said again
-#: The part of the time until the end after which a phase goes on without the silent.
+UNHEARD = 64  # messages in flight per peer; more are dropped
+INBOX = 4096  # queued votes; more are dropped and later resent
+#: The fraction of the remaining time that each phase waits for unresponsive validators.
 PATIENCE: dict[Phase, float] = {"candidates": 0.4, "commitments": 0.6, "reveals": 0.3}
 
 log = structlog.get_logger("meshnode.demos")
@@ -67,10 +67,9 @@ _message_decoder: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(Message
 
 
 class Validator:
-    """Takes part in one round until it is decided or its time is up. `end` is on the loop's clock.
+    """Participates in one round until it is decided or loop time `end` is reached.
 
-    kept: what it signed in this round before a restart, and where what it signs now goes. tell: called with where the
-    round is, whenever that changes.
+    Signed messages are persisted to, and recovered from, the given log. tell: the progress callback.
     """
 
     def __init__(
@@ -92,25 +91,25 @@ class Validator:
         self._kept = kept
         self._tell = tell
         self._core: Simplex | None = None
-        self._scored = 0.0  # the part of its own scoring that is done
-        self._looked_at: tuple[RoundState, int, float | None] | None = None  # with its candidates and their best score
+        self._scored = 0.0  # fraction of local scoring completed
+        self._looked_at: tuple[RoundState, int, float | None] | None = None  # state, candidate count, best score
         self._inbox: asyncio.Queue[tuple[str, Message]] = asyncio.Queue(INBOX)
         self._changed = asyncio.Event()
         self._saying: set[asyncio.Task[None]] = set()
-        self._unheard: Counter[str] = Counter()  # messages on their way, by peer
+        self._unheard: Counter[str] = Counter()  # by peer
 
     @property
     def state(self) -> RoundState | None:
-        """The round as this node's copy of the log has it."""
+        """The round's state in the local replica."""
         return self.mesh.state.machine.rounds.get(self.task.round_id)
 
     def hear(self, peer: str, raw: bytes) -> None:
-        """A message of the vote has arrived."""
+        """Queue an incoming vote message."""
         with contextlib.suppress(*UNDECODABLE, asyncio.QueueFull):
             self._inbox.put_nowait((peer, _message_decoder.decode(raw)))
 
     async def run(self) -> None:
-        """All of it. Returns when the round is decided here, or when the time is up."""
+        """Run the round until it is decided or times out."""
         stop = self.mesh.state.listen(self._on_change)
         self.bench.advanced = self._on_run
         try:
@@ -123,9 +122,9 @@ class Validator:
         except TimeoutError:
             self._say_where("no decision in time")
         except (OSError, msgspec.MsgspecError, UnicodeDecodeError) as error:
-            # What can't be kept, or read again, must not be sent.
-            log.error("this node can't keep what it signs, so it takes no part", error=str(error))
-            self._say_where("its record of what it signed failed")
+            # Never send a message that cannot be persisted and recovered.
+            log.error("leaving the round: cannot persist signed messages", error=str(error))
+            self._say_where("cannot persist signed messages")
         else:
             self._say_where("")
         finally:
@@ -133,7 +132,7 @@ class Validator:
             for saying in list(self._saying):
                 saying.cancel()
 
-    # The steps through the log.
+    # Phases recorded in the log.
 
     async def _through_the_log(self, signed: Signed) -> None:
         state = self._now()
@@ -170,7 +169,7 @@ class Validator:
         return msgspec.structs.replace(whole, signature=self.sign(whole.signed_bytes(the_round)))
 
     async def _commit(self, state: RoundState, signed: Signed) -> None:
-        """Promise the scores; the reveal is kept before, for it can't be made again."""
+        """Commit to the scores. The reveal is persisted first, because it cannot be reproduced."""
         the_round = state.round
         if signed.reveal is None:
             merged = state.merged
@@ -186,11 +185,11 @@ class Validator:
         )
 
     async def score(self, merged: Sequence[Merged], k: int) -> tuple[int, ...]:
-        """What this validator thinks of each candidate as one of k demos, 0 to SCALE."""
+        """Score each candidate as one of k demos, from 0 to SCALE."""
         return await self.bench.scores(merged, k, self._by("commitments"))
 
     async def _pass(self, phase: Phase) -> None:
-        """Wait until the round has left a phase; after a while, ask for it again and again."""
+        """Wait for a phase to end. After its timeout, keep proposing to proceed."""
         until = self._by(phase)
         while self._now().phase == phase:
             await self._wait(lambda: self._now().phase != phase, until)
@@ -200,13 +199,13 @@ class Validator:
                 await self._wait(lambda: self._now().phase != phase, until)
 
     async def _propose(self, command: Command, is_said: Callable[[RoundState], bool] = lambda _: True) -> None:
-        """Bring it to the log; again, if it got lost and `is_said` does not find it there."""
+        """Propose a command, retrying until it succeeds or `is_applied` finds it in the log."""
         while True:
             try:
                 await self.mesh.state.propose(command, timeout_s=min(PROPOSE_S, max(0.1, self.end - self._loop_time())))
             except InvalidInput:
-                return  # said too late, or twice; n - f suffice
-            except MeshError:  # nobody leads, or whoever led is gone: who leads next may have it or not
+                return  # late or duplicate; n - f suffice
+            except MeshError:  # no leader; the next one may or may not have the command
                 if is_said(self._now()):
                     return
                 await self._wait(lambda: is_said(self._now()), self._loop_time() + AGAIN_S)
@@ -256,7 +255,7 @@ class Validator:
                         await self.say(peer, effect.message)
 
     async def say(self, peer: str, message: Message) -> None:
-        """Hand over a message of the vote. What is lost is said again, so nobody waits for who does not acknowledge."""
+        """Send a vote message without waiting for an acknowledgement. Simplex resends lost ones."""
         if self._unheard[peer] >= UNHEARD:
             return
         self._unheard[peer] += 1
@@ -271,7 +270,7 @@ class Validator:
         finally:
             self._unheard[peer] -= 1
 
-    # Telling.
+    # Progress reporting.
 
     def _on_change(self, changes: Sequence[Any]) -> None:
         if not changes or any(isinstance(one, RoundChange) and one.id == self.task.round_id for one in changes):
@@ -283,7 +282,7 @@ class Validator:
         self._say_where()
 
     def _say_where(self, over: str | None = None) -> None:
-        """Tell where the round is. over: this validator's part has ended; why, if not with a decision."""
+        """Report progress. `over` is set when this validator stops: the reason, or "" after a decision."""
         state = self.state
         told = RoundProgress(round_id=self.task.round_id, program=self.task.program, phase="ended", reason=over or "")
         if state is None:
@@ -318,7 +317,7 @@ class Validator:
         )
 
     def _look(self, state: RoundState) -> tuple[int, float | None]:
-        """How many candidates there are, and the best one's score as far as scores were shown."""
+        """Return the candidate count and the best score revealed so far."""
         if self._looked_at is None or self._looked_at[0] is not state:
             vectors = {reveal.node_id: reveal.scores for reveal in state.reveals}
             quality = qualities(vectors, state.round.f) if len(vectors) > 2 * state.round.f else ()
@@ -330,7 +329,7 @@ class Validator:
     def _now(self) -> RoundState:
         state = self.state
         if state is None:
-            raise TimeoutError  # it had to make room for newer ones: nothing can come of it any more
+            raise TimeoutError  # the round was evicted by newer ones
         return state
 
     def _is_decided(self) -> bool:
@@ -346,7 +345,7 @@ class Validator:
     async def _wait(
         self, condition: Callable[[], bool], until: float, other: Callable[[], bool] = lambda: False
     ) -> None:
-        """Until one of the conditions holds, or until a time on the loop's clock."""
+        """Wait until either condition holds, or until loop time `until`."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout_at(until):
                 while not condition() and not other():
@@ -355,7 +354,7 @@ class Validator:
 
 
 def _within(candidates: Sequence[Candidate]) -> list[Candidate]:
-    """Those that a submission has room for, the first ones first."""
+    """Return the candidates that fit in one submission, preferring earlier ones."""
     taken: list[Candidate] = []
     left = MAX_SUBMISSION_BYTES
     for one in candidates:
@@ -366,12 +365,12 @@ def _within(candidates: Sequence[Candidate]) -> list[Candidate]:
 
 
 def _value_of(state: RoundState) -> bytes | None:
-    """What to propose; None while too few have shown their scores."""
+    """Return the value to propose, or None until a quorum has revealed its scores."""
     if len(state.reveals) < state.round.quorum:
         return None
     return conclude(state.merged, state.reveals, state.round, state.rules)
 
 
 def digest_of_certificate(certificate: Certificate) -> str:
-    """What a certificate is known by: SHA-256, in hex."""
+    """Return a certificate's hex SHA-256 digest."""
     return hashlib.sha256(msgspec.msgpack.encode(certificate)).hexdigest()

@@ -1,4 +1,4 @@
-"""The message by which the nodes of a round vote. A node knows it from its start, and loads who votes for a round."""
+"""The vote message, in its own module so that a node can serve it without importing the validator."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from meshnode.mesh import ChannelName, Event
 
 
 class Said(Event, array_like=True, frozen=True):
-    """A message of the vote, as the core encodes it."""
+    """An encoded Simplex message for one round."""
 
     command: ClassVar[str] = "mesh.demos.vote"
     channel: ClassVar[ChannelName] = "coordination"

@@ -1,9 +1,9 @@
-"""What quality, diversity and cost count in a choice: variables of the mesh, fixed for a round when it is opened.
+"""Shared variables that weight quality, diversity and cost in demo selection.
 
     meshnode vars set demos.diversity 600
 
-Whoever opens a round reads them linearizably, and commits them with the round, so that all validators choose by the
-same ones, whatever becomes of the variables meanwhile.
+The initiator reads them linearizably and commits them with the round, so all validators use the same weights even if
+the variables change.
 """
 
 from __future__ import annotations
@@ -16,16 +16,16 @@ from meshnode.state.variables import Variables
 
 ALLOWED = range(MAX_WEIGHT + 1)
 _DEFAULT = Weights()
-#: variable -> the field of Weights, and what it says
+#: variable -> (field of Weights, description)
 VARIABLES = {
-    "demos.quality": ("quality", "what the metric's score counts when demos are chosen"),
-    "demos.diversity": ("diversity", "what being unlike the demos chosen before counts"),
-    "demos.cost": ("cost", "what a demo's tokens count against it"),
+    "demos.quality": ("quality", "weight of the metric score in demo selection"),
+    "demos.diversity": ("diversity", "weight of a demo's difference from those already selected"),
+    "demos.cost": ("cost", "weight of the penalty for a demo's tokens"),
 }
 
 
 async def read(state: State, writer: str, timeout_s: float) -> Weights:
-    """The mesh's weights as of now; declares the variables if nobody has. Raises NoLeader, InvalidInput."""
+    """Read the current weights, registering missing variables. Raises NoLeader or InvalidInput."""
     variables = Variables(state, {}, writer)
     await state.synced(timeout_s)
     missing = [name for name in VARIABLES if state.machine.variables.get(name) is None]
@@ -43,8 +43,8 @@ async def read(state: State, writer: str, timeout_s: float) -> Weights:
 
 
 def known(state: State) -> Weights:
-    """The weights as this node's copy has them, at once."""
+    """Return the weights from the local replica without waiting."""
     variables = Variables(state, {}, "")
     found = {field: variables.peek(name, None) for name, (field, _) in VARIABLES.items()}
-    # Somebody may have registered the name as something else.
+    # The name may have been registered with another type.
     return Weights(**{field: value for field, value in found.items() if type(value) is int and value in ALLOWED})

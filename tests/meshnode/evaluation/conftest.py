@@ -1,4 +1,4 @@
-"""What holds for every test of evaluation."""
+"""Fixtures for all evaluation tests."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from meshnode.evaluation.scheduler import node_tracker
 
 @pytest.fixture(autouse=True)
 async def quiet_loop() -> AsyncIterator[None]:
-    """What goes wrong in a callback reaches only the loop's handler: here it fails the test."""
+    """Fail the test on callback errors, which otherwise only reach the loop's exception handler."""
     heard: list[dict[str, Any]] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: heard.append(context))
     yield

@@ -1,4 +1,4 @@
-"""A mesh in memory, as small as evaluation needs it: nodes that run tasks on this loop, and can be made to fail."""
+"""A minimal in-memory mesh for evaluation tests, with fault injection."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ class Node:
 
 
 class MeshStandIn:
-    """Implements of `Mesh` what evaluation uses. The first node is this one."""
+    """The subset of `Mesh` that evaluation uses. The first node is the local one."""
 
     def __init__(self, *nodes: Node) -> None:
         self.nodes = {f"id-{node.name}": node for node in nodes}
@@ -127,7 +127,7 @@ class MeshStandIn:
         try:
             reply = await asyncio.wait_for(asyncio.shield(work), timeout_s)
         except MeshTimeout:
-            raise  # the node's own word
+            raise  # raised by the node itself
         except TimeoutError:
             raise MeshTimeout(f"{node.name} did not answer within {timeout_s} s") from None
         except asyncio.CancelledError:
@@ -149,7 +149,7 @@ class MeshStandIn:
         self._tell(node, before)
 
     def kill(self, node: Node) -> None:
-        """As SIGKILL: the links break at once, gossip tells it later (here: right after)."""
+        """Simulate SIGKILL: break the links, then report the node dead."""
         for work in list(self._under_way[f"id-{node.name}"]):
             work.cancel()
         self.become(node, "dead")
@@ -192,5 +192,5 @@ def rows(result: EvaluationResult) -> list[tuple[Any, ...]]:
     return [(row.index, row.score, row.prediction, row.error and row.error.type) for row in result.results]
 
 
-#: What is waited for here comes within a few turns of the loop.
+#: Conditions here become true within a few loop iterations.
 until = partial(waiting.until, every_s=0.0)

@@ -1,4 +1,4 @@
-"""Fields under other names, and cells as numbers."""
+"""Column renaming and type conversion."""
 
 from __future__ import annotations
 

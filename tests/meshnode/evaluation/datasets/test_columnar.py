@@ -70,6 +70,6 @@ def test_a_data_set_of_hugging_face_is_taken_and_a_dict_of_them_refused() -> Non
         (pandas.Series([1, 2]), "a Series is one column"),
     ],
 )
-def test_what_is_no_table_of_examples_is_refused(table: Any, told: str) -> None:
+def test_invalid_tables_are_rejected(table: Any, told: str) -> None:
     with pytest.raises(InvalidInput, match=told):
         list(rows_of(table))

@@ -1,4 +1,4 @@
-"""The forms in which people have their examples: each gives the same two, or the cause why not."""
+"""Dataset file formats: each yields the same two examples or a clear error."""
 
 from __future__ import annotations
 
@@ -111,9 +111,7 @@ def test_the_same_examples_in_every_form(tmp_path: Path, name: str, content: str
         ("cp949", "한국의 수도는 어디입니까", "서울"),
     ],
 )
-def test_a_table_in_the_code_page_of_its_country_is_read_and_said_so(
-    tmp_path: Path, page: str, question: str, answer: str
-) -> None:
+def test_legacy_code_pages_are_read_with_a_warning(tmp_path: Path, page: str, question: str, answer: str) -> None:
     rows = [{"question": question, "answer": answer}]
     file = put(tmp_path, "data.csv", table(";", rows), page)
     with pytest.warns(UserWarning, match="data.csv is not UTF-8; it was read as"):
@@ -156,7 +154,7 @@ def test_a_table_in_the_code_page_of_its_country_is_read_and_said_so(
         ("empty.csv", "", "there is no example in it"),
     ],
 )  # fmt: skip
-def test_what_can_not_be_read_is_refused_with_its_cause(
+def test_unreadable_files_are_rejected_with_the_cause(
     tmp_path: Path, name: str, content: str | bytes, told: str
 ) -> None:
     with pytest.raises(InvalidInput, match=f"(?s){name}.*{told}") as refused:
@@ -164,7 +162,7 @@ def test_what_can_not_be_read_is_refused_with_its_cause(
     assert "\n" not in str(refused.value)
 
 
-def test_archives_are_told_by_what_is_in_them(tmp_path: Path) -> None:
+def test_archives_are_identified_by_content(tmp_path: Path) -> None:
     for inside, told in (("xl/workbook.xml", "an Excel workbook"), ("data.jsonl", "a zip archive; .* unzip -p")):
         with zipfile.ZipFile(tmp_path / "packed", "w") as archive:
             archive.writestr(inside, LINES)
