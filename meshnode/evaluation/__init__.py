@@ -1,17 +1,16 @@
-"""Evaluate a program over a data set, on this process's own workers or on every node of the mesh.
+"""Evaluates a program over a dataset, on local workers or across the mesh.
 
-    dataset      examples, read as they are needed
-    plan         decides, pure: which example goes to which node, what is retried, hedged, counted; capacity: one node
-    fleet        tells the plan which nodes there are; candidates: which may run a program, what a failure means
-    performer    performs the plan over a `Mesh`, for an evaluation and for single calls of DSPy programs
-    coordinator  the front door, `evaluate`: from examples to rows
-    scoring      from a reply to a row; metrics: exact, contains, f1, semantic, or your own
-    tally        rows in input order, progress; results: what is handed over
-    journal      keeps finished rows in `meshnode.evaluation.store`, for a run to be resumed
+    coordinator        the public API, `evaluate`
+    dataset, datasets  read examples lazily
+    scheduler          assigns examples to nodes, with retries and hedging
+    scoring, metrics   turn replies into scored rows: exact, contains, f1, semantic or a custom metric
+    row_aggregator     orders rows and tracks progress
+    results            the result types
+    journal, store     persist finished rows for resuming
 
-What is promised: every example is counted exactly once; what the program itself raises is one failed row; what the
-infrastructure does wrong is tried again elsewhere and never becomes a score; a local and a distributed run give equal
-rows in equal order. What is not: that an example runs only once (a lost or late call is repeated).
+Guarantees: every example is counted exactly once. A program's exception is one failed row. Infrastructure failures are
+retried elsewhere and never scored. Local and distributed runs give the same rows in the same order. However, an example
+may run more than once, because lost or slow calls are repeated.
 
-Nothing here sees the node but through `meshnode.mesh.Mesh`.
+This package accesses the node only through `Mesh`.
 """

@@ -1,4 +1,4 @@
-"""The evaluations that a node runs now, and how the last few ended: for whoever shows it."""
+"""Tracks a node's running and recently finished evaluations for status displays."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ KEEP_ENDED_S = 120.0
 
 
 class Watched(msgspec.Struct):
-    """One evaluation. `state` is "running" until it ended; `ended_s` is on the monotonic clock. why: it failed."""
+    """The status of one evaluation. `ended_s` is monotonic time; `why` is the failure reason."""
 
     number: int
     program: str
@@ -32,7 +32,7 @@ class Watched(msgspec.Struct):
 
 
 class UnderWay:
-    """All evaluations of one node. Counting `examples` and `failed` over its life, for metrics."""
+    """A node's evaluations, with lifetime `examples` and `failed` counters for metrics."""
 
     def __init__(self) -> None:
         self._numbers = 0
@@ -43,9 +43,9 @@ class UnderWay:
 
     @contextlib.contextmanager
     def watch(self, program: str, then: Callable[[Progress], None] | None) -> Iterator[Callable[[Progress], None]]:
-        """Follow one evaluation: gives what to call with its progress, which goes on to `then`.
+        """Track an evaluation. Yields a progress callback that also forwards to `then`.
 
-        One that was refused before its first row is forgotten: its caller knows why, and others need not.
+        An evaluation rejected before its first row is not listed, since only its caller needs the error.
         """
         self._numbers += 1
         one = self._running[self._numbers] = Watched(self._numbers, program)
@@ -76,7 +76,7 @@ class UnderWay:
                 self._ended.append(one)
 
     def describe(self) -> list[dict[str, Any]]:
-        """Those that ended lately and those that run, oldest first, in plain values."""
+        """Return recent and running evaluations as dicts, oldest first."""
         since = time.monotonic() - KEEP_ENDED_S
         shown = [*(one for one in self._ended if one.ended_s > since), *self._running.values()]
         return [

@@ -1,13 +1,13 @@
-"""What a text says, whatever the way it is written: the form in which answers are compared.
+"""Normalizes answers for comparison.
 
-`same_form` is SQuAD's normalisation (Rajpurkar 2016): lower case, without punctuation, articles and extra white space.
-That was made for names and phrases, and takes away what others consist of. So here
+`same_form` applies SQuAD normalization (Rajpurkar 2016): lower case, without punctuation, articles or extra whitespace.
+That was designed for names and phrases, so this version preserves:
 
-    a sign and a decimal point stay         "-5" is not "5", "1.5" not "15", "1/2" not "12"; "1,000" is "1000"
-    an article that is all there is stays   "A" is an answer, of a multiple choice
-    signs that are all there is stay        "+" is not "-"
+    signs and decimal points   "-5" is not "5", "1.5" not "15", "1/2" not "12"; "1,000" is "1000"
+    a lone article             "A" is a multiple-choice answer
+    lone punctuation           "+" is not "-"
 
-`number_of` and `choice_of` find what a long answer comes to.
+`number_of` and `choice_of` extract the final result from a long answer.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ from collections.abc import Sequence
 from typing import Any
 
 _ARTICLES = re.compile(r"\b(a|an|the)\b")
-#: Typed for a plain sign: a minus, and the wide forms of East Asian keyboards.
+#: Maps the Unicode minus and full-width forms to ASCII.
 _PLAIN = {0x2212: "-", 0x3000: " ", **{0xFF01 + place: chr(0x21 + place) for place in range(94)}}
 _THOUSANDS = re.compile(r"(?<![\d.,])(\d{1,3}(?:,\d{3})+)(?![\d,])")
-# A private character stands for each mark that belongs to a number while punctuation is taken away.
+# Private-use characters protect the punctuation inside numbers while the rest is stripped.
 _SIGN = re.compile(r"(?<![\w)\]%.-])-(?=[$€£¥]?\.?\d)")
 _POINT = re.compile(r"(?<!\w)\.(?=\d)")
 _WITHIN = re.compile(r"(?<=\d)[^\w\s](?=\d)")
@@ -39,7 +39,7 @@ def normalize(text: str) -> str:
 
 
 def same_form(*texts: str) -> list[str]:
-    """The texts without what makes no difference between them; each keeps something, if it had anything."""
+    """Normalize strings together, skipping any step that would make one of them empty."""
     plain = [unicodedata.normalize("NFD", text.translate(_PLAIN)).lower() for text in texts]
     bare = [_without_punctuation(text) for text in plain]
     if any(not one and text.strip() for one, text in zip(bare, plain, strict=True)):
@@ -62,7 +62,7 @@ _NUMBER = re.compile(
     r"(?:e(?P<power>[-+]?\d+))?(?:\s?/\s?(?P<under>\d+))?",
     re.IGNORECASE,
 )
-#: What a text that thinks aloud puts before its result.
+#: Markers that precede the result in a chain-of-thought answer.
 _RESULT = re.compile(
     r"####|\\boxed\{|\b(?:final )?answer(?: is|:|\s*=)|\b(?:antwort|ergebnis)(?: ist|:)|\br[ée]ponse(?: est|\s*:)",
     re.IGNORECASE,
@@ -70,8 +70,7 @@ _RESULT = re.compile(
 
 
 def number_of(value: Any) -> float | None:
-    """The number that a value is, or that a text comes to: the first after "answer is", `####` or `\\boxed{`, else the
-    last. None if there is none."""
+    """Extract a number: the first after "answer is", `####` or `\\boxed{`, otherwise the last, or None."""
     if isinstance(value, bool) or value is None:
         return None
     if isinstance(value, int | float):
@@ -109,25 +108,25 @@ _CHOSEN = (
 
 
 def choice_of(value: Any) -> str | None:
-    """The letter (or digit) of a multiple choice that a text chooses, in capitals; None if it chooses none."""
+    """Extract a multiple-choice letter (in upper case) or digit, or return None."""
     text = str(value).translate(_PLAIN).strip()
     if alone := _ALONE.fullmatch(text):
         return alone[1].upper()
     for pattern in _CHOSEN:
         if found := pattern.findall(text):
             return str(found[-1])
-    # "I think it is B, because …": a lone capital that is no word of English.
+    # "I think it is B, because …": a lone capital that is not an English word.
     letters = set(re.findall(r"(?<![\w'\u2019])([B-HJ-Z])(?![\w'\u2019])", text))
     return letters.pop() if len(letters) == 1 else None
 
 
 def text_of(value: Any) -> str:
-    """A value as text; nothing, as a model that refuses answers it, has none."""
+    """Convert a value to a string. None, as from a model's refusal, becomes empty."""
     return value if isinstance(value, str) else "" if value is None else str(value)
 
 
 def are_equal(one: Any, other: Any) -> bool:
-    """Whether two answers say the same; a number equals its text."""
+    """Return whether two answers are equivalent. A number equals its string form."""
     if isinstance(one, str) and isinstance(other, str):
         first, second = same_form(one, other)
         return first == second
@@ -135,7 +134,7 @@ def are_equal(one: Any, other: Any) -> bool:
         return bool(one == other)
     first_number, second_number = _plain_number(one), _plain_number(other)
     if first_number is not None and second_number is not None:
-        # Whole numbers may be ids of any length; of others the last digits are the machine's.
+        # Integers may be long ids, so compare them exactly; floats get a rounding tolerance.
         return first_number == second_number or (
             float in (type(first_number), type(second_number))
             and math.isclose(first_number, second_number, rel_tol=1e-9)
@@ -144,7 +143,7 @@ def are_equal(one: Any, other: Any) -> bool:
 
 
 def _plain_number(value: Any) -> float | None:
-    """A number, or a text that is nothing else."""
+    """Parse a number or a purely numeric string, or return None."""
     if isinstance(value, bool) or value is None:
         return None
     if isinstance(value, int | float):
@@ -159,5 +158,5 @@ def _plain_number(value: Any) -> float | None:
 
 
 def words_of(*texts: str) -> list[Sequence[str]]:
-    """The words of each text, in one form."""
+    """Return the normalized words of each string."""
     return [text.split() for text in same_form(*texts)]

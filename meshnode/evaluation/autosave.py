@@ -1,7 +1,7 @@
-"""Keeps an evaluation that nobody asked to keep: people look at its rows afterwards, and it costs them nothing before.
+"""Autosaves evaluations, so that their rows can be inspected afterwards.
 
-Rows count as soon as they are there; the store gets them a little later, and a store that fails is retried and never
-fails the evaluation. What is kept so has bounds: see `meshnode.evaluation.store.pruning`.
+Rows count immediately and are written in the background. A failing store is retried and never fails the evaluation. See
+`meshnode.evaluation.store.pruning` for retention limits.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from meshnode.evaluation.store.pruning import UNASKED
 from meshnode.evaluation.stored_row import Details
 
 EVERY_S = 0.5  # between two writes to the store
-MOST_WAITING = 5_000  # rows; with more, the evaluation waits for the store after all
+MOST_WAITING = 5_000  # unwritten rows before backpressure applies
 
 Written = Callable[[Exception | None], None]
 
 
 class UnaskedJournal:
-    """A journal that nobody waits for."""
+    """A write-behind journal."""
 
     keeps_details = True
 
@@ -47,12 +47,12 @@ class UnaskedJournal:
         return self._store.problem or self._error
 
     async def rows(self) -> AsyncIterator[tuple[Row, bytes]]:
-        """Nothing: it is new."""
+        """Yield nothing: an autosaved run is always new."""
         for row in list[tuple[Row, bytes]]():
             yield row
 
     def add(self, row: Row, digest: bytes, written: Written, details: Details = Details()) -> None:  # noqa: B008 - frozen
-        """Keep a row; it counts at once."""
+        """Queue a row and acknowledge it immediately, unless the backlog is full."""
         self._waiting += 1
         waits = self._waiting > MOST_WAITING
 
@@ -68,7 +68,7 @@ class UnaskedJournal:
             written(None)
 
     async def close(self, result: EvaluationResult | None) -> None:
-        """Write what is left."""
+        """Flush the remaining rows and end the run."""
         await self._journal.close(result)
 
 
@@ -87,7 +87,7 @@ async def autosaving() -> AsyncIterator[Autosave]:
 
 @asynccontextmanager
 async def kept_unasked(program: str, *, metric: str | Metric, state: bytes | None) -> AsyncIterator[UnaskedJournal]:
-    """A journal in the user's own store of runs."""
+    """Open an autosave journal in the user's default run store."""
     async with autosaving() as store:
         made = await asyncio.to_thread(
             lambda: start_run(store, program, metric=metric, state=state, more=notes(), every_s=EVERY_S)
@@ -100,5 +100,5 @@ async def kept_unasked(program: str, *, metric: str | Metric, state: bytes | Non
 
 
 def notes() -> dict[str, Any]:
-    """The settings that mark a run as kept unasked, and say whose it is."""
+    """Return the settings that mark a run as autosaved and record its owner."""
     return {UNASKED: True, "by": who()}

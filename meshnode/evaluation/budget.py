@@ -1,4 +1,4 @@
-"""Limits of models, as an evaluation meets them: a budget of its own, what is used up, and what its rows wait for."""
+"""An evaluation's model budget and spending, and diagnosis of the limits that slow it down."""
 
 from __future__ import annotations
 
@@ -24,20 +24,20 @@ from meshnode.models.retry_waiters import Refusing
 log = structlog.get_logger("meshnode.evaluation")
 
 LOOK_S = 2.0
-SLOW_S = 25.0  # rows a second; who gets more on is not told to wait
-ASKED = 16  # nodes at a time: who offers a model that many wait for is soon among them
-_chance = random.Random()  # who seeds Python's own wants its numbers
+SLOW_S = 25.0  # rows per second; faster runs report no wait reason
+ASKED = 16  # nodes per poll; repeated sampling soon finds a congested one
+_chance = random.Random()  # leaves the user's seeded global RNG untouched
 _USED_UP = re.compile(r"the budget of .+? is used up[^\n]*")
 
 
 @asynccontextmanager
 async def within_budget(mesh: Mesh, run_id: str, budget: float | None) -> AsyncIterator[None]:
-    """Let what asks models on behalf of this run cost so many dollars, and no more; None: as much as it likes."""
+    """Limit this run's model spending to `budget` dollars; None means unlimited."""
     if budget is None:
         yield
         return
     if not 0 < budget < 1e6:
-        raise InvalidInput(f"budget: dollars above 0, got {budget}")
+        raise InvalidInput(f"budget must be a dollar amount above 0 and below a million, got {budget}")
     account = f"run {run_id}"
     await agree(mesh.state, Limit(account, Rules(money=round(budget * NANO))))
     try:
@@ -46,21 +46,21 @@ async def within_budget(mesh: Mesh, run_id: str, budget: float | None) -> AsyncI
         try:
             await asyncio.shield(agree(mesh.state, Limit(account, NONE)))
         except MeshError as error:
-            log.warning("the limit of a run that is over could not be ended", run=run_id, error=str(error))
+            log.warning("could not remove the budget of a finished run", run=run_id, error=str(error))
 
 
 async def spent_on(mesh: Mesh, run_id: str) -> Spent | None:
-    """What a run has cost until now, as the nodes tell that have models; None: nothing, or it can't be told."""
+    """Return a run's spending as reported by the nodes that serve models, or None if there is none or it is unknown."""
     question = spend_records.Spent("run", only=run_id)
     here = mesh.request(mesh.me.node_id, WhatIsOffered(), timeout_s=LOOK_S)
     (offered,) = await asyncio.gather(here, return_exceptions=True)
-    if isinstance(offered, BaseException):  # whatever a mesh without models says: an evaluation does not fail by it
+    if isinstance(offered, BaseException):  # e.g. a mesh without models; must not fail the evaluation
         return None
     answers = await asyncio.gather(
         *(mesh.request(one.node_id, question, timeout_s=LOOK_S) for one in offered if one.offers),
         return_exceptions=True,
     )
-    # A node of an earlier release tells of all runs.
+    # Older nodes ignore the filter and report all runs.
     sums = [one for told in answers if not isinstance(told, BaseException) for one in told if one.name == run_id]
     if not sums:
         return None
@@ -74,7 +74,7 @@ async def spent_on(mesh: Mesh, run_id: str) -> Spent | None:
 
 
 def used_up(message: str) -> BudgetUsedUp | None:
-    """What a row's error says of a budget; None: nothing."""
+    """Return the budget error contained in a row's error message, or None."""
     found = _USED_UP.search(message) if "is used up" in message else None
     return None if found is None else BudgetUsedUp(found[0])
 
@@ -82,7 +82,7 @@ def used_up(message: str) -> BudgetUsedUp | None:
 async def keep_told(
     mesh: Mesh, done: Callable[[], int], crowded: Callable[[], str | None], tell: Callable[[str | None], None]
 ) -> None:
-    """While rows come slowly, find out why, and tell it, until cancelled: models' limits, servers, others' work."""
+    """Report why rows are slow (rate limits, server errors or competing work) until cancelled."""
     while True:
         before = done()
         await asyncio.sleep(LOOK_S)
@@ -99,12 +99,12 @@ async def _waiting(mesh: Mesh) -> str | None:
 
 
 async def _most(mesh: Mesh, nodes: list[str], question: Request[dict[str, int]]) -> str | None:
-    """What most calls wait for."""
+    """Return the most common wait reason among these nodes."""
     answers = await asyncio.gather(
         *(mesh.request(node, question, timeout_s=LOOK_S) for node in nodes), return_exceptions=True
     )
     found: Counter[str] = Counter()
     for answer in answers:
-        if not isinstance(answer, BaseException):  # an older node, or one that goes
+        if not isinstance(answer, BaseException):  # older or departing nodes fail
             found.update(answer)
     return found.most_common(1)[0][0] if found else None

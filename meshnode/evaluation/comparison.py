@@ -1,8 +1,8 @@
-"""Two runs side by side: which examples got better or worse, and whether the difference is more than chance.
+"""Compares two runs: which examples improved or regressed, and whether the difference is significant.
 
-Examples are paired by what went in, so the data may stand in another order, or be more. The interval is that of the
-mean difference of paired scores: by bootstrap (Efron and Tibshirani, An Introduction to the Bootstrap, chapter 13) up
-to `EXACT` pairs, beyond by the normal distribution, which the bootstrap comes to there.
+Examples are paired by content, so the datasets may differ in order and size. The confidence interval of the mean paired
+difference uses the bootstrap (Efron and Tibshirani, An Introduction to the Bootstrap, chapter 13) up to `EXACT` pairs,
+and the normal approximation above that.
 """
 
 from __future__ import annotations
@@ -36,11 +36,12 @@ class Pair(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class Comparison(msgspec.Struct, frozen=True, kw_only=True):
-    """The second run held against the first; scores and differences in percent points.
+    """The second run compared with the first. Scores and differences are in percentage points.
 
-    low, high: where the true difference lies with 95 % confidence, as far as these examples tell. beyond_chance: that
-    interval does not hold 0. changed: the pairs whose scores differ, the worst first. apart: what the two runs did not
-    have in common, "program" or "metric", as each had it; by another metric, no score can be held against the other.
+    low, high: the 95% confidence interval of the difference.
+    beyond_chance: whether that interval excludes 0.
+    changed: the pairs whose scores differ, worst first.
+    apart: both values of "program" or "metric" if they differ. Scores of different metrics are not comparable.
     """
 
     pairs: int
@@ -99,7 +100,7 @@ def _pair(first: Iterable[Scored], second: Iterable[Scored]) -> tuple[list[Pair]
     pairs: list[Pair] = []
     more = 0
     for other in second:
-        if same := waiting.get(other.digest):  # the same example twice: in its order in both
+        if same := waiting.get(other.digest):  # duplicates are paired in order
             one = same.pop(0)
             pairs.append(Pair(one.index, other.index, one.score, other.score))
         else:
@@ -116,7 +117,7 @@ def _interval(differences: Sequence[float]) -> tuple[float, float, Method]:
         reach = NormalDist().inv_cdf(1 - tail) * stdev(differences) / count**0.5
         mean = fmean(differences)
         return mean - reach, mean + reach, "normal"
-    choices = random.Random(count).choices  # the same two runs always tell the same
+    choices = random.Random(count).choices  # seeded for reproducible results
     means = sorted(sum(choices(differences, k=count)) / count for _ in range(RESAMPLES))
     return means[int(tail * RESAMPLES)], means[int((1 - tail) * RESAMPLES) - 1], "bootstrap"
 
@@ -130,7 +131,7 @@ def _lines(state: Mapping[str, Any] | None) -> list[str]:
 
 
 def _walk(value: Any, path: str, found: list[str]) -> None:
-    """A line for each value, its path before it; text that holds lines keeps them, so that a changed one shows."""
+    """Append one line per value, prefixed by its path. Multi-line strings are split for a line-by-line diff."""
     if isinstance(value, Mapping) and value:
         for name, inner in value.items():
             _walk(inner, f"{path}.{name}" if path else str(name), found)

@@ -1,9 +1,9 @@
-"""Evaluates a program over a mesh: reads examples, scores replies, and gives rows on in input order.
+"""Evaluates a program on a mesh: reads examples, scores replies, and emits rows in input order.
 
-    reader -> plan, performer -> reply -> Count -> scoring -> journal -> Tally -> on_row, result
+    reader -> plan, executor -> reply -> Count -> scoring -> journal -> aggregator -> on_row, result
 
-Everything runs on the event loop but a caller's own metric (threads) and the journal's commits (a thread). Memory is
-bounded by the window: no example is read that lies more than a window beyond the oldest one without a row.
+Everything runs on the event loop except callable metrics and journal commits, which use threads. Memory is bounded,
+because reading stops one window ahead of the oldest unfinished example.
 """
 
 from __future__ import annotations
@@ -47,13 +47,13 @@ from meshnode.mesh import Mesh
 
 log = structlog.get_logger("meshnode.evaluation")
 
-#: Runs a task on this process's own workers; raises what `RunTask` says.
+#: Runs a task on this process's workers; see `RunTask` for errors.
 Local: TypeAlias = Callable[[RunTask], Awaitable[TaskReply]]
 
-READ_AHEAD = 64  # examples that wait in the plan for a node, at least
+READ_AHEAD = 64  # minimum number of examples to queue in the plan
 PROGRESS_EVERY_S = 0.1
-NAMED = 4  # nodes in a line of progress
-LAST_ROWS_S = 60.0  # what is under way may take when a budget is used up; then it is cut off
+NAMED = 4  # nodes named in a progress line
+LAST_ROWS_S = 60.0  # grace period for in-flight rows once a budget is exhausted
 TRIED_ONCE = "; it is tried again only with retry_timeouts"
 
 
@@ -136,11 +136,11 @@ class _Taken:
     packed: bytes
     reply: TaskReply | None = None
     prediction: Any = None
-    troubles: dict[str, str] = field(default_factory=dict)  # what its run failed with for want of something, by node
+    troubles: dict[str, str] = field(default_factory=dict)  # retryable errors, by node
 
 
 class Evaluation:
-    """One evaluation: `run` it once, `stop` it to have what is done so far, ask for its `result` at any time."""
+    """A single-use evaluation. `stop` ends it early, and `result` is available at any time."""
 
     def __init__(
         self,
@@ -191,7 +191,7 @@ class Evaluation:
         self._taken: dict[int, _Taken] = {}
         self._asking = Asking()
         self._room = asyncio.Event()
-        self._told: set[str] = set()  # nodes that were said to fail where others succeed
+        self._told: set[str] = set()  # nodes already reported as failing where others succeed
         self._waiting: str | None = None
         self._ending: asyncio.Task[None] | None = None
         self._spent: Spent | None = None
@@ -237,7 +237,7 @@ class Evaluation:
             self._done.set_result(False)
 
     def result(self) -> EvaluationResult:
-        """What is done so far."""
+        """Return the result so far."""
         ended = self._done.done() and not self._done.cancelled() and self._done.exception() is None
         unable = {self._fleet.names[node]: hide_in_text(str(why)) for node, why in self._performer.unable.items()}
         result = self._tally.result(
@@ -266,7 +266,9 @@ class Evaluation:
                 self._admitted += 1
                 if earlier is not None and finished is not None and finished[0].index == index:
                     if finished[1] != _digest(packed):
-                        raise InvalidInput(f"example {index} is not what this run evaluated; resume with the same data")
+                        raise InvalidInput(
+                            f"example {index} differs from the one this run evaluated; resume with the same data"
+                        )
                     self._tally.resumed += 1
                     self._accept(finished[0])
                     finished = await anext(earlier, None)
@@ -309,7 +311,7 @@ class Evaluation:
     def _wait_for(self, what: str | None) -> None:
         self._waiting = what
 
-    # -- what its performer asks and tells (`performer.Owner`) ---------------------------------------------------------
+    # -- executor callbacks --
 
     @property
     def over(self) -> bool:
@@ -317,9 +319,9 @@ class Evaluation:
         return self._done.done()
 
     def task(self, send: Send) -> RunTask:
-        """An example as it travels."""
+        """Build the task message for an example."""
         settings = self._settings
-        self._room.set()  # one less waits
+        self._room.set()  # the queue has shrunk
         return RunTask(
             program=self._program,
             example=self._taken[send.index].packed,
@@ -333,10 +335,10 @@ class Evaluation:
         )
 
     def judge(self, send: Send, reply: TaskReply) -> Trouble | None:
-        """Keep a reply; what can't be read is a broken worker's garbage, to be tried elsewhere."""
+        """Store and classify a reply. An unreadable one counts as a worker crash and is retried elsewhere."""
         taken = self._taken[send.index]
         if reply.error is not None and (spent := used_up(reply.error.message)) is not None:
-            if self._ending is None:  # all that begin later would fail like it
+            if self._ending is None:  # all later examples would fail too
                 self._plan.stop()
                 self._ending = self._loop.create_task(self._end_with(spent))
             return LEFT
@@ -352,15 +354,15 @@ class Evaluation:
         return Trouble(pause_s=pause)
 
     async def _end_with(self, spent: BudgetUsedUp) -> None:
-        """Keep the rows that are under way: their answers are paid for. A row that needs more of them is refused."""
+        """Wait for in-flight rows, which are already paid for, then abort with the budget error."""
         with suppress(TimeoutError):
             async with asyncio.timeout(LAST_ROWS_S):
-                while self._plan.in_flight or self._scorer.measuring:  # noqa: ASYNC110 - the plan tells nobody
+                while self._plan.in_flight or self._scorer.measuring:  # noqa: ASYNC110 - no event to await
                     await asyncio.sleep(self._settings.limits.tick_s)
         self._abort(spent)
 
     def count(self, index: int, node: str) -> None:
-        """Score the reply that was kept."""
+        """Score the stored reply."""
         taken = self._taken[index]
         assert taken.reply is not None, "Count follows the reply it counts"
         name = self._fleet.names[node]
@@ -370,7 +372,7 @@ class Evaluation:
         self._scorer.score(index, taken.example, taken.reply, taken.prediction, name)
 
     def fail(self, failed: Fail) -> None:
-        """One failed row."""
+        """Record a failed row."""
         what = str(failed.reason)
         if isinstance(failed.reason, MeshTimeout) and not self._settings.retry_timeouts:
             what += TRIED_ONCE
@@ -380,17 +382,17 @@ class Evaluation:
         self._finish(Row(failed.index, 0.0, None, error, self._fleet.names[failed.node]))
 
     def starve(self, starved: Starved) -> None:
-        """This process helps out, or we wait, or this is the end."""
+        """Handle a lack of nodes: fall back to local workers, keep waiting, or abort."""
         if (error := self._fleet.starved(starved, self._tally.done, self._loop.time())) is not None:
             self._abort(error)
 
     def lose(self, stuck: Stuck) -> None:
-        """Its score can't be known, so that of the evaluation can't."""
-        what = f"example {stuck.index} was lost with {stuck.losses} nodes, the last time by: {stuck.reason}"
+        """Abort, because one unknown score makes the overall score unknown."""
+        what = f"example {stuck.index} was lost with {stuck.losses} nodes, most recently: {stuck.reason}"
         self._abort(WorkerCrashed(f"{what}; its score can't be known, evaluate without it"))
 
     def abort(self, index: int, error: Exception) -> None:
-        """End the evaluation with it."""
+        """Abort the evaluation with this error."""
         del index
         self._abort(error)
 
@@ -418,7 +420,7 @@ class Evaluation:
             reply = taken.reply
             seconds, account = (reply.seconds, reply.account) if reply is not None else (0.0, None)
             details = Details(example=taken.packed, seconds=seconds, at=time.time(), account=account)
-            self._journal.add(row, _digest(taken.packed), written, details)  # type: ignore[call-arg]  # as it says
+            self._journal.add(row, _digest(taken.packed), written, details)  # type: ignore[call-arg]  # see above
         else:
             self._journal.add(row, _digest(taken.packed), written)
 

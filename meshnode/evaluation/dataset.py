@@ -1,4 +1,4 @@
-"""Examples, read as they are needed: a list, any iterator, a table of another library, or data files of any length."""
+"""Reads examples lazily from a list, an iterator, a third-party table or data files."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from meshnode.evaluation.datasets import DataFiles
 from meshnode.evaluation.datasets.columnar import rows_of
 from meshnode.evaluation.datasets.file_source import MAX_LINE_BYTES as MAX_LINE_BYTES
 
-#: What `evaluate` takes: a path or several (see `meshnode.evaluation.datasets`), or examples from any source.
+#: The input of `evaluate`: one or more paths (see `meshnode.evaluation.datasets`), or any iterable of examples.
 Examples: TypeAlias = "str | Path | Iterable[Any] | AsyncIterable[Any]"
 
 BATCH = 64
-BATCH_S = 0.02  # a slow source is not waited for longer than this before what it gave is used
+BATCH_S = 0.02  # emit a partial batch after this long
 
 
 def size_of(examples: Examples) -> int | None:
-    """How many examples there are, if that can be told without reading them."""
+    """Return the number of examples, if it is known without reading them."""
     return len(examples) if isinstance(examples, Sized) and _files_of(examples) is None else None
 
 
@@ -48,7 +48,7 @@ async def read_all(examples: Examples) -> list[Mapping[str, Any]]:
 
 
 def _files_of(examples: Any) -> DataFiles | None:
-    """The files that a path, or a list of paths, names."""
+    """Return the data files if `examples` is a path or a list of paths, otherwise None."""
     if isinstance(examples, str | Path):
         return DataFiles([examples])
     if isinstance(examples, list | tuple) and examples and all(isinstance(one, str | Path) for one in examples):
@@ -85,7 +85,7 @@ def as_mapping(example: Any, index: int) -> Mapping[str, Any]:
 
 
 def fields_of(example: Any) -> Mapping[str, Any] | None:
-    """A mapping as it is, a dspy.Example by its own `toDict`; None: it is neither."""
+    """Return the fields of a mapping or a dspy.Example, or None for anything else."""
     if isinstance(example, Mapping):
         return example
     to_dict = getattr(example, "toDict", None)

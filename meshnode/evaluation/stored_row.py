@@ -1,7 +1,7 @@
-"""A row as it is kept: what went in, what came out, what it took. Written by a journal, read by people and by resuming.
+"""The storage format of a row: its inputs, outputs and cost.
 
-The outcome is a MessagePack array that only ever grows at its end. What a run of an earlier release did not keep has
-its default; what a later one keeps beyond this is skipped.
+The outcome is a MessagePack array to which fields are only appended. Fields missing from older releases get defaults,
+and extra fields from newer ones are ignored.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from meshnode.evaluation.results import Row
 from meshnode.evaluation.scheduler.messages import TaskError
 from meshnode.evaluation.store.runs import Finished
 
-ANSWER = "answer"  # what the built-in metrics compare
+ANSWER = "answer"  # the field that built-in metrics compare
 
 
 class Details(msgspec.Struct, array_like=True, frozen=True, kw_only=True):
-    """What is known of a row beyond its result.
+    """A row's metadata.
 
-    example: as it was packed. seconds: in the program and its metric. at: when it was done, seconds since 1970.
-    account: the models it asked, and its steps.
+    example: the packed example. seconds: time in the program and metric. at: Unix time of completion. account: its
+    model usage and steps.
     """
 
     example: bytes = b""
@@ -44,7 +44,7 @@ class _Outcome(msgspec.Struct, array_like=True, frozen=True):
 
 
 class KeptRow(msgspec.Struct, frozen=True, kw_only=True):
-    """One example of a run, whole. example: None where the run did not keep it, as those of the first release."""
+    """A fully decoded stored row. `example` is None if it was not stored, as in the first release."""
 
     index: int
     score: float
@@ -62,20 +62,20 @@ _decode = msgspec.msgpack.Decoder(_Outcome).decode
 
 
 def to_finished(row: Row, digest: bytes, first: int, details: Details) -> Finished:
-    """What the store gets. `first`: where this evaluation's rows begin among the run's."""
+    """Encode a row for the store. `first` is this evaluation's index offset within the run."""
     outcome = _Outcome(pack(row.prediction), row.node, row.error, details)
     return Finished(first + row.index, digest, row.score, row.error is not None, _encode(outcome))
 
 
 def to_row(finished: Finished, first: int) -> Row:
-    """The result alone, as a resumed evaluation takes it."""
+    """Decode only the result, for resuming."""
     outcome = _decode(finished.outcome)
     prediction, seconds = unpack(outcome.prediction), outcome.details.seconds
     return Row(finished.index - first, finished.score, prediction, outcome.error, outcome.node, seconds)
 
 
 def to_kept(finished: Finished, first: int = 0) -> KeptRow:
-    """All that is known. A value that can't be read any more is told as such: the other rows go on being shown."""
+    """Decode a whole row. Unreadable values become placeholders, so that other rows can still be shown."""
     try:
         outcome = _decode(finished.outcome)
     except UNDECODABLE:
@@ -95,7 +95,7 @@ def to_kept(finished: Finished, first: int = 0) -> KeptRow:
 
 
 def account_of(finished: Finished) -> Account | None:
-    """What a row did, without its values."""
+    """Return a row's model usage and steps without decoding its values."""
     try:
         return _decode(finished.outcome).details.account
     except UNDECODABLE:
@@ -122,10 +122,10 @@ def _read(packed: bytes) -> Any:
 
 
 def split(example: Any, prediction: Any, predicted: Collection[str] = (ANSWER,)) -> tuple[Any, Any, Any]:
-    """What a reader compares: the question, what was wanted, and what came, each without the other's fields.
+    """Split a row into (inputs, expected, actual) for display.
 
-    Wanted is what the example names and the prediction, too; where they share no field, the example is all question.
-    predicted: the fields of other rows' predictions, which tell it for a row that failed and has none.
+    Expected fields are those in both the example and the prediction; if there are none, everything is input.
+    predicted: the fields that other rows predicted, used when this row failed.
     """
     if prediction is None and isinstance(example, Mapping):
         wanted = {name: value for name, value in example.items() if name in predicted}

@@ -1,4 +1,4 @@
-"""Values in plain types, and rows as tables: for pandas, for notebooks, and as files that spreadsheets open."""
+"""Exports rows as tables for pandas, notebooks and CSV."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from meshnode.core.text.json_text import from_json, to_json
 from meshnode.errors import InvalidInput
 
 SHOWN = 200  # characters of a cell in a notebook
-#: A spreadsheet takes a cell that begins so for a formula, and runs it.
+#: Spreadsheets execute cells with these prefixes as formulas.
 FORMULA = ("=", "+", "-", "@", "\t", "\r")
 
 
@@ -23,7 +23,7 @@ def plain(value: Any) -> Any:
 
 
 def columns_of(row: Any) -> dict[str, Any]:
-    """A row in columns: its own figures, then `input.NAME` for what went in and `prediction.NAME` for what came out."""
+    """Flatten a row into its own fields plus `input.NAME` and `prediction.NAME` columns."""
     told: dict[str, Any] = {
         "index": row.index,
         "score": row.score,
@@ -36,7 +36,7 @@ def columns_of(row: Any) -> dict[str, Any]:
 
 
 def error_line(row: Any) -> str | None:
-    """A row's error in a line, and whose it was: what the program returned is there if only its metric failed."""
+    """Format a row's error. If there is a prediction, the error is attributed to the metric."""
     if row.error is None:
         return None
     whose = "the metric: " if row.prediction is not None else ""
@@ -44,7 +44,7 @@ def error_line(row: Any) -> str | None:
 
 
 def line_of(value: Any, most: int) -> str:
-    """A value in one line of at most so many characters: one field's text as it is, several with their names."""
+    """Format a value as one truncated line. Field names appear only if there are several."""
     if value is None:
         return ""
     told = plain(value)
@@ -69,9 +69,9 @@ def frame(rows: Iterable[Any]) -> Any:
 
 
 class CsvLines:
-    """Lines of a CSV file, its columns those of the first row; what later rows have beyond is in the last one, `more`.
+    """Formats rows as CSV. The first row defines the columns; later extra fields go into `more`.
 
-    Text that a spreadsheet would take for a formula has an apostrophe before it, as spreadsheets mark text themselves.
+    Strings that look like formulas get a leading apostrophe, which spreadsheets treat as a text marker.
     """
 
     def __init__(self) -> None:
@@ -80,7 +80,7 @@ class CsvLines:
         self._writer = csv.writer(self._buffer, lineterminator="\r\n")
 
     def line(self, row: Any) -> str:
-        """The next row; the first has the header before it."""
+        """Format a row, preceded by the header on the first call."""
         told = columns_of(row)
         if self._names is None:
             self._names = list(told)
@@ -94,7 +94,7 @@ class CsvLines:
 
 
 def html_table(title: str, rows: Iterable[Any]) -> str:
-    """A small table for a notebook; users' text stays text."""
+    """Render an escaped HTML table for a notebook."""
     told = [columns_of(row) for row in rows]
     names = list(dict.fromkeys(name for row in told for name in row))
     head = "".join(f"<th>{html.escape(name)}</th>" for name in names)

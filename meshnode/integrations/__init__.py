@@ -1,1 +1,1 @@
-"""Meshnode inside other libraries. Each is an extra; the core imports none of them."""
+"""Optional integrations with other libraries. Each is an extra; the core imports none of them."""

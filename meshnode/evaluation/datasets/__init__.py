@@ -1,14 +1,13 @@
-"""Examples out of the files and tables that people have: see `read_examples`.
+"""Reads examples from common file and table formats; see `read_examples`.
 
-    sources     a path or `-`, compressed or not: what its first bytes say it is, and its text with the place in it
-    json_values JSON lines, arrays, values over several lines, one object that holds the list
-    tables      CSV and TSV as spreadsheets in any country save them
-    columnar    Parquet and Arrow files; data frames, tables and data sets of other libraries
-    columns     fields under other names, and cells as numbers: `question=prompt,answer=gold`
-    examples    all of it together, file after file
+    file_source     opens a path or `-`, decompresses it, detects its format and tracks line numbers
+    json_reader     JSON Lines, arrays, multi-line values and wrapper objects
+    csv_reader      CSV and TSV from spreadsheets in any locale
+    columnar        Parquet and Arrow files, and third-party frames, tables and datasets
+    column_mapping  renames and converts columns: `question=prompt,answer=gold`
+    examples        combines the readers over several files
 
-Nothing here holds more than a piece of a file at a time. What can be read in two ways is refused, with the cause and
-the line that converts it.
+All readers stream. Ambiguous input is rejected with the cause and a command that converts it.
 """
 
 from __future__ import annotations

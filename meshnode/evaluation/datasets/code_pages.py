@@ -1,4 +1,4 @@
-"""Which code page a spreadsheet wrote its table in: Excel's plain "CSV" has no mark, and the page of its machine."""
+"""Detects a table's code page. Excel's plain "CSV" uses the machine's code page and has no BOM."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from meshnode.evaluation.datasets.file_source import Source
 
 
 class DataWarning(UserWarning):
-    """A file was read in a way that its owner should know of."""
+    """A file was read using a guess that the user should check."""
 
 
 def page_of(source: Source) -> str | None:
-    """The code page of a table, None if it is Unicode; warns of one. Raises InvalidInput if it can't be told."""
+    """Return a table's code page with a warning, or None for Unicode. Raises InvalidInput if it is ambiguous."""
     head = source.head
     if head.isascii() or encoding_of(head) != ("utf-8", 0):
         return None
     text = head.decode("utf-8", "surrogateescape")[:-3]  # the last letter may be cut off
     strange = sum("\udc80" <= letter <= "\udcff" for letter in text)
     if sum(letter > "\x7f" for letter in text) >= 2 * strange:
-        return None  # UTF-8, of which a few bytes at most went wrong: where it is read, the line is named
+        return None  # UTF-8 with a few bad bytes at most; the reader reports their line
     likely = likely_pages(head)
     if len(likely) != 1:
         raise InvalidInput(f"{source.name}: {not_unicode(source.name, head)}")

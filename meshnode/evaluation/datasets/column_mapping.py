@@ -1,8 +1,8 @@
-"""Fields under the names that a program and a metric know: `question=prompt,answer=gold`.
+"""Maps columns to the field names that a program and metric expect: `question=prompt,answer=gold`.
 
-answer=gold                 the column "gold" is called "answer"
-answer=answers.text         what stands within: a key, or the place in a list (-1 is the last)
-points:number=score         a cell as a number; `:bool` for yes and no, `:json` for a list or an object in a cell
+answer=gold                 renames the column "gold" to "answer"
+answer=answers.text         selects a nested key or list index (-1 is the last)
+points:number=score         converts a cell to a number; `:bool` and `:json` also work
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ from typing import Any, TypeAlias
 from meshnode.core.text.suggestions import closest_match
 from meshnode.errors import InvalidInput
 
-#: New name to column, or the same as text.
+#: A mapping from new name to column, or its string form.
 Columns: TypeAlias = "Mapping[str, str] | str | Iterable[str]"
 
 
 @dataclass(frozen=True)
 class Column:
-    """One field: its name, where it comes from, and what makes a value of its text."""
+    """A mapped field: its name, source column and optional converter."""
 
     name: str
     source: str
@@ -29,7 +29,7 @@ class Column:
 
 
 def parse_columns(given: Columns | None) -> tuple[Column, ...]:
-    """The columns of a mapping, of `A=B,C=D`, of a JSON object, or of several such texts. Raises InvalidInput."""
+    """Parse a mapping, `A=B,C=D`, a JSON object, or several such strings. Raises InvalidInput."""
     if given is None:
         return ()
     if isinstance(given, Mapping):
@@ -42,7 +42,7 @@ def _parse(text: str) -> Iterable[Column]:
         try:
             return parse_columns(json.loads(text))
         except ValueError as error:
-            raise InvalidInput(f"{text!r} is no JSON object ({error})") from None
+            raise InvalidInput(f"{text!r} is not a JSON object ({error})") from None
     pairs = [pair.partition("=") for pair in text.split(",") if pair.strip()]
     if not pairs or not all(name.strip() and source.strip() for name, _, source in pairs):
         raise InvalidInput(f"{text!r} maps no columns; write NAME=COLUMN,NAME=COLUMN, for example answer=gold")
@@ -54,12 +54,12 @@ def _column(name: str, source: str) -> Column:
     if not colon:
         return Column(name, source)
     if kind not in _KINDS:
-        raise InvalidInput(f"{name!r}: a column becomes {' or '.join(_KINDS)}, not {kind!r}")
+        raise InvalidInput(f"{name!r}: a column type must be {' or '.join(_KINDS)}, not {kind!r}")
     return Column(plain, source, _KINDS[kind])
 
 
 def renamed(example: Mapping[str, Any], columns: Iterable[Column]) -> dict[str, Any]:
-    """The example with these fields in place of their columns; the others as they are. Raises InvalidInput."""
+    """Apply a column mapping to an example, keeping unmapped fields. Raises InvalidInput."""
     mapped = {column.name: _value(example, column) for column in columns}
     taken = {column.source for column in columns}
     return {**{name: value for name, value in example.items() if name not in taken}, **mapped}
@@ -77,14 +77,14 @@ def _value(example: Mapping[str, Any], column: Column) -> Any:
     try:
         return column.convert(value)
     except ValueError as error:
-        raise InvalidInput(f"column {column.source!r}: {value!r} is no such value ({error})") from None
+        raise InvalidInput(f"column {column.source!r}: {value!r} cannot be converted ({error})") from None
 
 
 def _there(name: str, example: Mapping[str, Any]) -> str:
     by_case = {str(known).casefold(): str(known) for known in example}
     if near := closest_match(name.casefold(), by_case, cutoff=0.7):
         return f"did you mean {by_case[near]!r}?"
-    return f"there is: {', '.join(map(str, example)) or 'none'}"
+    return f"available: {', '.join(map(str, example)) or 'none'}"
 
 
 def _number(text: str) -> float:
@@ -106,7 +106,7 @@ _KINDS: Mapping[str, Callable[[str], Any]] = {"number": _number, "bool": _bool, 
 
 
 def same_but_for_its_kind(text: str, value: Any) -> str | None:
-    """The kind that makes the value of this text; None if it is another value, or text as well."""
+    """Return the column type that converts `text` to `value`, or None if there is none."""
     kind = {bool: "bool", int: "number", float: "number", list: "json", dict: "json"}.get(type(value))
     try:
         return kind if kind is not None and _KINDS[kind](text) == value else None

@@ -1,9 +1,8 @@
-"""Examples as CSV or TSV: one row each, a name for each column above them.
+"""Reads examples from CSV or TSV with a header row.
 
-Spreadsheets write what their country does: commas, or semicolons where the comma is a decimal sign, tabs in "Unicode
-text"; UTF-8 with a mark, UTF-16, or the code page of the machine; a title above the table, and empty rows. The
-delimiter is the one that splits the rows evenly, the header the first row as wide as they are. Every cell is text:
-"007" and "1.10" stay as they are. Where two delimiters fit equally, or a row does not fit, nothing is guessed.
+Spreadsheet exports vary by locale: commas, semicolons or tabs; UTF-8 with a BOM, UTF-16 or a code page; title and blank
+rows. The delimiter is the one that splits rows evenly, and the header is the first full-width row. Cells stay strings,
+preserving "007" and "1.10". An ambiguous delimiter or a malformed row is an error.
 """
 
 from __future__ import annotations
@@ -20,14 +19,14 @@ from meshnode.errors import InvalidInput
 from meshnode.evaluation.datasets.file_source import MAX_LINE_BYTES, Text
 
 _SAMPLE_LINES = 200
-_QUOTES = "put a text that holds a delimiter or a line end in quotes"
+_QUOTES = "quote any cell that contains a delimiter or a line break"
 _DELIMITERS = {",": "commas", ";": "semicolons", "\t": "tabs"}
-_HINT = re.compile(r"\s*\"?sep=(.)\"?\s*", re.IGNORECASE)  # Excel's own: a first line that tells the delimiter
+_HINT = re.compile(r"\s*\"?sep=(.)\"?\s*", re.IGNORECASE)  # Excel's first-line delimiter hint
 
 
 @dataclass(frozen=True)
 class _Form:
-    """How a table is written. `quoting`, `skips_space`: as the csv module has them."""
+    """A CSV dialect. `quoting` and `skips_space` are passed to the csv module."""
 
     delimiter: str
     quoting: Literal[0, 3] = csv.QUOTE_MINIMAL
@@ -40,10 +39,10 @@ class _Form:
 
 
 def read_table(text: Text, *, is_named_so: bool) -> Iterator[dict[str, str]]:
-    """A dict of each row, its cells as text. `text` keeps its line ends as they are, for a cell may hold some.
+    """Yield each row as a dict of strings. `text` must preserve line endings, which cells may contain.
 
-    is_named_so: the file's name says that it is a table, so it may have one column only. Raises InvalidInput, naming
-    the line, for what is no table, or can be read in two ways.
+    is_named_so: the file extension indicates a table, so a single column is accepted. Raises InvalidInput, with the
+    line number, for malformed or ambiguous input.
     """
     csv.field_size_limit(max(csv.field_size_limit(), MAX_LINE_BYTES))
     lines = text.lines()
@@ -78,7 +77,7 @@ def read_table(text: Text, *, is_named_so: bool) -> Iterator[dict[str, str]]:
 
 
 def _find_form(sample: Sequence[str], name: str, *, is_named_so: bool) -> _Form:
-    """The form that splits most rows alike, and all that are below the header."""
+    """Detect the dialect that splits the rows below the header most consistently."""
     fits: dict[_Form, tuple[bool, float]] = {}
     for form in map(_form_of, _DELIMITERS, itertools.repeat(sample)):
         rows = _sampled(form, sample) or []
@@ -90,7 +89,7 @@ def _find_form(sample: Sequence[str], name: str, *, is_named_so: bool) -> _Form:
     found = [form for form, fit in fits.items() if fit == max(fits.values())]
     if len(found) > 1:
         told = " and ".join(_DELIMITERS[form.delimiter] for form in found)
-        raise InvalidInput(f"{name}: {told} split its rows equally well; tell which: make sep=; its first line")
+        raise InvalidInput(f"{name}: {told} split its rows equally well; add a first line such as sep=; to choose one")
     if found:
         return found[0]
     if is_named_so:
@@ -103,7 +102,7 @@ def _find_form(sample: Sequence[str], name: str, *, is_named_so: bool) -> _Form:
 
 def _form_of(delimiter: str, sample: Sequence[str]) -> _Form:
     if delimiter == "\t":
-        # Often written by programs that know no quotes: there a lone one is a letter.
+        # Many TSV writers do not quote, so a lone quote is an ordinary character.
         form = _Form(delimiter)
         return form if _sampled(form, sample) is not None else _Form(delimiter, csv.QUOTE_NONE)
     first = next((line for line in sample if delimiter in line), "")
@@ -111,26 +110,26 @@ def _form_of(delimiter: str, sample: Sequence[str]) -> _Form:
 
 
 def _sampled(form: _Form, sample: Sequence[str]) -> list[list[str]] | None:
-    """The sample's rows that are not blank; None if it can't be of this form."""
+    """Parse the sample's non-blank rows, or return None if this dialect fails."""
     rows: list[list[str]] = []
     reader = form.rows(sample)
     try:
         rows.extend(row for row in reader if any(cell.strip() for cell in row))
     except csv.Error:
-        # Only its last row may end within a cell: the sample does.
+        # Only the last row of a truncated sample may end inside a cell.
         if reader.line_num < len(sample) or len(sample) < _SAMPLE_LINES:  # type: ignore[attr-defined]
             return None
     return rows
 
 
 def _usual_width(rows: Sequence[Sequence[str]] | None) -> int:
-    """The number of cells that most rows have; of equals that of the first, but one alone is no table."""
+    """Return the most common row width. Ties go to the first width above 1."""
     widths = Counter(len(row) for row in rows or ())
     return max(widths, key=lambda width: (widths[width], width > 1), default=1)
 
 
 def _is_header(row: Sequence[str], width: int) -> bool:
-    """Whether it names the columns: as wide as the rows below, without a gap (pandas leaves its index unnamed)."""
+    """Return whether a row is a header: full width and without gaps, apart from pandas' unnamed index."""
     filled = [bool(cell.strip()) for cell in row]
     first, last = filled.index(True), len(filled) - filled[::-1].index(True)
     return len(row) >= width and all(filled[first:last]) and (last - first > 1 or width == 1 or first > 0)

@@ -1,4 +1,4 @@
-"""The examples of one or many data files, read anew at each pass."""
+"""Streams examples from one or more data files."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ _YAML = frozenset({".yaml", ".yml"})
 
 
 class DataFiles(Iterable[dict[str, Any]]):
-    """The examples of files, in their order; each pass reads them anew, and holds a piece of one at a time.
+    """An iterable over the examples in files. Each iteration streams the files again, in order.
 
-    Raises InvalidInput, naming file and line, for what can't be read, also if there is no example at all.
+    Raises InvalidInput, with the file and line, for unreadable or empty files.
     """
 
     def __init__(self, paths: Iterable[str | Path], columns: Columns | None = None) -> None:
@@ -41,11 +41,11 @@ class DataFiles(Iterable[dict[str, Any]]):
                 except InvalidInput as error:
                     raise InvalidInput(f"{path}, example {count}: {error}") from None
             if not count:
-                raise InvalidInput(f"{path}: there is no example in it; write one JSON object a line")
+                raise InvalidInput(f"{path}: there is no example in it; write one JSON object per line")
 
     @property
     def can_be_read_again(self) -> bool:
-        """Whether a second pass gives the same: not from standard input, or a pipe."""
+        """Whether the files can be iterated again; False for standard input and pipes."""
         return all(os.path.isfile(path) for path in self.paths)
 
 
@@ -58,7 +58,7 @@ def read_examples(*paths: str | Path, columns: Columns | None = None) -> DataFil
 
 
 def read_file(path: str | Path) -> Iterator[dict[str, Any]]:
-    """The examples of one file, as they stand in it."""
+    """Yield one file's examples without column mapping."""
     with opened(path) as source:
         if source.is_parquet or source.is_arrow:
             yield from read_columnar(source)
@@ -77,7 +77,7 @@ def read_file(path: str | Path) -> Iterator[dict[str, Any]]:
 
 
 def _is_json(source: Source) -> bool:
-    """By how it begins; where that tells nothing, by its name."""
+    """Detect JSON by the first character, or else by the file extension."""
     begins = source.head.lstrip(b"\xef\xbb\xbf\xff\xfe\0 \t\r\n\x1e")[:1]
     return begins in (b"{", b"[") or not begins or _suffix(source) in _JSON
 
@@ -88,7 +88,7 @@ def _suffix(source: Source) -> str:
 
 
 def _expanded(given: str | Path) -> list[str]:
-    """The path, or those that fit it as a pattern, sorted. Raises InvalidInput if none does."""
+    """Expand a path or glob pattern into sorted paths. Raises InvalidInput if nothing matches."""
     if str(given) == STANDARD_INPUT:
         return [STANDARD_INPUT]
     path = str(path_of(given))
@@ -96,5 +96,5 @@ def _expanded(given: str | Path) -> list[str]:
         return [path]
     found = sorted(glob.glob(path, recursive=True))
     if not found:
-        raise InvalidInput(f"{path}: no file fits this pattern")
+        raise InvalidInput(f"{path}: no file matches this pattern")
     return found

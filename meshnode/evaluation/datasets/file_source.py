@@ -1,4 +1,4 @@
-"""One file as a stream of bytes, what its first ones say it is, and its text with the place one is at."""
+"""Opens a data file, detects its format from its first bytes, and decodes it with line tracking."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ from typing import Any
 from meshnode.core.text.text_files import encoding_of, not_unicode
 from meshnode.errors import InvalidInput
 
-HEAD_BYTES = 256 * 1024  # what is looked at to tell a file's kind, code page and delimiter
-MAX_LINE_BYTES = 16 * 2**20  # of one line, and of one value that goes over several
+HEAD_BYTES = 256 * 1024  # sampled to detect the format, code page and delimiter
+MAX_LINE_BYTES = 16 * 2**20  # per line or multi-line value
 
 STANDARD_INPUT = "-"
 _PACKED: tuple[tuple[bytes, Any], ...] = ((b"\x1f\x8b", gzip.open), (b"BZh", bz2.open), (b"\xfd7zXZ\0", lzma.open))
 _DAMAGED = (EOFError, zlib.error, lzma.LZMAError, gzip.BadGzipFile)
 
 _BY_PANDAS = "python -c \"import pandas; pandas.read_{0}('{{file}}').to_csv('{{stem}}.csv', index=False)\""
-#: What a file that is not text begins with, what that is, and the line that makes text of it.
+#: Unsupported binary formats: (magic bytes, description, conversion command).
 _OTHERS = (
     (b"PK\x03\x04", "a zip archive", "unzip -p {file} > {stem}"),
     (b"(\xb5/\xfd", "compressed with zstd", "zstd -d {file}"),
@@ -42,7 +42,7 @@ _WITHIN_ZIP = (
 
 @dataclass(frozen=True)
 class Source:
-    """An open file. `name` is what messages call it; `head` its first bytes, not taken yet."""
+    """An open file. `name` is used in messages; `head` holds its first bytes, not yet consumed."""
 
     path: Path
     name: str
@@ -61,7 +61,7 @@ class Source:
         return self.head.startswith((b"ARROW1", b"\xff\xff\xff\xff"))
 
     def refuse_other_kinds(self) -> None:
-        """Raise InvalidInput for what is no text, with the line that converts it."""
+        """Raise InvalidInput, with a conversion command, for an unsupported binary format."""
         found = next((other for other in _OTHERS if self.head.startswith(other[0])), None)
         if found is not None and found[0] == b"PK\x03\x04":
             found = next((other for other in _WITHIN_ZIP if other[0] in self.head), found)
@@ -70,23 +70,23 @@ class Source:
             raise InvalidInput(f"{self.name}: {what}; convert it: {fix.format(file=self.path, stem=self.path.stem)}")
 
     def text(self, encoding: str | None = None, *, newline: str | None = None) -> Text:
-        """Its text; `encoding` None: the Unicode that its mark tells, else UTF-8."""
+        """Return a text reader. The encoding defaults to that of the BOM, or UTF-8."""
         unicode, mark = encoding_of(self.head)
         self.stream.read(mark)
         return Text(self, encoding or unicode, newline)
 
 
 class Text:
-    """A file's text in pieces. `line`: the number of the line that the next piece begins in, from 1.
+    """Reads a file's text in chunks. `line` is the 1-based line on which the next chunk starts.
 
-    newline: as `open` takes it. Raises InvalidInput, naming the line, for bytes that are no text of this encoding.
+    newline: as for `open`. Raises InvalidInput, with the line number, for undecodable bytes.
     """
 
     def __init__(self, source: Source, encoding: str, newline: str | None) -> None:
         self.name = source.name
         self._head = source.head
         self.line = 1
-        # Escaped and looked for here: the decoder's own error could not tell the line.
+        # Escape bad bytes and check later, because the decoder's error has no line number.
         self._file = io.TextIOWrapper(source.stream, encoding, errors="surrogateescape", newline=newline)
 
     def __enter__(self) -> Text:
@@ -96,7 +96,7 @@ class Text:
         self._file.close()
 
     def read(self) -> str:
-        """The next piece; empty at the end."""
+        """Return the next chunk, or "" at the end."""
         return self._checked(self._file.read(64 * 1024))
 
     def read_line(self, limit: int = MAX_LINE_BYTES + 1) -> str:
@@ -123,15 +123,15 @@ class Text:
 
 @contextlib.contextmanager
 def opened(path: str | Path) -> Iterator[Source]:
-    """A file, unpacked if it is compressed; `-` is standard input, which can be read once.
+    """Open and decompress a file. `-` is standard input, which can be read only once.
 
-    What goes wrong while it is read becomes an InvalidInput that names it.
+    Read errors become InvalidInput with the file's name.
     """
     is_input = str(path) == STANDARD_INPUT
     name = "standard input" if is_input else str(path)
     with contextlib.ExitStack() as stack:
         try:
-            # A descriptor of its own: to close it must not close the process's standard input.
+            # Duplicate the descriptor, so that closing it leaves standard input open.
             raw = io.FileIO(os.dup(0) if is_input else os.fspath(path))
             file = stack.enter_context(io.BufferedReader(raw, HEAD_BYTES))
             opener = next((opener for magic, opener in _PACKED if file.peek(8).startswith(magic)), None)
@@ -141,7 +141,7 @@ def opened(path: str | Path) -> Iterator[Source]:
             yield Source(Path(path), name, stream, stream.peek(HEAD_BYTES), opener is not None)
         except _DAMAGED as error:
             raise InvalidInput(
-                f"{name}: damaged, or not whole ({error or type(error).__name__}); copy it anew"
+                f"{name}: damaged or truncated ({error or type(error).__name__}); copy it again"
             ) from None
         except OSError as error:
             pattern = f"; for the files in it, write '{path}/*'" if isinstance(error, IsADirectoryError) else ""
@@ -150,5 +150,5 @@ def opened(path: str | Path) -> Iterator[Source]:
 
 
 def too_long(name: str, line: int) -> InvalidInput:
-    """The refusal of a line, or a value, that is longer than is read at once."""
+    """Build the error for an oversized line or value."""
     return InvalidInput(f"{name}, line {line}: longer than {MAX_LINE_BYTES} bytes; split the example")

@@ -1,7 +1,7 @@
-"""Runs in a database, by SQLAlchemy: SQLite by default, PostgreSQL with psycopg installed.
+"""A run store on SQLAlchemy: SQLite by default, or PostgreSQL with psycopg.
 
-The tables are made and changed by `MIGRATIONS`, each step in one transaction with its number, under a lock, so that
-several processes may open one database at once. A step that was released is never edited; add one.
+`MIGRATIONS` run under a lock, in the same transaction as the version update, so several processes can open a database
+concurrently. Never edit a released migration; add a new one.
 """
 
 from __future__ import annotations
@@ -36,12 +36,12 @@ from meshnode.evaluation.store.runs import (
 )
 from meshnode.evaluation.store.sql_engines import first_line, give_back, is_lost, take_engine
 
-RETRY_S = 30.0  # how long to wait for a server that closed the connection: a restart is over sooner
+RETRY_S = 30.0  # how long to retry after a lost connection; covers a server restart
 T = TypeVar("T")
 
-AT_ONCE = 500  # values in one list of a query; SQLite of before 2020 takes 999 at most
-MEASURED_AT_ONCE = 100  # runs; others wait to write meanwhile
-_LOCK = 0x6D657368  # "mesh": PostgreSQL's advisory lock while tables are changed
+AT_ONCE = 500  # values per IN list; SQLite before 2020 allows at most 999
+MEASURED_AT_ONCE = 100  # runs per transaction, which blocks writers
+_LOCK = 0x6D657368  # "mesh": the PostgreSQL advisory lock held during migrations
 
 _tables = sa.MetaData()
 _version = sa.Table("meshnode_schema", _tables, sa.Column("version", sa.Integer, nullable=False))
@@ -113,7 +113,7 @@ class SqlRuns(Runs):
     def create_run(
         self, program: str, *, kind: str = "evaluation", settings: Mapping[str, Any] | None = None, run_id: str = ""
     ) -> Run:
-        """A new run; see `Runs`."""
+        """Create a run; see `Runs`."""
         run = new_run(program, kind, settings, run_id)
         row = {**msgspec.structs.asdict(run), "settings": _json(run.settings), "summary": _json(run.summary)}
         try:
@@ -123,7 +123,7 @@ class SqlRuns(Runs):
         return run
 
     def end_run(self, run_id: str, state: State, summary: Mapping[str, Any] | None = None) -> None:
-        """Say how it ended; see `Runs`."""
+        """Record a run's final state; see `Runs`."""
         change = _runs.update().where(_runs.c.run_id == run_id)
         change = change.values(state=state, summary=None if summary is None else _json(summary))
 
@@ -134,11 +134,11 @@ class SqlRuns(Runs):
         self._run(end)
 
     def load_run(self, run_id: str) -> Run:
-        """The run as it is now."""
+        """Load a run by id."""
         return self._run(lambda connection: self._find(connection, run_id))
 
     def list_runs(self, *, limit: int = 100, before: float | None = None) -> list[Run]:
-        """The newest first; see `Runs`."""
+        """List runs, newest first; see `Runs`."""
         return self._run(lambda connection: self._newest(connection, limit, before))
 
     def append_metric(self, run_id: str, name: str, value: float, *, step: int = 0) -> None:
@@ -158,13 +158,13 @@ class SqlRuns(Runs):
         return [Point(*row) for row in self._read(run_id, query)]
 
     def checkpoint(self, run_id: str, step: int, state: bytes) -> None:
-        """Keep the state after a step; the same step again replaces it."""
+        """Store or replace the checkpoint for a step."""
         insert = self._upsert(_checkpoints)
         replace = insert.on_conflict_do_update(index_elements=["run_id", "step"], set_={"state": insert.excluded.state})
         self._insert(run_id, replace, [{"run_id": run_id, "step": step, "state": state}])
 
     def load_checkpoint(self, run_id: str) -> Checkpoint | None:
-        """The state of the highest step."""
+        """Return the latest checkpoint, or None."""
         query = sa.select(_checkpoints.c.step, _checkpoints.c.state).where(_checkpoints.c.run_id == run_id)
         rows = self._read(run_id, query.order_by(_checkpoints.c.step.desc()).limit(1))
         return Checkpoint(rows[0].step, bytes(rows[0].state)) if rows else None
@@ -198,11 +198,11 @@ class SqlRuns(Runs):
         return _to_finished(self._read(run_id, *queries))
 
     def size(self, run_id: str) -> int:
-        """About how many bytes the run takes."""
+        """Return a run's approximate size in bytes."""
         return sum(int(held) for _, held in self._read(run_id, *_measure([run_id])))
 
     def sizes(self, run_ids: Sequence[str]) -> dict[str, int]:
-        """As `size`, of many at once; a run that is not there takes nothing."""
+        """Return the approximate sizes of several runs; 0 for unknown ones."""
         sizes = dict.fromkeys(run_ids, 0)
         for at in range(0, len(run_ids), MEASURED_AT_ONCE):
             for run_id, held in self._run(partial(_rows_of, _measure(run_ids[at : at + MEASURED_AT_ONCE]))):
@@ -210,7 +210,7 @@ class SqlRuns(Runs):
         return sizes
 
     def size_of_all(self) -> int | None:
-        """An SQLite file's size, which its header tells; see `Runs`."""
+        """Return the SQLite file's size from its header, or None for other databases."""
         if self._engine.dialect.name != "sqlite":
             return None
         query = "SELECT page_count * page_size FROM pragma_page_count(), pragma_page_size()"
@@ -221,7 +221,7 @@ class SqlRuns(Runs):
             raise StorageError(f"{self._name}: {first_line(error)}") from None
 
     def delete_run(self, run_id: str) -> None:
-        """Forget a run with all that was kept of it."""
+        """Delete a run and all its data."""
 
         def delete(connection: Connection) -> None:
             for table in (_finished, _checkpoints, _points, _runs):
@@ -234,7 +234,7 @@ class SqlRuns(Runs):
         self._run(find_and_delete, again=delete)
 
     def shrink(self) -> None:
-        """Write an SQLite file anew without its holes; other databases see to that themselves."""
+        """Vacuum an SQLite file. Other databases reclaim space themselves."""
         if self._engine.dialect.name == "sqlite":
             try:
                 with self._lock, self._engine.connect() as connection:
@@ -259,7 +259,7 @@ class SqlRuns(Runs):
             raise no_such_run(run_id, self.list_runs(limit=5)) from None
 
     def _upsert(self, table: sa.Table) -> Any:
-        # Each dialect has an `insert` of its own with ON CONFLICT; those we support spell it alike.
+        # ON CONFLICT needs the dialect's `insert`; both dialects have the same API.
         if self._engine.dialect.name == "postgresql":
             return postgresql.insert(table)
         return sqlite.insert(table)
@@ -277,7 +277,7 @@ class SqlRuns(Runs):
         return [_to_run(row) for row in connection.execute(query)]
 
     def _read(self, run_id: str, *queries: sa.Select[Any]) -> list[Any]:
-        """What the queries find, one after the other, about a run that there must be."""
+        """Check that the run exists, then return the rows of all queries."""
 
         def read(connection: Connection) -> list[Any]:
             self._find(connection, run_id)
@@ -286,7 +286,7 @@ class SqlRuns(Runs):
         return self._run(read)
 
     def _insert_once(self, table: sa.Table, row: Mapping[str, Any], *, known_by: Sequence[str]) -> None:
-        """Add a row that no other has these columns of."""
+        """Insert a row, using the `known_by` columns to avoid a duplicate on retry."""
 
         def add(connection: Connection) -> None:
             connection.execute(table.insert(), row)
@@ -299,9 +299,9 @@ class SqlRuns(Runs):
         self._run(add, again=add_unless_there)
 
     def _run(self, work: Callable[[Connection], T], *, again: Callable[[Connection], T] | None = None) -> T:
-        """Do it in one transaction, anew if the server closed the connection meanwhile.
+        """Run `work` in one transaction, retrying if the connection is lost.
 
-        Then nobody knows whether it was committed. again: what to do instead, where to repeat it would be wrong.
+        The lost attempt may have committed. again: used for retries if `work` is not idempotent.
         """
         until, pause_s = time.monotonic() + RETRY_S, 0.05
         while True:
@@ -311,7 +311,7 @@ class SqlRuns(Runs):
             except IntegrityError:
                 raise
             except SQLAlchemyError as error:
-                # One that was never reached is more likely to be named wrongly than to be away.
+                # A server that was never reached is more likely misconfigured than down.
                 if not self._was_reached or not is_lost(error) or time.monotonic() + pause_s > until:
                     raise StorageError(f"{self._name}: {first_line(error)}") from None
             work = again or work
@@ -328,7 +328,7 @@ def _migrate(connection: Connection, migrations: Sequence[Sequence[sa.schema.Exe
         connection.execute(_version.insert(), {"version": 0})
     if (version or 0) > len(migrations):
         raise StorageError(
-            f"{name}: its tables are of version {version}, this meshnode knows {len(migrations)}; upgrade it"
+            f"{name}: its schema is version {version}, but this meshnode supports {len(migrations)}; upgrade it"
         )
     for step in migrations[version or 0 :]:
         for statement in step:
@@ -337,7 +337,7 @@ def _migrate(connection: Connection, migrations: Sequence[Sequence[sa.schema.Exe
 
 
 def _measure(run_ids: Sequence[str]) -> list[sa.Select[Any]]:
-    """Ask for (run, about how many bytes it takes in one table)."""
+    """Build one query per table for (run id, approximate bytes)."""
     queries = []
     for table, blob, beside in (
         (_finished, _finished.c.outcome, 80),

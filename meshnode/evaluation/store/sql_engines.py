@@ -1,11 +1,10 @@
-"""Engines of SQLAlchemy for the databases that keep runs, with what each needs to be kept in one piece.
+"""Creates and configures SQLAlchemy engines for run stores.
 
-SQLite writes ahead to a log (WAL), so that who reads waits for nobody. That log's index is memory that all processes
-share, which they can't across machines (sqlite.org/wal.html): there, a journal that is rolled back does it.
+SQLite uses WAL, so readers do not block. WAL needs shared memory (sqlite.org/wal.html), so network filesystems use a
+rollback journal instead.
 
-PostgreSQL may close a connection at any time, for a restart or because it was idle: each is tried before it is used.
-Behind a pooler in transaction mode, what was prepared on one connection of the server is looked for on another: nothing
-is prepared.
+PostgreSQL connections are pinged before use, since a restart or idle timeout can close them. Prepared statements are
+disabled, because they break behind a transaction-mode pooler.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ BUSY_PAUSE_S = 0.01
 _POSTGRES: dict[str, Any] = {
     "prepare_threshold": None,
     "connect_timeout": 10,  # seconds
-    "tcp_user_timeout": 30_000,  # ms; a firewall that forgot a connection answers nothing on it
+    "tcp_user_timeout": 30_000,  # ms; a firewall may drop a connection silently
 }
 
 _users: Counter[sa.Engine] = Counter()
@@ -41,10 +40,10 @@ _lock = threading.Lock()
 
 
 def take_engine(url: str) -> sa.Engine:
-    """The engine for a URL, until `give_back`; raises what `make_engine` does.
+    """Acquire the engine for a URL; pair with `release_engine`. Raises the same errors as `make_engine`.
 
-    A process has one for each place, and keeps it: it costs more to make than to use, as do the statements that it has
-    compiled, and every evaluation opens its store anew. What is in memory, or told from the working directory, is new.
+    Engines are cached, because they and their compiled statements are expensive and every evaluation reopens its store.
+    In-memory databases and relative paths are not cached.
     """
     register_secret(*url_secrets(url))
     is_the_same_later = not url.startswith("sqlite") or url.startswith("sqlite:////")
@@ -55,7 +54,7 @@ def take_engine(url: str) -> sa.Engine:
 
 
 def give_back(engine: sa.Engine) -> None:
-    """Close its connections, unless somebody else uses it."""
+    """Release an engine, closing its connections if this was the last user."""
     with _lock:
         _users[engine] -= 1
         if _users[engine] <= 0:
@@ -69,14 +68,14 @@ def _kept_engine(url: str) -> sa.Engine:
 
 
 def make_engine(url: str) -> sa.Engine:
-    """The engine for a URL. Raises ConfigError for what is no place for runs, or whose driver is missing."""
+    """Create an engine. Raises ConfigError for an unsupported URL or a missing driver."""
     options: dict[str, Any] = {}
     try:
         parsed = sa.make_url(url)
         if parsed.drivername in ("postgres", "postgresql"):
             parsed = parsed.set(drivername="postgresql+psycopg")
         if parsed.get_backend_name() not in ("sqlite", "postgresql"):
-            raise ConfigError(f"runs can't be kept in {parsed.get_backend_name()!r}; use sqlite, postgresql or file")
+            raise ConfigError(f"runs can't be stored in {parsed.get_backend_name()!r}; use sqlite, postgresql or file")
         if parsed.get_backend_name() == "sqlite":
             options = {"connect_args": {"timeout": BUSY_S, "check_same_thread": False}}
             if not parsed.database or parsed.database == ":memory:":
@@ -87,7 +86,7 @@ def make_engine(url: str) -> sa.Engine:
                 options["connect_args"] = {key: value for key, value in _POSTGRES.items() if key not in parsed.query}
         engine = sa.create_engine(parsed, **options)
     except (ArgumentError, NoSuchModuleError) as error:
-        raise ConfigError(f"{url!r} is no place for runs: {first_line(error)}") from None
+        raise ConfigError(f"{url!r} is not a valid run store: {first_line(error)}") from None
     except ImportError as error:  # psycopg raises it, too, where it finds no libpq
         raise ConfigError(
             f"{url.partition('://')[0]} needs a driver that can't be loaded here ({first_line(error)}); "
@@ -101,7 +100,7 @@ def make_engine(url: str) -> sa.Engine:
 
 
 def is_lost(error: Exception) -> bool:
-    """Whether a server closed the connection, or takes none now: another try may go well."""
+    """Return whether this is a connection failure that is worth retrying."""
     if not isinstance(error, DBAPIError):
         return False
     if error.connection_invalidated:
@@ -109,12 +108,12 @@ def is_lost(error: Exception) -> bool:
     state = getattr(error.orig, "sqlstate", None)
     if type(error.orig).__module__.partition(".")[0] != "psycopg" or not isinstance(error, sa.exc.OperationalError):
         return False
-    # No state: it was not reached. 08: connections; 57P: it shuts down or starts; 53300: it has too many.
+    # No SQLSTATE: unreachable. 08: connection error. 57P: starting or stopping. 53300: too many connections.
     return state is None or state.startswith(("08", "57P", "53300"))
 
 
 def first_line(error: Exception) -> str:
-    """What a driver says, in one line."""
+    """Return the first line of a driver's error message."""
     cause = getattr(error, "orig", None) or error
     return (str(cause).strip().splitlines() or [type(cause).__name__])[0]
 
@@ -125,7 +124,7 @@ def _create_sqlite_file(_dialect: object, _record: object, arguments: Any, optio
 
 
 def _set_up_sqlite(connection: Any, _record: object) -> None:
-    connection.isolation_level = None  # the driver's own BEGIN comes too late for DDL; `_begin_sqlite` says it
+    connection.isolation_level = None  # the driver's BEGIN is too late for DDL; see `_begin_sqlite`
     file = connection.execute("PRAGMA database_list").fetchone()[2]
     mode = "DELETE" if file and is_shared(Path(file)) else "WAL"
     for pragma in (f"journal_mode = {mode}", "synchronous = FULL", "foreign_keys = ON"):
@@ -133,8 +132,10 @@ def _set_up_sqlite(connection: Any, _record: object) -> None:
 
 
 def _patiently(connection: Any, statement: str) -> None:
-    """Execute it, and wait for others where SQLite itself does not: to change a new database to WAL it makes a reading
-    lock a writing one, which it gives up at once if another connection is about to do the same."""
+    """Execute a statement, retrying on SQLITE_BUSY.
+
+    Switching to WAL upgrades a read lock, which ignores the busy timeout if another connection does the same.
+    """
     until = time.monotonic() + BUSY_S
     while True:
         try:

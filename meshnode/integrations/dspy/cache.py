@@ -1,17 +1,15 @@
-"""DSPy's cache, shared by the mesh: what one node has paid a model for is a hit on all.
+"""Shares DSPy's cache across the mesh, so that each response is paid for only once.
 
-A `dspy.clients.Cache` around the one that is there: what that has is taken from it, and only what it lacks is asked of
-the mesh. What the mesh has is put into it, so nothing is asked twice. The key is DSPy's own: the request without
-endpoint and key of the API.
+`MeshCache` wraps the local cache, queries the mesh on a miss, and stores mesh hits locally. It uses DSPy's key: the
+request without its endpoint and API key.
 
-Values cross processes as JSON of a few declared shapes, never as pickle:
+Values are sent as JSON in one of these schemas, never as pickle:
 
-    record        what DSPy keeps of an answer since 3.4, plain data with a mark of its format
-    completion    LiteLLM's ModelResponse, field by field by an allow-list
+    record        DSPy's versioned response record (3.4 and later)
+    completion    the allowlisted fields of LiteLLM's ModelResponse
     embeddings    lists of numbers
 
-What is of another shape, or would not be equal after the way there and back, stays in this process' own cache. What
-comes in and does not fit its shape is refused: a miss.
+Values that fit no schema or do not survive a round trip stay local. Invalid incoming values count as misses.
 """
 
 from __future__ import annotations
@@ -40,7 +38,7 @@ Plain: TypeAlias = dict[str, Any]
 
 
 class Asked(Protocol):
-    """Who knows the mesh's answers; blocking, from any thread, never raising."""
+    """A blocking, thread-safe client of the mesh cache. Never raises."""
 
     def get(self, key: bytes) -> bytes | None:
         """The value under a key of 32 bytes, or None."""
@@ -51,23 +49,23 @@ class Asked(Protocol):
         ...
 
     def hit(self) -> None:
-        """This process had a value itself."""
+        """Record a local cache hit."""
         ...
 
 
 class MeshCache(Cache):
-    """`own` with the mesh behind it. A cache that is switched off in both its tiers stays off."""
+    """Wraps the local cache `own` with the mesh cache. Stays disabled if both local tiers are disabled."""
 
     def __init__(self, own: Cache, asked: Asked) -> None:
-        # Not the constructor of Cache: that would open tiers of its own. These are the tiers of `own`, for whoever
-        # looks at them; reading and writing is left to it, for it may be a subclass itself.
+        # Cache.__init__ would open new tiers. Expose those of `own` instead, and delegate reads and writes to it, since
+        # it may be a subclass.
         self.__dict__.update(own.__dict__)
         self.own = own
         self.counts: Counter[str] = Counter()
         self._asked = asked
 
     def get(self, request: dict[str, Any], ignored_args_for_cache_key: list[str] | None = None) -> Any:
-        """As `Cache.get`."""
+        """Look up a request locally, then in the mesh."""
         found = self.own.get(request, ignored_args_for_cache_key)
         kind = _kind(request)
         if kind is None:
@@ -85,11 +83,11 @@ class MeshCache(Cache):
             found = decode(value, kind)
         except Refused as error:
             self.counts["refused"] += 1
-            log.warning(f"an answer in the mesh's cache was refused: {error}")
+            log.warning(f"rejected a response from the mesh cache: {error}")
             return None
         self.counts["hits_mesh"] += 1
         self.own.put(request, found, ignored_args_for_cache_key)
-        return self.own.get(request, ignored_args_for_cache_key)  # which marks it as one that cost nothing
+        return self.own.get(request, ignored_args_for_cache_key)  # marks it as a cache hit
 
     def put(
         self,
@@ -98,7 +96,7 @@ class MeshCache(Cache):
         ignored_args_for_cache_key: list[str] | None = None,
         enable_memory_cache: bool = True,
     ) -> None:
-        """As `Cache.put`; shared with the mesh if it is of a shape that travels."""
+        """Store a value locally, and share it if it is serializable."""
         self.own.put(request, value, ignored_args_for_cache_key, enable_memory_cache)
         kind = _kind(request)
         key = None if kind is None else self._key(request, ignored_args_for_cache_key)
@@ -121,34 +119,34 @@ class MeshCache(Cache):
 
 
 def share(asked: Asked) -> MeshCache:
-    """Put the mesh behind this process' DSPy cache. Raises `internals.Missing`."""
-    internals.use(internals.SHARED_CACHE)  # now, not at each answer
-    # DSPy makes its cache at the first look; that look, and ours at what is there, must not cross.
+    """Wrap this process's DSPy cache with the mesh cache. Raises `internals.Missing`."""
+    internals.use(internals.SHARED_CACHE)  # fail early
+    # DSPy creates its cache on first access, so read it before replacing it.
     made = MeshCache(unshared(dspy.cache), asked)
     dspy.cache = made
     return made
 
 
 def unshare(cache: MeshCache) -> None:
-    """Take the mesh from behind this process' DSPy cache, unless another cache was configured since."""
+    """Restore the local cache, unless another one has been configured since."""
     if dspy.cache is cache:
         dspy.cache = cache.own
 
 
 def unshared(cache: Cache) -> Cache:
-    """A cache without any mesh behind it."""
+    """Return the underlying local cache."""
     return unshared(cache.own) if isinstance(cache, MeshCache) else cache
 
 
-# Shapes.
+# Schemas.
 
 
 class Refused(Exception):
-    """A value that is of no shape that travels."""
+    """A value that fits none of the shared schemas."""
 
 
 class Output(Struct, forbid_unknown_fields=True):
-    """One output of an answer that has more than its text."""
+    """A response output with fields besides its text."""
 
     text: str | None = None
     reasoning_content: str | UnsetType = UNSET
@@ -158,7 +156,7 @@ class Output(Struct, forbid_unknown_fields=True):
 
 
 class Record(Struct, forbid_unknown_fields=True, rename={"format": "_dspy_format"}):
-    """`CallResult.dump`. What DSPy 3.4 wrote (v1) counts tokens in another way, so only that reads it; likewise v2."""
+    """The output of `CallResult.dump`. v1 (DSPy 3.4) and v2 count tokens differently and are not interchangeable."""
 
     format: Literal["dspy-lm15-result-v1", "dspy-lm15-result-v2"]
     responses: list[Plain]
@@ -171,7 +169,7 @@ class Record(Struct, forbid_unknown_fields=True, rename={"format": "_dspy_format
 
 
 class ToolCall(Struct, forbid_unknown_fields=True):
-    """Of a Message."""
+    """A tool call in a Message."""
 
     function: Plain
     id: str | None = None
@@ -180,7 +178,7 @@ class ToolCall(Struct, forbid_unknown_fields=True):
 
 
 class Message(Struct, forbid_unknown_fields=True):
-    """LiteLLM's, the fields that travel."""
+    """The shared fields of LiteLLM's Message."""
 
     content: str | None
     role: str
@@ -193,7 +191,7 @@ class Message(Struct, forbid_unknown_fields=True):
 
 
 class Choice(Struct, forbid_unknown_fields=True):
-    """LiteLLM's Choices, the fields that travel."""
+    """The shared fields of LiteLLM's Choices."""
 
     finish_reason: str
     index: int
@@ -203,7 +201,7 @@ class Choice(Struct, forbid_unknown_fields=True):
 
 
 class Completion(Struct, forbid_unknown_fields=True):
-    """LiteLLM's ModelResponse, the fields that travel."""
+    """The shared fields of LiteLLM's ModelResponse."""
 
     id: str
     created: int
@@ -217,7 +215,7 @@ class Completion(Struct, forbid_unknown_fields=True):
 
 
 class Travelling(Struct, forbid_unknown_fields=True):
-    """What crosses: exactly one of these."""
+    """A serialized cache value. Exactly one field is set."""
 
     record: Record | UnsetType = UNSET
     completion: Completion | UnsetType = UNSET
@@ -231,7 +229,7 @@ Kind: TypeAlias = Literal["lm", "embeddings"]
 
 
 def encode(value: Any, kind: Kind) -> bytes:
-    """A value of DSPy's cache as it travels. Raises Refused if it has no shape that does, or would not arrive equal."""
+    """Serialize a cache value. Raises Refused if it fits no schema or does not survive a round trip."""
     try:
         if kind == "embeddings":
             travelling = Travelling(embeddings=msgspec.convert(value, list[list[float]]))
@@ -245,12 +243,12 @@ def encode(value: Any, kind: Kind) -> bytes:
     except (msgspec.MsgspecError, TypeError, ValueError, RecursionError) as error:
         raise Refused(str(error)) from None
     if _dumped(decode(encoded, kind)) != _dumped(value):
-        raise Refused("it would not arrive as it is")
+        raise Refused("the value does not survive a round trip")
     return encoded
 
 
 def decode(data: bytes, kind: Kind) -> Any:
-    """Reverse of `encode`. Raises Refused for what it has not made."""
+    """Deserialize a cache value. Raises Refused for invalid data."""
     read_record, written_format, get_litellm = internals.use(internals.SHARED_CACHE)
     try:
         travelling = _DECODE(data)
@@ -259,15 +257,15 @@ def decode(data: bytes, kind: Kind) -> Any:
                 if record.format != written_format:
                     raise Refused(f"another release of DSPy wrote it, in the format {record.format}")
                 value = msgspec.to_builtins(record)
-                read_record(value)  # what DSPy will make of it: it must not find out in the middle of a call
+                read_record(value)  # validate now, so that DSPy does not fail mid-call
                 return value
             case Travelling(completion=Completion() as completion) if _is_only(travelling, "completion", kind, "lm"):
                 return get_litellm(feature="a cached answer").ModelResponse(**msgspec.to_builtins(completion))
             case Travelling(embeddings=list(rows)) if _is_only(travelling, "embeddings", kind, "embeddings"):
                 return rows
-    except Exception as error:  # whatever a hostile value leads DSPy's and LiteLLM's constructors to
+    except Exception as error:  # a hostile value can make these constructors raise anything
         raise Refused(f"{type(error).__name__}: {str(error)[:200]}") from None
-    raise Refused(f"it is no answer for {kind}")
+    raise Refused(f"not a valid {kind} response")
 
 
 def _is_only(travelling: Travelling, field: str, kind: str, wanted: str) -> bool:
@@ -281,7 +279,7 @@ def _dumped(value: Any) -> Any:
 
 
 def _kind(request: dict[str, Any]) -> Kind | None:
-    """What a request asks for; None for what is not shared."""
+    """Return the request's kind, or None if that kind is not shared."""
     asked = str(request.get("_fn_identifier", ""))
     if asked.startswith(_LM):
         return "lm"

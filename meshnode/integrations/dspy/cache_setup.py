@@ -1,4 +1,4 @@
-"""Who turns the shared cache on: a caller by `mesh.share_cache()`, a worker because its node holds a part of it."""
+"""Enables the shared cache: by `mesh.share_cache()` in a client, or automatically in a caching node's workers."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from meshnode.models.cache.worker_client import from_environment
 
 log = structlog.get_logger("meshnode.dspy")
 
-SLACK_S = 0.5  # for the way to the node's loop and back
+SLACK_S = 0.5  # for the round trip to the node's loop
 _lock = threading.Lock()
 
 
 class SharedCache:
-    """A caller's: this process' DSPy cache with the mesh behind it, until `close`; `with` closes it."""
+    """Connects this process's DSPy cache to the mesh until it is closed. A context manager."""
 
     def __init__(
         self,
@@ -40,14 +40,14 @@ class SharedCache:
         self._timeout_s = timeout_s
         self._service = LmCache(mesh, None, timeout_s=timeout_s)
         if not self._service.holders():
-            log.warning("no node of this mesh shares a cache; start them with --lm-cache 64MiB, say")
+            log.warning("no node of this mesh shares a cache; start them with, for example, --lm-cache 64MiB")
         with _lock:
             self._cache: MeshCache = share(self)
 
     def get(self, key: bytes) -> bytes | None:
-        """As `cache.Asked` says."""
+        """Return the mesh's value for a key, or None on a miss or failure."""
         if threading.current_thread() is self._loop_thread:
-            return None  # it would wait for itself
+            return None  # blocking here would deadlock
         try:
             future: Future[bytes | None] = self._submit(self._service.get(key))
         except MeshError:
@@ -59,7 +59,7 @@ class SharedCache:
             return None
 
     def put(self, key: bytes, value: bytes) -> None:
-        """As above."""
+        """Share a value in the background."""
         work = self._put(key, value)
         try:
             self._submit(work)
@@ -67,7 +67,7 @@ class SharedCache:
             work.close()
 
     def hit(self) -> None:
-        """Counted by the cache itself."""
+        """Do nothing: `MeshCache` counts local hits."""
 
     def statistics(self) -> dict[str, int]:
         """`hits_local` (this process' own cache), `hits_mesh`, `misses`, `puts`, values `unshared` and `refused`."""
@@ -75,7 +75,7 @@ class SharedCache:
         return {name: self._cache.counts[name] for name in names}
 
     def close(self) -> None:
-        """This process' cache is its own again; what was found stays in it."""
+        """Restore the local cache, keeping the entries fetched so far."""
         with _lock:
             unshare(self._cache)
 
@@ -90,7 +90,7 @@ class SharedCache:
 
 
 def share_in_worker() -> None:
-    """In a worker process whose node holds a part of the cache: ask there. Once, and again if the app made another."""
+    """Connect a worker's DSPy cache to its node's shared cache, if any. Idempotent."""
     with _lock:
         asking = from_environment()
         if asking is not None and internals.works(internals.SHARED_CACHE) and not isinstance(dspy.cache, MeshCache):

@@ -1,20 +1,20 @@
-"""DSPy's values as plain ones, and back, by an allow-list: what came over the network never names a class to import.
+"""Converts DSPy values to and from plain data. Uses an allowlist, so network data never triggers an import.
 
-A plain value (None, bool, number, str, bytes, list, tuple, set, dict, a date and so on) stays as it is. Everything else
-becomes a dict with one key that no honest dict has, `TAG`:
+Plain values (None, bool, number, str, bytes, list, tuple, set, dict, dates and so on) are unchanged. Everything else
+becomes a dict with the reserved key `TAG`:
 
     {TAG: "example", "fields": {…}, "inputs": [names] | None}
     {TAG: "prediction", "fields": {…}, "completions": {name: [values]} | None, "predictor": its name | None}
-    {TAG: "model", "class": name, "fields": {…}}    a pydantic model: DSPy's own, or one in the program's signatures
+    {TAG: "model", "class": name, "fields": {…}}    a pydantic model from DSPy or the program's signatures
     {TAG: "enum", "class": name, "member": name}
-    {TAG: "object", "class": name, "held": …}       whatever `meshnode.core.user_types` or `exact` take apart
-    {TAG: "tool", "name": name}                     one of the program's own tools: the receiver has it, too
-    {TAG: "absent", "type": name, "where": path}    in a reply: what can't travel; it arrives as a `StandIn`
-    {TAG: "dict", "items": [[key, value], …]}       a dict that itself holds the key TAG
-    {TAG: "packed", "bytes": base64}                only within JSON: what JSON lacks, by `meshnode.core.serialization`
+    {TAG: "object", "class": name, "held": …}       see `meshnode.core.user_types` and `exact_types`
+    {TAG: "tool", "name": name}                     one of the program's tools, which the receiver also has
+    {TAG: "absent", "type": name, "where": path}    an unserializable value in a reply; becomes a `StandIn`
+    {TAG: "dict", "items": [[key, value], …]}       a dict that itself contains the key TAG
+    {TAG: "packed", "bytes": base64}                a non-JSON value inside JSON (`meshnode.core.serialization`)
 
-Models are rebuilt field by field without running their validators: they ran where the value was made, and some of
-DSPy's read files or fetch addresses (dspy.Image does).
+Models are rebuilt without running validators. They already ran at the sender, and some (dspy.Image) read files or fetch
+URLs.
 """
 
 from __future__ import annotations
@@ -39,16 +39,16 @@ MAX_DEPTH = 60
 
 _JSON = (str, int, float, bool, type(None))
 _NEVER = frozenset({"Tool"})  # it holds a function
-TOOL = "tool "  # begins a tool's name among the classes, which are identifiers
+TOOL = "tool "  # key prefix for tools; the space prevents clashes with class names
 
-#: what values may be made of: classes by their names on the wire, and the program's own tools by theirs
+#: The allowed classes and the program's tools, by wire name.
 Classes: TypeAlias = Mapping[str, Any]
 #: a predictor's name -> its signature, and the reverse by equality
 Signatures: TypeAlias = Callable[[Any], Any]
 
 
 class NotCarried(Exception):
-    """A value that can't travel: the call runs where the value is. placed: whether the text says where it stands."""
+    """A value is not serializable, so the call must run locally. placed: whether the message includes its path."""
 
     def __init__(self, what: str, *, placed: bool = False) -> None:
         super().__init__(what)
@@ -56,7 +56,7 @@ class NotCarried(Exception):
 
 
 def known_classes(annotations: Iterable[Any]) -> dict[str, type]:
-    """DSPy's own types, and every model and enum that these annotations lead to."""
+    """Return DSPy's types plus every model and enum reachable from these annotations."""
     return {**_own_classes(), **_reachable(tuple(annotations))}
 
 
@@ -83,22 +83,22 @@ def _reachable(annotations: tuple[Any, ...]) -> dict[str, type]:
 def encode(
     value: Any, classes: Classes, predictor_of: Signatures | None = None, *, json: bool = False, name: str = ""
 ) -> Any:
-    """A value as plain ones. `predictor_of` names the predictor of a completion's signature; `name` is for errors.
+    """Encode a value as plain data. `predictor_of` maps a signature to its predictor; `name` is for errors.
 
-    Raises NotCarried, naming what can't travel and where it stands.
+    Raises NotCarried with the type and path of an unserializable value.
     """
     return _Encoder(classes, predictor_of, json, name, None).encode(value, 0)
 
 
 def encode_what_can(value: Any, classes: Classes, predictor_of: Signatures | None, name: str, absent: list[str]) -> Any:
-    """As `encode`; what can't travel is marked, and told in `absent`."""
+    """Encode a value, replacing unserializable parts with markers and listing them in `absent`."""
     return _Encoder(classes, predictor_of, False, name, absent).encode(value, 0)
 
 
 def decode(value: Any, classes: Classes, signature_of: Signatures | None = None, *, strict: bool = True) -> Any:
-    """Reverse of `encode`. Raises InvalidInput for what it has not made.
+    """Reverse `encode`. Raises InvalidInput for malformed data.
 
-    strict: so it does for a type that is not known here; else a `StandIn` comes of it.
+    strict: also raise for an unknown type, instead of returning a `StandIn`.
     """
     return _Decoder(classes, signature_of, strict).decode(value, 0)
 
@@ -158,13 +158,13 @@ class _Encoder:
         taken = exact_types.take(value) or user_types.take(value)
         if taken is None:
             return self._plain(value)
-        # In a call it must be known that the other side can make one; what comes back is shown as far as it can.
+        # Arguments must be reconstructible on the node; replies are decoded on a best-effort basis.
         if self._absent is None and user_types.is_data(kind) and user_types.find(taken[0]) is not kind:
             raise NotCarried(f"a {kind.__qualname__}, which neither the program's signatures nor its modules have")
         return {TAG: "object", "class": taken[0], "held": self.encode(taken[1], depth + 1)}
 
     def _plain(self, value: Any) -> Any:
-        """Whatever `meshnode.core.serialization` carries, unless it would arrive as another type."""
+        """Defer to `meshnode.core.serialization`, provided that it preserves the type."""
         try:
             packed = pack(value)
             if type(unpack(packed)) is not type(value):
@@ -237,7 +237,7 @@ class _Decoder:
                 try:
                     return dict(part("items"))
                 except (TypeError, ValueError) as error:
-                    raise InvalidInput(f"a dict's items are no pairs ({error})") from None
+                    raise InvalidInput(f"a dict's items must be pairs ({error})") from None
             case "example":
                 example = dspy.Example(_fields(part("fields")))
                 inputs = part("inputs")
@@ -267,13 +267,13 @@ class _Decoder:
         if made is None:
             made = user_types.make(name, held)
             if type(made) is StandIn and self._strict:
-                raise InvalidInput(f"{name[:80]!r} is no type that is known here")
+                raise InvalidInput(f"{name[:80]!r} is not a known type")
         return made
 
     def _class(self, name: Any, base: type) -> Any:
         found = self._classes.get(name) if isinstance(name, str) else None
         if not isinstance(found, type) or not issubclass(found, base):
-            raise InvalidInput(f"{str(name)[:80]!r} is no type of this program's signatures")
+            raise InvalidInput(f"{str(name)[:80]!r} is not a type of this program's signatures")
         return found
 
 
@@ -282,10 +282,10 @@ def _prediction(fields: dict[str, Any], completions: Any, predictor: Any, signat
         return dspy.Prediction(fields)
     lists = list(_fields(completions).values())
     if not all(type(item) is list and item and len(item) == len(lists[0]) for item in lists):
-        raise InvalidInput("completions are lists of one length, of one at least")
+        raise InvalidInput("completions must be non-empty lists of equal length")
     signature = None if predictor is None or signature_of is None else signature_of(predictor)
     prediction = dspy.Prediction.from_completions(completions, signature=signature)
-    for name in prediction.keys(include_dspy=True):  # the first completion's, which the program may have changed since
+    for name in prediction.keys(include_dspy=True):  # set from the first completion; the program may have changed them
         del prediction[name]
     for name, value in fields.items():
         prediction[name] = value
@@ -294,7 +294,7 @@ def _prediction(fields: dict[str, Any], completions: Any, predictor: Any, signat
 
 def _fields(value: Any) -> dict[str, Any]:
     if type(value) is not dict or not all(type(key) is str for key in value):
-        raise InvalidInput("fields are an object by name")
+        raise InvalidInput("fields must be an object keyed by name")
     return value
 
 
@@ -306,23 +306,23 @@ def fields_of(example: Any) -> dict[str, Any]:
 def _inputs_of(example: Any) -> list[str] | None:
     try:
         return sorted(example.inputs().keys(include_dspy=True))
-    except ValueError:  # none were named
+    except ValueError:  # no inputs were declared
         return None
 
 
 def _is_same_tool(one: Any, other: Any) -> bool:
-    """Copies of a tool are it; another function under its name is not."""
+    """Compare tools by their code, so that copies match and same-named functions do not."""
     codes = [getattr(tool.func, "__code__", tool.func) for tool in (one, other)]
     return bool(codes[0] == codes[1])
 
 
 def _name(kind: type) -> str:
-    """Without the module: an app's file is loaded under several names."""
+    """Return a class's wire name. It omits the module, because an app's file is loaded under several names."""
     return kind.__qualname__
 
 
 def _own_types() -> list[type]:
-    """What DSPy's signatures and agents use as values: whatever of it is a pydantic model beside its types."""
+    """Return DSPy's value types: subclasses of `dspy.Type` and the pydantic models in its package."""
     found: list[type] = []
     todo: list[type] = [dspy.Type]
     while todo:
@@ -342,5 +342,5 @@ def _own_classes() -> dict[str, type]:
 def _field_types(kind: type[BaseModel]) -> list[Any]:
     try:
         return list(get_type_hints(kind).values())
-    except (NameError, TypeError):  # an annotation that names what is out of reach here
+    except (NameError, TypeError):  # unresolvable annotation
         return [field.annotation for field in kind.model_fields.values()]

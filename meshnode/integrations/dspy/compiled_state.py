@@ -1,4 +1,4 @@
-"""From a compiled program to its state, and back."""
+"""Converts between a compiled program and its serialized state."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ log = structlog.get_logger("meshnode.dspy")
 
 
 def state_of(module: Any) -> bytes:
-    """What nodes take as the state of this program. Raises InvalidInput if something in it can't travel."""
+    """Serialize a program's state for nodes. Raises InvalidInput if it is not serializable."""
     try:
         return state.dump(module, classes_of(module))
     except NotCarried as error:
-        raise InvalidInput(f"the program holds {error} which can't travel") from None
+        raise InvalidInput(f"cannot send the program's state: {error} is not serializable") from None
 
 
 def give_state(module: Any, data: bytes, models: Sequence[Any]) -> None:
-    """Compile a program by a state, as a node does: DSPy's own, or one that `mesh.optimize` has found.
+    """Apply a state saved by DSPy or found by `mesh.optimize`, as a node would.
 
     Raises InvalidInput, or AppError if it belongs to another program.
     """
@@ -34,12 +34,12 @@ def give_state(module: Any, data: bytes, models: Sequence[Any]) -> None:
     try:
         state.apply(rest, module, classes, models)
     except NotCarried as error:
-        raise InvalidInput(f"the state asks for {error} can't be had here") from None
+        raise InvalidInput(f"cannot apply the state: {error} is not available here") from None
     if shown is not None:
         demos.show(module, shown, classes)
     found: dict[str, Any] = from_json(rest)
     if variables := found.get("variables"):
         log.warning(
-            f"a dspy.Module holds no variables of the mesh; the state has {', '.join(variables)}: set them by "
-            "mesh.variables.set"
+            f"a dspy.Module cannot hold shared variables; the state has {', '.join(variables)}: set "
+            "them with mesh.variables.set"
         )

@@ -1,10 +1,9 @@
-"""`mesh.DemoConsensus`: an optimizer whose demos the whole mesh agreed on.
+"""`mesh.DemoConsensus`: an optimizer that selects demos by consensus.
 
-Every node bootstraps on its own share of the train set, as DSPy's BootstrapFewShot does, every node scores every
-candidate on a held-out part, and the nodes vote; see docs/demos.md. The compiled program carries the demos, and
-`demo_selection`: what was decided, by whom, and the proof that anyone can check.
+Each node bootstraps on its slice of the training set, scores all candidates on held-out examples, and votes; see
+docs/demos.md. The compiled program's `demo_selection` holds the decision and its proof.
 
-Code does not travel: the metric is one that the nodes' app declares, by its name or as that very function.
+Code is never sent, so the metric must be declared in the nodes' app.
 """
 
 from __future__ import annotations
@@ -36,13 +35,15 @@ from meshnode.programs.app import App
 
 
 class DemoConsensus(Teleprompter):
-    """Compiles a remote program with demos that the mesh chose; `selection` is its last choice.
+    """Compiles a remote program with demos selected by the mesh. `selection` is the latest result.
 
-    metric: an `@app.metric`, by name or the function itself, or a built-in one's name. k: demos at most.
-    metric_threshold, max_labeled_demos: as of `dspy.BootstrapFewShot`. weights: see `consensus.selection.choice`; None
-    for the mesh's variables. deadline_s: within it `compile` ends, if need be with demos chosen alone.
-    runs: of the program, at most, in which each node scores all candidates: fewer are faster, and less sure.
-    on_progress: called with where the round is, on the node's thread.
+    metric: an `@app.metric` or its name, or the name of a built-in metric.
+    k: the maximum number of demos.
+    metric_threshold, max_labeled_demos: as in `dspy.BootstrapFewShot`.
+    weights: see `consensus.selection.choice`; None uses the shared variables.
+    deadline_s: the time limit for `compile`, including the local fallback.
+    runs: the maximum number of scoring runs per node; fewer are faster but noisier.
+    on_progress: called with each progress update, on the node's thread.
     """
 
     def __init__(
@@ -76,10 +77,10 @@ class DemoConsensus(Teleprompter):
         self.selection: Selection | None = None
 
     def compile(self, student: Any, *, trainset: Sequence[Any]) -> Any:
-        """The program with the demos chosen from `trainset`. Raises InvalidInput if it is none of `mesh.remote`."""
+        """Return a copy with demos from `trainset`. Raises InvalidInput unless `student` is from `mesh.remote`."""
         name = program_of(student)
         if name is None:
-            raise InvalidInput('compile takes a program of the mesh: mesh.remote("name", program)')
+            raise InvalidInput('compile needs a remote program: mesh.remote("name", program)')
         compiled = student.reset_copy()
         classes = classes_of(compiled)
         chosen = self._chosen(name, compiled, [_fields(example) for example in trainset], classes)
@@ -98,7 +99,7 @@ class DemoConsensus(Teleprompter):
             if not any(can_run(member, name, {}) for member in self._mesh.members()):
                 raise why_none(self._mesh.members(), name, {})
         except NotCarried as error:
-            return self._alone(program, examples, f"{error} can't travel")
+            return self._alone(program, examples, f"{error} is not serializable")
         except MeshError as error:
             return self._alone(program, examples, str(error))
         found: Selection = self._run(
@@ -119,7 +120,7 @@ class DemoConsensus(Teleprompter):
         return found
 
     def _alone(self, program: Any, examples: list[dict[str, Any]], reason: str) -> Selection:
-        """Here, by DSPy's own optimizer: no node can choose from this."""
+        """Fall back to running DSPy's BootstrapFewShot locally."""
         inputs = {name for one in named_predictors(program).values() for name in one.signature.input_fields}
         outputs = {name for one in named_predictors(program).values() for name in one.signature.output_fields}
         train = [dspy.Example(**fields).with_inputs(*(inputs - outputs) & fields.keys()) for fields in examples]

@@ -1,6 +1,6 @@
-"""Which language model answers where programs and metrics are told by name: that of `@app.lm`.
+"""Makes `@app.lm` the default model for an app's metrics, as it is for programs called by name.
 
-An app's own metrics have it as its programs do. A caller who has set another one in DSPy is told.
+Warns a caller who has configured a different model in DSPy.
 """
 
 from __future__ import annotations
@@ -22,18 +22,18 @@ from meshnode.programs.referenced_globals import Reached
 
 log = structlog.get_logger("meshnode.dspy")
 
-#: By app: the builder, what it reached then, and the model that it has made, or what it has raised.
+#: Per app: the builder, the globals it referenced, and its model or exception.
 _made: WeakKeyDictionary[App, tuple[Any, Reached, Any]] = WeakKeyDictionary()
 _making = threading.Lock()
 
-#: Of a model, what makes no other one of it.
+#: Attributes ignored when comparing models.
 _BESIDE = frozenset({"api_key", "cache", "callbacks", "history", "num_retries"})
 _PLAIN = (str, int, float, dict, list, tuple)
 _SCRIPT: type = type(iter([]))  # the answers of a `DummyLM`
 
 
 def with_model(app: App, metric: Callable[..., Any]) -> Callable[..., Any]:
-    """The metric with the first model of `@app.lm`, where DSPy has none configured."""
+    """Wrap a metric to use the first `@app.lm` model when DSPy has none configured."""
 
     @functools.wraps(metric)
     def judged(*args: Any) -> Any:
@@ -42,7 +42,7 @@ def with_model(app: App, metric: Callable[..., Any]) -> Callable[..., Any]:
         lm = _model_of(app)
         if isinstance(lm, Exception):
             try:
-                return metric(*args)  # it may ask no model
+                return metric(*args)  # the metric may not need a model
             except Exception as error:
                 raise AppError(f"{error}; @app.lm raised {type(lm).__name__}: {lm}") from error
         with dspy.context(lm=lm, usage_tracker=Counting(), disable_history=True):
@@ -52,21 +52,22 @@ def with_model(app: App, metric: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def warn_of_another(app: App, program: str, instead: str) -> bool:
-    """Whether the caller has set another model in DSPy than the one that will answer; if so, it is told.
+    """Warn and return True if the caller's DSPy model differs from the one that will be used.
 
-    instead: what heeds the caller's.
+    instead: the API to suggest, which does use the caller's model.
     """
     mine = dspy.settings.lm
     if mine is None:
         return False
-    # Without @app.lm it is what is configured for all: `dspy.context` holds for its own thread.
+    # Without @app.lm the global setting applies, since `dspy.context` is per thread.
     answers = Context().run(lambda: dspy.settings.lm) if app.lm_builder is None else _model_of(app)
     if answers is None or isinstance(answers, Exception) or _traits(mine) == _traits(answers):
         return False
     whose = "dspy.configure has set" if app.lm_builder is None else "@app.lm makes"
     log.warning(
-        f"{program!r} asks the model that {whose}, {answers.model}, and not the one that you have set in DSPy, "
-        f"{mine.model}{' with other settings' if mine.model == answers.model else ''}; for yours use {instead}"
+        f"{program!r} uses the model that {whose}, {answers.model}, and not the one that you have set "
+        f"in DSPy, {mine.model}{' with other settings' if mine.model == answers.model else ''}; for "
+        f"yours use {instead}"
     )
     return True
 
@@ -86,7 +87,7 @@ def _model_of(app: App) -> Any:
 
 
 def _traits(lm: Any) -> Any:
-    """What tells a model from another: its class, its name, its settings."""
+    """Return a model's class, name and settings, for comparison."""
     plain = {**vars(lm), **getattr(lm, "kwargs", {}), "kwargs": None}
     told = {name: value for name, value in plain.items() if name not in _BESIDE and not name.startswith("_")}
     scripts = {name: value.__reduce__()[1] for name, value in told.items() if type(value) is _SCRIPT}

@@ -1,13 +1,13 @@
-"""A DSPy program's part in choosing demos, on a worker: it bootstraps examples, and shows demos it is sent.
+"""The worker side of demo selection for DSPy programs: bootstraps examples and applies demos.
 
-Beside its predictors a state may have
+Besides its predictors, a state may contain:
 
-    "demos": […]            to be shown: {predictor: {field: value}}, each to its predictor, or an example's plain
-                            {field: value}, to all predictors alike, as DSPy's own optimizers do
-    "mesh.bootstrap": {…}   then a run is one attempt of `dspy.BootstrapFewShot`, DSPy's own code: a teacher that sees
-                            labelled examples, the metric with its trace, one demo for each predictor of the trace
+    "demos": […]            {predictor: {field: value}} for specific predictors, or a flat {field: value}
+                            for all of them, as in DSPy's optimizers
+    "mesh.bootstrap": {…}   makes each run one attempt of `dspy.BootstrapFewShot`: a teacher with labelled
+                            examples, the metric with its trace, and one demo per traced predictor
 
-What is no plain value (a pydantic model, a date) travels in a demo as text, "\\0" and the codec's JSON.
+Complex demo values (a pydantic model, a date) are encoded as a string: "\\0" followed by the codec's JSON.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _CODED = "\0"
 
 
 class Wanted(msgspec.Struct, frozen=True):
-    """How to bootstrap. metric: a name; threshold: as DSPy's metric_threshold; labelled: what the teacher sees."""
+    """Bootstrap options: the metric's name, DSPy's metric_threshold, and the teacher's labelled examples."""
 
     metric: str
     threshold: float | None
@@ -43,11 +43,11 @@ class Wanted(msgspec.Struct, frozen=True):
 
 
 def take(data: bytes) -> tuple[bytes, list[Any] | None, Wanted | None]:
-    """A state without what is ours, the demos to show (None: those it has), and how to bootstrap (None: not at all).
+    """Split a state into (remaining state, demos, bootstrap options), with None for missing parts.
 
     Raises InvalidInput.
     """
-    with contextlib.suppress(ValueError, RecursionError):  # who reads the rest says what is wrong
+    with contextlib.suppress(ValueError, RecursionError):  # malformed JSON is reported when the state is applied
         state = json.loads(data)
         if isinstance(state, dict):
             # A bare dspy.Predict's own state is flat and has demos, too, and always a signature.
@@ -63,16 +63,16 @@ def take(data: bytes) -> tuple[bytes, list[Any] | None, Wanted | None]:
 
 
 def show(module: Any, demos: Sequence[Any], classes: Classes) -> None:
-    """Give a program's predictors these demos and no others, bootstrapped ones first. Raises InvalidInput."""
+    """Replace the demos of a program's predictors, bootstrapped ones first. Raises InvalidInput."""
     predictors = named_predictors(module)
     shown: dict[str, list[Any]] = {name: [] for name in predictors}
     plain: list[Any] = []
     for demo in demos:
         if not isinstance(demo, dict) or not demo:
-            raise InvalidInput("a demo is an object of its fields, or of such objects by predictor")
+            raise InvalidInput("a demo must be an object of fields, or map predictor names to such objects")
         if all(isinstance(part, dict) for part in demo.values()):
             if unknown := sorted(demo.keys() - predictors.keys()):
-                raise InvalidInput(f"a demo is for predictors that this program has not: {', '.join(unknown)[:200]}")
+                raise InvalidInput(f"a demo refers to unknown predictors: {', '.join(unknown)[:200]}")
             for name, fields in demo.items():
                 shown[name].append(dspy.Example(augmented=True, **_fields(fields, classes)))
         else:
@@ -107,7 +107,7 @@ class Bootstrapping:
         self._teacher = dspy.LabeledFewShot(k=len(labelled)).compile(module, trainset=labelled) if labelled else module
 
     def __call__(self, inputs: Mapping[str, Any]) -> dict[str, Any]:
-        """One attempt. Raises what the program or the metric raises."""
+        """Run one attempt. Errors from the program or metric propagate."""
         run: list[Any] = []
 
         def metric(example: Any, prediction: Any, trace: Any = None) -> Any:
@@ -131,7 +131,7 @@ class Bootstrapping:
         steps = [
             {"predictor": optimizer.predictor2name[id(one)], "inputs": self._plain(given), "outputs": self._plain(said)}
             for one, given, said in run
-            if id(one) in optimizer.predictor2name  # a predictor that the program made as it ran has no name
+            if id(one) in optimizer.predictor2name  # predictors created at run time have no name
         ]
         return {BOOTSTRAPPED: {name: self._plain(demo) for name, demo in made.items()}, TRACED: steps}
 
@@ -143,7 +143,7 @@ class Bootstrapping:
 
 
 def _written(value: Any, classes: Classes) -> Any:
-    if type(value) is dspy.Reasoning:  # what ChainOfThought gives since DSPy 3.5; a text does as well in a demo
+    if type(value) is dspy.Reasoning:  # from ChainOfThought since DSPy 3.5; a string is enough for a demo
         value = value.content
     if type(value) in _PLAIN and not (isinstance(value, str) and value.startswith(_CODED)):
         return value
@@ -152,7 +152,7 @@ def _written(value: Any, classes: Classes) -> Any:
     try:
         return _CODED + json.dumps(encode(value, classes, json=True))
     except NotCarried as error:
-        raise InvalidInput(f"a demo holds {error}, which can't travel") from None
+        raise InvalidInput(f"a demo holds {error}, which is not serializable") from None
 
 
 def _fields(written: Mapping[str, Any], classes: Classes) -> dict[str, Any]:
@@ -169,7 +169,7 @@ def _read(value: Any, classes: Classes) -> Any:
 
 
 def _with_trace(metric: Callable[..., Any]) -> Callable[..., Any]:
-    """The metric with three arguments; an app's may have two."""
+    """Adapt a two-argument metric to accept a trace."""
     try:
         inspect.signature(metric).bind(None, None, None)
     except TypeError:

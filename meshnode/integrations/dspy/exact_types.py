@@ -1,9 +1,8 @@
-"""Types that `meshnode.core.serialization` sends as what they build on, and that a program's caller gets exactly as
-they were.
+"""Preserves the exact type of values that `meshnode.core.serialization` would reduce to a base type.
 
-OrderedDict, Counter, defaultdict    their items, in order; of a defaultdict also its factory, a builtin type
-numpy scalars                        as an array without dimensions
-numpy random generators              their kind and their state
+OrderedDict, Counter, defaultdict    their items in order, plus a defaultdict's built-in factory
+numpy scalars                        a zero-dimensional array
+numpy random generators              their bit generator and state
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ _BITS = frozenset({"PCG64", "PCG64DXSM", "MT19937", "Philox", "SFC64"})
 
 
 def take(value: Any) -> tuple[str, Any] | None:
-    """An object as its type's name and a value that holds what it held; None if it is of no such type."""
+    """Decompose an object into (type name, contents), or return None for other types."""
     kind = type(value)
     if _DICTS.get(kind.__name__) is kind:
         return kind.__name__, [[key, item] for key, item in value.items()]
@@ -30,7 +29,7 @@ def take(value: Any) -> tuple[str, Any] | None:
         factory = value.default_factory
         if factory is None or _FACTORIES.get(getattr(factory, "__name__", "")) is factory:
             return "defaultdict", [factory and factory.__name__, [[key, item] for key, item in value.items()]]
-    numpy = sys.modules.get("numpy")  # what made the value has imported it
+    numpy = sys.modules.get("numpy")  # already imported if this is a numpy value
     if numpy is not None and isinstance(value, numpy.generic) and value.dtype.kind in "biufcmM":
         return _SCALAR, numpy.asarray(value)
     if kind.__module__.startswith("numpy.random") and kind.__name__ == "Generator":
@@ -40,7 +39,7 @@ def take(value: Any) -> tuple[str, Any] | None:
 
 
 def make(name: str, held: Any) -> Any:
-    """Reverse of `take`; None for any other name. Raises InvalidInput for what no `take` has made."""
+    """Reverse `take`. Return None for an unknown name; raise InvalidInput for malformed contents."""
     try:
         if name in _DICTS:
             made = _DICTS[name]()
@@ -58,5 +57,5 @@ def make(name: str, held: Any) -> Any:
             bits.state = held[1]
             return random.Generator(bits)
     except (TypeError, ValueError, KeyError, IndexError) as error:
-        raise InvalidInput(f"no {name}: {type(error).__name__}: {error}") from None
+        raise InvalidInput(f"invalid {name}: {type(error).__name__}: {error}") from None
     return None

@@ -1,8 +1,8 @@
-"""What a program raised, on its way to the caller: raised there with its type, or known to be the node's own trouble.
+"""Serializes a program's exceptions for the caller, and identifies failures specific to a node.
 
-An exception travels as its type's name, its arguments and its attributes. It is rebuilt, without its constructor, if
-its type is a builtin, one of DSPy's, or one that the program's own modules, as the caller has imported them, define or
-import by that name. Any other becomes a RemoteError with the type's name as its code. Nothing is imported for it.
+An exception is sent as its type name, arguments and attributes. It is rebuilt, bypassing its constructor, if its type
+is a builtin, DSPy's, or visible in the program's modules at the caller. Any other becomes a RemoteError with the type
+name as its code. Nothing is imported.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ _LOOPBACK = ("localhost", "127.", "[::1]", "0.0.0.0")
 
 
 def is_trouble(error: BaseException) -> bool:
-    """Whether another node, or the caller itself, may do better: its host lacks something, or what it asks is full."""
+    """Return whether another host might succeed, as after a missing API key or a rate limit."""
     lacking = isinstance(error, dspy.LMError) and category_of(error).helps is not Helps.NEVER
     return lacking or "No LM is loaded" in str(error)
 
 
 def place_of(lm: Any) -> str:
-    """Tells apart what two hosts ask: the model, its endpoint, the key. 32 bits of a digest, so it tells neither."""
+    """Fingerprint a model, its endpoint and its API key. The 32-bit digest reveals none of them."""
     settings = getattr(lm, "kwargs", {})
     model = str(getattr(lm, "model", ""))
     provider = model.partition("/")[0].upper()
@@ -45,13 +45,13 @@ def place_of(lm: Any) -> str:
     known += [os.environ.get(f"{provider}_{name}") for name in ("API_BASE", "BASE_URL", "API_KEY")]
     addresses = [str(value) for value in known if value is not None]
     if any(part in address for address in addresses for part in _LOOPBACK):
-        addresses.append(_this_host())  # each has its own
+        addresses.append(_this_host())  # loopback is a different endpoint on each host
     return hashlib.sha256("\0".join([model, *addresses]).encode()).hexdigest()[:8]
 
 
 @cache
 def _this_host() -> str:
-    """One network: containers on one machine have each their own loopback."""
+    """Identify the network namespace, since containers on one machine have separate loopbacks."""
     try:
         network = os.stat("/proc/self/ns/net").st_ino
         return f"{network} {Path('/proc/sys/kernel/random/boot_id').read_text()}"
@@ -60,7 +60,7 @@ def _this_host() -> str:
 
 
 def describe(error: Exception, module: Any, classes: Classes) -> dict[str, Any]:
-    """An exception as it travels."""
+    """Serialize an exception."""
     kind = type(error)
     told: dict[str, Any] = {"type": kind.__name__, "message": redacted_message(error, _CHARACTERS)}
     if _is_dspys(kind.__module__):
@@ -69,32 +69,32 @@ def describe(error: Exception, module: Any, classes: Classes) -> dict[str, Any]:
         told["own"] = kind.__module__ != "builtins"
     attributes = dict(vars(error))
     signature = attributes.pop("signature", None)
-    if signature is not None:  # of an AdapterParseError: the caller has its own
+    if signature is not None:  # AdapterParseError; the caller substitutes its own copy
         told["predictor"] = predictor_of(signature, module)
     told["attributes"] = {name: carried for name, value in attributes.items() if (carried := _carried(value, classes))}
-    args = [_carried(value, classes) for value in _builtin(kind).__reduce__(error)[1]]  # an OSError's with its file
+    args = [_carried(value, classes) for value in _builtin(kind).__reduce__(error)[1]]  # includes OSError.filename
     if all(args):
-        told["args"] = [value for [value] in args]  # type: ignore[misc]  # none is None
+        told["args"] = [value for [value] in args]  # type: ignore[misc]  # checked above
     return told
 
 
 def rebuild(told: Any, module: Any, classes: Classes, near: Iterable[str] = ()) -> Exception:
-    """The exception to raise at the caller. near: modules to look for its type, beside the program's."""
+    """Deserialize an exception. near: extra modules to search for its type."""
     if type(told) is not dict or type(told.get("type")) is not str or type(told.get("message")) is not str:
-        raise InvalidInput("an exception is described by its type and its message")
+        raise InvalidInput("a serialized exception must have a type and a message")
     name, message = told["type"], told["message"]
     kind = _type_of(told, {*near, *(type(part).__module__ for part in submodules(module))})
     if kind is not None:
         try:
             return _made(kind, told, module, classes)
-        except Exception:  # noqa: S110 - a type that can't be made so, or broken attributes
+        except Exception:  # noqa: S110 - cannot be rebuilt; fall back to RemoteError
             pass
     return RemoteError(f"{name}: {message}" if message else name, code=name)
 
 
 def _made(kind: type[Exception], told: Mapping[str, Any], module: Any, classes: Classes) -> Exception:
     args = [decode(value, classes, strict=False) for value in told.get("args", [told["message"]])]
-    # Not by a constructor of its own: that takes what it likes, and may do what it likes.
+    # Bypass custom constructors, which have arbitrary signatures and side effects.
     error = kind.__new__(kind, *args)
     _builtin(kind).__init__(error, *args)
     for name, [value] in told.get("attributes", {}).items():
@@ -102,17 +102,17 @@ def _made(kind: type[Exception], told: Mapping[str, Any], module: Any, classes: 
     if "predictor" in told:
         predictors = named_predictors(module)
         vars(error)["signature"] = (predictors.get(told["predictor"]) or next(iter(predictors.values()))).signature
-    str(error)  # raises if that needs an attribute that could not travel
+    str(error)  # raises if it needs an attribute that was not serialized
     return error
 
 
 def _builtin(kind: type[BaseException]) -> Any:
-    """What an exception's type is derived from first that Python has itself."""
+    """Return an exception type's nearest built-in base class."""
     return next(base for base in kind.__mro__ if base.__module__ == "builtins")
 
 
 def _type_of(told: Mapping[str, Any], near: Iterable[str]) -> type[Exception] | None:
-    """Only types in modules that are imported are looked at."""
+    """Find the exception's type in modules that are already imported."""
     name = told["type"]
     if type(module := told.get("module")) is str:
         places: list[Any] = [sys.modules.get(module), dspy] if _is_dspys(module) else []

@@ -1,8 +1,7 @@
-"""Gives single calls to nodes, as they come, by evaluation's plan: the freer of two drawn, retries, hedges.
+"""Schedules individual calls with the evaluation scheduler: power of two choices, retries and hedging.
 
-An evaluation knows its examples; here each call of a program is one example that turns up by itself and is answered by
-itself. What no node could do is given back to the caller, to be run there. What ran out of its time has run: that is
-its outcome, here as in an evaluation.
+Each call is treated as one example that arrives and completes independently. A call that no node can run goes back to
+the caller to run locally. A call that timed out has already run, so the timeout is its outcome.
 """
 
 from __future__ import annotations
@@ -25,20 +24,20 @@ from meshnode.integrations.dspy.worker import REPLY
 from meshnode.mesh import Mesh
 
 LOOK_EVERY_S = 0.2
-#: A call of a model takes seconds: nothing younger than half of one is late.
+#: Model calls take seconds, so never hedge before half a second.
 LIMITS = Limits(hedge_least_ticks=25, max_losses=4, patience_ticks=150, remember_lost=False)
-#: For programs that have tools: a late call is waited for, or what its tools do would be done twice.
+#: No hedging for programs with tools, whose side effects would be repeated.
 ONCE = replace(LIMITS, hedge_factor=0.0)
 
 
 def asked_in_vain(reply: TaskReply) -> str | None:
-    """The `place_of` the model that a run failed for; None if it did not. Such a run may do better at another node."""
-    if b"trouble" not in reply.prediction:  # which spares the others being unpacked twice
+    """Return the fingerprint of the endpoint that failed a run, or None. Such a run may succeed on another node."""
+    if b"trouble" not in reply.prediction:  # avoids unpacking ordinary replies twice
         return None
     try:
         told = unpack(reply.prediction)[REPLY]
         return str(told.get("asked", "")) if "trouble" in told else None
-    except (MeshError, AttributeError, KeyError, TypeError):  # garbage: who reads the reply says so
+    except (MeshError, AttributeError, KeyError, TypeError):  # malformed; reported when the reply is read
         return None
 
 
@@ -51,13 +50,13 @@ class _Forward:
     reply: TaskReply | None = None
 
     def give_back(self, reason: MeshError) -> None:
-        """Tell whoever waits."""
+        """Fail the call, unless it is already done."""
         if not self.outcome.done():
             self.outcome.set_exception(reason)
 
 
 class Forwards:
-    """The calls of one program that are under way. Lives on the node's loop; `timeout_s` is for one call."""
+    """Schedules one program's in-flight calls on the node's loop. `timeout_s` applies per call."""
 
     over = False
 
@@ -77,9 +76,9 @@ class Forwards:
         self._looked_at = -1.0
 
     async def run(self, example: bytes, state: bytes) -> TaskReply:
-        """The reply of the first node that gives one; cancelling ends it.
+        """Run a call and return the first reply. Cancellation propagates to the node.
 
-        Raises MeshTimeout if it ran and took longer than it may. Any other MeshError: no node could do it.
+        Raises MeshTimeout if the call ran too long, or another MeshError if no node could run it.
         """
         loop = asyncio.get_running_loop()
         self._look(loop.time())
@@ -116,10 +115,10 @@ class Forwards:
             self._looked_at = now
             self._fleet.look()
 
-    # What its performer asks and tells (`performer.Owner`).
+    # Executor callbacks.
 
     def task(self, send: Send) -> RunTask:
-        """A call as it travels."""
+        """Build the task message for a call."""
         forward = self._forwards[send.index]
         return RunTask(
             program=self._program,
@@ -131,13 +130,13 @@ class Forwards:
         )
 
     def judge(self, send: Send, reply: TaskReply) -> Trouble | None:
-        """Keep a reply, and tell whether another node may do better."""
+        """Store a reply and report whether another node might succeed."""
         self._forwards[send.index].reply = reply
         place = asked_in_vain(reply)
         return None if place is None else Trouble(place=place)
 
     def count(self, index: int, node: str) -> None:
-        """It is answered."""
+        """Complete a call with its stored reply."""
         del node
         forward = self._forwards[index]
         assert forward.reply is not None, "Count follows the reply it counts"
@@ -145,23 +144,23 @@ class Forwards:
             forward.outcome.set_result(forward.reply)
 
     def fail(self, failed: Fail) -> None:
-        """It took too long, or nobody takes it, or it brought down every worker that did."""
+        """Fail a call that timed out, was rejected everywhere, or crashed every worker."""
         self._forwards[failed.index].give_back(failed.reason)
 
     def starve(self, starved: Starved) -> None:
-        """No node takes any."""
+        """Fail all calls because no node accepts work."""
         for forward in self._forwards.values():
             forward.give_back(_not_run(starved.reason))
 
     def lose(self, stuck: Stuck) -> None:
-        """It was lost with too many nodes."""
+        """Fail a call that was in flight on too many lost nodes."""
         self._forwards[stuck.index].give_back(_not_run(stuck.reason))
 
     def abort(self, index: int, error: Exception) -> None:
-        """Its own end alone."""
+        """Fail this call only."""
         self._forwards[index].give_back(WorkerCrashed(f"{type(error).__name__}: {error}"))
 
 
 def _not_run(reason: MeshError) -> MeshError:
-    """The reason by which a call is given back to be run at its caller: a MeshTimeout would say that it has run."""
+    """Return the error for a call that should run locally. A MeshTimeout would imply that it already ran."""
     return Unreachable(str(reason)) if isinstance(reason, MeshTimeout) else reason

@@ -1,10 +1,10 @@
-"""The one file that reaches what DSPy and LiteLLM keep to themselves; all others here use what these publish.
+"""The only module that accesses private DSPy and LiteLLM APIs.
 
-A release may rename any of it without a word. So each feature that needs such names asks for them when it begins:
+Any release may rename them, so each feature looks up its names when it starts:
 
     [load] = internals.use(internals.SHARED_CACHE)
 
-and if one is gone, only that feature ends, with an error or a warning that names both versions. Programs run on.
+If one is missing, only that feature is disabled, with an error or warning that names both versions.
 """
 
 from __future__ import annotations
@@ -25,23 +25,23 @@ log = structlog.get_logger("meshnode.dspy")
 
 @dataclass(frozen=True)
 class Feature:
-    """What ends without these names, each "module:attribute.attribute"."""
+    """A feature and the private names it needs, each as "module:attribute.attribute"."""
 
     what: str
     names: tuple[str, ...]
 
 
 SHARED_CACHE = Feature(
-    "the shared cache of answers",
+    "the shared response cache",
     (
         "dspy.clients.call_result:CallResult.load",
         "dspy.clients.call_result:CACHE_FORMAT",
         "dspy.clients._litellm:get_litellm",
     ),
 )
-USAGE = Feature("the usage of tokens that a program's caller is told", ("dspy.utils.usage_tracker:UsageTracker",))
+USAGE = Feature("token usage reporting", ("dspy.utils.usage_tracker:UsageTracker",))
 AHEAD = Feature(
-    "trying several examples at once in mesh.BootstrapFewShot",
+    "concurrent bootstrapping in mesh.BootstrapFewShot",
     ("dspy:BootstrapFewShot._bootstrap", "dspy:BootstrapFewShot._bootstrap_one_example"),
 )
 ONE_EXAMPLE = Feature(
@@ -56,16 +56,16 @@ FEATURES = (SHARED_CACHE, USAGE, AHEAD, ONE_EXAMPLE)
 
 
 class Missing(AppError):
-    """The installed DSPy has no longer what a feature needs; everything else works."""
+    """The installed DSPy lacks a private API that one feature needs."""
 
 
 def use(feature: Feature) -> list[Any]:
-    """What stands under the feature's names, in their order. Raises Missing."""
+    """Resolve a feature's names, in order. Raises Missing."""
     return [_find(feature, name) for name in feature.names]
 
 
 def works(feature: Feature) -> bool:
-    """Whether all of its names are there; if not, says so once, as a warning."""
+    """Return whether a feature is available, warning once if it is not."""
     try:
         use(feature)
     except Missing as error:
@@ -86,8 +86,9 @@ def _find(feature: Feature, name: str) -> Any:
             found = getattr(found, part)
     except (ImportError, AttributeError):
         raise Missing(
-            f"{feature.what} needs {name.replace(':', '.')}, which DSPy {dspy.__version__} has not; "
-            f"meshnode {meshnode.__version__} was made with DSPy 3.4 and 3.5: install one of these, or a newer meshnode"
+            f"{feature.what} needs {name.replace(':', '.')}, which DSPy {dspy.__version__} lacks; "
+            f"meshnode {meshnode.__version__} supports DSPy 3.4 and 3.5: install one of these, or a "
+            "newer meshnode"
         ) from None
     return found
 
@@ -97,7 +98,7 @@ _said: set[Feature] = set()
 
 
 class _NoUsage:
-    """In the place of DSPy's own record of usage, for want of it: always empty."""
+    """A no-op fallback for DSPy's usage tracker."""
 
     def __init__(self) -> None:
         self.usage_data: dict[str, list[dict[str, Any]]] = {}
@@ -111,5 +112,5 @@ UsageTracker: Any = use(USAGE)[0] if works(USAGE) else _NoUsage
 
 
 def mark_compiled(program: Any) -> None:
-    """So that DSPy's optimizers leave its demos alone when it is a part, or the teacher, of another."""
+    """Mark a program as compiled, so that optimizers keep its demos when it is a submodule or teacher."""
     program._compiled = True

@@ -1,8 +1,8 @@
-"""Keeps every finished forward of a run, so that the same program run again asks nothing twice.
+"""Persists each finished forward, so that rerunning a script repeats no requests.
 
-A forward is known by its program's state, its inputs, its language model and the like, and by how many equal ones came
-before it in this run: an uncached model at a temperature answers equal questions differently, and each answer counts.
-What was kept is durable before its caller sees it. What the program raised is not kept: it is tried again.
+A forward is keyed by its state, inputs, model and settings, plus its occurrence number: an uncached model can respond
+differently to identical requests. A result is durable before the caller sees it. Exceptions are not stored, so failed
+calls run again.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ PAGE = 500
 
 
 def key_of(example: bytes, state: bytes) -> bytes:
-    """What tells a forward: all that travels."""
+    """Hash a forward's serialized call and state."""
     whole = hashlib.sha256(len(state).to_bytes(8, "big"))
     whole.update(state)
     whole.update(example)
@@ -58,14 +58,14 @@ class Journal:
         self._signs = SignsOfLife(self._runs, run)
 
     def occurrence(self, key: bytes) -> bytes:
-        """The key of the next forward that is known by `key`."""
+        """Return a unique key for the next occurrence of `key`."""
         with self._lock:
             number = self._seen[key]
             self._seen[key] += 1
         return hashlib.sha256(key + number.to_bytes(8, "big")).digest()[:16]
 
     def find(self, key: bytes) -> dict[str, Any] | None:
-        """What was kept of this forward by an earlier run."""
+        """Return the stored reply for a forward, or None."""
         kept = self._kept.get(key)
         if kept is None:
             return None
@@ -74,7 +74,7 @@ class Journal:
         return dict(unpack(kept))
 
     def keep(self, key: bytes, reply: Mapping[str, Any]) -> None:
-        """Keep a forward; it is durable once this returns. One that is kept already stays as it is."""
+        """Store a reply durably, unless the key is already stored."""
         with self._lock:
             if key in self._kept:
                 return
@@ -84,7 +84,7 @@ class Journal:
             self._flush()
 
     def close(self, *, done: bool) -> None:
-        """Say how the run ended, and close the store."""
+        """Record the run's final state and close the store."""
         self._signs.end()
         try:
             with self._lock:

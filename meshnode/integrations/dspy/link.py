@@ -1,12 +1,12 @@
-"""The caller's side: sends a program's forward to a node and makes what comes back look as if it had run here.
+"""The client side of a remote forward: sends the call and replays its effects as if it had run locally.
 
 Where a call runs:
 
-    on a node      usually; what the program raised there is raised here, and MeshTimeout if it took too long
-    another node   if the first could not: lost, full, broken, its language model out of reach
-    here           if no node could, or something in the call can't travel; why is said once, as a warning
+    on a node      normally; the program's exceptions are re-raised, and a timeout raises MeshTimeout
+    another node   if the first is lost, overloaded or broken, or cannot reach its language model
+    locally        if no node can run it or it is not serializable; the reason is logged once
 
-So a failure of the infrastructure is never seen by DSPy, which would score it as the program's own.
+DSPy therefore never sees an infrastructure failure, which it would score against the program.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ T = TypeVar("T")
 
 
 class Link:
-    """One client's way to run DSPy programs on the mesh. Safe to use from many threads.
+    """Runs a client's DSPy programs on the mesh. Thread-safe.
 
     submit: runs a coroutine on the node's loop. counts: forwards by where they ran, "mesh", "here" or "journal".
     """
@@ -92,9 +92,9 @@ class Link:
         self.counts: Counter[str] = Counter()
 
     def build(self, name: str) -> Any:
-        """The program as its builder makes it; remembers its shape. Raises AppError."""
+        """Build a program and record its structure. Raises AppError."""
         if self._app is None:
-            raise AppError("this client has no app, so it knows no program; connect(…, app=app)")
+            raise AppError("this client has no app to build programs from; use connect(…, app=app)")
         builder = self._app.programs.get(name)
         if builder is None:
             hint = did_you_mean(name, self._app.programs, end=" ")
@@ -105,16 +105,16 @@ class Link:
         look_for_types(self._app)
         built = Built(made, home=builder.__module__)
         self._built[name] = Known(digest(made), plain_attributes(made), built)
-        return built.fresh()  # not the one itself: what is changed in it is told by comparing the two
+        return built.fresh()  # a copy, so that changes can be detected against the original
 
     def fits(self, name: str, module: Any) -> bool:
-        """Whether the nodes' own build of a program plus a state is this very program."""
+        """Return whether nodes can reproduce this program from their own build plus a state."""
         built = self._built[name]
         mine = plain_attributes(module)
         return digest(module) == built.digest and all(mine.get(k) == v for k, v in built.attributes.items())
 
     def call(self, name: str, module: Any, base: type, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        """What `module(*args, **kwargs)` returns or raises, from wherever it ran."""
+        """Run `module(*args, **kwargs)` on a node, or locally as a fallback."""
         prepared = self._prepare(name, module, args, kwargs, is_async=False)
         key, reply = self._kept(prepared)
         if reply is None and prepared is not None:
@@ -127,33 +127,33 @@ class Link:
         return self._finish(module, reply, done, key)
 
     async def acall(self, name: str, module: Any, base: type, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        """As `call`, for a program that is awaited."""
+        """The async version of `call`."""
         prepared = self._prepare(name, module, args, kwargs, is_async=True)
         key, reply = self._kept(prepared)
         if reply is None and prepared is not None:
             reply = await asyncio.wrap_future(self._begin(self._ask(name, *prepared)))
         done = None if reply is None else self._read(name, module, reply)
         if done is None:
-            run = base.aforward(module, *args, **kwargs)  # type: ignore[attr-defined]  # made only where it is
+            run = base.aforward(module, *args, **kwargs)  # type: ignore[attr-defined]  # only called if defined
             reply, done = await self._here_async(module, await_in_time(self._app, name, run), key)
         return self._finish(module, reply, done, key)
 
-    # Asking.
+    # Remote execution.
 
     def _prepare(
         self, name: str, module: Any, args: tuple[Any, ...], kwargs: dict[str, Any], *, is_async: bool
     ) -> tuple[bytes, bytes] | None:
-        """The call and the program's state as they travel; None if the call must run here."""
+        """Serialize the call and the program's state, or return None if the call must run locally."""
         try:
             settings = dspy.settings
             if settings.send_stream is not None or settings.stream_listeners:
-                raise NotCarried("a stream of the answer, or of its status,")
+                raise NotCarried("a response or status stream")
             if settings.rm is not None:
-                raise Changed("a retriever (dspy.settings.rm) can't travel")
+                raise Changed("a retriever (dspy.settings.rm) is not serializable")
             if digest(module) != self._built[name].digest:
                 raise Changed("the fields of its signatures were changed since it was built")
             if wish := wish_to_see_inside(module):
-                raise NotCarried(f"what {wish} wants to be told of")
+                raise NotCarried(f"the callback {wish}")
             check_privileged(module, kwargs)
             classes = classes_of(module)
             more = self._changes(name, module, classes)
@@ -176,32 +176,32 @@ class Link:
             self.counts["changed"] += 1
             self._say(f"{name} runs here: {error}", once=f"{name} changed")
         except NotCarried as error:
-            self._say(f"{name} runs here: {error} can't travel")
+            self._say(f"{name} runs here: {error} is not serializable")
         except MeshError as error:
             self._say(f"{name} runs here: {error}")
         return None
 
     def _changes(self, name: str, module: Any, classes: Classes) -> dict[str, Any]:
-        """What the caller changed in DSPy's settings and in the program. Raises Changed if it can't travel."""
+        """Serialize the caller's changes to DSPy's settings and the program. Raises Changed if they cannot be sent."""
         more: dict[str, Any] = {}
         try:
             if own := describe_settings(classes):
                 more["own"] = own
         except NotCarried as error:
-            raise Changed(f"{error} can't travel") from None
+            raise Changed(f"{error} is not serializable") from None
         if changes := program_attributes.changed_since_built(self._built[name].program, module):
             if self._app is None or keeps_of(self._app, name) != "caller":
                 raise Changed(
-                    f"{program_attributes.names(changes)} changed since it was built "
-                    "(@app.program's `keeps` lets it travel)"
+                    f"{program_attributes.names(changes)} changed since it was built (set `keeps` on "
+                    "@app.program to send such changes)"
                 )
             more["held"], absent = program_attributes.as_data(changes, classes)
             if absent:
-                raise Changed(f"{absent[0]} changed since it was built, and can't travel")
+                raise Changed(f"{absent[0]} changed since it was built, and is not serializable")
         return more
 
     async def _ask(self, name: str, example: bytes, state_data: bytes) -> dict[str, Any] | None:
-        """On the loop: what a node replied; None if the call must run here."""
+        """Return a node's reply, or None if the call must run locally. Runs on the node's loop."""
         forwards = self._forwards.get(name)
         if forwards is None:
             known = self._built.get(name)
@@ -216,13 +216,13 @@ class Link:
             if over is not None and _is_refusal(over):
                 raise InvalidInput(over.message)
             reply: dict[str, Any] = {} if over is not None else dict(unpack(answer.prediction)[REPLY])
-        except MeshTimeout:  # it has run for all the time it may: as in an evaluation, that is its outcome
+        except MeshTimeout:  # the call ran, so the timeout is its outcome
             self.counts["mesh"] += 1
             raise
         except MeshError as error:
             self._say(f"{name} runs here: {error}")
             return None
-        if over is not None:  # it has run, and all that it does is done: not once more
+        if over is not None:  # it already ran; do not repeat its side effects
             raise RemoteError(f"{over.type}: {over.message}", code=over.type)
         if "refused" in reply:
             self._say(f"{name} runs here: {reply['refused']}")
@@ -230,16 +230,19 @@ class Link:
         self.counts["mesh"] += 1
         if absent := reply.get("absent"):
             self.counts["absent"] += 1
-            self._say(f"{name}: {absent[0]} can't travel; a StandIn is in its place, or mesh.local runs it here")
+            self._say(
+                f"{name}: {absent[0]} is not serializable and was replaced by a StandIn; use mesh.local to "
+                "get the value"
+            )
         return reply
 
     def _time_of(self, name: str) -> float:
-        """How long one call may take: as the app declares it, else as this client is set."""
+        """Return the per-call timeout declared by the app, or the client's default."""
         declared = None if self._app is None else self._app.time_limits.get(name)
         return (None if declared is None else declared.timeout_s) or self._timeout_s
 
     def _begin(self, work: Coroutine[Any, Any, T]) -> Future[T]:
-        """In the session that its caller works in; threads of DSPy's know that by DSPy's settings alone."""
+        """Submit work in the caller's session, which DSPy's threads inherit only through DSPy's settings."""
         context, session = copy_context(), dspy.settings.get(SESSION_SETTING)
         if session is not None and session_here.get() is None:
             context.run(session_here.set, session)
@@ -250,13 +253,13 @@ class Link:
         try:
             return future.result()
         except BaseException:
-            future.cancel()  # Ctrl-C while waiting ends it at the node, too
+            future.cancel()  # propagate Ctrl-C to the node
             raise
 
-    # Here.
+    # Local execution.
 
     def _here(self, module: Any, run: Callable[[], Any], key: bytes | None) -> tuple[dict[str, Any] | None, _Done]:
-        """Run it in this thread; as a reply, too, if it is to be kept."""
+        """Run the call in this thread, and also build a reply if it will be journalled."""
         self.counts["here"] += 1
         if key is None:
             with self._model_here():
@@ -272,7 +275,7 @@ class Link:
     async def _here_async(
         self, module: Any, run: Awaitable[Any], key: bytes | None
     ) -> tuple[dict[str, Any] | None, _Done]:
-        """As `_here`, for one that is awaited."""
+        """The async version of `_run_locally`."""
         self.counts["here"] += 1
         if key is None:
             with self._model_here():
@@ -286,36 +289,36 @@ class Link:
         return _recorded(recording)
 
     def _model_here(self) -> Any:
-        """The app's own model for a caller that has configured none, as on a node."""
+        """Return a context that defaults to the app's model, as a node does."""
         own = self._own_models() if dspy.settings.lm is None else []
         return dspy.context(lm=own[0]) if own else dspy.context()
 
     def _own_models(self) -> list[Any]:
-        """What the app's `@app.lm` makes here; empty without one."""
+        """Return the models built by `@app.lm`, if it is declared."""
         with self._lock:
             if self._models is None:
                 self._models = [] if self._app is None else models_of(self._app)
         return self._models
 
     def known_models(self) -> list[Any]:
-        """Those that a program made here may have."""
+        """Return the models available to a locally built program."""
         return [*self._own_models(), *([dspy.settings.lm] if isinstance(dspy.settings.lm, dspy.LM) else [])]
 
     def _kept(self, prepared: tuple[bytes, bytes] | None) -> tuple[bytes | None, dict[str, Any] | None]:
-        """In a session: the call's key there, and what an earlier run kept under it."""
+        """Return the call's journal key and stored reply, if a session is open."""
         if prepared is None or self.journal is None:
             return None, None
         key = self.journal.occurrence(key_of(*prepared))
         return key, self.journal.find(key)
 
     def _read(self, name: str, module: Any, reply: Mapping[str, Any]) -> _Done | None:
-        """A reply as DSPy's objects; None if the call must run here.
+        """Decode a reply, or return None if the call must run locally.
 
-        So it must if the reply can't be read, for a broken node's garbage is not the program's failure; and if the
-        nodes' model failed, and this process asks another one, or elsewhere, or with another key.
+        That happens if the reply is malformed, which is not the program's fault, or if the nodes' model failed and this
+        process uses a different model, endpoint or API key.
         """
         if "trouble" in reply and ("error" not in reply or reply.get("asked") not in self._places(module)):
-            self._say(f"{name} runs here: the nodes' language model is out of reach ({reply['trouble']})")
+            self._say(f"{name} runs here: the nodes' language model is unreachable ({reply['trouble']})")
             return None
         try:
             return read(module, reply, self._near(name))
@@ -324,7 +327,7 @@ class Link:
             return None
 
     def _places(self, module: Any) -> set[str]:
-        """What a run in this process would ask."""
+        """Return the fingerprints of the endpoints that a local run would use."""
         with self._model_here():
             asked = [dspy.settings.lm, *(predictor.lm for predictor in named_predictors(module).values())]
         return {failures.place_of(lm) for lm in asked if lm is not None}
@@ -342,14 +345,14 @@ class Link:
         return done.prediction
 
     def _is_alone(self) -> bool:
-        """Whether there was no node in this mesh yet but this client."""
+        """Return whether this client has never seen another node."""
         if self._was_alone:
             me = self._mesh.me.node_id
             self._was_alone = not any(one.role == "node" and one.node_id != me for one in self._mesh.members())
         return self._was_alone
 
     def _say(self, what: str, *, once: str = "") -> None:
-        """A line in the log, if there was none like it, or none of that kind. Alone all runs here, as was wanted."""
+        """Log a warning once per message or `once` key. Silent without peers, where local runs are expected."""
         if (once or what) not in self._told and not self._is_alone():
             self._told.add(once or what)
             self._said.add(what)
@@ -364,11 +367,11 @@ class Link:
 
 
 class Changed(Exception):
-    """The call runs here: its caller changed something since the program was built that can't travel."""
+    """The call must run locally, because the caller made a change that cannot be sent to a node."""
 
 
 class Known:
-    """What a program was as its builder made it: its shape, its numbers and texts, and all of it."""
+    """A program as it was built, with its structure digest and scalar attributes."""
 
     __slots__ = ("attributes", "digest", "program")
 
@@ -393,7 +396,7 @@ class _Done:
     changes: Any = None
 
     def replay(self, module: Any) -> None:
-        """Bring trace, usage and history to where DSPy would have put them, and what it kept into the program."""
+        """Apply the trace, usage, history and attribute changes as a local run would have."""
         if self.changes:
             program_attributes.put_all(module, self.changes, classes_of(module))
         trace = dspy.settings.trace
@@ -414,19 +417,19 @@ class _Done:
 
 
 def _is_refusal(error: TaskError) -> bool:
-    """Whether a node did not begin; an error about the prediction is of a run that is over."""
+    """Return whether the node rejected the call before running it. Prediction errors come after the run."""
     return error.type == "InvalidInput" and not error.message.startswith("prediction")
 
 
 def _recorded(recording: Recording) -> tuple[dict[str, Any] | None, _Done]:
     reply = recording.reply()
-    # The trace and the usage went to the recording; they are brought to DSPy as those of a node are.
+    # The recording captured the trace and usage, so replay them as for a remote run.
     done = _Done(recording.trace, recording.usage, [], recording.prediction, recording.error)
     return (reply if "trace" in reply and "absent" not in reply else None), done
 
 
 def wish_to_see_inside(module: Any) -> str | None:
-    """A callback's handler that is told of what happens within a program, beside its beginning and its end."""
+    """Return the name of a callback handler that observes a program's internal events, if there is one."""
     callbacks = [*(dspy.settings.callbacks or []), *getattr(dspy.settings.lm, "callbacks", [])]
     for part in submodules(module):
         callbacks += part.callbacks
@@ -439,7 +442,7 @@ def wish_to_see_inside(module: Any) -> str | None:
 
 
 def read(module: Any, reply: Mapping[str, Any], near: Iterable[str] = ()) -> _Done:
-    """A reply as DSPy's objects, with the module's own predictors. Raises whatever a broken reply leads to."""
+    """Decode a reply into DSPy objects bound to the module's predictors. A malformed reply may raise anything."""
     classes = classes_of(module)
     predictors = named_predictors(module)
     signature_of = _signatures(module)
@@ -449,7 +452,7 @@ def read(module: Any, reply: Mapping[str, Any], near: Iterable[str] = ()) -> _Do
 
     trace = []
     for name, like, inputs, outputs in reply["trace"]:
-        # A predictor that the program made as it ran is none of ours to DSPy, here as there.
+        # A predictor created at run time must stay distinct from the program's own.
         if name is not None:
             predictor = predictors[name]
         else:
@@ -478,7 +481,7 @@ def _signatures(module: Any) -> Callable[[Any], Any]:
 
 
 class _Nobody:
-    """Whose history it would be, had the caller a model of its own."""
+    """Discards history when the caller has no model."""
 
     @property
     def history(self) -> list[Any]:

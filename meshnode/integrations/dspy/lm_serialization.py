@@ -1,8 +1,7 @@
-"""Language models as they travel: a model's name and what shapes its answers. Endpoints and keys stay where they are.
+"""Serializes a language model as its name and sampling settings. Endpoints and API keys are never sent.
 
-A node makes the model from one it has itself, of the same name, with the caller's sampling settings on it; the mesh's
-own models (`mesh/small`) it reaches as the caller does. A model that no node has, or settings that are not on the list,
-make the call run where the model is.
+A node applies those settings to its own model of the same name, and reaches mesh models (`mesh/small`) as the caller
+does. The call runs locally if no node has the model or a setting is not on the allowlist.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from meshnode.errors import InvalidInput
 from meshnode.integrations.dspy.codec import NotCarried
 from meshnode.integrations.dspy_provider import PREFIX, is_registered
 
-#: Settings of a request that change its answer; they may travel.
+#: The allowlist of settings that affect a response.
 SAMPLING = {
     "temperature", "max_tokens", "max_completion_tokens", "top_p", "top_k", "min_p", "n", "stop", "seed",
     "presence_penalty", "frequency_penalty", "rollout_id", "logprobs", "top_logprobs", "reasoning_effort", "verbosity",
@@ -32,11 +31,11 @@ _ADAPTERS = {kind.__name__: kind for kind in (dspy.ChatAdapter, dspy.JSONAdapter
 
 
 def describe(lm: Any) -> dict[str, Any] | None:
-    """A model as it travels; None for none. Raises NotCarried for one that no other process can make."""
+    """Serialize a model, or None. Raises NotCarried if another process could not rebuild it."""
     if lm is None:
         return None
     if type(lm) is not dspy.LM or not isinstance(lm.engine, str):
-        raise NotCarried(f"a language model of its own kind, {type(lm).__name__},")
+        raise NotCarried(f"a custom language model, {type(lm).__name__},")
     kwargs = {name: value for name, value in lm.kwargs.items() if name not in CONNECTION and value is not None}
     if unknown := sorted(kwargs.keys() - SAMPLING):
         raise NotCarried(f"a language model with {', '.join(unknown)}")
@@ -44,7 +43,7 @@ def describe(lm: Any) -> dict[str, Any] | None:
 
 
 def make(description: Any, known: Iterable[Any]) -> Any:
-    """The described model, made from a known one of its name. Raises InvalidInput, and NotCarried if none is known."""
+    """Rebuild a model from a known one of the same name. Raises InvalidInput, or NotCarried if there is none."""
     if type(description) is not dict or description.keys() != {"model", "type", "cache", "kwargs"}:
         raise InvalidInput("a language model is described by model, type, cache and kwargs")
     wanted = check_sampling(description["kwargs"])
@@ -56,45 +55,45 @@ def make(description: Any, known: Iterable[Any]) -> Any:
             return made
     if str(description["model"]).startswith(PREFIX) and description["type"] in _TALKS and is_registered():
         return dspy.LM(description["model"], cache=bool(description["cache"]), num_retries=0, **wanted)
-    raise NotCarried(f"the language model {str(description['model'])[:80]!r}, which this node has not,")
+    raise NotCarried(f"the language model {str(description['model'])[:80]!r}")
 
 
 def _same_kind(one: Any, other: Any) -> bool:
-    """Whether two types of a model ask it alike. DSPy's default was "chat" up to 3.4, and is "auto" since."""
+    """Return whether two model types are equivalent. DSPy's default changed from "chat" to "auto" after 3.4."""
     return bool(one == other) or {one, other} == _TALKS
 
 
 def check_sampling(kwargs: Any) -> dict[str, Any]:
-    """These settings, if each is on the list and plain. Raises InvalidInput."""
+    """Validate sampling settings against the allowlist and return a copy. Raises InvalidInput."""
     if type(kwargs) is not dict or not kwargs.keys() <= SAMPLING:
         refused = ", ".join(sorted(map(str, set(kwargs) - SAMPLING)))[:200] if isinstance(kwargs, dict) else kwargs
-        raise InvalidInput(f"settings of a language model that may not travel: {refused}")
+        raise InvalidInput(f"language model settings not allowed in a remote call: {refused}")
     for name, value in kwargs.items():
         plain = isinstance(value, list) and name == "stop" and all(type(item) is str for item in value)
         if not plain and type(value) not in (int, float, str, bool, type(None)):
-            raise InvalidInput(f"{name} is a {type(value).__name__}, not a number or a text")
+            raise InvalidInput(f"{name} is a {type(value).__name__}, not a number or a string")
     return dict(kwargs)
 
 
 def describe_adapter(adapter: Any) -> str | None:
-    """An adapter's name; None for DSPy's default. Raises NotCarried for one with settings of its own."""
+    """Return an adapter's name, or None for the default. Raises NotCarried for a custom adapter."""
     if adapter is None:
         return None
     kind = _ADAPTERS.get(type(adapter).__name__)
     if kind is not type(adapter) or _settings(adapter) != _settings(kind()):
-        raise NotCarried(f"an adapter with settings of its own, {type(adapter).__name__},")
+        raise NotCarried(f"a custom adapter, {type(adapter).__name__},")
     return type(adapter).__name__
 
 
 def make_adapter(name: Any) -> Any:
     """The adapter of that name. Raises InvalidInput."""
     if name is not None and name not in _ADAPTERS:
-        raise InvalidInput(f"{str(name)[:80]!r} is no adapter that travels; there is: {', '.join(_ADAPTERS)}")
+        raise InvalidInput(f"unsupported adapter {str(name)[:80]!r}; available: {', '.join(_ADAPTERS)}")
     return None if name is None else _ADAPTERS[name]()
 
 
 def as_models(built: Any) -> list[Any]:
-    """What `@app.lm` returned as a list: one model, or several, told apart by name; the first is the default."""
+    """Normalize the result of `@app.lm` to a list of models. The first is the default."""
     models = list(built) if isinstance(built, list | tuple) else [built]
     if not models or not all(isinstance(model, dspy.BaseLM) for model in models):
         raise TypeError(f"@app.lm returned {type(built).__name__}; return a dspy.LM, or a list of them")

@@ -1,11 +1,9 @@
-"""DSPy's Evaluate, BootstrapFewShot and random search, as wide as the mesh. What they return is what DSPy's return.
+"""Versions of DSPy's Evaluate, BootstrapFewShot and random search that use the whole mesh, with identical results.
 
-Evaluate       only its number of threads differs, and that Ctrl-C leaves what was done in `partial`.
-BootstrapFewShot tries examples one after the other until it has enough. Here a window of them is tried at once, each
-               with a copy of the teacher; what came of them is then taken in the order of the train set by DSPy's own
-               code, with the recorded prediction, trace and metric's value. What was tried in vain is the price.
-Random search  compiles and evaluates its candidates one after the other. They do not depend on each other; here all
-               run at once, and the best, the first of equals, is the same.
+Evaluate          sizes its thread pool to the mesh, and leaves finished rows in `partial` after Ctrl-C.
+BootstrapFewShot  runs a window of examples speculatively, each with a copy of the teacher, then replays
+                  the outcomes through DSPy's code in order. Some attempts may be wasted.
+Random search     compiles and evaluates its independent candidates concurrently. Ties go to the first.
 """
 
 from __future__ import annotations
@@ -66,7 +64,7 @@ class MeshEvaluate(dspy.Evaluate):
 
 @dataclass
 class _Attempt:
-    """What one round of one example came to. `trace` holds the predictors' places instead of the clone's own."""
+    """The outcome of one round on one example. `trace` identifies predictors by index."""
 
     prediction: Any = None
     trace: list[tuple[int | None, Any, Any, Any]] | None = None
@@ -76,9 +74,9 @@ class _Attempt:
 
 
 class MeshBootstrapFewShot(dspy.BootstrapFewShot):
-    """A `dspy.BootstrapFewShot` that runs ahead. `window`: examples at once at most, None for the mesh's slots.
+    """A speculative `dspy.BootstrapFewShot`. `window` limits concurrent examples; None uses the mesh's slots.
 
-    The metric is called from several threads, as `dspy.Evaluate` does.
+    The metric is called from several threads, as in `dspy.Evaluate`.
     """
 
     def __init__(self, *, mesh_slots: Callable[[], int], window: int | None = None, **options: Any) -> None:
@@ -88,7 +86,7 @@ class MeshBootstrapFewShot(dspy.BootstrapFewShot):
         self._mesh_slots = mesh_slots
         self._window = window
         self._ahead: _Ahead | None = None
-        internals.works(internals.AHEAD)  # else DSPy's own compile never asks for the methods below, or for one of them
+        internals.works(internals.AHEAD)  # warns if DSPy no longer calls the overrides below
 
     def _bootstrap(self, *, max_bootstraps: int | None = None) -> None:
         wanted = max_bootstraps or self.max_bootstrapped_demos
@@ -118,11 +116,11 @@ class MeshBootstrapFewShot(dspy.BootstrapFewShot):
 
 
 class _Ahead:
-    """The examples that are tried before their turn."""
+    """Runs upcoming examples speculatively."""
 
     def __init__(self, optimizer: MeshBootstrapFewShot, wanted: int, width: int) -> None:
         self._optimizer = optimizer
-        self._teacher = optimizer.teacher  # while an attempt is taken, others stand in their places
+        self._teacher = optimizer.teacher  # the optimizer's teacher and metric are swapped during replay
         self._metric = optimizer.metric
         self._wanted = wanted
         self._width = width
@@ -132,29 +130,28 @@ class _Ahead:
         self._taken = self._succeeded = 0
 
     def outcome(self, round_idx: int) -> _Attempt:
-        """Of the example whose turn it is: DSPy asks in order, round 0 first."""
+        """Return an attempt on the current example. DSPy requests them in order, starting with round 0."""
         if round_idx == 0:
             self._index += 1
         self._run_ahead()
         return self._tried[self._index].result()[round_idx]
 
     def took(self, *, success: bool) -> None:
-        """DSPy has taken one attempt."""
+        """Record that DSPy consumed an attempt."""
         self._taken += 1
         self._succeeded += success
 
     def close(self) -> None:
-        """What has not begun never does; what has, ends by itself."""
+        """Cancel queued attempts and let running ones finish."""
         self._threads.shutdown(wait=False, cancel_futures=True)
 
     def _run_ahead(self) -> None:
-        # As many as are likely needed by what is known: few are tried in vain when all succeed, all slots work when
-        # few do.
+        # Size the lookahead by the success rate so far: little waste when it is high, all slots busy when it is low.
         rate = (self._succeeded + 1) / (self._taken + 1)
         ahead = min(self._width, math.ceil((self._wanted - self._succeeded) / rate))
         for index in range(self._index, min(self._index + max(1, ahead), len(self._optimizer.trainset))):
             if index not in self._tried:
-                # A context each: dspy.context holds in it as it does at the caller.
+                # Copy the context, so that the caller's dspy.context applies in the thread.
                 run = contextvars.copy_context().run
                 self._tried[index] = self._threads.submit(run, self._rounds, self._optimizer.trainset[index])
 
@@ -167,7 +164,7 @@ class _Ahead:
         return attempts
 
     def _try(self, example: Any, round_idx: int) -> _Attempt:
-        """As `BootstrapFewShot._bootstrap_one_example` begins, with a teacher of its own."""
+        """Run the first half of `BootstrapFewShot._bootstrap_one_example` on a copy of the teacher."""
         attempt = _Attempt()
         teacher, metric = self._teacher.deepcopy(), self._metric
         with dspy.context(trace=[], **self._optimizer.teacher_settings):
@@ -179,7 +176,7 @@ class _Ahead:
                         predictor.demos = [demo for demo in predictor.demos if demo != example]
                     attempt.prediction = teacher(**example.inputs())
                     trace = dspy.settings.trace
-            except Exception as error:  # it is counted when its turn comes
+            except Exception as error:  # re-raised during replay
                 attempt.failed = error
                 return attempt
             places = {id(predictor): place for place, (_, predictor) in enumerate(teacher.named_predictors())}
@@ -201,12 +198,12 @@ class _Ahead:
         try:
             threshold = self._optimizer.metric_threshold
             return bool(attempt.value >= threshold if threshold else attempt.value)
-        except Exception:  # DSPy finds the same when it takes the attempt, and counts it as an error
+        except Exception:  # DSPy hits and counts the same error during replay
             return False
 
 
 class _Recorded:
-    """Stands for the teacher while DSPy takes an attempt: gives what was recorded, with the teacher's predictors."""
+    """A stand-in teacher that replays a recorded attempt with the real teacher's predictors."""
 
     def __init__(self, teacher: Any, attempt: _Attempt) -> None:
         self._teacher = teacher
@@ -238,7 +235,7 @@ def _recorded_metric(metric: Any, attempt: _Attempt) -> Any:
 
 
 class MeshRandomSearch(dspy.BootstrapFewShotWithRandomSearch):
-    """A `dspy.BootstrapFewShotWithRandomSearch` whose candidates are compiled and evaluated at once."""
+    """A `dspy.BootstrapFewShotWithRandomSearch` that compiles and evaluates candidates concurrently."""
 
     def __init__(self, *, mesh_slots: Callable[[], int], **options: Any) -> None:
         super().__init__(**options)
@@ -248,7 +245,7 @@ class MeshRandomSearch(dspy.BootstrapFewShotWithRandomSearch):
         """The best candidate, with all of them in `candidate_programs`; see DSPy's."""
         seeds = [seed for seed in range(-3, self.num_candidate_sets) if restrict is None or seed in set(restrict)]
         if not seeds:
-            return super().compile(student, restrict=restrict, **options)  # which says what is wrong
+            return super().compile(student, restrict=restrict, **options)  # let DSPy report the error
         slots = self._mesh_slots()
         width = min(len(seeds), max(1, slots))
         own = self.num_threads
@@ -272,13 +269,13 @@ class MeshRandomSearch(dspy.BootstrapFewShotWithRandomSearch):
                         break
             finally:
                 threads.shutdown(wait=False, cancel_futures=True)
-        best = max(candidates, key=lambda candidate: candidate["score"])["program"]  # the first of equals
+        best = max(candidates, key=lambda candidate: candidate["score"])["program"]  # ties go to the first
         best.candidate_programs = sorted(candidates, key=lambda candidate: candidate["score"], reverse=True)
         return best
 
 
 def _keeping(metric: Any, done: dict[int, tuple[Any, Any, Any]]) -> Any:
-    """The metric, its outcomes kept by their example's identity."""
+    """Wrap a metric to record each outcome in `done`, keyed by the example's identity."""
 
     def measured(example: Any, prediction: Any, *rest: Any) -> Any:
         score = metric(example, prediction, *rest)

@@ -1,6 +1,6 @@
-"""What a program holds beside its predictors: what its user changed since it was built, what a run of it changed.
+"""Tracks changes that the user or a run makes to a program's ordinary attributes.
 
-Neither is part of its state, which is what optimizers change: demos, instructions, sampling settings.
+These are separate from its state (demos, instructions, sampling settings), which optimizers change.
 """
 
 from __future__ import annotations
@@ -32,28 +32,28 @@ _IN_STATE = _OF_PREDICTORS | {"demos", "signature", "config"}
 
 
 def changed_since_built(built: Any, module: Any) -> list[Any]:
-    """What differs between a program as it was built and as its user has it, beside its state."""
+    """Return the user's attribute changes since the program was built, excluding its state."""
     try:
         found = list(differences(built, module, _hidden_from_callers))
     except RuntimeError as error:  # such as "dictionary changed size during iteration"
-        raise NotCarried(f"a program that another thread changes ({error})") from None
-    # A forward set on the program itself, as GEPA does, has run here already: it is what has called the mesh's.
+        raise NotCarried(f"a program being modified by another thread ({error})") from None
+    # An instance-level forward, as GEPA sets, has already run locally and is our caller.
     return [change for change in found if change[0] not in _WRAPPED]
 
 
 def left_by_run(built: Any, module: Any) -> list[Any]:
-    """What a run has changed in its copy of a program."""
+    """Return the changes that a run made to its copy of the program."""
     return list(differences(built, module, _hidden_from_runs))
 
 
 def names(changes: Iterable[Any]) -> str:
-    """For a message: what was changed, and to what."""
+    """Format the names and new types of changed attributes for a message."""
     found = [f"`{name_of(way)}`" + ("" if now is GONE else f" ({type(now).__name__})") for way, _, now in changes]
     return ", ".join(found[:3]) + (f" and {len(found) - 3} more" if len(found) > 3 else "")
 
 
 def as_data(changes: Iterable[Any], classes: Classes) -> tuple[list[Any], list[str]]:
-    """Changes as they travel, and a word for each that can't."""
+    """Return the serialized changes, and a description of each one that could not be serialized."""
     made: list[Any] = []
     absent: list[str] = []
     for way, was, now in changes:
@@ -69,18 +69,18 @@ def as_data(changes: Iterable[Any], classes: Classes) -> tuple[list[Any], list[s
 
 
 def put_all(module: Any, changes: Any, classes: Classes) -> None:
-    """Make changes that came as data in a program. Raises InvalidInput for what `as_data` has not made."""
+    """Apply serialized changes to a program. Raises InvalidInput for malformed data."""
     if type(changes) is not list:
-        raise InvalidInput("changes of a program are a list")
-    with _one_at_a_time:  # what runs at the same time have added to one number adds up
+        raise InvalidInput("program changes must be a list")
+    with _one_at_a_time:  # so that concurrent increments add up
         _put_all(module, changes, classes)
 
 
 def _put_all(module: Any, changes: list[Any], classes: Classes) -> None:
     for change in changes:
         if type(change) is not list or len(change) != 2:
-            raise InvalidInput("a change of a program is a way and what to do at its end")
-        # Copied, for a set or an array is decoded as itself, and the same changes are made in two programs.
+            raise InvalidInput("a program change must be [path, operation]")
+        # Copy, because decoding aliases sets and arrays, and the same changes are applied to two programs.
         way, end = decode(change[0], classes), copy.deepcopy(decode(change[1], classes))
         put(module, way, end)
 
@@ -96,13 +96,13 @@ def _hidden_from_callers(before: Any, now: Any) -> frozenset[str]:
     if not isinstance(before, dspy.Module):
         return _OF_MODULES if isinstance(before, dspy.BaseLM) else _NONE
     kind: Any = type(before)
-    # Optimizers leave notes in programs, such as their trials. What no code of the program's names, it can't see.
+    # Ignore attributes that optimizers attach, such as trial logs, if the program's code never refers to them.
     notes = {name for name in vars(now).keys() - vars(before).keys() if name not in _named_in(kind)}
     return (_IN_STATE if isinstance(before, dspy.Predict) else _OF_MODULES) | notes
 
 
 def _named_in(kind: type) -> frozenset[str]:
-    """Every attribute that a module's class has, and that its code names, or the user's code that it calls."""
+    """Return the names that a module's class defines or references, including through user code it calls."""
     reached, names = _reached_from(kind)
     if not reached.is_current():  # a cell of a notebook was run again
         _reached_from.cache_clear()

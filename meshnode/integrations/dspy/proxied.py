@@ -1,11 +1,10 @@
-"""A pytest plugin: every DSPy program that a test makes has its forward run on a mesh. It finds what the mesh changes.
+"""A pytest plugin that runs every DSPy program on a mesh, to reveal differences from local behaviour.
 
     pytest -p meshnode.integrations.dspy.proxied tests/      # should fail exactly where `pytest tests/` fails
 
-A node with a worker in threads and a client are started in this process; a call crosses between them as it does between
-hosts, over real sockets, encoded and decoded. What stands in for an app is a program that knows each object by its
-number. A language model that can't travel, a `DummyLM` say, is used on the node by reference: that is the one thing
-that is not as between hosts. At the end it says where forwards ran, and why not on the mesh.
+It starts a threaded node and a client in this process, connected by real sockets. One dispatcher program replaces the
+app and looks up programs by number. The only difference from separate hosts is that unserializable models, such as
+`DummyLM`, are passed by reference. The summary reports where forwards ran, and why any ran locally.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ from meshnode.programs.isolation.program_copies import Built
 
 ProgramMeta: Any = type(dspy.Module)
 PROGRAM = "proxied"
-PROBLEM = "dspy-local-"  # begins the name of a model that is used by reference
+PROBLEM = "dspy-local-"  # name prefix of models passed by reference
 
 
 class Proxying:
@@ -57,7 +56,7 @@ class Proxying:
         ]
 
     def close(self) -> None:
-        """Programs made from now on are as DSPy makes them."""
+        """Undo the patches and stop the mesh."""
         for undo in self._undo:
             undo()
         self._client.close()
@@ -72,7 +71,7 @@ class Proxying:
             name = f"{cls.__name__}-{next(self._numbers)}"
             try:
                 self._templates[name] = local(module)
-            except Exception:  # one that can't be copied is no program for another process
+            except Exception:  # a program that cannot be copied cannot run remotely
                 self.link.counts["not proxied"] += 1
                 return module
             self.link.know(name, module)
@@ -82,7 +81,7 @@ class Proxying:
         return made
 
     def _serve(self, inputs: dict[str, Any]) -> Any:
-        """On the node: the program that stands in for all."""
+        """Dispatch a call to the named program, on the node."""
         served = Served(self._templates[inputs["name"]], [])
         return served.with_state(inputs["state"])({CALL: inputs[CALL]})
 
@@ -133,18 +132,18 @@ _open: list[Proxying] = []
 
 
 def pytest_configure() -> None:
-    """Begin before any test module is imported: some make programs at once."""
+    """Start before collection, because some test modules create programs on import."""
     _open.append(Proxying())
 
 
 def pytest_unconfigure() -> None:
-    """End."""
+    """Stop proxying."""
     while _open:
         _open.pop().close()
 
 
 def pytest_terminal_summary(terminalreporter: Any) -> None:
-    """Say where forwards ran."""
+    """Report where forwards ran."""
     for proxying in _open:
         counts = proxying.link.statistics()
         terminalreporter.write_line(f"forwards on the mesh: {counts.get('mesh', 0)}, here: {counts.get('here', 0)}")
