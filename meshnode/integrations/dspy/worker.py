@@ -79,7 +79,7 @@ class Served:
             try:
                 state.apply(data, module, self._classes, self._known_models())
             except NotCarried as error:
-                raise InvalidInput(f"the state needs {error} is not available here") from None
+                raise InvalidInput(f"cannot apply the state: {error} is not available here") from None
             for predictor in named_predictors(module).values():
                 if predictor.lm is not None:
                     predictor.lm = _recorded(predictor.lm)
@@ -134,7 +134,7 @@ class Served:
         try:
             lm = self._default_model() if call["lm"] is None else make(call["lm"], self._known_models())
         except NotCarried as error:
-            return {REPLY: {"refused": f"it needs {error} is not available on a node"}}
+            return {REPLY: {"refused": f"{error} is not available on a node"}}
         settings = {"lm": _recorded(lm), "adapter": make_adapter(call["adapter"]), **_settings(call["settings"])}
         settings |= read_settings(call.get("own", {}), self._classes)
         module = self._fresh()
