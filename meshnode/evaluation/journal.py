@@ -1,8 +1,8 @@
-"""Keeps finished rows of an evaluation in a store of runs, and finds them again when it is resumed.
+"""Persists an evaluation's finished rows and reloads them on resume.
 
-Rows are committed in groups: while one commit is under way in the thread, those that finish meanwhile wait for the
-next, so the loop never waits for a disk and a slow disk only makes the groups larger. A row is counted, reported and
-given to `on_row` after its commit: what anyone was told of is never evaluated again, not after SIGKILL either.
+Uses group commit on a thread: rows that finish during one commit join the next, so the loop never waits for the disk. A
+row is counted and passed to `on_row` only after its commit, so a reported row is never evaluated again, even after
+SIGKILL.
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ T = TypeVar("T")
 
 KIND = "evaluation"
 PAGE = 500
-SPAN = 1 << 32  # rows of one evaluation, at most
+SPAN = 1 << 32  # maximum rows per evaluation
 
-#: An evaluation that ends so was asked for wrongly: the same again won't do better.
+#: Errors that indicate an invalid request, which a retry cannot fix.
 REFUSED = (AppError, InvalidInput, TooLarge, UnknownMethod)
 
 
 class Journal(Protocol):
-    """Where finished rows are kept, so that a later run need not repeat them."""
+    """Storage for finished rows, so that a resumed run need not repeat them."""
 
     @property
     def run_id(self) -> str:
@@ -44,27 +44,28 @@ class Journal(Protocol):
         ...
 
     def rows(self) -> AsyncIterator[tuple[Row, bytes]]:
-        """What an earlier run finished, ascending by index, each with its example's digest."""
+        """Yield previously finished rows in index order, each with its example's digest."""
         ...
 
     def add(self, row: Row, digest: bytes, written: Callable[[Exception | None], None]) -> None:
-        """Keep a row; `written` is called on the loop once it is durable, or with what went wrong.
+        """Store a row. `written` is called on the loop once it is durable, or with the error.
 
-        A journal with a true `keeps_details` is called with a `Details` as a fourth argument.
+        If the journal's `keeps_details` is true, a `Details` is passed as a fourth argument.
         """
         ...
 
     async def close(self, result: EvaluationResult | None) -> None:
-        """Return once all that was added is durable; `result`: None if the evaluation failed."""
+        """Wait until all rows are durable. `result` is None if the evaluation failed."""
         ...
 
 
 class RunJournal:
-    """The `Journal` of one run; made by `start_run` or `resume_run`. Use it for one evaluation.
+    """The `Journal` of one evaluation, created by `start_run` or `resume_run`.
 
-    first: where this evaluation's rows begin among the run's, a multiple of SPAN: a run of many evaluations gives each
-    its own. end: told the result in place of the run. every_s: how long to gather rows before they are written.
-    before: how the run stood when it was gone on with; it stands so again if nothing comes of that.
+    first: this evaluation's row offset within the run, a multiple of SPAN.
+    end: called with the result instead of ending the run.
+    every_s: how long to batch rows before writing.
+    before: the run before it was resumed; restored if resuming fails without adding a row.
     """
 
     keeps_details = True
@@ -94,11 +95,11 @@ class RunJournal:
 
     @property
     def is_closed(self) -> bool:
-        """Whether `close` was called: the run is not under way any more."""
+        """Whether `close` was called."""
         return self._closing.is_set()
 
     async def rows(self) -> AsyncIterator[tuple[Row, bytes]]:
-        """What is finished, ascending by index, each with its example's digest."""
+        """Yield finished rows in index order, each with its example's digest."""
         after = self._first - 1
         load = partial(self._runs.load_finished, self.run_id, limit=PAGE)
         while page := await self._in_thread(partial(load, after=after)):
@@ -115,14 +116,14 @@ class RunJournal:
         written: Callable[[Exception | None], None],
         details: Details = Details(),  # noqa: B008 - frozen
     ) -> None:
-        """Keep a row; `written` is called on the loop once it is durable."""
+        """Store a row. `written` is called on the loop once it is durable."""
         self._before = None
         self._waiting.append((to_finished(row, digest, self._first, details), written))
         if self._writer is None:
             self._writer = asyncio.get_running_loop().create_task(self._write())
 
     async def close(self, result: EvaluationResult | None) -> None:
-        """Finish writing, and say how the run ended: None means that it failed."""
+        """Flush and record the run's final state. None means that it failed."""
         self._closing.set()
         if self._writer is not None:
             await self._writer
@@ -141,7 +142,7 @@ class RunJournal:
                 try:
                     rows = [row for row, _ in batch]
                     await self._in_thread(partial(self._runs.add_finished, self.run_id, rows))
-                except Exception as raised:  # told to whoever waits for these rows
+                except Exception as raised:  # passed to each row's callback
                     error = raised
                 for _, written in batch:
                     written(error)
@@ -174,47 +175,50 @@ def start_run(
     more: Mapping[str, Any] | None = None,
     every_s: float = 0.0,
 ) -> RunJournal:
-    """A new run to journal an evaluation in; `more` are settings to be told of it. every_s: see `RunJournal`.
+    """Create a run and return its journal. `more` adds settings; for `every_s`, see `RunJournal`.
 
     Blocks; raises StorageError, or InvalidInput if the id is taken.
     """
     run = runs.create_run(program, settings={**_settings(metric, state), "by": who(), **(more or {})}, run_id=run_id)
     if state is not None:
-        runs.checkpoint(run.run_id, 0, state)  # for people: the settings tell it by its digest alone
+        runs.checkpoint(run.run_id, 0, state)  # for display; the settings only hold its digest
     return RunJournal(runs, run, every_s=every_s)
 
 
 def resume_run(
     runs: Runs, run_id: str, program: str, *, metric: str | Metric, state: bytes | None = None
 ) -> RunJournal:
-    """Go on with a run: what it has finished is not evaluated again. Blocks.
+    """Resume a run and return its journal. Blocks.
 
-    Raises StorageError, or InvalidInput if there is no such run or it evaluated something else.
+    Raises StorageError, or InvalidInput if the run is unknown or its settings differ.
     """
     run = run_called(runs, run_id)
     if run.kind != KIND:
-        raise InvalidInput(f"run {run.run_id} is of kind {run.kind!r}, no evaluation; resume it as it was begun")
+        raise InvalidInput(
+            f"run {run.run_id} is of kind {run.kind!r}, not an evaluation; resume it with the command that started it"
+        )
     now = storable({"program": program, **_settings(metric, state)})
     for name, before in {"program": run.program, **run.settings}.items():
         if name in now and now[name] != before:
             raise InvalidInput(
-                f"run {run.run_id} has {name} {before!r}, not {now[name]!r}; resume it as it was, or start anew"
+                f"run {run.run_id} has {name} {before!r}, not {now[name]!r}; resume it with its "
+                "original settings, or start a new run"
             )
     take_up(runs, run.run_id)
     return RunJournal(runs, run, before=run)
 
 
 def who() -> str:
-    """Whoever begins a run here, as its settings tell it: USER@HOST."""
+    """Return USER@HOST for the current process."""
     try:
         name = getpass.getuser()
-    except (KeyError, OSError):  # a user without an entry, as in containers
+    except (KeyError, OSError):  # no passwd entry, as in containers
         name = str(os.getuid())
     return f"{name}@{os.uname().nodename.split('.')[0]}"
 
 
 def forget_if_empty(runs: Runs, run_id: str) -> None:
-    """Forget a run that was refused before its first row: there is nothing to look at, nor to go on with. Blocks."""
+    """Delete a run if it has no rows. Blocks."""
     if not runs.load_finished(run_id, limit=1):
         runs.delete_run(run_id)
 
@@ -223,7 +227,7 @@ def forget_if_empty(runs: Runs, run_id: str) -> None:
 async def open_journal(
     run: Journal | str | None, runs: Runs | str | None, program: str, *, metric: str | Metric, state: bytes | None
 ) -> AsyncIterator[Journal | None]:
-    """The journal that `evaluate` was asked for by `run` and `runs`, if any; a store opened here is closed here."""
+    """Open the journal selected by `run` and `runs`, if any. Closes any store that it opened."""
     if not isinstance(run, str) and (run is not None or runs is None):
         yield run
         return

@@ -1,4 +1,4 @@
-"""An example or a prediction as a metric sees it."""
+"""The wrapper for examples and predictions passed to metrics."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ class Fields(dict[str, Any]):
         try:
             return self[name]
         except KeyError:
-            raise AttributeError(f"no field {name!r}; there is: {', '.join(self) or 'none'}") from None
+            raise AttributeError(f"no field {name!r}; available: {', '.join(self) or 'none'}") from None
 
 
 def as_fields(value: Any) -> Any:
-    """Fields of a plain mapping; anything else (a dspy.Example, a string) as it is."""
+    """Wrap a mapping in `Fields`; return anything else (a dspy.Example, a string) unchanged."""
     return Fields(value) if isinstance(value, Mapping) and not isinstance(value, Fields) else value

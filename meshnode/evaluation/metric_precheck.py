@@ -1,4 +1,4 @@
-"""Whether a data set's answers and a built-in metric fit: told by a look at the first examples, before a run."""
+"""Checks a dataset's first examples before a run, to see whether a built-in metric suits their answers."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ from meshnode.evaluation.answer_normalization import choice_of, number_of, text_
 from meshnode.evaluation.datasets.column_mapping import same_but_for_its_kind
 
 LOOKED_AT = 100
-#: What others call the answer.
+#: Other common names for the answer column.
 _ANSWERS = ("gold", "label", "target", "output", "expected", "expected_output", "reference", "completion", "response")
 _ELSEWHERE = ("antwort", "réponse", "reponse", "respuesta", "risposta", "答え", "回答", "正解", "答案")
 _MANY_WORDS = 15
 
 
 def misfit(metric: str, examples: Iterable[Mapping[str, Any]]) -> str | None:
-    """What speaks against this metric for these examples, and what to do; None if nothing does.
+    """Return a warning with advice if the metric does not suit these examples, otherwise None.
 
-    An app's own metric compares what it likes: ask only for a built-in one.
+    Only meaningful for built-in metrics.
     """
     seen = list(islice(examples, LOOKED_AT))
     if not seen:
@@ -30,30 +30,31 @@ def misfit(metric: str, examples: Iterable[Mapping[str, Any]]) -> str | None:
         return f"the examples have no 'answer', which {metric} compares; {_where_it_is(seen[0])}"
     if isinstance(answers[0], Mapping):
         inner = next((str(name) for name in answers[0] if name in ("text", "value", "answer")), "text")
-        return f"an 'answer' is an object, which is equal to no text; name what is in it: --map answer=answer.{inner}"
+        return f"an 'answer' is an object, which never equals a string; select a field: --map answer=answer.{inner}"
     rights = [right for answer in answers for right in (answer if isinstance(answer, list | tuple) else [answer])]
     if not any(text_of(right).strip() for right in rights):
-        return "all answers are empty: nothing but an empty prediction is right"
+        return "all answers are empty, so only empty predictions will score"
     if metric == "choice" and {"choices", "options"} & seen[0].keys():
-        return None  # the answers may be texts or places of these
+        return None  # answers may be option strings or indices
     if problem := _of_another_kind(metric, [right for right in rights if text_of(right).strip()]):
         return problem
     if empty := sum(not text_of(right).strip() for right in rights):
-        return f"{empty} of the first {len(rights)} answers are empty; there only an empty prediction is right"
+        return f"{empty} of the first {len(rights)} answers are empty; only an empty prediction matches those"
     return None
 
 
 def kind_apart(example: Mapping[str, Any], prediction: Mapping[str, Any]) -> str | None:
-    """What to do if an answer was right, but is text in the data and no text in the prediction; None if it is not so.
+    """Return advice if a predicted value is correct but the data holds it as a string, otherwise None.
 
-    No `==` finds them equal, and in a table they look alike.
+    Such values look the same in a table but do not compare equal.
     """
     for name, came in prediction.items():
         wanted = example.get(name)
         if isinstance(wanted, str) and (kind := same_but_for_its_kind(wanted, came)) is not None:
             return (
-                f"{name!r} is text in the data, {_cut(wanted)}, and of type {type(came).__name__} in the prediction; "
-                f"if the metric compares them as they are, make them alike: --map {name}:{kind}={name}"
+                f"{name!r} is text in the data, {_cut(wanted)}, and of type {type(came).__name__} in "
+                "the prediction; if the metric compares them directly, convert the column: --map "
+                f"{name}:{kind}={name}"
             )
     return None
 
@@ -62,7 +63,7 @@ def _where_it_is(example: Mapping[str, Any]) -> str:
     there = {str(name).strip().casefold(): str(name) for name in example}
     column = next((there[name] for name in ("answer", "answers", *_ANSWERS, *_ELSEWHERE) if name in there), None)
     if column is None:
-        return f"there is {', '.join(map(str, example)) or 'nothing'}; name the one: --map answer=COLUMN"
+        return f"the columns are {', '.join(map(str, example)) or 'nothing'}; choose one: --map answer=COLUMN"
     inner = ".text" if isinstance(example[column], Mapping) and "text" in example[column] else ""
     return f"is it {column!r}? --map answer={column}{inner}"
 
@@ -70,15 +71,15 @@ def _where_it_is(example: Mapping[str, Any]) -> str:
 def _of_another_kind(metric: str, rights: Sequence[Any]) -> str | None:
     texts = [text_of(right) for right in rights]
     if metric == "number" and (other := next((text for text in texts if number_of(text) is None), None)) is not None:
-        return f"number compares numbers, and the answer {_cut(other)} holds none; take exact or f1"
+        return f"number compares numbers, but the answer {_cut(other)} contains none; use exact or f1"
     if metric == "choice" and (other := next((text for text in texts if choice_of(text) is None), None)) is not None:
-        return f"choice compares letters, and the answer {_cut(other)} is none; take exact or f1"
+        return f"choice compares letters, but the answer {_cut(other)} is not one; use exact or f1"
     if metric in ("exact", "contains"):
         if all("####" in text for text in texts):
-            return "the answers end with `#### NUMBER`, as no prediction does; take number"
+            return "the answers end with `#### NUMBER`, which predictions will not match; use number"
         words = median(len(text.split()) for text in texts)
         if words > _MANY_WORDS:
-            return f"answers of {words:g} words are hardly ever met by {metric}; take f1 or semantic"
+            return f"answers of {words:g} words rarely match with {metric}; use f1 or semantic"
     return None
 
 

@@ -1,19 +1,18 @@
-"""How good a prediction is: built-in metrics by name, and what any metric must return.
+"""The built-in metrics, and validation of any metric's result.
 
-A metric is DSPy's: `(example, prediction, trace=None) -> float | bool`. The built-ins compare `example["answer"]`, a
-text or a list of equally right ones, with `prediction["answer"]`, as `meshnode.evaluation.answer_normalization` brings
-both into one form: SQuAD's normalisation, but no sign, decimal point or lone letter is lost.
+Metrics use DSPy's signature: `(example, prediction, trace=None) -> float | bool`. The built-ins compare
+`example["answer"]` (a string or a list of accepted answers) with `prediction["answer"]`, after `answer_normalization`.
 
     exact      1 if equal, else 0 (`dspy.evaluate.answer_exact_match`, but "5" is not "-5", and "A" is not "")
     contains   1 if the prediction contains the answer as whole words
     f1         harmonic mean of precision and recall over tokens
-    semantic   cosine of TF-IDF vectors of words and character trigrams; `semantic:MODEL` takes the embeddings of a
-               model of the mesh instead, `semantic_by` any
-    number     1 if the number that the prediction comes to is the answer's: "So it is 1,250.00 $." and 1250
+    semantic   TF-IDF cosine over words and character trigrams; `semantic:MODEL` uses a mesh model's
+               embeddings, and `semantic_by` any embedding function
+    number     1 if the prediction's final number is the answer: "So it is 1,250.00 $." and 1250
     choice     1 if the prediction chooses the answer's letter: "(B) Paris", "The answer is B."
 
-A number equals its text: 7 and "7". A prediction without any text is right only where the answer is empty, too. An
-app's own metric of the same name wins (`find`).
+A number equals its string form. An empty prediction only matches an empty answer. An app's metric overrides a built-in
+of the same name (`find`).
 """
 # ruff: noqa: ARG001 - `trace` is part of DSPy's signature of a metric; ours have no use for it
 
@@ -41,13 +40,13 @@ Metric: TypeAlias = Callable[..., Any]
 #: texts -> one vector each
 Embed: TypeAlias = Callable[[Sequence[str]], Sequence[Sequence[float]]]
 
-#: Where multiple choice has its options: texts, or {"text": […], "label": […]}.
+#: Fields that hold multiple-choice options: a list of strings, or {"text": […], "label": […]}.
 _OPTIONS = ("choices", "options")
 _BY_MODEL = "semantic:"
 
 
 def find(name: str, own: Mapping[str, Metric] | None = None) -> Metric:
-    """The app's own metric of that name, else the built-in one; raises UnknownMethod listing what there is."""
+    """Look up a metric, preferring the app's. Raises UnknownMethod with the available names."""
     metric = (own or {}).get(name) or METRICS.get(name)
     if metric is None and name.startswith(_BY_MODEL) and name != _BY_MODEL:
         metric = semantic_of(name.removeprefix(_BY_MODEL))
@@ -55,21 +54,21 @@ def find(name: str, own: Mapping[str, Metric] | None = None) -> Metric:
         known = ", ".join(sorted({*METRICS, *(own or {})} - _OF_ONE_KIND))
         kinds = " and ".join(sorted(_OF_ONE_KIND))
         raise UnknownMethod(
-            f"no metric {name!r}; there is: {known}; for answers of one kind {kinds}; declare your own with "
-            f"@app.metric({name!r})"
+            f"no metric {name!r}; available: {known}; for specific answer types {kinds}; declare your "
+            f"own with @app.metric({name!r})"
         )
     return metric
 
 
 def of_app(app: App) -> Mapping[str, Metric]:
-    """An app's own metrics, with the app's language model for those that ask one, as its programs have it."""
+    """Return an app's metrics, configured to use its language model by default."""
     if app.lm_builder is None:
         return app.metrics
     return {name: wrap_metric(app, metric) for name, metric in app.metrics.items()}
 
 
 def score(metric: Metric, example: Any, prediction: Any) -> float:
-    """Call a metric and take its value as a finite float; raises what it raises, TypeError or ValueError otherwise."""
+    """Call a metric and return a finite float. Raises TypeError or ValueError for any other result."""
     value = metric(example, prediction)
     if inspect.iscoroutine(value):
         value.close()
@@ -86,7 +85,7 @@ def score(metric: Metric, example: Any, prediction: Any) -> float:
 
 
 def exact(example: Any, prediction: Any, trace: object = None) -> bool:
-    """1 if the answers say the same; a list is right as a whole, too."""
+    """Return whether the normalized answers are equal. A predicted list must match the whole answer list."""
     given = _answer(prediction, "prediction")
     if isinstance(given, list | tuple):
         return list(given) == list(_right_answers(example))
@@ -94,9 +93,9 @@ def exact(example: Any, prediction: Any, trace: object = None) -> bool:
 
 
 def contains(example: Any, prediction: Any, trace: object = None) -> bool:
-    """1 if the prediction contains one of the right answers as whole words; an empty answer is in nothing.
+    """Return whether the prediction contains a non-empty accepted answer as whole words.
 
-    A lone letter is the one that the prediction chooses: "a" is in many a text.
+    A single letter is treated as a multiple-choice answer, since "a" appears in most text.
     """
     given = text_of(_answer(prediction, "prediction"))
     return any(_is_in(text_of(right), given) for right in _right_answers(example))
@@ -115,7 +114,7 @@ def semantic(example: Any, prediction: Any, trace: object = None) -> float:
 
 
 def number(example: Any, prediction: Any, trace: object = None) -> bool:
-    """1 if the prediction comes to the answer's number: the last, or the one behind "answer is", `####`, `\\boxed{`."""
+    """Compare numbers: the one after "answer is", `####` or `\\boxed{`, or else the last."""
     given = number_of(_answer(prediction, "prediction"))
     right = [number_of(answer) for answer in _right_answers(example)]
     if None in right:
@@ -124,21 +123,21 @@ def number(example: Any, prediction: Any, trace: object = None) -> bool:
 
 
 def choice(example: Any, prediction: Any, trace: object = None) -> bool:
-    """1 if the prediction chooses the answer's letter, or says the text of that option.
+    """Return whether the prediction gives the correct option's letter or text.
 
-    The answer is a letter, or an option's text or place (from 0), if the example has them as "choices" or "options".
+    The answer is a letter or, if the example has "choices" or "options", an option's text or 0-based index.
     """
     given = _answer(prediction, "prediction")
     labels, texts = _options(example)
     right = [_label(answer, labels, texts) for answer in _right_answers(example)]
     if None in right:
-        raise LookupError("the example's 'answer' is no letter of a choice; use exact or f1")
+        raise LookupError("the example's 'answer' is not a multiple-choice letter; use exact or f1")
     said = next((label for label, text in zip(labels, texts, strict=False) if are_equal(text, given)), None)
     return (said or choice_of(given)) in right
 
 
 def semantic_by(embed: Embed) -> Metric:
-    """The same with the cosine of embeddings, not below 0; declare it as an app's "semantic" to use it by name."""
+    """Build a metric from the cosine of embeddings, clamped at 0. Declare it in an app to use it by name."""
 
     def embedded(example: Any, prediction: Any, trace: object = None) -> float:
         right = [text_of(answer) for answer in _right_answers(example)]
@@ -150,10 +149,10 @@ def semantic_by(embed: Embed) -> Metric:
 
 @cache
 def semantic_of(model: str) -> Metric:
-    """The same by a model of the mesh, for a node's workers: they compute the metrics that are told by name."""
+    """Build an embedding metric that uses a mesh model. Runs in a node's workers."""
 
     def embed(texts: Sequence[str]) -> Sequence[Sequence[float]]:
-        from meshnode.models.worker_client import models_of  # whoever measures otherwise needs none of it
+        from meshnode.models.worker_client import models_of  # lazy: other metrics do not need it
 
         vectors: Sequence[Sequence[float]] = models_of(Origin()).embed(model, texts)
         return vectors
@@ -169,7 +168,7 @@ METRICS: Mapping[str, Metric] = {
     "number": number,
     "choice": choice,
 }
-#: Those that take microseconds: a way through a thread would cost several times as much.
+#: Metrics that take microseconds, and so run inline instead of in a thread.
 IMMEDIATE: frozenset[Metric] = frozenset({exact, contains, f1, number, choice})
 _OF_ONE_KIND = frozenset({"number", "choice"})
 
@@ -182,7 +181,7 @@ def _answer(fields: Any, what: str) -> Any:
         return found
     if "answer" not in fields:
         there = ", ".join(map(str, fields)) or "nothing"
-        hint = "say which is it by --map answer=COLUMN, or " if what == "example" else ""
+        hint = "choose a column with --map answer=COLUMN, or " if what == "example" else ""
         raise LookupError(f"the {what} has no 'answer' to compare; it has {there}; {hint}use a metric of your own")
     return fields["answer"]
 

@@ -1,8 +1,6 @@
-"""What was asked to be run, evaluated or optimised: a program by its name, a metric by its name or as a function, and
-how.
+"""Validates the program, metric and options passed to `run`, `evaluate` and `optimize`.
 
-Anything else is refused here, with what to give instead; further in it would fail as a value that can't be sent, or be
-taken for something that nobody meant.
+Invalid arguments are rejected here with advice. Later they would fail to serialize or be misinterpreted.
 """
 
 from __future__ import annotations
@@ -22,12 +20,12 @@ class _Rule(NamedTuple):
     wanted: str
 
     def or_none(self) -> _Rule:
-        """The same for an option that may be None."""
+        """Return a version of this rule that also accepts None."""
         return _Rule(lambda given: given is None or self.fits(given), self.wanted)
 
 
 def _are_tags(given: Any) -> bool:
-    if not given:  # none are wanted
+    if not given:  # no tags
         return True
     return isinstance(given, Mapping) and all(isinstance(text, str) for pair in given.items() for text in pair)
 
@@ -35,13 +33,13 @@ def _are_tags(given: Any) -> bool:
 def _are_texts(given: Any) -> bool:
     if isinstance(given, list | tuple):
         return all(isinstance(text, str) for text in given)
-    return given is None or (isinstance(given, Iterable) and not isinstance(given, bytes))  # an iterator is not used up
+    return given is None or (isinstance(given, Iterable) and not isinstance(given, bytes))  # do not consume an iterator
 
 
-_FLAG = _Rule(lambda given: not isinstance(given, str), "True or False")  # as a flag the text "no" would be a yes
+_FLAG = _Rule(lambda given: not isinstance(given, str), "True or False")  # the string "no" would be truthy
 _FUNCTION = _Rule(callable, "a function").or_none()
 _NUMBER = _Rule(lambda given: isinstance(given, SupportsFloat), "a number")
-_WHOLE = _Rule(lambda given: isinstance(given, SupportsIndex), "a whole number")
+_WHOLE = _Rule(lambda given: isinstance(given, SupportsIndex), "an integer")
 _SECONDS = _Rule(lambda given: isinstance(given, int | float) and given > 0, "a number of seconds above 0")
 _DISTRIBUTED = _Rule(
     lambda given: isinstance(given, bool) or (isinstance(given, str) and given == "auto"), "True, False or 'auto'"
@@ -78,11 +76,11 @@ _OF_ALL = {
     "keep": _FLAG,
     "on_progress": _FUNCTION,
     "runs": _Rule(lambda given: isinstance(given, str) or hasattr(given, "create_run"), "the URL of a store").or_none(),
-    "tags": _Rule(_are_tags, "texts by name, such as {'zone': 'a'}"),
+    "tags": _Rule(_are_tags, "a dict of strings, such as {'zone': 'a'}"),
     "task_timeout_s": _SECONDS,
     "timeout_s": _SECONDS,
 }
-#: The options of `evaluate`, and those of `optimize`, where some mean something else.
+#: Separate rules for `evaluate` and `optimize`, because some options differ in meaning.
 EVALUATE: Mapping[str, _Rule] = {
     **_OF_ALL,
     **{name: hint.__metadata__[0] for name, hint in get_type_hints(EvaluationOptions, include_extras=True).items()},
@@ -94,7 +92,7 @@ OPTIMIZE: Mapping[str, _Rule] = {
     **_OF_ALL,
     "budget": _WHOLE,
     "checkpoint_every": _WHOLE,
-    "instructions": _Rule(_are_texts, "a list of texts"),
+    "instructions": _Rule(_are_texts, "a list of strings"),
     "max_demos": _WHOLE,
     "on_run": _FUNCTION,
     "parallel": _WHOLE,
@@ -104,7 +102,7 @@ OPTIMIZE: Mapping[str, _Rule] = {
 
 
 def check_options(rules: Mapping[str, _Rule], options: Mapping[str, Any]) -> None:
-    """Raise InvalidInput for the first option that is of no use; one without a rule is passed over."""
+    """Raise InvalidInput for the first invalid option. Options without a rule are ignored."""
     for name, given in options.items():
         if (rule := rules.get(name)) is not None and not rule.fits(given):
             told = " ".join(reprlib.repr(given).split())
@@ -112,7 +110,7 @@ def check_options(rules: Mapping[str, _Rule], options: Mapping[str, Any]) -> Non
 
 
 def check_asked(program: Any, metric: Any) -> None:
-    """Raise InvalidInput unless both can be used."""
+    """Raise InvalidInput unless `program` is a name and `metric` is a name or a callable."""
     if not isinstance(program, str):
         raise InvalidInput(_by_name(program))
     if not isinstance(metric, str) and not callable(metric):
@@ -125,6 +123,6 @@ def check_asked(program: Any, metric: Any) -> None:
 def _by_name(program: Any) -> str:
     told = f"the program is a {type(program).__name__}; give its name in the app"
     if (adapter := adapter_for(program)) is None:
-        return f"{told}, a text such as 'qa'"
+        return f"{told}, a string such as 'qa'"
     name = adapter.name_of(program)
     return f"{told}{f', {name!r}' if name else ''}; mesh.Evaluate(…) and mesh.RandomSearch(…) take modules"

@@ -1,4 +1,4 @@
-"""What an evaluation gives: rows in input order, the score, and what the run was like."""
+"""The row, result and progress types of an evaluation."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ Mode: TypeAlias = Literal["distributed", "local"]
 
 
 class Row(msgspec.Struct, frozen=True):
-    """One example's outcome. A failed one has `error` set, scores 0.0, and has no prediction unless its metric failed.
+    """One example's outcome. A failed row has `error`, scores 0.0, and has a prediction only if its metric failed.
 
-    index: the example's place in the input, from 0. node: the name of the node that ran it. seconds: how
-    long its program took, and its metric if the node computed that.
+    index: the 0-based input position. node: the name of the node that ran it. seconds: the time in the program, plus
+    the metric if the node computed it.
     """
 
     index: int
@@ -29,9 +29,9 @@ class Row(msgspec.Struct, frozen=True):
 
 
 class Spent(msgspec.Struct, frozen=True):
-    """What an evaluation has asked of the mesh's models, all tries included.
+    """An evaluation's usage of mesh models, including retries.
 
-    usd: as far as prices are known. unpriced_calls: those whose price is not.
+    usd: the cost of calls with known prices. unpriced_calls: the number of other calls.
     """
 
     usd: float
@@ -42,15 +42,19 @@ class Spent(msgspec.Struct, frozen=True):
 
 
 class EvaluationResult(msgspec.Struct, frozen=True, kw_only=True):
-    """The rows and the figures of one evaluation.
+    """The rows and statistics of one evaluation.
 
-    score: 100 * mean over all examples, failed ones as 0, rounded to 2 places. results: empty if they were not kept.
-    nodes: how many examples each node did. retries: sends beyond an example's first, for a failure; hedges: for being
-    late. resumed: rows taken from an earlier run. complete: False if it was stopped; score and rows then cover what
-    was done. run: the id it can be resumed by, if it was kept. versions: of the app, as far as known, each with the
-    nodes that ran it; where there is more than one, the score is a mixture. unable: nodes that offer the program and
-    could not run it, each with why. spent: on models of the mesh, since the run was first begun.
-    save_error: the reason why autosave failed; `run` is then None.
+    score: 100 * the mean over all examples (failures count as 0), rounded to 2 places.
+    results: the rows; empty without `keep_results`.
+    nodes: the number of examples per node.
+    retries, hedges: extra sends after a failure, and for slow calls.
+    resumed: rows reused from an earlier run.
+    complete: False if it was stopped; the score and rows then cover the finished examples.
+    run: the id for resuming, if the run was saved.
+    versions: the nodes that ran each app version. With several versions, the score mixes them.
+    unable: nodes that offer the program but could not run it, with the reason.
+    spent: mesh model usage since the run first started.
+    save_error: why autosave failed; `run` is then None.
     """
 
     score: float
@@ -71,10 +75,10 @@ class EvaluationResult(msgspec.Struct, frozen=True, kw_only=True):
     save_error: str | None = None
 
     def to_json(self) -> dict[str, Any]:
-        """What `meshnode eval --json` prints, in plain JSON values.
+        """Return the output of `meshnode eval --json`.
 
-        "run" only if it was kept, "complete" only if it was not finished, "versions" only if there are several,
-        "unable" only if a node was, "spent" only if models of the mesh were asked.
+        "run", "unable" and "spent" appear only if set, "complete" only if false, and "versions" only if there are
+        several.
         """
         value: dict[str, Any] = {
             "score": self.score,
@@ -101,20 +105,24 @@ class EvaluationResult(msgspec.Struct, frozen=True, kw_only=True):
         return value
 
     def to_pandas(self) -> Any:
-        """A pandas.DataFrame with a row an example; `meshnode.runs.load(result.run)` has what went in, too."""
+        """Return a DataFrame with one row per example. `meshnode.runs.load(result.run)` also has the inputs."""
         return frame(self.results)
 
     def _repr_html_(self) -> str:
-        """For notebooks: the figures, and the ten worst rows."""
+        """Render the summary and the ten worst rows for notebooks."""
         title = f"{self.score:.2f} over {self.examples} examples, {self.failed} failed, {self.seconds:.1f} s"
         return html_table(title, sorted(self.results, key=lambda row: (row.score, row.error is None, row.index))[:10])
 
 
 class Progress(msgspec.Struct, frozen=True, kw_only=True):
-    """How far an evaluation is. total: None until known. rate: examples a second lately. seconds_left: None if unknown.
+    """A snapshot of an evaluation's progress.
 
-    `score` is 100 * mean of what is done; `nodes` counts examples done, by node name. `run`: the id to resume it by.
-    waiting: what rows wait for, if they come slowly: "waiting for the limit of gpt: 500 a minute".
+    total, seconds_left: None if unknown.
+    rate: recent examples per second.
+    score: 100 * the mean of the finished examples.
+    nodes: finished examples by node name.
+    run: the id for resuming.
+    waiting: why rows are slow, such as "waiting for the limit of gpt: 500 a minute".
     """
 
     done: int
@@ -131,7 +139,7 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def percent(total: float, count: int) -> float:
-    """DSPy's score: 100 * mean, rounded to 2 places; 0.0 of nothing."""
+    """Return DSPy's score: 100 * mean, rounded to 2 places, or 0.0 without examples."""
     return round(100 * total / count, 2) if count else 0.0
 
 

@@ -1,4 +1,4 @@
-"""Takes rows as they come and gives them on in input order, counted."""
+"""Counts rows as they finish and emits them in input order."""
 
 from __future__ import annotations
 
@@ -11,28 +11,28 @@ RATE_OVER_S = 10.0
 
 
 class Tally:
-    """Rows accepted so far. `next_index`: the oldest example without a row; all before it were given to `on_row`.
+    """A reorder buffer for rows. All rows before `next_index` have been passed to `on_row`.
 
-    Scores are added up in input order, so that the sum has the same last digit whoever finished first.
+    Scores are summed in input order, so that rounding does not depend on completion order.
     """
 
     def __init__(self, *, keep: bool, on_row: Callable[[Row], None] | None, now: float) -> None:
         self._keep = keep
         self._on_row = on_row
         self._rows: list[Row] = []
-        self._early: dict[int, Row] = {}  # rows whose predecessors are still out; at most the coordinator's window
+        self._early: dict[int, Row] = {}  # out-of-order rows, bounded by the coordinator's window
         self._sum = 0.0
         self._nodes: Counter[str] = Counter()
         self._versions: dict[str, set[str]] = {}
         self._started = now
-        self._marks: deque[tuple[float, int]] = deque([(now, 0)])  # (time, rows worked out): for the rate
+        self._marks: deque[tuple[float, int]] = deque([(now, 0)])  # (time, rows evaluated), for the rate
         self.next_index = 0
         self.done = 0
         self.failed = 0
         self.resumed = 0
 
     def accept(self, row: Row) -> None:
-        """One row, any order, each index once."""
+        """Accept a row. Rows may arrive in any order, but each index only once."""
         twice = row.index < self.next_index or row.index in self._early
         assert not twice, f"example {row.index} was counted twice"
         self.done += 1
@@ -48,7 +48,7 @@ class Tally:
                 self._on_row(ready)
 
     def ran(self, version: str, node: str) -> None:
-        """A node ran this version of the app; an empty one is not known."""
+        """Record the app version that a node ran. An empty version means unknown."""
         if version:
             self._versions.setdefault(version, set()).add(node)
 
@@ -86,7 +86,7 @@ class Tally:
         unable: dict[str, str] | None = None,
         run: str | None = None,
     ) -> EvaluationResult:
-        """What is done, in input order; rows behind a gap are included. unable: nodes by name, each with why."""
+        """Return the result so far, including rows after a gap. unable: the reason per node name."""
         early = [self._early[index] for index in sorted(self._early)] if self._keep else []
         return EvaluationResult(
             score=percent(self._total_score(), self.done),

@@ -1,4 +1,4 @@
-"""From a worker's reply to a row: the worker's own score, or a metric of the caller's, computed in a thread."""
+"""Turns a worker's reply into a row, using the worker's score or a caller's metric run in a thread."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ class Scorer:
         self._loop = asyncio.get_running_loop()
         self._threads = None if metric is None else ThreadPoolExecutor(METRIC_THREADS, thread_name_prefix="metric")
         self._closed = False
-        self.measuring = 0  # replies that a thread scores now
+        self.measuring = 0  # replies being scored in threads
 
     def score(self, index: int, example: Any, reply: TaskReply, prediction: Any, node: str) -> None:
-        """One reply, its prediction unpacked."""
+        """Score a reply whose prediction is already unpacked."""
         error = reply.error
         if error is None and self._threads is None and reply.score is None:
             error = TaskError("LookupError", "the worker returned no score")
@@ -38,16 +38,16 @@ class Scorer:
             score = 0.0 if error is not None or reply.score is None else reply.score
             self._finished(Row(index, score, prediction, error, node, reply.seconds))
             return
-        # A copy each: dspy.context and the like hold in the metric as they do at the caller.
+        # Copy the context, so that the caller's dspy.context applies in the metric.
         self.measuring += 1
         run = contextvars.copy_context().run
         work = self._threads.submit(run, self._measure, example, prediction)
         work.add_done_callback(partial(self._measured, index, prediction, node, reply.seconds))
 
     def close(self) -> None:
-        """Wait for nothing; a metric under way ends without a row."""
+        """Shut down without waiting. Results of running metrics are discarded."""
         self._closed = True
-        self._finished = _forget  # it belongs to who holds this, and both would stay until Python looks for circles
+        self._finished = _forget  # breaks the reference cycle with the owner
         if self._threads is not None:
             self._threads.shutdown(wait=False, cancel_futures=True)
 
@@ -61,7 +61,7 @@ class Scorer:
     def _measured(
         self, index: int, prediction: Any, node: str, seconds: float, work: Future[tuple[float, TaskError | None]]
     ) -> None:
-        """On the metric's thread; the loop may be gone by now, if the evaluation was cancelled."""
+        """Pass a result from the metric's thread to the loop, which may be gone after a cancellation."""
         if not work.cancelled() and not self._closed:
             score, error = work.result()
             self._loop.call_soon_threadsafe(self._give_on, Row(index, score, prediction, error, node, seconds))
@@ -72,4 +72,4 @@ class Scorer:
 
 
 def _forget(_: Row) -> None:
-    """In place of who wanted the rows."""
+    """Discard a row."""

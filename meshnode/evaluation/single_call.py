@@ -1,6 +1,6 @@
-"""One run of a program on the mesh: chosen, retried and taken back as an evaluation's examples are, but not scored.
+"""Runs a program once, with an evaluation's scheduling, retries and cancellation, but without scoring.
 
-What takes longer than it may has run, with all that it does, and is not run again.
+A call that times out is not retried, because its side effects have already happened.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ async def run_program(
     tags: Mapping[str, str] | None = None,
     timeout_s: float = 120.0,
 ) -> Any:
-    """Run a program once, on whichever node fits, and return its prediction. state: as `given_state` reads it.
+    """Run a program on an eligible node and return its prediction. For `state`, see `state_loading`.
 
-    Raises RemoteError with what the program raised (its type's name is the `code`), and what `evaluate` raises.
+    Raises RemoteError for a program exception (`code` is its type name), and anything that `evaluate` raises.
     """
     check_asked(program, _unscored)
     check_options(EVALUATE, {"distributed": distributed, "tags": tags, "timeout_s": timeout_s})
-    if (fields := fields_of(inputs)) is None:  # a text would be read as the path of a data file
+    if (fields := fields_of(inputs)) is None:  # a string would be read as the path of a data file
         raise InvalidInput(
             f"the inputs of {program!r} are a {type(inputs).__name__}; give them by name: {{'question': 'Why?'}}"
         )

@@ -1,4 +1,4 @@
-"""A program's state in whatever form its user has it: an object, JSON, a file of it, or a compiled DSPy program."""
+"""Loads a program's state from a mapping, JSON bytes, a JSON file or a compiled DSPy program."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from meshnode.programs.adapters import adapter_for
 
 
 def state_as_json(given: Any) -> bytes:
-    """The state as JSON; only what is in a file is known to be an object. Raises InvalidInput."""
+    """Return the state as JSON. Bytes are passed through unchecked. Raises InvalidInput."""
     if isinstance(given, bytes | bytearray | memoryview):
         return bytes(given)
     if isinstance(given, Mapping):
         try:
             return to_json(dict(given))
         except (TypeError, ValueError, RecursionError) as error:
-            raise InvalidInput(f"a state holds what JSON can: {error}") from None
+            raise InvalidInput(f"a state must be JSON-serializable: {error}") from None
     if isinstance(given, str | os.PathLike):
         return _read(Path(given))
     if (adapter := adapter_for(given)) is not None:
@@ -33,7 +33,7 @@ def state_as_json(given: Any) -> bytes:
 
 
 def state_as_object(given: Any) -> Mapping[str, Any]:
-    """The same as an object. Raises InvalidInput."""
+    """Return the state as a mapping. Raises InvalidInput."""
     if isinstance(given, Mapping):
         return given
     return _object(state_as_json(given), "the state")
@@ -43,7 +43,7 @@ def _read(path: Path) -> bytes:
     try:
         data = path.read_bytes()
     except OSError as error:
-        raise InvalidInput(f"the state is read from {path}: {error.strerror or error}") from None
+        raise InvalidInput(f"cannot read the state from {path}: {error.strerror or error}") from None
     _object(data, f"the state in {path}")
     return data
 
@@ -52,5 +52,5 @@ def _object(data: bytes, called: str) -> dict[str, Any]:
     try:
         value: dict[str, Any] = from_json(data, dict[str, Any])
     except UNDECODABLE as error:
-        raise InvalidInput(f"{called} is no JSON object ({error})") from None
+        raise InvalidInput(f"{called} is not a JSON object ({error})") from None
     return value

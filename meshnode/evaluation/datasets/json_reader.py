@@ -1,8 +1,7 @@
-"""Examples as JSON: one object a line, objects over several lines, an array, or one object that holds the array.
+"""Reads examples from JSON: one object per line, multi-line objects, an array, or a wrapper object.
 
-Values are decoded one after another from a buffer that is read on when it ends within one, so a file of any length and
-any layout takes the memory of its largest example. JSON allows a name twice in one object and lets the last count, and
-Python writes NaN, which is none: both are refused, for the example would silently be another one.
+Values are decoded incrementally, so memory is bounded by the largest example. Duplicate keys and NaN are rejected,
+because accepting them would silently change the example.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from meshnode.evaluation.datasets.file_source import MAX_LINE_BYTES, Text, too_l
 from meshnode.evaluation.datasets.json_wrapper import examples_within, is_holder
 
 _GAP = re.compile(r"[\s\x1e]*")  # \x1e begins each value in a JSON text sequence (RFC 7464)
-_LONGEST_WORD = 12  # a literal or an escape that is cut off is told at its beginning
+_LONGEST_WORD = 12  # a truncated literal or escape is reported at its start
 _SIGNS = "{}[],:\"'"
 _KINDS = {list: "a list", str: "a string", type(None): "null", bool: "a boolean"}
 _EACH_LINE = "each line must be one JSON object"
@@ -32,7 +31,7 @@ def read_json(text: Text) -> Iterator[dict[str, Any]]:
     if sign == "[":
         yield from values.items()
         if values.next_sign():
-            raise values.error("more follows after the array; give one array, or one JSON object a line")
+            raise values.error("more follows after the array; give one array, or one JSON object per line")
         return
     yield from _one_after_another(values)
 
@@ -51,7 +50,7 @@ def _one_after_another(values: _Values) -> Iterator[dict[str, Any]]:
         return
     yield first
     while sign := values.next_sign():
-        if sign == "," and values.skip_comma():  # at the end of a line: what remains of an array
+        if sign == "," and values.skip_comma():  # a trailing comma left over from an array
             continue
         if not values.on_new_line:
             raise values.error(f"JSON is malformed: more follows after the object; {_EACH_LINE}")
@@ -65,35 +64,35 @@ def _as_object(value: Any, values: _Values, rule: str) -> dict[str, Any]:
 
 
 class _TooLong(InvalidInput):
-    """A value that is longer than is read at once."""
+    """A value exceeds the size limit."""
 
 
 class _Refused(ValueError):
-    """Well-formed as Python sees it, but not to be trusted."""
+    """Input that Python's parser accepts but this reader rejects."""
 
 
 class _Values:
-    """The values of a text from where it stands. `on_new_line`: whether a line has ended since the value taken last."""
+    """An incremental JSON value reader. `on_new_line`: whether a line has ended since the last value."""
 
     def __init__(self, text: Text) -> None:
         self._text = text
-        # Little at first: an array may well be one endless line.
+        # Start small, because an array may be one huge line.
         self._buffer = text.read_line(64 * 1024)
         self._at = 0
         self._line = 1  # of `_at`
-        self._began = 1  # line of the value taken last
+        self._began = 1  # line where the last value started
         self._in_lines = True
         self.on_new_line = False
 
     def error(self, problem: str) -> InvalidInput:
-        """An error at the line where the value taken last began."""
+        """Build an error for the line where the last value started."""
         return InvalidInput(f"{self._text.name}, line {self._began}: {problem}")
 
     def next_sign(self) -> str:
-        """Go to what comes next and return its first character; empty at the end."""
+        """Skip whitespace and return the next character, or "" at the end."""
         while True:
             gap = _GAP.match(self._buffer, self._at)
-            assert gap is not None, "it matches nothing, too"
+            assert gap is not None, "the pattern matches the empty string"
             self.on_new_line |= "\n" in gap[0] or "\x1e" in gap[0]
             self._go_to(gap.end())
             if self._at < len(self._buffer):
@@ -103,14 +102,14 @@ class _Values:
                 return ""
 
     def skip_comma(self) -> bool:
-        """Pass a comma; False if there is none."""
+        """Skip a comma; return False if there is none."""
         if self.next_sign() != ",":
             return False
         self._go_to(self._at + 1)
         return True
 
     def take(self) -> Any:
-        """The value that begins here."""
+        """Decode the value at the current position."""
         self._began = self._line
         is_whole = False
         while True:
@@ -122,7 +121,7 @@ class _Values:
                     raise _TooLong(str(too_long(self._text.name, self._line))) from None
                 if is_whole or not self._may_go_on(problem):
                     raise self._malformed(problem, is_whole=is_whole) from None
-                # As much again: a value over many lines is gone through a few times, not once a line.
+                # Double the buffer, so that a long value is not reparsed for every line.
                 is_whole = not self._read_on(size)
             except (ValueError, RecursionError) as problem:
                 raise self.error("nested too deeply" if isinstance(problem, RecursionError) else str(problem)) from None
@@ -144,7 +143,7 @@ class _Values:
         self._go_to(self._at + 1)
 
     def members(self) -> Iterator[dict[str, Any]]:
-        """The one list of objects in the object that begins here, which is too long to be read as a whole."""
+        """Stream the example list of a wrapper object that is too large to decode whole."""
         first_line, found = self._line, ""
         self._in_lines = False
         self._go_to(self._at + 1)
@@ -155,7 +154,7 @@ class _Values:
             self._go_to(self._at + 1)
             if self.next_sign() == "[" and is_holder(name):
                 if found:
-                    raise self.error(f"there are examples under {found!r} and {name!r}; keep one list a file")
+                    raise self.error(f"there are examples under {found!r} and {name!r}; keep one list per file")
                 found = name
                 yield from self.items()
             else:
@@ -169,7 +168,7 @@ class _Values:
         self._at = at
 
     def _read_on(self, size: int = 1) -> bool:
-        """Read so many characters more, or what there is; False at the end."""
+        """Read at least `size` more characters if available; return False at the end."""
         pieces = [self._buffer[self._at :]]
         while size > 0 and (piece := self._text.read_line() if self._in_lines else self._text.read()):
             pieces.append(piece)
@@ -178,7 +177,7 @@ class _Values:
         return len(pieces) > 1
 
     def _may_go_on(self, problem: json.JSONDecodeError) -> bool:
-        """Whether what follows may mend it: a string never spans lines, anything else is told where it breaks."""
+        """Return whether the error may be caused by the buffer ending, so that more input could fix it."""
         rest = self._buffer[problem.pos : problem.pos + _LONGEST_WORD].strip()
         is_last = problem.pos + _LONGEST_WORD > len(self._buffer)
         return problem.msg.startswith("Unterminated string") or (is_last and (not rest or rest[0] not in _SIGNS))
@@ -202,9 +201,9 @@ def _likely_cause(text: str) -> str:
     if re.match(r"[{\[]\s*[“”„«]", text):
         return "these are typographic quotes; JSON has plain ones"
     if text.startswith(("//", "#", "/*")):
-        return "a comment; JSON has none"
+        return "a comment, which JSON does not allow"
     if text.startswith("```"):
-        return "a code fence; copy only what is within"
+        return "a code fence; keep only its contents"
     return ""
 
 
@@ -213,13 +212,13 @@ def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     if len(fields) < len(pairs):
         names = [name for name, _ in pairs]
         twice = next(name for name in names if names.count(name) > 1)
-        raise _Refused(f"{twice!r} stands twice in one object; keep one")
+        raise _Refused(f"{twice!r} appears twice in one object; keep one")
     return fields
 
 
 def _no_number(name: str) -> Any:
-    raise _Refused(f"JSON is malformed: {name} is no JSON; write null")
+    raise _Refused(f"JSON is malformed: {name} is not valid JSON; write null")
 
 
-#: Refuses, by a ValueError, what would silently be another value.
+#: Raises ValueError for duplicate keys, NaN and Infinity.
 STRICT = json.JSONDecoder(object_pairs_hook=_unique, parse_constant=_no_number)

@@ -1,7 +1,7 @@
-"""A file that is one JSON object: an example, or what holds the examples?
+"""Decides whether a file with a single JSON object is one example or a wrapper around many.
 
-Tools wrap their rows in an object ({"version": …, "data": [{…}, …]}), and pandas writes columns where nobody asked for
-anything else. Taken for one example, such a file gives a score of 0 and no error.
+Tools wrap rows in an object ({"version": …, "data": [{…}, …]}), and pandas writes columns by default. Read as one
+example, such a file would score 0 without an error.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import Any
 
 from meshnode.errors import InvalidInput
 
-#: What tools call their list of examples.
+#: Common keys for the list of examples.
 _HOLDERS = frozenset(
     {"data", "dataset", "examples", "rows", "records", "items", "instances", "samples", "entries", "questions"}
     | {"goldens", "cases", "test_cases", "testcases", "train", "training", "test", "testing", "dev", "eval"}
@@ -29,7 +29,7 @@ def is_holder(name: str) -> bool:
 
 
 def examples_within(value: dict[str, Any], error: Callable[[str], InvalidInput]) -> Sequence[dict[str, Any]]:
-    """The examples in the only object of a file: itself, or those of the list it holds. Raises what `error` makes."""
+    """Return the examples in a file's only object: the object itself or its list. `error` builds exceptions."""
     if _is_by_column(value):
         raise error(f"the columns of a table, not its examples; {_BY_ROWS}")
     if _LABEL in value:
@@ -48,7 +48,7 @@ def examples_within(value: dict[str, Any], error: Callable[[str], InvalidInput])
         return examples
     by_name = list(value.values())
     if len(by_name) > 1 and _are_objects(by_name) and all(_LABEL in row for row in by_name):
-        raise error("its examples stand under names of their own; make lines of them: jq -c '.[]' FILE > data.jsonl")
+        raise error("its examples are keyed by name; convert it: jq -c '.[]' FILE > data.jsonl")
     return [value]
 
 
@@ -57,7 +57,7 @@ def _are_objects(rows: Any) -> bool:
 
 
 def _is_by_column(value: Mapping[str, Any]) -> bool:
-    """Whether it is what pandas' `to_json` (by column, or split) or a data set's `to_dict` writes."""
+    """Return whether this is column-oriented output from pandas' `to_json` or a dataset's `to_dict`."""
     columns = list(value.values())
     if not columns:
         return False

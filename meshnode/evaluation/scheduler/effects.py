@@ -1,4 +1,4 @@
-"""What a plan asks to be done. The performer and the simulation perform these in the order given."""
+"""The effects that a plan returns. The executor and the simulation perform them in order."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class Send(msgspec.Struct, frozen=True):
 
 
 class Cancel(msgspec.Struct, frozen=True):
-    """Nobody wants this call's reply any more."""
+    """Cancel a call whose reply is no longer needed."""
 
     call: int
 
@@ -42,9 +42,9 @@ class Fail(msgspec.Struct, frozen=True):
 
 
 class Starved(msgspec.Struct, frozen=True):
-    """No node could be given work for `patience_ticks`; `reason` is the last failure. Add a node, or give up.
+    """No node accepted work for `patience_ticks`. `reason` is the last failure.
 
-    hopeless: waiting won't help, for every node there is said that it can't run this program.
+    hopeless: waiting cannot help, because every node reported that it cannot run the program.
     """
 
     reason: MeshError
@@ -52,7 +52,7 @@ class Starved(msgspec.Struct, frozen=True):
 
 
 class Stuck(msgspec.Struct, frozen=True):
-    """This example was lost with `losses` nodes; the evaluation can't go on honestly with it."""
+    """This example was in flight on `losses` lost nodes, so it cannot be scored."""
 
     index: int
     losses: int

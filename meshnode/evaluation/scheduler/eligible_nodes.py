@@ -1,4 +1,4 @@
-"""Which members may run a program, and what a failed call, or a run that failed there, says about its node."""
+"""Determines which nodes can run a program, and classifies failed calls."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from meshnode.evaluation.scheduler.plan import Failure
 from meshnode.mesh import Member
 from meshnode.recovery import Category, Helps, category_of_name
 
-#: Before a run is repeated, at first, by what helps it. 0: not at the same node.
+#: Initial backoff by retry hint. 0 means retry only on another node.
 PAUSES_S = {Helps.ELSEWHERE: 0.0, Helps.LATER: 0.5, Helps.AT_ONCE: 0.02}
 
 
-#: What an error says of the call it ended; any other: it ran there, and went wrong there.
+#: Failure by error category. Any other category means that the call ran and broke.
 _FAILURES = {
     Category.BUSY: Failure.REFUSED,
     Category.UNREACHED: Failure.UNREACHED,
@@ -33,12 +33,12 @@ _FAILURES = {
 
 
 def can_run(member: Member, program: str, tags: Mapping[str, str]) -> bool:
-    """Alive or suspect, a worker node, with the program, with slots, and with all these tags."""
+    """Return whether a member is an alive or suspect node with the program, slots and all these tags."""
     return member.slots > 0 and still_has(member, program, tags)
 
 
 def still_has(member: Member, program: str, tags: Mapping[str, str]) -> bool:
-    """As `can_run`, or draining or replacing its workers: it takes no new tasks, but finishes its own."""
+    """Like `can_run`, but includes nodes that are draining or replacing workers, which still finish their tasks."""
     return (
         member.state in ("alive", "suspect")
         and member.role == "node"
@@ -48,7 +48,7 @@ def still_has(member: Member, program: str, tags: Mapping[str, str]) -> bool:
 
 
 def versions_of(members: Iterable[Member], program: str) -> dict[str, list[str]]:
-    """The versions of the app in which nodes have this program, each with their names; unknown ones left out."""
+    """Map each known app version to the names of the nodes that offer this program from it."""
     found: dict[str, list[str]] = {}
     for member in members:
         if member.app and still_has(member, program, {}):
@@ -57,7 +57,7 @@ def versions_of(members: Iterable[Member], program: str) -> dict[str, list[str]]
 
 
 def refuse_mixture(members: Iterable[Member], program: str) -> None:
-    """Raise InvalidInput if not all nodes have this program from the same code."""
+    """Raise InvalidInput if nodes run different versions of this program."""
     versions = versions_of(members, program)
     if len(versions) > 1:
         told = "; ".join(f"{version} on {', '.join(names)}" for version, names in versions.items())
@@ -68,7 +68,7 @@ def refuse_mixture(members: Iterable[Member], program: str) -> None:
 
 
 def why_none(others: Iterable[Member], program: str, tags: Mapping[str, str]) -> MeshError:
-    """The error that says why none of these members will do, and what to do about it."""
+    """Build an error that explains why no member is eligible and how to fix it."""
     nodes = [member for member in others if member.state == "alive" and member.role == "node"]
     if not nodes:
         return Unreachable("no other node is alive in this mesh; start one with a --seed, or evaluate locally")
@@ -87,9 +87,9 @@ def why_none(others: Iterable[Member], program: str, tags: Mapping[str, str]) ->
 
 
 def classify(error: MeshError, *, silent: bool, retry_timeouts: bool = True) -> Failure:
-    """What a call's error says; `silent`: the whole time given passed, so the peer itself reported nothing.
+    """Classify a call's error.
 
-    retry_timeouts: whether an example that ran out of its time may have that time again, elsewhere.
+    silent: the request timed out without any response. retry_timeouts: whether to retry timed-out examples elsewhere.
     """
     if isinstance(error, MeshTimeout):
         return Failure.GONE if silent else Failure.BROKE if retry_timeouts else Failure.REJECTED
@@ -97,7 +97,7 @@ def classify(error: MeshError, *, silent: bool, retry_timeouts: bool = True) -> 
 
 
 def pause_s(reply: TaskReply) -> float | None:
-    """For a run that failed for want of something at its node: one of `PAUSES_S`. None for an outcome, good or bad."""
+    """Return the backoff for a retryable program error, or None if the reply is final."""
     if reply.error is None or reply.prediction:  # with a prediction it was the metric that raised
         return None
     return PAUSES_S.get(category_of_name(reply.error.type).helps)

@@ -1,9 +1,9 @@
-"""Performs a plan over a mesh: sends its tasks, tells it what came of them, and gives each outcome to its owner.
+"""Executes a plan on a mesh: sends tasks, feeds back their results, and reports outcomes to the owner.
 
-    Plan -> Send -> Mesh.request, or `ask` -> reply -> Owner.judge -> Plan -> Count, Fail, ... -> Owner
+    Plan -> Send -> Mesh.request, or `ask` -> reply -> TaskOwner.judge -> Plan -> Count, Fail, ... -> TaskOwner
 
-An evaluation owns the examples of a data set; calls of a DSPy program turn up one by one. Both are performed here, so
-that being late, lost or refused means the same for both. Everything runs on the event loop.
+Evaluations and individual DSPy calls share this executor, so they handle slow, lost and rejected calls alike.
+Everything runs on the event loop.
 """
 
 from __future__ import annotations
@@ -22,77 +22,77 @@ from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
 from meshnode.evaluation.scheduler.plan import Failure, Plan
 from meshnode.mesh import Mesh
 
-WAY_S = 20.0  # to a node and back, beside the task itself, and for it to find out which task blocks a worker
+WAY_S = 20.0  # covers the round trip, and the node's detection of a blocked worker
 
-#: (node id, task, seconds) -> its reply; raises what `RunTask` says
+#: (node id, task, timeout in seconds) -> reply; see `RunTask` for errors
 Ask: TypeAlias = Callable[[str, RunTask, float], Awaitable[TaskReply]]
 
 
 @dataclass(frozen=True, slots=True)
 class Trouble:
-    """What a reply tells of a run that failed for want of something at its host; see `Plan.troubled`."""
+    """A program error that may be specific to its host; see `Plan.troubled`."""
 
     place: str = ""
     pause_s: float = 0.0
 
 
-#: What a reply is worth that tells of no example: it is left as if it had not been run.
+#: The verdict that drops an example as if it had never run.
 LEFT: Final = Trouble("left")
 
 
 class Owner(Protocol):
-    """Whose examples they are, by index. It is called in the midst of a step, and begins none itself."""
+    """Supplies tasks and receives their outcomes. Called during a plan step, and must not start another."""
 
     @property
     def over(self) -> bool:
-        """Whether nothing more is to be done."""
+        """Whether the work has finished."""
         ...
 
     def task(self, send: Send) -> RunTask:
-        """What to send."""
+        """Build the task message for a send."""
         ...
 
     def judge(self, send: Send, reply: TaskReply) -> Trouble | None:
-        """Keep a reply, for `count` may follow. None: it is an outcome; LEFT: it is none, and there will be none.
+        """Store a reply for `count`, and classify it: None if final, DROP to discard the example, otherwise retryable.
 
-        Raises MeshError if it can't be read.
+        Raises MeshError if the reply is unreadable.
         """
         ...
 
     def count(self, index: int, node: str) -> None:
-        """The reply kept last is the example's outcome."""
+        """Accept the last stored reply as the example's outcome."""
         ...
 
     def fail(self, failed: Fail) -> None:
-        """It has none, for its own sake."""
+        """Handle a failure caused by the example itself."""
         ...
 
     def starve(self, starved: Starved) -> None:
-        """No node can be given work."""
+        """Handle a lack of nodes that accept work."""
         ...
 
     def lose(self, stuck: Stuck) -> None:
-        """It was lost with too many nodes."""
+        """Handle an example that was in flight on too many lost nodes."""
         ...
 
     def abort(self, index: int, error: Exception) -> None:
-        """What no node is to blame for went wrong."""
+        """Handle an unexpected local error."""
         ...
 
 
 class _Over:
-    """In place of an owner that needs nothing more."""
+    """Replaces the owner after `close`."""
 
     over = True
 
 
 async def _ask_nobody(_node: str, _task: RunTask, _within_s: float) -> TaskReply:
-    raise AssertionError("asked after its end")
+    raise AssertionError("request sent after close")
 
 
 @dataclass(slots=True, eq=False)
 class _Call:
-    """`sent_at` is on the loop's clock; `within_s`: how long the answer may take."""
+    """An in-flight call. `sent_at` is loop time and `within_s` is its timeout."""
 
     send: Send
     sent_at: float
@@ -101,10 +101,10 @@ class _Call:
 
 
 class Performer:
-    """One plan's hands. `unable`: why a node can't run the program, by its id.
+    """Performs a plan's effects. `unable` maps node ids to why they cannot run the program.
 
-    tick_s: the plan's. retry_timeouts: whether an example that ran out of its time may have that time again, elsewhere.
-    ask: how a node is asked, if not over the mesh. pace: awaited before each send.
+    tick_s: the plan's tick. retry_timeouts: whether to retry timed-out examples elsewhere. ask: overrides how requests
+    are sent. pace: awaited before each send.
     """
 
     def __init__(
@@ -131,7 +131,7 @@ class Performer:
         self.unable: dict[str, MeshError] = {}
 
     def perform(self, effects: Iterable[Effect]) -> None:
-        """In order; what a performed effect leads to comes after all that was decided before it."""
+        """Perform effects in order. Effects that they trigger are queued behind the existing ones."""
         self._effects.extend(effects)
         if self._performing:
             return
@@ -143,13 +143,13 @@ class Performer:
             self._performing = False
 
     async def close(self) -> None:
-        """Cancel what is in flight, and see it end."""
+        """Cancel in-flight calls and wait for them."""
         replies = [call.reply for call in self._calls.values()]
         self._calls.clear()
         for reply in replies:
             reply.cancel()
         await asyncio.gather(*replies, return_exceptions=True)
-        # Its owner holds the rows. Held in a circle, they would stay in memory until Python looks for circles.
+        # Break the reference cycle, or the owner's rows would stay in memory until the next garbage collection.
         self._owner, self._ask = cast("Owner", _Over), _ask_nobody
 
     def _perform_one(self, effect: Effect) -> None:
@@ -157,7 +157,7 @@ class Performer:
             case Send():
                 self._send(effect)
             case Cancel(call):
-                if (known := self._calls.pop(call, None)) is not None:  # not one whose end led to `abort`
+                if (known := self._calls.pop(call, None)) is not None:  # missing if its completion led to `abort`
                     known.reply.cancel()
             case Count(_, index, node):
                 self._owner.count(index, node)
@@ -170,7 +170,7 @@ class Performer:
 
     def _send(self, send: Send) -> None:
         task = self._owner.task(send)
-        # Behind another task in a worker's queue it may wait as long again.
+        # Allow twice the timeout, because the task may be queued behind another.
         within_s = 2 * task.timeout_s + WAY_S
         try:
             asked = self._ask(send.node, task, within_s) if self._pace is None else self._paced(send, task, within_s)
@@ -184,13 +184,13 @@ class Performer:
     async def _paced(self, send: Send, task: RunTask, within_s: float) -> TaskReply:
         assert self._pace is not None
         await self._pace()
-        self._calls[send.call].sent_at = self._loop.time()  # the wait is ours, not the node's
+        self._calls[send.call].sent_at = self._loop.time()  # exclude the rate limiter's delay
         return await self._ask(send.node, task, within_s)
 
     def _ended(self, call: _Call, reply: asyncio.Future[TaskReply]) -> None:
         number = call.send.call
         if not reply.cancelled():
-            reply.exception()  # looked at, whoever still wants it
+            reply.exception()  # mark it as retrieved
         if self._calls.get(number) is not call or self._owner.over:
             return  # cancelled by us
         del self._calls[number]
@@ -200,13 +200,13 @@ class Performer:
             self._owner.abort(call.send.index, unforeseen)
 
     def _outcome(self, call: _Call, reply: asyncio.Future[TaskReply]) -> list[Effect]:
-        """Tell the plan."""
+        """Report a call's result to the plan and return the effects."""
         send, seconds = call.send, self._loop.time() - call.sent_at
         try:
             told = reply.result()
             trouble = self._owner.judge(send, told)
         except asyncio.CancelledError:
-            return self._failed(call, seconds, Unreachable("the call was cancelled under way"))
+            return self._failed(call, seconds, Unreachable("the call was cancelled in flight"))
         except MeshError as error:
             return self._failed(call, seconds, error)
         except TimeoutError:

@@ -1,4 +1,4 @@
-"""What evaluation and a node's worker pool say to each other."""
+"""The messages between an evaluation and a node's worker pool."""
 
 from __future__ import annotations
 
@@ -10,19 +10,22 @@ from meshnode.programs.tasks.result import TaskReply as TaskReply
 
 
 class RunTask(Request[TaskReply], array_like=True, frozen=True):
-    """Run one example through a program in one of the peer's workers, and score it there if a metric is named.
+    """A request to run one example in a peer's worker, and score it if a metric is named.
 
-    program: its name in the app. state: the program's state as JSON, None for as built. example: a mapping, packed.
-    timeout_s: how long the program may run, counted from its start in the worker; the request's own timeout is longer,
-    so a MeshTimeout before that was reported by the peer: its task ran too long.
-    attempt: 1 for the first try. run_id: groups the tasks of one evaluation in logs and spans. accounted: whether the
-    reply is to tell what the program did. session, variables: in which session it is asked for, and the values of what
-    is registered there, packed; depth: how many calls of tools led to it. See `meshnode.core.task_context`. after: the
-    place in the log of what the asking node wrote last: the program is to see it.
+    program: its name in the app.
+    example: a packed mapping.
+    state: the program's JSON state; None for the default.
+    timeout_s: the run time limit, from the start in the worker. It is shorter than the request's timeout.
+    attempt: 1 for the first try.
+    run_id: groups an evaluation's tasks in logs and spans.
+    accounted: whether to include model usage and steps in the reply.
+    session, variables: the calling session and its packed variables.
+    depth: the nesting depth of tool calls; see `meshnode.core.task_context`.
+    after: the log position of the caller's last write, which the program must observe.
 
-    The peer answers with `TaskReply` whenever the program ran, and refuses with Overloaded (no free slot), MeshTimeout
-    (ran longer than `timeout_s`), WorkerCrashed, UnknownMethod (no such program or metric), AppError (the program's
-    builder failed), InvalidInput, or Closed.
+    The peer returns `TaskReply` whenever the program ran. Otherwise it raises Overloaded (no free slot), MeshTimeout
+    (exceeded `timeout_s`), WorkerCrashed, UnknownMethod (unknown program or metric), AppError (the builder failed),
+    InvalidInput or Closed.
     """
 
     command: ClassVar[str] = "mesh.task"

@@ -1,14 +1,14 @@
-"""What the plan knows of one node: how much it may be given now, and how long it is left alone after a failure.
+"""Per-node congestion window and backoff. Pure: time is the plan's tick, and the RNG is passed in.
 
-Pure: time is the plan's tick, chance comes in as an argument.
+`window` limits a node's in-flight tasks to between 1 and `full` (its slots plus `extra`). It grows by one per response,
+halves on overload and resets to one on failure. This is TCP's AIMD (Jacobson 1988), so independent coordinators can
+share a mesh.
 
-`window` is how many tasks we let a node hold, between 1 and `full`, its slots and some more that hide the way there and
-back. It grows by one with each answer, is halved by a refusal and falls to one by a failure: additive increase,
-multiplicative decrease, as TCP does (Jacobson 1988), so several coordinators share a mesh without knowing each other.
-`extra` is how many more: a few at first, and one more whenever a task that was to wait behind others found a free slot,
-up to what runs there in the time of one way, the shortest seen (the bandwidth-delay product; BBR, Cardwell 2016). So a
-node gets work by its own speed, not by how near it is; and where this process is what is slow, no queue grows.
-A node that failed is blocked for a time that doubles with each further failure; the one task it then gets is the probe.
+`extra` hides network latency. It grows whenever a task that was expected to queue finds a free slot, up to the
+bandwidth-delay product at the minimum round-trip time (BBR, Cardwell 2016). Nodes therefore get work by speed, not
+distance, and no queue builds up when the coordinator is the bottleneck.
+
+A failed node backs off exponentially, then gets one task as a probe.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ LONGEST_BLOCK_TICKS = 500
 
 
 class Capacity:
-    """One node. `held` counts our calls it holds; `busy` is all the tasks it says it runs, whoever sent them."""
+    """One node's scheduling state. `held` counts our in-flight calls; `busy` is its reported total from all callers."""
 
     __slots__ = (
         "blocked_until",
@@ -50,46 +50,46 @@ class Capacity:
         self.slots = 0
         self.full = 0
         self.extra = 0  # full - slots
-        self.way_s = float("inf")  # there and back; the shortest seen
+        self.way_s = float("inf")  # minimum round-trip time
         self.busy = 0
         self.held = 0  # invariant: the number of live calls whose node is this one
         self.window = 0  # invariant: 1 <= window <= full, once seen
         self.ready = False  # gossip believes it alive
         self.present = False  # a candidate at all: known, alive or suspect, has the program
-        self.incapable: MeshError | None = None  # why it can't run this program; asked again only when it is seen anew
+        self.incapable: MeshError | None = None  # why it cannot run the program; reset only when it rejoins
         self.blocked_until = 0
-        self.failures = 0  # in a row
+        self.failures = 0  # consecutive
         self.latency_s: float | None = None
-        self.lacking = False  # its last run failed for want of something there, and none has succeeded since
-        self.place = ""  # what its runs ask, if it said so: two nodes of one place fail alike
+        self.lacking = False  # had a host-specific failure and no success since
+        self.place = ""  # model endpoint fingerprint; nodes that share it fail alike
 
     def see(self, slots: int, busy: int, *, ready: bool) -> None:
-        """Take what membership says of it."""
+        """Update the node from membership data."""
         if slots != self.slots or not self.extra:
             self.extra = _fewest_extra(slots)
         full = slots + self.extra
-        # A node starts with all its slots; one that grew is trusted with the new ones at once, too.
+        # The window starts full, and added slots are usable immediately.
         self.window = max(1, min(full, self.window + full - self.full if self.full else full))
         self.slots, self.full, self.busy = slots, full, busy
         self.ready, self.present = ready, True
 
     def usable(self, now: int) -> bool:
-        """Whether it may be given work at all, room or not."""
+        """Return whether the node is eligible and not in backoff, regardless of its window."""
         return self.able and now >= self.blocked_until
 
     @property
     def able(self) -> bool:
-        """Whether it may be given work, now or after its rest."""
+        """Whether the node is eligible, ignoring backoff."""
         return self.ready and self.present and self.incapable is None
 
     def open(self, now: int) -> bool:
-        """Whether it may be given a task now."""
+        """Return whether the node can take a task now."""
         return self.held < self.window and self.usable(now)
 
     def answered(self, seconds: float, in_line: int = 1, ran_s: float = 0.0, *, queued: bool = False) -> None:
-        """It ran a task to an end, good or bad. queued: the task was to wait there, behind others of ours.
+        """Record a completed task, successful or not.
 
-        in_line: at which place it did wait, and ran_s: how long it ran, as `TaskReply` tells.
+        queued: whether it was expected to queue. in_line, ran_s: its queue position and run time, from `TaskReply`.
         """
         if in_line == 0:
             self.way_s = min(self.way_s, seconds - ran_s)
@@ -106,24 +106,24 @@ class Capacity:
         self.observe(seconds)
 
     def observe(self, seconds: float) -> None:
-        """Take one more sample of how long it takes."""
+        """Add a latency sample."""
         known = self.latency_s
         self.latency_s = seconds if known is None else known + LATENCY_WEIGHT * (seconds - known)
 
     def overtaken(self, seconds: float) -> None:
-        """Another node answered first. It is slow or silent: what it took so far is the least it takes."""
+        """Halve the window after losing to a hedge. The elapsed time is a lower bound on latency."""
         self.window = max(1, self.window // 2)
         self.observe(seconds)
 
     def refused(self, now: int, ticks: int) -> None:
-        """It is full: fewer at once, and none for `ticks`."""
+        """Halve the window and pause for `ticks` after an overload response."""
         self.window = max(1, min(self.window, self.held) // 2)
         self.blocked_until = max(self.blocked_until, now + max(1, ticks))
 
     def failed(self, now: int) -> None:
-        """It did not do what it took on: leave it alone, each time for twice as long.
+        """Reset the window and back off exponentially.
 
-        Calls that fail together, as all do when a link breaks, are one failure.
+        Simultaneous failures, as when a link breaks, count once.
         """
         if now < self.blocked_until:
             return
@@ -132,14 +132,14 @@ class Capacity:
         self.window = 1
 
     def absolved(self, now: int) -> None:
-        """What it failed with was the example's own: it was not lacking, and need not rest."""
+        """Clear the backoff, because the failure turned out to be the example's fault."""
         self.lacking = False
         self.failures = 0
         self.blocked_until = now
         self.window = max(self.window, min(self.full, self.slots))
 
     def cost(self) -> float:
-        """About how long one more task takes here; an untried node costs nothing, so it is tried."""
+        """Estimate the time for one more task. An untried node costs almost nothing, so it gets tried."""
         load = max(self.held, self.busy) + 1
         return (self.latency_s or 0.0) * max(1.0, load / max(1, self.slots)) + 1e-6 * load / max(1, self.slots)
 
@@ -149,12 +149,12 @@ def _fewest_extra(slots: int) -> int:
 
 
 def _most_extra(slots: int) -> int:
-    """As many as a node lets wait before it refuses."""
+    """Return the queue length at which a node rejects tasks."""
     return max(8, slots)
 
 
 def choose(candidates: Sequence[Capacity], rng: random.Random) -> Capacity | None:
-    """The better of two drawn at random (Mitzenmacher 2001): near the best choice, without a herd running to it."""
+    """Pick the cheaper of two random nodes (Mitzenmacher 2001), which is near optimal and avoids herding."""
     if len(candidates) < 2:
         return candidates[0] if candidates else None
     first, second = rng.sample(candidates, 2)

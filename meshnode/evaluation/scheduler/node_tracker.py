@@ -1,4 +1,4 @@
-"""Tells the plan which nodes there are: looks, watches, and falls back to this process when no peer is left."""
+"""Feeds membership changes to the plan, and falls back to this process when no peer is left."""
 
 from __future__ import annotations
 
@@ -15,21 +15,20 @@ from meshnode.mesh import Member, MemberChange, Mesh
 
 Distributed: TypeAlias = Literal["auto"] | bool
 
-LOOK_EVERY_S = 1.0  # members are looked at anew, for their load and for those forgotten
+LOOK_EVERY_S = 1.0  # polls for load changes and removed members
 PATIENCE_S = 30.0  # how long an evaluation waits for a node to come back
-AUTO_PATIENCE_S = 1.0  # how long "auto" waits before this process helps out, or for a first peer to be heard of
+AUTO_PATIENCE_S = 1.0  # how long "auto" waits before running locally, or for a first peer
 
 
 def patience_s(distributed: Distributed) -> float:
-    """How long the plan may have no node to give work to before it says so."""
+    """Return how long the plan may go without a usable node before reporting starvation."""
     return AUTO_PATIENCE_S if distributed == "auto" else PATIENCE_S
 
 
 class Fleet:
-    """The nodes that take part in one evaluation. `names`: node id to name, of all that ever did.
+    """Tracks the nodes of one evaluation. `names` maps the id of every past or present participant to its name.
 
-    local_slots: how many tasks this process is asked to run at once, where it does not say so itself; a client offers
-    no slots to the mesh, yet runs its own app if it has one.
+    local_slots: local concurrency if this node advertises no slots, as with a client that runs its own app.
     """
 
     def __init__(
@@ -64,7 +63,7 @@ class Fleet:
     def open(self) -> None:
         """Find the first nodes; raises Unreachable or UnknownMethod if there are none to begin with."""
         if self._distributed is not False:
-            self._watch = self._mesh.watch()  # before the first look: no change is missed
+            self._watch = self._mesh.watch()  # subscribe first, so that no change is missed
         others = [member for member in self._mesh.members() if member.node_id != self._me.node_id]
         if self._distributed is not False and any(can_run(member, self._program, self._tags) for member in others):
             self.look()
@@ -74,7 +73,7 @@ class Fleet:
             self._use_this_process()
 
     async def follow(self) -> None:
-        """Take in each change, and look anew now and then."""
+        """Apply membership changes and refresh periodically, until cancelled."""
         if self._watch is None:
             return
         looking = asyncio.ensure_future(self._look_again())
@@ -85,7 +84,7 @@ class Fleet:
             looking.cancel()
 
     def starved(self, starved: Starved, done: int, now: float) -> MeshError | None:
-        """The plan has no node to give work to: this process helps out, or we wait, or it ends with this error."""
+        """Handle starvation by running locally or waiting (None), or return the error that ends the evaluation."""
         if self._distributed == "auto" and not self.uses_this_process:
             self._use_this_process()
             return None
@@ -95,17 +94,17 @@ class Fleet:
         if starved.hopeless:
             if self._distributed != "auto" or self._plan.nodes != {self._me.node_id}:
                 return starved.reason
-            # This process can't do it. Peers that were there may come back; if none was, one may be heard of soon.
+            # This process cannot run it. Wait for peers to return, or briefly for a first one.
             if starving_s < (PATIENCE_S if self.mode == "distributed" else AUTO_PATIENCE_S):
                 return None
             others = [member for member in self._mesh.members() if member.node_id != self._me.node_id]
             is_alone = not any(member.state == "alive" and member.role == "node" for member in others)
             if is_alone:
-                return starved.reason  # what is wrong is the name, the program or its state
+                return starved.reason  # the name, program or state is at fault
             return type(starved.reason)(f"{why_none(others, self._program, self._tags)}; and here: {starved.reason}")
         if self._distributed == "auto" and starving_s < PATIENCE_S:
             return None
-        return Unreachable(f"no node could be given work for {PATIENCE_S:.0f} s; the last said: {starved.reason}")
+        return Unreachable(f"no node could be given work for {PATIENCE_S:.0f} s; last error: {starved.reason}")
 
     def _use_this_process(self) -> None:
         self.uses_this_process = True
@@ -117,16 +116,16 @@ class Fleet:
             self.look()
 
     def look(self) -> None:
-        """Take in all members as they are."""
+        """Update the plan from the current member list."""
         members = self._mesh.members()
         for member in members:
             self._take_in(member)
         for forgotten in self._plan.nodes - {member.node_id for member in members} - {self._me.node_id}:
-            self._perform(self._plan.lose(forgotten, Unreachable(f"{self.names[forgotten]} was forgotten")))
+            self._perform(self._plan.lose(forgotten, Unreachable(f"{self.names[forgotten]} is no longer a member")))
 
     def _take_in(self, member: Member) -> None:
         if self.uses_this_process and member.node_id == self._me.node_id:
-            if member.slots:  # a client has none for the mesh; a node's workers may have become more, or fewer
+            if member.slots:  # a client advertises none; a node's worker count can change
                 self._see(member, member.slots)
             return
         if can_run(member, self._program, self._tags):
@@ -143,7 +142,7 @@ class Fleet:
         self._perform(self._plan.see(member.node_id, slots, member.busy, ready=member.state == "alive"))
 
     def _called(self, member: Member) -> str:
-        """Its name, and a part of its id if another living node that takes part has the same name."""
+        """Return a member's name, with an id prefix if another live participant has the same name."""
         twins = (one for one in self._mesh.members() if one.name == member.name and one.node_id != member.node_id)
         is_one_of_two = any(one.state == "alive" and one.node_id in self.names for one in twins)
         return f"{member.name} ({member.node_id[:6]})" if is_one_of_two else member.name

@@ -1,34 +1,33 @@
-"""Decides which example goes to which node. It sends nothing, waits for nothing and knows no clock.
+"""Assigns examples to nodes. A pure state machine, without I/O or a clock.
 
-Each method takes one stimulus (an example is there, a node was seen or lost, a call was answered or failed, a tick
-passed) and returns effects to be performed in order. The performer performs them over a mesh, the simulation under a
-virtual clock; both run this very code.
+Each method takes one event (a new example, a membership change, a call's result, a tick) and returns effects to perform
+in order. The executor performs them on a mesh, and the simulation under a virtual clock.
 
-The way of an example:
+The life cycle of an example:
 
     add -> waiting -> Send -> in flight -> answered -> Count      its one row
               ^                  |
-              +--- tried again --+        its call failed, or its node is gone
-                                 +-> late -> a second Send (hedge); the first answer wins, the other is cancelled
+              +----- retry ------+        its call failed, or its node is gone
+                                 +-> late -> a second Send (hedge); the first reply wins
 
-What a failed call means (`Failure`), and for whom:
+Handling of failed calls (`Failure`):
 
-    REFUSED    the node is full              the node's window is halved, it rests; the example waits, unharmed
-    UNREACHED  nothing was delivered         the node rests, longer each time; the example goes elsewhere, unharmed
-    GONE       dead or silent after the send the same, and the example's losses are counted
-    INCAPABLE  no such program there         the node is not asked again
-    BROKE      its worker crashed, it hung   the example goes elsewhere; after `max_attempts` it is a failed row
-    REJECTED   nobody will take this input   a failed row at once
+    REFUSED    the node is overloaded         halve its window and pause it; requeue the example
+    UNREACHED  nothing was delivered          back off exponentially; retry elsewhere
+    GONE       dead or silent after the send  the same, and count a loss for the example
+    INCAPABLE  the node lacks the program     stop using the node
+    BROKE      the worker crashed or hung     retry elsewhere; a failed row after `max_attempts`
+    REJECTED   the input is invalid           a failed row immediately
 
-A reply can be the node's failure, too: the program raised there what another host would spare it, a model unknown or a
-key refused (`troubled`). The reply is kept, the node rests as after a failure, and the example goes elsewhere. It is
-the outcome if no node does better: the node is known for good answers, or all have the same trouble. Then it is not
-even tried elsewhere, and nobody rests: so what fails everywhere fails once.
+A reply can also report a host-specific failure, such as an unknown model or a rejected API key (`troubled`). The reply
+is stored, the node backs off, and the example is retried elsewhere. If the node has succeeded before, or all nodes have
+the same problem, the reply becomes the outcome without retry or backoff. An example that would fail everywhere thus
+fails once.
 
-Invariants: an example is counted, failed or dropped exactly once, whatever arrives late or twice (`_calls` forgets a
-call with its first outcome, and all calls of an example when it is done). Only BROKE and REJECTED, which are the
-example's own doing, can end in a failed row. An example that was lost with `max_losses` nodes stops the evaluation
-instead: it may be what kills them, but that is not known, and so is no score.
+Invariants: an example is counted, failed or dropped exactly once, despite late or duplicate results (`_calls` forgets a
+call at its first result, and all of an example's calls when it is done). Only BROKE and REJECTED, which the example
+causes, produce a failed row. After `max_losses` lost nodes the evaluation stops instead: the example may be killing
+them, but that is too uncertain to score.
 """
 
 from __future__ import annotations
@@ -43,7 +42,7 @@ from meshnode.errors import MeshError, Unreachable
 from meshnode.evaluation.scheduler.effects import Cancel, Count, Effect, Fail, Send, Starved, Stuck
 from meshnode.evaluation.scheduler.node_capacity import Capacity, choose
 
-SAMPLES = 256  # latest durations, over all nodes, from which lateness is judged
+SAMPLES = 256  # recent durations across all nodes, used for the hedging threshold
 
 
 class Failure(enum.Enum):
@@ -59,11 +58,11 @@ class Failure(enum.Enum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
-    """Sizes and times of a plan.
+    """A plan's limits and timeouts.
 
-    hedge_factor: a call is late after this many times the 95th percentile of recent durations; 0 never hedges.
-    hedge_share: hedges may be this share of all sends while examples wait; once none waits, all that is late is hedged.
-    remember_lost: whether an example that fails for its node's sake waits for a lost node that had done better.
+    hedge_factor: a call is late after this multiple of the recent p95 duration; 0 disables hedging.
+    hedge_share: the maximum fraction of sends that may be hedges while examples are queued.
+    remember_lost: whether to wait for a lost, previously successful node after a host-specific failure.
     """
 
     tick_s: float = 0.02
@@ -83,10 +82,10 @@ class _Example:
     sends: int = 0
     broke: int = 0
     losses: int = 0
-    hedged: bool = False  # was in line for a second send; never is again
+    hedged: bool = False  # an example is hedged at most once
     avoid: set[str] = field(default_factory=set)  # nodes it failed at
     calls: list[int] = field(default_factory=list)  # in flight; more than one only while hedged
-    kept: tuple[int, str] | None = None  # the call, and its node, whose reply is the outcome if none does better
+    kept: tuple[int, str] | None = None  # (call, node) of the fallback reply
 
 
 @dataclass(slots=True)
@@ -94,11 +93,11 @@ class _Call:
     example: _Example
     node: Capacity
     sent_at: int
-    queued: bool  # the node held as many as it has slots
+    queued: bool  # all of the node's slots were taken when it was sent
 
 
 class Plan:
-    """The state of one evaluation. `waiting` examples are added but held by no node; `retries` and `hedges` count."""
+    """The scheduling state of one evaluation, with counters for sends, retries and hedges."""
 
     def __init__(self, limits: Limits, rng: random.Random) -> None:
         self._limits = limits
@@ -106,31 +105,31 @@ class Plan:
         self._now = 0
         self._nodes: dict[str, Capacity] = {}
         self._open: dict[str, Capacity] = {}  # those of _nodes that may be given a task now
-        self._blocked: set[str] = set()  # those that may open when time passes
+        self._blocked: set[str] = set()  # nodes in backoff
         self._fresh: deque[_Example] = deque()
         self._again: list[tuple[int, _Example]] = []  # heap by index: the oldest first, so rows come in order
         self._calls: dict[int, _Call] = {}  # in the order sent
         self._late: deque[int] = deque()  # calls that wait for room to be hedged
         self._next_call = 0
         self._durations: deque[float] = deque(maxlen=SAMPLES)
-        self._good: set[str] = set()  # nodes that answered without trouble
+        self._good: set[str] = set()  # nodes that have replied successfully
         self._idle_since = 0
         self._is_stopped = False
         self._reason: MeshError = Unreachable("there is no node to run it on")
-        self.slots = 0  # of all nodes seen and not lost
+        self.slots = 0  # total over all current nodes
         self.sends = 0
         self.retries = 0
         self.hedges = 0
-        self.unwanted = 0  # outcomes of calls nobody waited for any more
+        self.unwanted = 0  # results of calls that were already cancelled
 
     @property
     def waiting(self) -> int:
-        """Examples that no node holds."""
+        """The number of queued examples."""
         return len(self._fresh) + len(self._again)
 
     @property
     def in_flight(self) -> int:
-        """Calls that have no outcome yet."""
+        """The number of calls without a result."""
         return len(self._calls)
 
     @property
@@ -139,12 +138,12 @@ class Plan:
         return frozenset(self._nodes)
 
     def add(self, index: int) -> list[Effect]:
-        """One more example, `index` never used before."""
+        """Queue an example with a new index."""
         self._fresh.append(_Example(index))
         return self._assign()
 
     def see(self, name: str, slots: int, busy: int = 0, *, ready: bool = True) -> list[Effect]:
-        """A node that has the program is there, or has changed. Not ready (suspect): it keeps its calls, gets none."""
+        """Add or update a node. A node that is not ready (suspect) keeps its calls but gets no new ones."""
         node = self._nodes.get(name)
         if node is None:
             node = self._nodes[name] = Capacity(name)
@@ -155,7 +154,7 @@ class Plan:
         return self._assign()
 
     def lose(self, name: str, reason: MeshError) -> list[Effect]:
-        """A node is dead, has left or dropped the program: what it held goes elsewhere."""
+        """Remove a node that died, left or dropped the program, and reassign its calls."""
         node = self._nodes.pop(name, None)
         if node is None:
             return []
@@ -173,7 +172,7 @@ class Plan:
         return effects + self._assign()
 
     def answered(self, call: int, seconds: float, in_line: int = 1, ran_s: float = 0.0) -> list[Effect]:
-        """A reply came, `seconds` after its send. in_line, ran_s: its place and its seconds, as `TaskReply` tells."""
+        """Handle a reply after `seconds`. in_line, ran_s: its queue position and run time, from `TaskReply`."""
         if (held := self._ended(call)) is None:
             return []
         example, node = held.example, held.node
@@ -184,9 +183,10 @@ class Plan:
         return [*self._drop_calls(example), Count(call, example.index, node.name), *self._assign()]
 
     def troubled(self, call: int, *, place: str = "", pause_ticks: int = 0) -> list[Effect]:
-        """A reply came, of a run that failed for what its host lacks. place: what it asked in vain, if that is known.
+        """Handle a reply with a host-specific failure.
 
-        pause_ticks: the run may also be repeated there, after such a pause; 0 if that is no use.
+        place: the failed endpoint's fingerprint, if known. pause_ticks: the backoff before retrying on the same node; 0
+        for never.
         """
         if (held := self._ended(call)) is None:
             return []
@@ -205,7 +205,7 @@ class Plan:
         return self._settle() + self._assign()
 
     def failed(self, call: int, failure: Failure, reason: MeshError, *, retry_after_ticks: int = 0) -> list[Effect]:
-        """A call ended without a reply."""
+        """Handle a call that ended without a reply."""
         if (held := self._ended(call)) is None:
             return []
         example, node = held.example, held.node
@@ -238,7 +238,7 @@ class Plan:
         return effects + self._assign()
 
     def drop(self, index: int) -> list[Effect]:
-        """Nobody waits for this example any more; nothing happens if it is done."""
+        """Cancel an example, unless it is already done."""
         self._fresh = deque(example for example in self._fresh if example.index != index)
         self._again = [waiting for waiting in self._again if waiting[0] != index]
         heapq.heapify(self._again)
@@ -251,11 +251,11 @@ class Plan:
         return effects + self._assign()
 
     def stop(self) -> None:
-        """Give out nothing more: what is in flight may come to its end, and the rest is left."""
+        """Stop assigning work. In-flight calls may still finish."""
         self._is_stopped = True
 
     def tick(self) -> list[Effect]:
-        """One tick of time has passed."""
+        """Advance time by one tick."""
         self._now += 1
         if self._is_stopped:
             return []
@@ -265,7 +265,7 @@ class Plan:
         return self._settle() + self._assign() + self._starve()
 
     def crowded(self) -> list[str]:
-        """The nodes, if others' tasks fill all of them; empty while any has a slot for ours."""
+        """Return the eligible nodes if other callers' tasks fill all of them, otherwise an empty list."""
         able = [node for node in self._nodes.values() if node.able]
         return [] if any(node.busy - node.held < node.slots for node in able) else [node.name for node in able]
 
@@ -282,10 +282,10 @@ class Plan:
             for node in self._nodes.values()
         }
 
-    # -- the parts of a step ------------------------------------------------------------------------------------------
+    # -- helpers --
 
     def _refresh(self, node: Capacity) -> None:
-        """Keep `_open` and `_blocked` true for one node; called whenever anything about it changed."""
+        """Update `_open` and `_blocked` after any change to a node."""
         if node.open(self._now):
             self._open[node.name] = node
         else:
@@ -296,7 +296,7 @@ class Plan:
             self._blocked.discard(node.name)
 
     def _ended(self, call: int) -> _Call | None:
-        """The call is over, whatever came of it; None if nobody waited for it any more."""
+        """Remove and return a finished call, or None if it was already cancelled."""
         held = self._calls.pop(call, None)
         if held is None:
             self.unwanted += 1
@@ -306,7 +306,7 @@ class Plan:
         return held
 
     def _lost(self, example: _Example, node: str, reason: MeshError) -> list[Effect]:
-        """This example's call ended with its node; whether the program ran there is not known."""
+        """Requeue an example whose node was lost, or report it as stuck. It may already have run."""
         example.avoid.add(node)
         example.losses += 1
         if example.losses >= self._limits.max_losses:
@@ -315,12 +315,12 @@ class Plan:
         return []
 
     def _wait(self, example: _Example) -> None:
-        """The example waits again, unless a hedge of it is still under way."""
+        """Requeue an example, unless a hedge of it is still in flight."""
         if not example.calls:
             heapq.heappush(self._again, (example.index, example))
 
     def _may_do_better(self, example: _Example) -> bool:
-        """Whether an example that failed for its nodes' sake may come to another end at one it was not at yet."""
+        """Return whether an untried node might succeed after a host-specific failure."""
         places = {self._nodes[name].place for name in example.avoid & self._nodes.keys()} - {""}
         others = [node for node in self._nodes.values() if node.able and node.name not in example.avoid]
         if any(not node.lacking and node.place not in places for node in others):
@@ -328,7 +328,7 @@ class Plan:
         return bool(self._good) and not self._good & example.avoid
 
     def _settle(self) -> list[Effect]:
-        """Examples that failed for their nodes' sake and can't do better: what they came to is their outcome."""
+        """Accept the fallback reply of each example for which no node can do better."""
         effects: list[Effect] = []
         waiting: list[tuple[int, _Example]] = []
         for index, example in self._again:
@@ -346,7 +346,7 @@ class Plan:
         return effects
 
     def _drop_calls(self, example: _Example) -> list[Effect]:
-        """The example is done: whatever else of it is in flight is cancelled and forgotten."""
+        """Cancel a finished example's remaining calls."""
         effects: list[Effect] = []
         for call in example.calls:
             held = self._calls.pop(call)
@@ -377,21 +377,21 @@ class Plan:
         return effects
 
     def _with_room(self) -> list[Capacity]:
-        """Nodes that may be given one more: beyond their slots only while enough waits to fill all slots anew.
+        """Return the nodes that can take a task, exceeding their slots only while the queue could refill all slots.
 
-        Near the end a task queued behind another would be late, when a slot elsewhere is about to be free.
+        Near the end, a task queued on one node could miss a slot that is about to free up on another.
         """
         if self.waiting >= self.slots:
             return list(self._open.values())
         return [node for node in self._open.values() if node.held < node.slots]
 
     def _choose(self, example: _Example) -> Capacity | None:
-        """A node with room where it has not failed; None to wait for one; if it failed everywhere, any with room."""
+        """Pick a node where the example has not failed, or any node if it failed everywhere. None means wait."""
         room = self._with_room()
         others = [node for node in room if node.name not in example.avoid]
         if others:
             return choose(others, self._rng)
-        # One that failed for its node's sake also waits for a node that rests: it would only fail so again.
+        # After a host-specific failure, also wait for nodes in backoff, since the same host would fail again.
         kept = example.kept is not None
         if any(
             (node.able if kept else node.usable(self._now)) and node.name not in example.avoid
@@ -411,7 +411,7 @@ class Plan:
         return Send(call, example.index, node.name, example.sends)
 
     def _find_late(self) -> None:
-        """Put late calls in line for a second send; they go before fresh examples, so their share is bounded."""
+        """Queue late calls for hedging. Hedges take priority over new examples, so their share is capped."""
         limits = self._limits
         if not limits.hedge_factor or len(self._durations) < limits.hedge_samples:
             return
@@ -446,7 +446,7 @@ class Plan:
         if self._calls or self._open or not self.waiting:
             self._idle_since = self._now
             return []
-        # Waiting helps only if a node may open by itself: one that is suspect, or rests.
+        # Waiting only helps if a node may recover: one that is suspect or in backoff.
         refusals = [node.incapable for node in self._nodes.values() if node.incapable is not None]
         hopeless = bool(refusals) and len(refusals) == len(self._nodes)
         if self._now - self._idle_since < self._limits.patience_ticks and not hopeless:

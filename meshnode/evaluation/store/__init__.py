@@ -1,11 +1,11 @@
-"""Runs: what was evaluated or optimised, its metrics, checkpoints and finished examples, kept where a URL says.
+"""Run stores: persist evaluations and optimisations with their metrics, checkpoints and rows.
 
-    runs     the protocol, and what it keeps
-    sql      any database SQLAlchemy reaches: sqlite:///runs.db, :memory:, postgresql://…
+    runs     the protocol and record types
+    sql      SQLAlchemy backends: sqlite:///runs.db, :memory:, postgresql://…
     files    a directory: file:///var/lib/meshnode/runs
 
-All pass one suite (`tests/meshnode/evaluation/store`). The methods block and are safe to call from many threads: on a
-loop, call them in one.
+All backends pass one suite (`tests/meshnode/evaluation/store`). Methods are thread-safe and blocking, so async code
+must call them in a thread.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ __all__ = ["Runs", "default_url", "open_runs"]
 
 
 def default_url() -> str:
-    """Where runs are kept if nothing else is said: `$MESHNODE_RUNS`, else SQLite in the user's state directory."""
+    """Return the default store's URL: `$MESHNODE_RUNS`, or SQLite in the user's state directory."""
     if url := os.environ.get("MESHNODE_RUNS"):
         return url
     state = state_dir()
@@ -31,10 +31,10 @@ def default_url() -> str:
 
 
 def open_runs(url: str) -> Runs:
-    """The store a URL names: `sqlite:///FILE`, `:memory:`, `file://DIRECTORY`, or another database of SQLAlchemy's.
+    """Open a store by URL: `sqlite:///FILE`, `:memory:`, `file://DIRECTORY` or `postgresql://…`.
 
-    Makes the file, directory or tables if there are none. Raises ConfigError (no such kind of URL, or its driver is not
-    installed) and StorageError (it can't be opened).
+    Creates missing files, directories and tables. Raises ConfigError (unsupported URL or missing driver) or
+    StorageError.
     """
     if url in (":memory:", "sqlite://", "sqlite:///:memory:"):
         from meshnode.evaluation.store.sql import SqlRuns
@@ -43,7 +43,7 @@ def open_runs(url: str) -> Runs:
     scheme, separator, rest = url.partition("://")
     if not separator or not scheme:
         raise ConfigError(
-            f"{url!r} is no place for runs; write sqlite:///FILE, file://DIRECTORY or postgresql://HOST/NAME"
+            f"{url!r} is not a valid run store; write sqlite:///FILE, file://DIRECTORY or postgresql://HOST/NAME"
         )
     if scheme == "file":
         from meshnode.evaluation.store.files import FileRuns

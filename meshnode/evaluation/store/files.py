@@ -1,13 +1,13 @@
-"""Runs in a directory, one folder each, readable with any editor:
+"""A run store with one directory of plain files per run:
 
-    RUN/run.json            the run; replaced whole
-    RUN/points.jsonl        its metrics, one a line; appended
-    RUN/finished.jsonl      its finished examples, one a line, in the order they finished; appended
-    RUN/checkpoint-STEP     states; each written whole
+    RUN/run.json            the run; replaced atomically
+    RUN/points.jsonl        its metrics, one per line; append-only
+    RUN/finished.jsonl      its finished examples in completion order; append-only
+    RUN/checkpoint-STEP     states; written atomically
 
-A file is replaced by writing a new one beside it, fsync, rename, fsync of the folder. An appended line counts once its
-newline is there: a torn last line, left by a crash, is dropped by the next append and ignored by readers; damage
-further up is an error that names the line. Appends take a lock, so two processes may write one run.
+Replacement is write, fsync, rename, then fsync of the directory. A line is valid once its newline is written. Readers
+ignore a torn last line and the next append removes it; earlier corruption is an error. Appends take a lock, so two
+processes can write one run.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ T = TypeVar("T")
 
 
 class _Place(NamedTuple):
-    """Where a finished example stands in its file, and what `load_scores` tells of it."""
+    """An index entry for a finished example: its file offset and the fields that `load_scores` returns."""
 
     offset: int
     digest: bytes
@@ -60,12 +60,12 @@ _RUN_FILE = re.compile(r"(points|finished)\.jsonl|checkpoint-\d+|\.(run\.json|ch
 
 
 class FileRuns(Runs):
-    """Runs below a directory, which is made if it is not there."""
+    """A run store in a directory, which is created if missing."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._lock = threading.Lock()
-        # Each run's finished examples by index, and how much of its file was read for that.
+        # Per run: the bytes indexed so far, and the index entries.
         self._places: dict[str, tuple[int, dict[int, _Place]]] = {}
         try:
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -75,7 +75,7 @@ class FileRuns(Runs):
     def create_run(
         self, program: str, *, kind: str = "evaluation", settings: Mapping[str, Any] | None = None, run_id: str = ""
     ) -> Run:
-        """A new run; see `Runs`."""
+        """Create a run; see `Runs`."""
         run = new_run(program, kind, settings, run_id)
         folder = self._directory / run.run_id
         try:
@@ -94,14 +94,14 @@ class FileRuns(Runs):
         return run
 
     def end_run(self, run_id: str, state: State, summary: Mapping[str, Any] | None = None) -> None:
-        """Say how it ended; see `Runs`."""
+        """Record a run's final state; see `Runs`."""
         with self._lock:
             run = self.load_run(run_id)
             ended = msgspec.structs.replace(run, state=state, summary=None if summary is None else dict(summary))
             _replace(self._directory / run_id / "run.json", msgspec.json.encode(ended))
 
     def load_run(self, run_id: str) -> Run:
-        """The run as it is now."""
+        """Load a run by id."""
         file = self._directory / check_run_id(run_id) / "run.json"
         try:
             return msgspec.json.decode(file.read_bytes(), type=Run)
@@ -111,7 +111,7 @@ class FileRuns(Runs):
             raise _storage_error(file, error) from None
 
     def list_runs(self, *, limit: int = 100, before: float | None = None) -> list[Run]:
-        """The newest first; see `Runs`."""
+        """List runs, newest first; see `Runs`."""
         loaded = (self.load_run(file.parent.name) for file in self._directory.glob("*/run.json"))
         found = [run for run in loaded if before is None or run.created < before]
         return sorted(found, key=lambda run: (run.created, run.run_id), reverse=True)[:limit]
@@ -127,12 +127,12 @@ class FileRuns(Runs):
         return [point for point in points if name is None or point.name == name]
 
     def checkpoint(self, run_id: str, step: int, state: bytes) -> None:
-        """Keep the state after a step; the same step again replaces it."""
+        """Store or replace the checkpoint for a step."""
         self.load_run(run_id)
         _replace(self._directory / run_id / f"checkpoint-{step:012}", state)
 
     def load_checkpoint(self, run_id: str) -> Checkpoint | None:
-        """The state of the highest step."""
+        """Return the latest checkpoint, or None."""
         self.load_run(run_id)
         files = [file for file in (self._directory / run_id).glob("checkpoint-*") if file.name[11:].isdecimal()]
         if not files:
@@ -174,12 +174,12 @@ class FileRuns(Runs):
             return self._read(run_id, [places[index] for index in sorted(set(indexes)) if index in places])
 
     def size(self, run_id: str) -> int:
-        """How many bytes the run's files take."""
+        """Return the size of the run's files in bytes."""
         self.load_run(run_id)
         return sum(file.stat().st_size for file in (self._directory / run_id).iterdir())
 
     def sizes(self, run_ids: Sequence[str]) -> dict[str, int]:
-        """As `size`, of many at once; a run that is not there takes nothing."""
+        """Return the sizes of several runs; 0 for unknown ones."""
         sizes = dict.fromkeys(run_ids, 0)
         for run_id in run_ids:
             with suppress(InvalidInput):  # another process has deleted it
@@ -187,7 +187,7 @@ class FileRuns(Runs):
         return sizes
 
     def size_of_all(self) -> int | None:
-        """Not known without measuring each."""
+        """Return None, because the total requires measuring every run."""
         return None
 
     def delete_run(self, run_id: str) -> None:
@@ -197,7 +197,7 @@ class FileRuns(Runs):
         try:
             with self._lock:
                 self._places.pop(run_id, None)
-                (folder / "run.json").unlink()  # first: without it there is no run, whatever is left of the rest
+                (folder / "run.json").unlink()  # first, so that a partial deletion leaves no visible run
                 for file in list(folder.iterdir()):
                     if _RUN_FILE.fullmatch(file.name):
                         file.unlink(missing_ok=True)
@@ -207,10 +207,10 @@ class FileRuns(Runs):
             raise _storage_error(folder, error) from None
 
     def shrink(self) -> None:
-        """A removed file gives its room back."""
+        """Do nothing: deleting files already frees their space."""
 
     def close(self) -> None:
-        """Nothing is kept open."""
+        """Do nothing: no files are held open."""
 
     def _read(self, run_id: str, places: Sequence[_Place]) -> list[Finished]:
         if not places:
@@ -223,7 +223,7 @@ class FileRuns(Runs):
             raise _storage_error(file, error) from None
 
     def _find_places(self, run_id: str) -> dict[int, _Place]:
-        """Where each finished example stands; reads only what was appended since it last looked."""
+        """Return a run's row index, updated with the lines appended since the last call."""
         self.load_run(run_id)
         start, places = self._places.get(run_id, (0, {}))
         for offset, end, row in _lines(self._directory / run_id / "finished.jsonl", Finished, start):
@@ -277,7 +277,7 @@ def _read_at(opened: BinaryIO, offset: int) -> Finished:
 
 
 def _cut_torn_line(opened: BinaryIO) -> None:
-    """Drop what follows the last newline; only under the lock, when nobody writes."""
+    """Truncate after the last newline. The caller must hold the file lock."""
     end = opened.seek(0, os.SEEK_END)
     at = end
     while at:

@@ -1,4 +1,4 @@
-"""Which file system a path lies on, as far as that decides how a database may be kept there."""
+"""Detects shared filesystems, on which SQLite cannot use WAL."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 
 MOUNTS = Path("/proc/self/mountinfo")  # Linux; man 5 proc_pid_mountinfo
 
-#: What several machines may have mounted at once, or a host and its guests.
+#: Filesystems shared between machines, or between a host and its guests.
 _SHARED = frozenset(
     (
         "9p",
@@ -38,13 +38,13 @@ _ESCAPED = re.compile(r"\\([0-7]{3})")
 
 
 def is_shared(path: Path) -> bool:
-    """Whether other machines may have this file open, too: it lies on a network's file system, or on a host's."""
+    """Return whether a path is on a network or host-shared filesystem."""
     kind = _kind_of(path)
     return kind in _SHARED or kind.startswith("fuse.")  # sshfs, rclone, s3fs and the like; a local disk is fuseblk
 
 
 def _kind_of(path: Path) -> str:
-    """The type as `mount` names it; empty where it is not known."""
+    """Return a path's filesystem type, or "" if unknown."""
     try:
         lines = MOUNTS.read_text(errors="surrogateescape").splitlines()
     except OSError:
@@ -54,7 +54,7 @@ def _kind_of(path: Path) -> str:
     for line in lines:
         mounted, _, described = line.partition(" - ")
         point = Path(_ESCAPED.sub(lambda code: chr(int(code[1], 8)), mounted.split(" ")[4]))
-        # Of two on one place, the later hides the earlier.
+        # A later mount on the same point hides an earlier one.
         if resolved.is_relative_to(point) and len(point.parts) >= best:
             best, found = len(point.parts), described.split(" ")[0]
     return found

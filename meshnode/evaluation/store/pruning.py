@@ -1,7 +1,7 @@
-"""Bounds on what is kept: the oldest runs go first.
+"""Retention limits for runs; the oldest are deleted first.
 
-Evaluations are kept without being asked for, so they also go without it: those marked `UNASKED` in their settings, once
-they are old or take too much together. What somebody asked to keep stays until somebody prunes.
+Autosaved runs (marked `AUTOSAVED` in their settings) are pruned automatically by age and total size. Explicitly saved
+runs stay until the user prunes them.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ def prune(
     may_go: Callable[[Run], bool] | None = None,
     dry: bool = False,
 ) -> list[tuple[Run, int]]:
-    """Forget runs that are older than so many seconds, then the oldest until the rest takes at most `max_bytes`.
+    """Delete runs older than `older_than_s`, then the oldest until the rest fit in `max_bytes`.
 
-    may_go: which runs this is about; None: all. dry: only tell. Runs under way stay. Returns what went, the oldest
-    first, each with its size in bytes.
+    may_go: selects the runs to consider; None for all. dry: report without deleting. Active runs are never deleted.
+    Returns (run, size in bytes) pairs, oldest first.
     """
     now = time.time()
     if max_bytes is not None and (everything := runs.size_of_all()) is not None and everything <= max_bytes:
@@ -38,7 +38,7 @@ def prune(
     if max_bytes is None:
         if older_than_s is None:
             return []
-        before = now - older_than_s  # every evaluation asks, of a store of very many: the younger are not even loaded
+        before = now - older_than_s  # called after every evaluation, so avoid loading newer runs
     ended = [run for run in runs.list_runs(limit=EVERY_RUN, before=before) if not may_go_on(run)]
     oldest_first = [run for run in reversed(ended) if may_go is None or may_go(run)]
     sizes = runs.sizes([run.run_id for run in oldest_first])
@@ -56,5 +56,5 @@ def prune(
 
 
 def prune_unasked(runs: Runs) -> None:
-    """Hold what was kept unasked within its bounds."""
+    """Apply the retention limits to autosaved runs."""
     prune(runs, older_than_s=MAX_AGE_S, max_bytes=MAX_BYTES, may_go=lambda run: bool(run.settings.get(UNASKED)))

@@ -1,7 +1,7 @@
-"""Whether a run that has no end yet still runs, or was interrupted: its process was killed, or its machine is gone.
+"""Determines whether an unfinished run is still running or was interrupted.
 
-On the machine that ran it, the process is looked up. Elsewhere only its silence is told, for that machine may sleep and
-go on later. Of runs that earlier releases began, nothing is known.
+On the same machine, its process is looked up. Elsewhere only the heartbeat's age is reported, since that machine may be
+asleep. Runs from earlier releases have no liveness data.
 """
 
 from __future__ import annotations
@@ -14,16 +14,17 @@ from meshnode.evaluation.store.run_owner import run_by, run_by_us
 from meshnode.evaluation.store.runs import Run, RunWriter
 
 EVERY_S = 60.0
-SILENT_S = 300.0  # more than signs that come late, and clocks that differ a little
-DEAD_S = 24 * 3600.0  # one that is not known to run for longer than this was killed
+SILENT_S = 300.0  # allows for late heartbeats and clock skew
+DEAD_S = 24 * 3600.0  # an older run that is not known to be running is presumed dead
 
 INTERRUPTED = "interrupted"
 
 
 def standing(run: Run) -> str:
-    """How a run stands, as far as it can be told from here.
+    """Return a run's status for display.
 
-    "running", "done", "stopped", "failed", "interrupted", "silent for 3 hours", or "not ended": nothing more is known.
+    One of "running", "done", "stopped", "failed", "interrupted", "silent for 3 hours", or "not ended" (no liveness
+    data).
     """
     if run.state != "running":
         return run.state
@@ -36,26 +37,26 @@ def standing(run: Run) -> str:
 
 
 def may_go_on(run: Run) -> bool:
-    """Whether something may still write to it, as far as it can be told from here."""
+    """Return whether a process may still be writing to the run."""
     return run.state == "running" and (standing(run) == "running" or time.time() - run.created <= DEAD_S)
 
 
 def how_to_go_on(run: Run) -> str | None:
-    """What to do if it was interrupted; None if it ended, or is known to run."""
+    """Return instructions for resuming an interrupted run, or None if it ended or is running."""
     if run.state != "running" or standing(run) == "running":
         return None
     if run.kind == "dspy":
         return f"run the same code again, with session(run={run.run_id!r})"
-    return f"give the same command again, with --resume {run.run_id}"
+    return f"run the same command again, with --resume {run.run_id}"
 
 
 def take_up(runs: RunWriter, run_id: str) -> None:
-    """Say that this process has the run under way, from now on or still."""
+    """Mark a run as owned by this process and refresh its heartbeat."""
     runs.end_run(run_id, "running", run_by_us())
 
 
 class SignsOfLife:
-    """Tells every minute that this process still has a run under way, until `end`."""
+    """Refreshes a run's heartbeat every minute until `end` is called."""
 
     def __init__(self, runs: RunWriter, run_id: str) -> None:
         self._runs = runs
@@ -65,7 +66,7 @@ class SignsOfLife:
         self._thread.start()
 
     def end(self) -> None:
-        """Return once nothing more is told. Blocks."""
+        """Stop the heartbeat and wait for its thread."""
         self._ended.set()
         self._thread.join()
 
@@ -75,10 +76,10 @@ class SignsOfLife:
                 run = self._runs.load_run(self._run_id)
                 who = run_by(run.summary)
                 if run.state != "running" or who is None or not who.is_us:
-                    return  # while this machine slept, another went on with it
+                    return  # another process resumed it while this machine slept
                 take_up(self._runs, self._run_id)
             except StorageError:
-                continue  # whoever writes rows is told
+                continue  # the row writer reports storage errors
             except InvalidInput:
                 return  # it was deleted
 

@@ -1,4 +1,4 @@
-"""Who has a run under way: a process, and its last sign of life. Both stand in the run's summary meanwhile."""
+"""The owning process and last heartbeat of an active run, stored in the run's summary."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ WHO = "run_by"
 
 
 class RunBy(msgspec.Struct, frozen=True):
-    """`place`: where process ids mean the same. `at`: seconds since 1970, by that machine's clock."""
+    """A run's owner. `place` identifies its PID namespace; `at` is the heartbeat's Unix time on that machine."""
 
     place: str
     pid: int
@@ -31,7 +31,7 @@ class RunBy(msgspec.Struct, frozen=True):
 
     @property
     def is_alive(self) -> bool:
-        """Whether it still runs; only of one that is here."""
+        """Whether the process is still running. Only valid if `is_here`."""
         return is_running(self.pid, self.started)
 
     @property
@@ -41,13 +41,13 @@ class RunBy(msgspec.Struct, frozen=True):
 
 
 def run_by_us() -> dict[str, Any]:
-    """The summary of a run that this process has under way."""
+    """Return a summary that marks this process as the run's owner."""
     pid = os.getpid()
     return {WHO: msgspec.to_builtins(RunBy(_place(), pid, _started(pid), time.time()))}
 
 
 def run_by(summary: dict[str, Any] | None) -> RunBy | None:
-    """Who has the run with this summary under way; None if it ended, or an earlier release began it."""
+    """Return the owner in a summary, or None if the run ended or is from an earlier release."""
     try:
         return msgspec.convert((summary or {}).get(WHO), RunBy | None)
     except msgspec.ValidationError:
@@ -61,7 +61,7 @@ def _started(pid: int) -> str | None:
 
 @lru_cache(maxsize=1)
 def _place() -> str:
-    """This boot of this machine, and in it this container."""
+    """Identify this machine's current boot and PID namespace."""
     try:
         known = Path("/proc/sys/kernel/random/boot_id").read_text() + os.readlink("/proc/self/ns/pid")
     except OSError:

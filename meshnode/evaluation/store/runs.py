@@ -1,4 +1,4 @@
-"""What is kept of a run, and what any store of runs must do."""
+"""The run store protocol and its record types."""
 
 from __future__ import annotations
 
@@ -24,10 +24,9 @@ _RUN_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 
 
 class Run(msgspec.Struct, frozen=True, kw_only=True):
-    """One evaluation or optimisation. Times are seconds since 1970.
+    """One evaluation or optimisation. Times are Unix timestamps.
 
-    `summary` tells how it went once it ended, and before who has it under way: see
-    `meshnode.evaluation.store.run_owner`.
+    `summary` holds the result once the run ends, and its owner until then; see `run_owner`.
     """
 
     run_id: str
@@ -49,14 +48,14 @@ class Point(msgspec.Struct, frozen=True):
 
 
 class Checkpoint(msgspec.Struct, frozen=True):
-    """The state of a run after a step; what the bytes mean is the run's own."""
+    """A run's state after a step, as opaque bytes."""
 
     step: int
     state: bytes
 
 
 class Finished(msgspec.Struct, frozen=True):
-    """One finished example: `digest` tells its input, `outcome` is the row as its writer packed it."""
+    """A finished example: `digest` is the hash of its input, and `outcome` is the serialized row."""
 
     index: int
     digest: bytes
@@ -66,7 +65,7 @@ class Finished(msgspec.Struct, frozen=True):
 
 
 class Scored(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """What is told of a finished example without reading its outcome."""
+    """A finished example's score, without its outcome."""
 
     index: int
     digest: bytes
@@ -80,15 +79,18 @@ class RunWriter(Protocol):
     def create_run(
         self, program: str, *, kind: str = "evaluation", settings: Mapping[str, Any] | None = None, run_id: str = ""
     ) -> Run:
-        """A new run, by a new id or this one; raises InvalidInput if it is taken. `settings`: plain JSON values."""
+        """Create a run with the given or a generated id, and JSON `settings`.
+
+        Raises InvalidInput if the id is taken.
+        """
         ...
 
     def end_run(self, run_id: str, state: State, summary: Mapping[str, Any] | None = None) -> None:
-        """Say how it ended; "running" again for one that is resumed."""
+        """Record a run's final state, or "running" when it is resumed."""
         ...
 
     def load_run(self, run_id: str) -> Run:
-        """The run as it is now."""
+        """Load a run by id."""
         ...
 
     def append_metric(self, run_id: str, name: str, value: float, *, step: int = 0) -> None:
@@ -96,11 +98,11 @@ class RunWriter(Protocol):
         ...
 
     def checkpoint(self, run_id: str, step: int, state: bytes) -> None:
-        """Keep the state after a step; the same step again replaces it."""
+        """Store or replace the checkpoint for a step."""
         ...
 
     def add_finished(self, run_id: str, rows: Sequence[Finished]) -> None:
-        """Journal finished examples, all or none; an index that is there already keeps its first row."""
+        """Store finished examples atomically. An existing index keeps its first row."""
         ...
 
     def load_finished(self, run_id: str, *, after: int = -1, limit: int = 500) -> list[Finished]:
@@ -109,13 +111,13 @@ class RunWriter(Protocol):
 
 
 class Runs(RunWriter, Protocol):
-    """A store of runs. What a method has returned from is durable: it survives SIGKILL and a restart.
+    """A run store. Writes are durable on return: they survive SIGKILL and a restart.
 
-    Each raises StorageError if the store fails, and InvalidInput for a run that is not there.
+    Methods raise StorageError if the store fails, and InvalidInput for an unknown run.
     """
 
     def list_runs(self, *, limit: int = 100, before: float | None = None) -> list[Run]:
-        """The newest first; `before`: of those created earlier than that."""
+        """List runs, newest first, optionally only those created before a time."""
         ...
 
     def load_history(self, run_id: str, name: str | None = None) -> list[Point]:
@@ -123,44 +125,44 @@ class Runs(RunWriter, Protocol):
         ...
 
     def load_checkpoint(self, run_id: str) -> Checkpoint | None:
-        """The state of the highest step."""
+        """Return the latest checkpoint, or None."""
         ...
 
     def load_scores(self, run_id: str, *, first: int = 0, last: int = MAX_INDEX) -> list[Scored]:
-        """Every journalled row from index `first` to `last` without its outcome, ascending: little, also of many."""
+        """Return the scores of rows `first` to `last` in order. Omits outcomes, so it is cheap for large runs."""
         ...
 
     def load_rows(self, run_id: str, indexes: Sequence[int]) -> list[Finished]:
-        """The journalled rows with these indexes, ascending; those that are not there are left out."""
+        """Return the rows with these indexes in order, skipping missing ones."""
         ...
 
     def size(self, run_id: str) -> int:
-        """About how many bytes the run takes."""
+        """Return a run's approximate size in bytes."""
         ...
 
     def sizes(self, run_ids: Sequence[str]) -> dict[str, int]:
-        """As `size`, of many at once; a run that is not there takes nothing."""
+        """Return the approximate sizes of several runs; 0 for unknown ones."""
         ...
 
     def size_of_all(self) -> int | None:
-        """At most how many bytes all runs take together; None where that can't be told without measuring each."""
+        """Return an upper bound on the total size in bytes, or None if that requires measuring every run."""
         ...
 
     def delete_run(self, run_id: str) -> None:
-        """Forget a run with all that was kept of it."""
+        """Delete a run and all its data."""
         ...
 
     def shrink(self) -> None:
-        """Give the room that forgotten runs took back to the disk, where that is not done by itself."""
+        """Reclaim the disk space of deleted runs, if the backend does not do so itself."""
         ...
 
     def close(self) -> None:
-        """Give back what is open; safe to call twice."""
+        """Release resources. Idempotent."""
         ...
 
 
 def new_run(program: str, kind: str, settings: Mapping[str, Any] | None, run_id: str) -> Run:
-    """A run as it begins; a made-up id begins with its time, so that ids sort by age."""
+    """Build a new run record. Generated ids start with a timestamp, so they sort by age."""
     now = time.time()
     chosen = run_id or f"{time.strftime('%Y%m%d-%H%M%S', time.gmtime(now))}-{secrets.token_hex(3)}"
     return Run(
@@ -174,19 +176,19 @@ def new_run(program: str, kind: str, settings: Mapping[str, Any] | None, run_id:
 
 
 def storable(settings: Mapping[str, Any]) -> dict[str, Any]:
-    """The settings as a run has them: a name in them may hold what UTF-8 can't carry, and then no store could."""
+    """Sanitize string settings that UTF-8 cannot encode, so that any store accepts them."""
     return {key: readable(value) if isinstance(value, str) else value for key, value in settings.items()}
 
 
 def check_run_id(run_id: str) -> str:
-    """The id, if it is one; it becomes a file's name. Raises InvalidInput."""
+    """Validate and return a run id, which may become a file name. Raises InvalidInput."""
     if not _RUN_ID.fullmatch(run_id):
-        raise InvalidInput(f"{run_id!r} is no id of a run; use 1 to 64 letters, digits, '.', '_' or '-'")
+        raise InvalidInput(f"{run_id!r} is not a valid run id; use 1 to 64 letters, digits, '.', '_' or '-'")
     return run_id
 
 
 def run_called(store: Runs, run: str) -> Run:
-    """The run of that id; "last" is the newest, unless one is called that. Raises InvalidInput, StorageError."""
+    """Load a run by id. "last" means the newest, unless a run has that id. Raises InvalidInput or StorageError."""
     try:
         return store.load_run(run)
     except InvalidInput:
@@ -197,6 +199,6 @@ def run_called(store: Runs, run: str) -> Run:
 
 
 def no_such_run(run_id: str, known: Sequence[Run]) -> InvalidInput:
-    """The error for a run that is not there, with the newest ones that are."""
+    """Build the error for an unknown run, listing the newest ones."""
     there = ", ".join(run.run_id for run in known[:5]) or "none yet"
     return InvalidInput(f"there is no run {run_id!r}; the newest: {there}")
