@@ -11,6 +11,7 @@ import html
 import sys
 import time
 from collections.abc import Callable
+from importlib import import_module
 from typing import Any, TextIO, TypeAlias
 
 from meshnode.core.text.terminal_escaping import visible
@@ -122,6 +123,4 @@ def _notebook_display() -> Any:
     shell = ipython.get_ipython() if ipython is not None else None
     if shell is None or getattr(shell, "kernel", None) is None:
         return None
-    from importlib import import_module
-
     return import_module("IPython.display").display

@@ -25,18 +25,23 @@ from meshnode.core.node_identity import node_id_of
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.text.json_text import to_common_json
 from meshnode.errors import InvalidInput, MeshError, Overloaded
+from meshnode.evaluation.dataset import read_all
+from meshnode.evaluation.scheduler.eligible_nodes import can_run, why_none
+from meshnode.evaluation.state_loading import state_as_object
 from meshnode.mesh import Caller, ChannelName, Mesh, Request, State
 from meshnode.optimisation.demos import weights as weighing
+from meshnode.optimisation.demos.journal import Journal
+from meshnode.optimisation.demos.program_runner import Bench
 from meshnode.optimisation.demos.progress import Board, RoundProgress
 from meshnode.optimisation.demos.result import Selection, of_proof, selection_of
 from meshnode.optimisation.demos.round_spec import Task
 from meshnode.optimisation.demos.scoring_contexts import RUNS
+from meshnode.optimisation.demos.validator import Validator
 from meshnode.optimisation.demos.vote_message import Said
 
 if TYPE_CHECKING:
     from meshnode.evaluation.dataset import Examples
-    from meshnode.optimisation.demos.journal import Journal, Kept
-    from meshnode.optimisation.demos.validator import Validator
+    from meshnode.optimisation.demos.journal import Kept
 
 LEAST_VALIDATORS = 4  # the minimum that tolerates one Byzantine validator
 AT_ONCE = 4  # per node
@@ -137,8 +142,6 @@ class Demos:
 
     @cached_property
     def _journal(self) -> Journal:
-        from meshnode.optimisation.demos.journal import Journal
-
         return Journal(self._folder)
 
     def serve(self) -> None:
@@ -193,9 +196,6 @@ class Demos:
         runs: the maximum number of scoring runs per node; the deadline may allow fewer.
         on_progress: called with each progress update.
         """
-        from meshnode.evaluation.dataset import read_all  # lazy: most nodes never read data files
-        from meshnode.evaluation.state_loading import state_as_object
-
         examples = [dict(example) for example in await read_all(train)]
         given = weights or weighing.known(self._weights_in())
         if (wrong := Rules(program, k, given).error()) is not None:
@@ -224,8 +224,6 @@ class Demos:
     async def _chosen(
         self, task: Task, k: int, weights: Weights | None, end: float, told: Callable[[RoundProgress], None]
     ) -> Selection:
-        from meshnode.evaluation.scheduler.eligible_nodes import can_run
-
         try:
             if not can_run(self._mesh.me, task.program, {}):
                 return await self._elsewhere(task, k, weights, end, told)
@@ -248,8 +246,6 @@ class Demos:
         self, task: Task, k: int, weights: Weights | None, end: float, told: Callable[[RoundProgress], None]
     ) -> Selection:
         """Delegate to a node that can run the program, with failover. Raises MeshError if all fail."""
-        from meshnode.evaluation.scheduler.eligible_nodes import can_run, why_none
-
         loop = asyncio.get_running_loop()
         able = [one for one in self._mesh.members() if can_run(one, task.program, {})]
         failed: MeshError = why_none(self._mesh.members(), task.program, {})
@@ -304,8 +300,6 @@ class Demos:
         return state
 
     async def _invite(self, task: Task) -> dict[str, bytes]:
-        from meshnode.evaluation.scheduler.eligible_nodes import can_run
-
         able = [one.node_id for one in self._mesh.members() if can_run(one, task.program, {})][:MAX_VALIDATORS]
         patience = min(5.0, task.deadline_s / 5)
         answers = await asyncio.gather(
@@ -398,8 +392,6 @@ class Demos:
     # Local fallback.
 
     async def _alone(self, task: Task, rules: Rules, end: float, reason: str) -> Selection:
-        from meshnode.optimisation.demos.program_runner import Bench
-
         loop = asyncio.get_running_loop()
         bench = Bench(self._mesh, task)
         left = max(0.0, end - loop.time())
@@ -425,6 +417,4 @@ class Demos:
 
 def _validator(*given: Any, **named: Any) -> Validator:
     """Create the default validator, importing it on first use."""
-    from meshnode.optimisation.demos.validator import Validator
-
     return Validator(*given, **named)
