@@ -1,9 +1,9 @@
-"""Reads MessagePack of the log alike on every replica, however deep it nests.
+"""Decodes log entries identically on every replica, however deeply they nest.
 
-What a later version adds to a command, this one skips. msgspec skips it by recursion, which ends with an error where
-Python's stack does: that hangs on the version of Python and on who calls. So what stands deeper than any command that
-is known becomes nil before msgspec sees it, and levels are counted here: MAX_NESTING of them are read, one more is
-malformed. That many is what no Python's stack held that read such entries by recursion.
+msgspec skips unknown fields recursively, so the depth at which it fails depends on the Python version and the call
+stack. To avoid that, containers nested deeper than any known command are replaced with nil before decoding, and depth
+is counted here. More than MAX_NESTING levels is malformed. The limit exceeds any depth that recursive decoding could
+reach, so existing entries stay valid.
 """
 
 from __future__ import annotations
@@ -17,21 +17,21 @@ T = TypeVar("T")
 MAX_NESTING = 10_000  # levels of arrays and maps
 KNOWN_NESTING = 32  # more than any command has
 
-#: What is raised for bytes that are no command. Not RecursionError: a replica that is out of stack can't know.
+#: Errors that mean the bytes are invalid. RecursionError is excluded because it depends on the replica's stack.
 MALFORMED: Final = (msgspec.DecodeError, UnicodeDecodeError)
 
-# First bytes of arrays and maps. Text has some of them, too, so their count is only an upper bound of levels.
+# First bytes of arrays and maps. They also occur in strings, so counting them gives an upper bound on depth.
 _OPENING = bytes((*range(0x80, 0xA0), *range(0xDC, 0xE0)))
 _NIL = b"\xc0"
 
 
 def decode(decoder: msgspec.msgpack.Decoder[T], data: bytes) -> T:
-    """What the bytes hold. Raises one of MALFORMED."""
+    """Decode `data` with bounded recursion. Raises one of MALFORMED."""
     return decoder.decode(_flattened(data))
 
 
 def is_too_deep(data: bytes) -> bool:
-    """Whether `decode` refuses the bytes for their nesting alone."""
+    """Whether `decode` would reject the data as too deeply nested."""
     if len(data) <= MAX_NESTING:  # each level takes a byte
         return False
     try:
@@ -48,7 +48,7 @@ class _TooDeep(msgspec.DecodeError):
 
 
 def _flattened(data: bytes) -> bytes:
-    """The same with nil for each array and map that stands deeper than KNOWN_NESTING."""
+    """Replace each array or map nested deeper than KNOWN_NESTING with nil."""
     if len(data) - len(data.translate(None, _OPENING)) <= KNOWN_NESTING:
         return data
     pieces: list[bytes] = []
@@ -73,14 +73,14 @@ def _flattened(data: bytes) -> bytes:
             at = end
         data[at - 1]
     except IndexError:
-        raise msgspec.DecodeError("the data ends too early") from None
+        raise msgspec.DecodeError("the data is truncated") from None
     return b"".join((*pieces, data[copied:])) if pieces else data
 
 
 def _read(data: bytes, at: int) -> tuple[int | None, int]:
-    """How many values stand in the array or map that begins here (None: it is neither), and where what follows begins.
+    """Parse the header at `at`. Return the number of child values (None for a scalar) and the next offset.
 
-    Raises IndexError at the end of the data.
+    Raises IndexError if the data is truncated.
     """
     first = data[at]
     at += 1
@@ -104,13 +104,13 @@ def _read(data: bytes, at: int) -> tuple[int | None, int]:
     return None, at + _SIZES[first]
 
 
-#: By the first byte: how many bytes hold the length, and how many stand beside it. Binary, extensions, text.
+#: Length field width and extra header bytes of bin, ext and str, by first byte.
 _LENGTHS = {0xC4: (1, 0), 0xC5: (2, 0), 0xC6: (4, 0), 0xC7: (1, 1), 0xC8: (2, 1), 0xC9: (4, 1)} | {
     0xD9: (1, 0),
     0xDA: (2, 0),
     0xDB: (4, 0),
 }
-#: By the first byte: how many follow. Nil, the byte that means nothing, booleans, floats, integers, short extensions.
+#: Payload size of nil, the unused byte, booleans, floats, integers and fixext, by first byte.
 _SIZES = dict(zip(range(0xC0, 0xC4), (0, 0, 0, 0), strict=True)) | dict(
     zip(range(0xCA, 0xD9), (4, 8, 1, 2, 4, 8, 1, 2, 4, 8, 2, 3, 5, 9, 17), strict=True)
 )

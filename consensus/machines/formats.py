@@ -1,24 +1,23 @@
-"""The format of the replicated machine: a number in the log that says which kinds of commands all its keepers know.
+"""The state format: a replicated version number that says which command types every replica supports.
 
-A release that doesn't know a command answers it with a refusal; one that does carries it out, and from then on the two
-would hold different states. So a kind that is new waits until nobody is left who doesn't know it:
+An old release rejects an unknown command while a new one applies it, so their states would diverge. New command types
+are therefore disabled until all replicas support them:
 
     index   entry             format
-    40      Run(Take(…))      2         refused by all alike, those who know the kind included: rule "format"
-    41      Rise(3)           3         from the leader, once all voters and learners say that they understand 3
-    42      Run(Take(…))      3         carried out by all
+    40      Run(Take(…))      2         rejected by every replica, old or new: rule "format"
+    41      Rise(3)           3         proposed by the leader once all voters and learners report support for 3
+    42      Run(Take(…))      3         applied by every replica
 
-The format never falls. Who doesn't understand that of its mesh gets no vote and no log; it may follow the committed
-stream, whose snapshots are written in a format that it reads, and skips what it doesn't know.
+The format never decreases. A node that does not support it gets no vote and no log. It can still follow the committed
+stream, with snapshots in its own format, skipping unknown commands.
 
-How a new kind of command uses this
+To add a command type:
 
-    1. Its types stand in SINCE, with the format that brings them: one above FIRST, or above the last release's NEWEST.
-       The leader then raises the format by itself, just before the first commands that follow the last upgrade.
-    2. State that only such commands make goes behind everything else in the machine's snapshot, and only from that
-       format on; `restore` reads it from that format on. So snapshots of earlier formats stay byte for byte the same.
-    3. Who proposes one may be refused by the rule "format", and says which nodes wait to be upgraded
-       (`Member.format` tells what each understands), or goes on without.
+    1. Add it to SINCE, with a format one above the last release's NEWEST. The leader raises the format
+       automatically before the first commands that follow the last node's upgrade.
+    2. Append its state to the end of the snapshot, and write and restore it only from that format on, so that
+       snapshots in earlier formats stay byte-identical.
+    3. Handle rejection by the rule "format": report the nodes to upgrade (`Member.format`) or work without it.
 """
 
 from __future__ import annotations
@@ -30,17 +29,17 @@ import msgspec
 from consensus.machines import ledger
 from consensus.machines.values import Refusal, refuse
 
-FIRST = 2  # of the first release; 1 was never released, and had no versions but the indexes of entries
+FIRST = 2  # the first released format; format 1 used entry indexes as versions
 
-#: The format that brought a kind of command. All others are as old as FIRST.
+#: The format that introduced each command type; FIRST for types not listed.
 SINCE: dict[type, int] = {ledger.Limit: 3, ledger.Take: 3}
 
-#: What this release understands.
+#: The newest format that this release supports.
 NEWEST = max(SINCE.values(), default=FIRST)
 
 
 class Rise(msgspec.Struct, array_like=True, frozen=True, tag=5):
-    """The format is at least this from here on. Beside the tags of the client sessions' commands and Advance's."""
+    """Raises the state format to at least `format`. Shares its tag space with Advance and client session commands."""
 
     format: int
 
@@ -51,7 +50,7 @@ PREFIX = _encode(Rise(0))[:2]  # an array of two, tagged 5
 
 
 def encode_rise(to: int) -> bytes:
-    """A Rise as the data of an entry."""
+    """Encode a Rise as entry data."""
     return _encode(Rise(to))
 
 
@@ -61,12 +60,12 @@ def decode_rise(data: bytes) -> Rise:
 
 
 def too_new(found: int) -> str:
-    """What to tell who meets a format above NEWEST."""
+    """Return the error message for a format newer than NEWEST."""
     return f"the shared state has format {found}, this release of meshnode reads {NEWEST} at most: upgrade this node"
 
 
 def too_early(now: int, command: Any) -> Refusal | None:
-    """Why a machine of this format refuses a command of this kind, whatever it says; None if it doesn't."""
+    """Return a rejection if the command's type needs a newer format than `now`, otherwise None."""
     needed = SINCE.get(type(command), FIRST)
     if needed <= now:
         return None

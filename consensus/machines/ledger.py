@@ -1,24 +1,23 @@
-"""Limits that all nodes of a mesh keep together: nodes spend from shares that this machine gives them. Pure.
+"""Mesh-wide rate limits and budgets: a pure state machine that grants leases for nodes to spend from.
 
-An account is what a limit is for: a model, a user, a program, a run. It may limit any of four things:
+An account is the subject of a limit: a model, user, program or run. It can limit four things:
 
-    requests, tokens   a minute. What is given is counted for WINDOW_MS of the log's time, and used within SLICE_MS of
-                       the node's own, begun before it asked. So no 60 s see more than the limit, whoever died or leads.
-                       Within that it is paced: a quarter may go at once, the rest as the minute goes by, so that who
-                       asks little need not wait for a minute behind who asks much.
-    parallel           calls at once. A node holds places, and says so again and again; those of a dead node are free
-                       once its last call must have ended.
-    money              in a day, a month, or ever. `spent + held <= budget`: a share never expires, and what a node that
-                       never comes back held counts as spent. No clock decides over it, but for which day it is.
+    requests, tokens   Per minute. A grant counts for WINDOW_MS of log time and must be used within SLICE_MS of the
+                       request, on the node's clock. So no 60 s window exceeds the limit, despite crashes or elections.
+                       Grants are paced, with a burst of a quarter, so that heavy users cannot starve light ones.
+    parallel           Concurrent calls. A node leases slots and renews them. A dead node's slots are freed once
+                       its last call must have ended.
+    money              Per day, per month or in total, with `spent + held <= budget`. A budget lease never expires,
+                       and a lost node's lease counts as spent. Clocks only determine the period.
 
-One `Take` asks for everything that a node needs, and tells what it has spent. What it says of places and money is
-absolute, so one that is lost or comes twice does no harm; one that comes late is told by its `serial`.
+One `Take` requests everything that a node needs and reports its spending. Slot and money amounts are absolute, so loss
+and duplication are harmless. `serial` identifies a stale Take.
 
-    log_ms    entry                                              given in the window, of 100 requests a minute
+    log_ms    entry                                              granted in the window, of 100 requests a minute
     1000      Take(a, [Want("model gpt", "requests", 1, 20)])    20
-    1100      Take(b, [Want("model gpt", "requests", 1, 9)])     25: a quarter went at once, so a part of it will do
-    1200      Take(b, [Want("model gpt", "requests", 1, 4)])     25: none for now; to be asked again in 0.4 s
-    64500     Take(b, [Want("model gpt", "requests", 1, 4)])      4: what was given at 1000 and 1100 is over
+    1100      Take(b, [Want("model gpt", "requests", 1, 9)])     25: a partial grant exhausts the burst
+    1200      Take(b, [Want("model gpt", "requests", 1, 4)])     25: nothing granted; retry in 0.4 s
+    64500     Take(b, [Want("model gpt", "requests", 1, 4)])      4: the earlier grants have left the window
 """
 
 from __future__ import annotations
@@ -37,12 +36,12 @@ MAX_PERIODS = 4
 LARGEST = 1 << 50
 
 SLICE_MS = 2_000
-#: A minute, the life of a slice, and 0.7 s: the log's time goes in steps of 0.1 s, and a call takes a moment to leave.
+#: One minute, plus a grant's lifetime, plus 0.7 s for the 0.1 s resolution of log time and the delay in sending.
 WINDOW_MS = 60_000 + SLICE_MS + 700
 _CELL_MS = 500
-_PERIOD_BITS = 20  # so many days are 2,871 years
-SILENT_MS = 15_000  # who holds money for calls tells of it at a third of this
-AT_ONCE = 20  # so many may always go at once, if the limit has them
+_PERIOD_BITS = 20  # enough for 2,871 years of days
+SILENT_MS = 15_000  # budget lease holders report three times per this interval
+AT_ONCE = 20  # minimum burst size, capped by the limit
 NANO = 1_000_000_000  # money is counted in billionths
 
 Kind: TypeAlias = Literal["requests", "tokens", "parallel", "money"]
@@ -51,7 +50,7 @@ Per: TypeAlias = Literal["day", "month", "ever"]
 
 
 class Rules(msgspec.Struct, array_like=True, frozen=True):
-    """What one account may use; 0: as much as it likes. `money` is billionths of a dollar, in each `per`."""
+    """The limits of one account; 0 means unlimited. `money` is in billionths of a dollar per `per`."""
 
     requests: int = 0
     tokens: int = 0
@@ -60,14 +59,14 @@ class Rules(msgspec.Struct, array_like=True, frozen=True):
     per: Per = "ever"
 
     def over(self, other: Rules) -> Rules:
-        """These, and where they say nothing, the other's."""
+        """Return these limits, with unset ones filled in from `other`."""
         money, per = (self.money, self.per) if self.money else (other.money, other.per)
         return Rules(
             self.requests or other.requests, self.tokens or other.tokens, self.parallel or other.parallel, money, per
         )
 
     def within(self, other: Rules) -> Rules:
-        """These, but no more requests and tokens than the other's."""
+        """Return these limits, with requests and tokens capped by `other`."""
         requests = min(self.requests or other.requests, other.requests or self.requests)
         tokens = min(self.tokens or other.tokens, other.tokens or self.tokens)
         return Rules(requests, tokens, self.parallel, self.money, self.per)
@@ -77,10 +76,9 @@ NONE = Rules()
 
 
 class Limit(msgspec.Struct, array_like=True, frozen=True, tag="ledger.limit"):
-    """From now on an account may use so much. Rules that say nothing end it.
+    """Set an account's limits. Empty rules remove them.
 
-    by: a person, while the mesh runs, whose word holds over that of a configuration; or the model's own server, where
-    that allows less than either.
+    `by` is the source. A person's limits override the configuration, and limits learned from the server cap both.
     """
 
     account: str
@@ -89,11 +87,11 @@ class Limit(msgspec.Struct, array_like=True, frozen=True, tag="ledger.limit"):
 
 
 class Want(msgspec.Struct, array_like=True, frozen=True):
-    """What a node would like to have of one account.
+    """A node's lease request for one account.
 
-    requests, tokens: `wants` more, and nothing at all if `need` can't be had. parallel, money: `wants` in all, and at
-    least `need`; fewer than before gives the rest back. used: calls that run now; money that this life of the node has
-    spent in this `period`.
+    For requests and tokens, `wants` is an additional amount, and nothing is granted unless `need` is available. For
+    parallel and money, both are totals, and asking for less returns the surplus. `used` is the number of running calls,
+    or the money that this process has spent in `period`.
     """
 
     account: str
@@ -105,8 +103,12 @@ class Want(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Take(msgspec.Struct, array_like=True, frozen=True, tag="ledger.take"):
-    """All that one node wants. life: when its process began; serial: grows with each. lapse_ms: how long its calls may
-    take from now on at the longest."""
+    """All lease requests of one node.
+
+    life: the start time of its process.
+    serial: increases with each Take.
+    lapse_ms: the longest that its calls can run from now.
+    """
 
     node: str
     life: int
@@ -119,16 +121,17 @@ Command: TypeAlias = Limit | Take
 
 
 class Limited(msgspec.Struct, array_like=True, frozen=True, tag="limited"):
-    """The rules that hold now."""
+    """The result of a Limit: the account's effective limits."""
 
     rules: Rules
 
 
 class Given(msgspec.Struct, array_like=True, frozen=True):
-    """The answer to a Want. amount: given now (requests, tokens), or held in all (parallel, money).
+    """The response to a Want.
 
-    wait_ms: if it is less than needed, when it may be there. most: of money, what this node could hold if nobody else
-    held more than is spent; if that is too little, the budget is used up.
+    amount: newly granted (requests, tokens) or held in total (parallel, money).
+    wait_ms: the retry delay, if less than `need` was granted.
+    most: the money this node could hold if others returned their unspent leases. If too low, the budget is exhausted.
     """
 
     amount: int
@@ -137,7 +140,7 @@ class Given(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Taken(msgspec.Struct, array_like=True, frozen=True, tag="taken"):
-    """The answers to a Take's wants, in their order; none at all to one that came late."""
+    """The responses to a Take's requests, in order; empty if the Take was stale."""
 
     given: tuple[Given, ...]
 
@@ -146,7 +149,7 @@ Result: TypeAlias = Limited | Taken | Refusal
 
 
 class Purse(msgspec.Struct, array_like=True):
-    """One node's share of a budget, and when it last told of it, in the log's time. Invariant: spent <= held."""
+    """One node's budget lease and the log time of its last report. Invariant: spent <= held."""
 
     life: int
     spent: int = 0
@@ -155,28 +158,28 @@ class Purse(msgspec.Struct, array_like=True):
 
 
 class Places(msgspec.Struct, array_like=True):
-    """One node's places for calls, until `lapses_ms` of the log's time."""
+    """One node's concurrency slots, leased until log time `lapses_ms`."""
 
     held: int
     lapses_ms: int
 
 
 class Period(msgspec.Struct, array_like=True):
-    """One day or month of a budget. gone: what ended lives of nodes held."""
+    """One budget period. `gone` is the amount held by node processes that have ended."""
 
     gone: int = 0
     purses: dict[str, Purse] = {}
 
     def held(self) -> int:
-        """What is spent, or may be without asking."""
+        """Return the amount spent or leased."""
         return self.gone + sum(purse.held for purse in self.purses.values())
 
     def spent(self) -> int:
-        """What is spent for sure."""
+        """Return the amount that counts as spent."""
         return self.gone + sum(purse.spent for purse in self.purses.values())
 
     def settled(self, log_ms: int) -> int:
-        """What nobody will give back: what is spent, and what those hold who are silent."""
+        """Return the unrecoverable amount: spending plus the leases of unresponsive nodes."""
         silent_ms = log_ms - SILENT_MS
         return self.gone + sum(
             purse.held if purse.heard_ms < silent_ms else purse.spent for purse in self.purses.values()
@@ -184,8 +187,12 @@ class Period(msgspec.Struct, array_like=True):
 
 
 class Account(msgspec.Struct, array_like=True):
-    """One account. By kind: `cells` count what was given by half seconds of the log's time, the oldest first; `paces`
-    are what may go at once, in thousandths, and when that was so. number: of the account among all there ever were."""
+    """The limits and usage of one account.
+
+    cells: grants by kind, in half-second buckets of log time, oldest first.
+    paces: the token bucket level (in thousandths) and its timestamp, by kind.
+    number: a serial number that is never reused.
+    """
 
     configured: Rules = NONE
     ordered: Rules = NONE
@@ -198,12 +205,12 @@ class Account(msgspec.Struct, array_like=True):
 
     @property
     def rules(self) -> Rules:
-        """What holds."""
+        """The effective limits."""
         return self.ordered.over(self.configured).within(self.learned)
 
 
 class State(msgspec.Struct, array_like=True):
-    """All of it, as a snapshot has it. nodes: life and serial of each one's last Take. made: accounts so far."""
+    """The ledger's snapshot. `nodes` has each node's latest (life, serial); `made` counts the accounts ever created."""
 
     accounts: dict[str, Account] = {}
     nodes: dict[str, tuple[int, int]] = {}
@@ -228,24 +235,24 @@ class Ledger:
         return iter(sorted(self._state.accounts.items()))
 
     def rules(self, account: str) -> Rules | None:
-        """What holds for an account; None: nothing does."""
+        """Return an account's effective limits, or None if it has none."""
         return self._rules.get(account)
 
     def period(self, account: str, number: int) -> int:
-        """A day or month of an account, as a Want names it: one that ended and began anew has others."""
+        """Return the `Want.period` id for a day or month number. A recreated account gets different ids."""
         known = self._state.accounts.get(account)
         return number if known is None else (known.number << _PERIOD_BITS) + number
 
     def newest(self, node: str) -> tuple[int, int]:
-        """Life and serial of a node's newest Take; zeros: it never asked for anything."""
+        """Return the (life, serial) of a node's latest Take, or zeros if there is none."""
         return self._state.nodes.get(node, (0, 0))
 
     def get(self, account: str) -> Account | None:
-        """An account, to be read."""
+        """Return an account, which the caller must not modify."""
         return self._state.accounts.get(account)
 
     def check(self, command: Command) -> Refusal | None:
-        """Why this command would be refused as things stand; None if it would be carried out."""
+        """Return the rejection that the command would get in the current state, or None."""
         try:
             self._check(command)
         except RefusedByRule as error:
@@ -253,7 +260,7 @@ class Ledger:
         return None
 
     def apply(self, log_ms: int, command: Command) -> Result:
-        """Carry out a command at this time of the log."""
+        """Apply a command at log time `log_ms`."""
         try:
             self._check(command)
         except RefusedByRule as error:
@@ -261,7 +268,7 @@ class Ledger:
         return self._limit(command) if isinstance(command, Limit) else self._take(log_ms, command)
 
     def dump(self) -> bytes:
-        """All as bytes; empty if there never was a limit."""
+        """Serialize the ledger; empty if it was never used."""
         return _encode(self._state) if self._state.accounts or self._state.nodes else b""
 
     def restore(self, data: bytes) -> None:
@@ -318,7 +325,7 @@ class Ledger:
     def _give(self, log_ms: int, take: Take, want: Want) -> Given:
         account = self._state.accounts.get(want.account)
         if account is None:
-            return Given(want.wants)  # the limit has just ended
+            return Given(want.wants)  # the limit was just removed
         limit = getattr(account.rules, want.kind)
         if want.kind == "money":
             return _money(account, limit, log_ms, take, want)
@@ -330,7 +337,7 @@ class Ledger:
 
 
 def _window(account: Account, limit: int, log_ms: int, want: Want) -> Given:
-    """So much more for a slice, of what the window has left and the pace allows."""
+    """Grant as many requests or tokens as the sliding window and pacing allow."""
     cells = account.cells.setdefault(want.kind, [])
     while cells and (cells[0][0] + 1) * _CELL_MS <= log_ms - WINDOW_MS:
         del cells[0]
@@ -340,7 +347,7 @@ def _window(account: Account, limit: int, log_ms: int, want: Want) -> Given:
     level, since_ms = account.paces.get(want.kind, (at_once, log_ms))
     level = min(at_once, level + (log_ms - since_ms) * limit // 60)
     if room < need:
-        account.paces[want.kind] = (min(level, 0), log_ms)  # what waits is to go evenly once there is room
+        account.paces[want.kind] = (min(level, 0), log_ms)  # no burst when capacity frees up
         return Given(0, _frees(cells, need - room, log_ms))
     lacking = min(1000 * need, at_once) - level
     if lacking > 0:
@@ -357,16 +364,16 @@ def _window(account: Account, limit: int, log_ms: int, want: Want) -> Given:
 
 
 def _frees(cells: list[list[int]], missing: int, log_ms: int) -> int:
-    """Milliseconds until the window has lost so much."""
+    """Return the milliseconds until `missing` units have left the window."""
     for cell, amount in cells:
         missing -= amount
         if missing <= 0:
             return max(1, (cell + 1) * _CELL_MS + WINDOW_MS - log_ms)
-    return WINDOW_MS  # never, with this limit
+    return WINDOW_MS  # the request exceeds the limit itself
 
 
 def _places(account: Account, limit: int, log_ms: int, take: Take, want: Want) -> Given:
-    """Places for calls, until they run out or are given back."""
+    """Grant, renew or release a node's concurrency slots."""
     places = account.places
     for node in [node for node, each in places.items() if each.lapses_ms <= log_ms]:
         del places[node]
@@ -374,7 +381,7 @@ def _places(account: Account, limit: int, log_ms: int, take: Take, want: Want) -
     before = own.held if own is not None else 0
     room = max(0, limit - sum(each.held for each in places.values()))
     held = min(want.wants, room)
-    if held > before:  # half of those that are free, so that others find some
+    if held > before:  # take half of the free slots, leaving some for other nodes
         held = min(held, max(want.need, before + (room - before) // 2))
     held = max(held, want.used)
     if held:
@@ -383,12 +390,12 @@ def _places(account: Account, limit: int, log_ms: int, take: Take, want: Want) -
 
 
 def _money(account: Account, budget: int, log_ms: int, take: Take, want: Want) -> Given:
-    """A node's share of the budget, in all. What it says it has spent is spent, whatever it was given."""
+    """Resize a node's budget lease. Reported spending counts even if it exceeds the lease."""
     period = _period(account, want.period)
     purse = period.purses.get(take.node)
     if purse is None or purse.life != take.life:
         if purse is not None:
-            period.gone += purse.held  # nobody knows how much of it was spent
+            period.gone += purse.held  # the previous process may have spent all of it
         purse = period.purses[take.node] = Purse(take.life)
     purse.spent = max(purse.spent, want.used)
     purse.held = max(purse.held, purse.spent)
@@ -402,7 +409,7 @@ def _money(account: Account, budget: int, log_ms: int, take: Take, want: Want) -
     room = max(0, budget - period.held())
     more = want.need - purse.held
     if more <= room:
-        # Shares shrink with what is left, and so does what a dead node takes with it.
+        # Leases shrink with the remaining budget, which limits the loss when a node dies.
         purse.held += max(more, min(want.wants - purse.held, room // 8))
         return Given(purse.held)
     return Given(purse.held, 1, budget - (period.settled(log_ms) - purse.spent))

@@ -1,15 +1,15 @@
-"""Rounds of demo selection, replicated: who validates, what was proposed, committed, revealed, and what was decided.
+"""The replicated state of demo selection rounds. A round has four phases:
 
-    candidates    OpenRound fixed validators and rules; each validator submits once
-    commitments   each commits to its scores of the merged candidates
-    reveals       each shows them; no commitment is taken any more, so no score can answer another
-    decided       a certificate that proves a value which follows from all this
+    candidates    OpenRound has fixed the validators and rules; each validator submits once
+    commitments   each validator commits to its scores for the merged candidates
+    reveals       each reveals its scores; commitments are closed, so scores cannot react to each other
+    decided       a certificate proves the resulting value
 
-A round goes on by itself once all validators have spoken, and by `Proceed` once a quorum has. Everything said is signed
-by who says it, and checked here when it is applied: who brings it to the log needs no trust. What the log itself does
-(its order, leaving an entry out) is crash-tolerant only.
+A round advances automatically once all validators have contributed, or on `Proceed` once a quorum has. Contributions
+are signed and verified when applied, so the proposer need not be trusted. The log itself (ordering and omission) is
+only crash-tolerant.
 
-Bounds: MAX_ROUNDS rounds, the oldest making room; each validator speaks once a phase; candidates as below.
+At most MAX_ROUNDS rounds are retained, evicting the oldest. Each validator contributes once per phase.
 """
 
 from __future__ import annotations
@@ -37,10 +37,9 @@ Phase: TypeAlias = Literal["candidates", "commitments", "reveals", "decided"]
 
 
 class OpenRound(msgspec.Struct, array_like=True, frozen=True, tag="round.open"):
-    """Begin a round. validators: node id to raw Ed25519 public key, 32 bytes.
+    """Open a round. `validators` maps node ids to raw Ed25519 public keys (32 bytes).
 
-    What is signed names the round by id and place in the log: a round opened anew under the id of one that had to make
-    room is another vote.
+    Signatures identify the round by id and log index, so reusing the id of an evicted round starts a distinct vote.
     """
 
     id: str
@@ -50,7 +49,7 @@ class OpenRound(msgspec.Struct, array_like=True, frozen=True, tag="round.open"):
 
 
 class Submit(msgspec.Struct, array_like=True, frozen=True, tag="round.submit"):
-    """All candidates of one validator; none is an answer, too. Signed as a whole, so that nobody can leave one out."""
+    """All candidates of one validator, possibly none. Signed as a whole, so that none can be omitted."""
 
     round: str
     node_id: str
@@ -58,7 +57,7 @@ class Submit(msgspec.Struct, array_like=True, frozen=True, tag="round.submit"):
     signature: bytes = b""
 
     def signed_bytes(self, the_round: Round) -> bytes:
-        """What its signature covers."""
+        """Return the bytes that the signature covers."""
         digests = [candidate.digest for candidate in self.candidates]
         return b"meshnode.submit.1\0" + msgspec.msgpack.encode([the_round.digest, self.node_id, digests])
 
@@ -78,14 +77,14 @@ class Show(msgspec.Struct, array_like=True, frozen=True, tag="round.show"):
 
 
 class Proceed(msgspec.Struct, array_like=True, frozen=True, tag="round.proceed"):
-    """Leave this phase without those who have not spoken, once a quorum has. One that was left already is no error."""
+    """End `phase` without waiting for the remaining validators. Needs a quorum; a no-op if the phase is over."""
 
     round: str
     phase: Phase
 
 
 class Settle(msgspec.Struct, array_like=True, frozen=True, tag="round.settle"):
-    """The decision, with its proof. A decided round stays as it is."""
+    """Record the decision and its certificate. A decided round is immutable."""
 
     round: str
     value: bytes
@@ -96,14 +95,14 @@ Command: TypeAlias = OpenRound | Submit | Commit | Show | Proceed | Settle
 
 
 class RoundAt(msgspec.Struct, array_like=True, frozen=True, tag="round"):
-    """Where a round is now, and how many validators have spoken in this phase."""
+    """A round's phase and the number of validators that have contributed to it."""
 
     phase: Phase
     spoken: int
 
 
 class RoundChange(msgspec.Struct, array_like=True, frozen=True):
-    """A round got further: somebody spoke, or its phase changed."""
+    """Reports a new contribution to a round, or a phase change."""
 
     id: str
     phase: Phase
@@ -112,7 +111,7 @@ class RoundChange(msgspec.Struct, array_like=True, frozen=True):
 
 
 class RoundState(msgspec.Struct, array_like=True, frozen=True):
-    """A round as the log has it. Tuples are in the order of the log."""
+    """The replicated state of one round. Tuples are in log order."""
 
     id: str
     mesh_id: str
@@ -129,12 +128,12 @@ class RoundState(msgspec.Struct, array_like=True, frozen=True):
 
     @property
     def round(self) -> Round:
-        """The vote this is."""
+        """The BFT round for this state."""
         return Round(self.mesh_id, self.name, self.validators)
 
     @property
     def name(self) -> str:
-        """What signatures call this round."""
+        """The round's identifier in signatures."""
         return f"{self.id}@{self.opened}"
 
     @property
@@ -144,7 +143,7 @@ class RoundState(msgspec.Struct, array_like=True, frozen=True):
 
     @property
     def spoken(self) -> int:
-        """How many validators have spoken in this phase."""
+        """The number of validators that have contributed in this phase."""
         match self.phase:
             case "candidates":
                 return len(self.submitted)
@@ -153,7 +152,7 @@ class RoundState(msgspec.Struct, array_like=True, frozen=True):
         return len(self.reveals)
 
     def value_error(self, value: bytes, verify: Verify) -> str | None:
-        """Why a value must not be decided here, in one line; None if it may. The same on every replica."""
+        """Return a one-line reason why `value` is not a valid decision, or None. Deterministic."""
         if self.phase in ("candidates", "commitments"):
             return "not all have committed to their scores yet"
         the_round, merged = self.round, self.merged
@@ -166,7 +165,7 @@ class RoundState(msgspec.Struct, array_like=True, frozen=True):
         return agreement_error(value, merged, the_round, self.rules, error_of)
 
     def proof(self) -> Proof | None:
-        """What proves the decision to anyone; None before there is one."""
+        """Return the publicly verifiable proof of the decision, or None if undecided."""
         if self.certificate is None:
             return None
         validators = dict(self.validators)
@@ -176,7 +175,7 @@ class RoundState(msgspec.Struct, array_like=True, frozen=True):
 
 
 def candidates_each(validators: int) -> int:
-    """How many candidates one of so many validators may submit."""
+    """Return the candidate limit per validator for a round of this size."""
     return max(1, min(MAX_CANDIDATES_PER_NODE, MAX_CANDIDATES // validators))
 
 
@@ -194,7 +193,7 @@ class Rounds:
         return iter(self._by_id.values())
 
     def get(self, round_id: str) -> RoundState | None:
-        """A round, if it is kept."""
+        """Return a round, or None if it is unknown or was evicted."""
         return self._by_id.get(round_id)
 
     def restore(self, rounds: Iterable[RoundState]) -> None:
@@ -202,7 +201,7 @@ class Rounds:
         self._by_id = {one.id: one for one in rounds}
 
     def check(self, command: Command) -> Refusal | None:
-        """Why this command would be refused as things stand; None if it would be carried out."""
+        """Return the rejection that the command would get in the current state, or None."""
         try:
             self._next(0, command)
         except RefusedByRule as error:
@@ -210,7 +209,7 @@ class Rounds:
         return None
 
     def apply(self, index: int, command: Command) -> tuple[RoundAt | Refusal, RoundChange | None]:
-        """Carry out a command that stands at `index` of the log; returns its answer and the change it made."""
+        """Apply the command at log position `index` and return its result and change."""
         try:
             state = self._next(index, command)
         except RefusedByRule as error:
@@ -338,7 +337,7 @@ _AFTER: dict[Phase, Phase] = {"candidates": "commitments", "commitments": "revea
 
 
 def _go_on(state: RoundState) -> RoundState:
-    """The next phase, if all have spoken in this one."""
+    """Advance to the next phase if all validators have contributed."""
     if state.phase in _AFTER and state.spoken == len(state.validators):
         return msgspec.structs.replace(state, phase=_AFTER[state.phase])
     return state

@@ -1,10 +1,9 @@
-"""Sessions: what a user starts, and what goes with it when it stops or is heard of no more. Pure and deterministic.
+"""User sessions with a TTL, as a deterministic state machine.
 
-A session lives until it is stopped, or until the log's time passes its expiry without a renewal. The log's time is
-carried in entries (composite.py), so all nodes agree to the entry on when a session ended, whatever their clocks say.
-What a session owns (variables declared with its id) is removed in the same entry.
+A session lasts until it is stopped or expires. Expiry uses log time (composite.py), so all nodes end a session at the
+same entry regardless of their clocks. That entry also removes the session's variables.
 
-Not to be confused with the client sessions of raft/client_sessions.py, which make a retried command apply once.
+These are unrelated to the client sessions in raft/client_sessions.py, which deduplicate retried commands.
 """
 
 from __future__ import annotations
@@ -29,9 +28,9 @@ MAX_TTL_MS = 7 * 24 * 3600 * 1000
 
 
 class Start(msgspec.Struct, array_like=True, frozen=True, tag="start"):
-    """Begin a session under an id its owner chose (unguessable, never used before). A repeated one renews it.
+    """Start a session with a new, unguessable id chosen by its owner. Repeating the command renews the session.
 
-    `ttl_ms` is milliseconds of log time without a renewal after which it ends; `owner` a node's id.
+    `ttl_ms` is measured in log time, and `owner` is a node id.
     """
 
     id: str
@@ -41,13 +40,13 @@ class Start(msgspec.Struct, array_like=True, frozen=True, tag="start"):
 
 
 class Renew(msgspec.Struct, array_like=True, frozen=True, tag="renew"):
-    """Put off a session's expiry by its whole time to live."""
+    """Reset a session's expiry to a full TTL from now."""
 
     id: str
 
 
 class Stop(msgspec.Struct, array_like=True, frozen=True, tag="stop"):
-    """End a session. One that is unknown is no error: it has ended, as asked."""
+    """End a session. Succeeds even if the session does not exist."""
 
     id: str
 
@@ -62,7 +61,7 @@ class Granted(msgspec.Struct, array_like=True, frozen=True, tag="granted"):
 
 
 class Stopped(msgspec.Struct, array_like=True, frozen=True, tag="stopped"):
-    """The session is no more; `existed` says whether it was."""
+    """The result of a Stop; `existed` is whether there was such a session."""
 
     existed: bool
 
@@ -71,7 +70,7 @@ Result: TypeAlias = Granted | Stopped | Refusal
 
 
 class SessionChange(msgspec.Struct, array_like=True, frozen=True):
-    """A session began or ended; a renewal is no change."""
+    """Reports that a session started or ended. Renewals are not reported."""
 
     id: str
     what: Literal["started", "stopped", "expired"]
@@ -80,7 +79,7 @@ class SessionChange(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Session(msgspec.Struct, array_like=True, frozen=True):
-    """A session that lives. `started` is the index of the entry that began it."""
+    """An active session. `started` is the index of the entry that created it."""
 
     id: str
     owner: str
@@ -104,11 +103,11 @@ class Sessions:
         return iter(sorted(self._by_id.values(), key=lambda session: session.id))
 
     def get(self, session_id: str) -> Session | None:
-        """A session, if it lives."""
+        """Return an active session, or None."""
         return self._by_id.get(session_id)
 
     def check(self, command: Command) -> Refusal | None:
-        """Why this command would be refused as things stand; None if it would be carried out."""
+        """Return the rejection that the command would get in the current state, or None."""
         try:
             self._check(command)
         except RefusedByRule as error:
@@ -116,7 +115,7 @@ class Sessions:
         return None
 
     def apply(self, index: int, log_ms: int, command: Command) -> tuple[Result, SessionChange | None]:
-        """Carry out a command that stands at `index` of the log; returns its answer and the change it made."""
+        """Apply the command at log position `index` and return its result and change."""
         try:
             self._check(command)
         except RefusedByRule as error:
@@ -138,7 +137,7 @@ class Sessions:
         return Granted(expires_ms), SessionChange(command.id, "started", command.owner, index)
 
     def expire(self, index: int, log_ms: int) -> list[SessionChange]:
-        """End those whose time is up, the one that expired first, first."""
+        """End all expired sessions, in order of expiry."""
         if log_ms < self._next_expiry_ms:
             return []
         due = [session for session in self._by_id.values() if session.expires_ms <= log_ms]
@@ -150,7 +149,7 @@ class Sessions:
         return changes
 
     def restore(self, sessions: list[Session]) -> None:
-        """Replace all."""
+        """Replace all sessions."""
         self._by_id = {session.id: session for session in sessions}
         self._next_expiry_ms = 0
 

@@ -1,14 +1,14 @@
-"""What a variable may hold, and the rules that say so. Used before proposing and again when applying: the same code.
+"""Variable types and constraints. The same validation runs before proposing and when applying.
 
     kind      Python      constraints
-    float     float       ge, le; an int is taken as a float; NaN and infinity are refused
+    float     float       ge, le; an int is converted; NaN and infinity are rejected
     int       int         ge, le; signed 64 bits
     bool      bool        none
     str       str         max_length, in characters
-    choice    str         choices: one of these
+    choice    str         one of `choices`
     module    str         choices, if given; else a dotted name such as "ChainOfThought" or "app.strategies.Fast"
 
-Every refusal is a `Refusal` that names variable and rule, so that a person can correct it.
+A validation error is a `Refusal` that names the variable and the violated rule.
 """
 
 from __future__ import annotations
@@ -37,16 +37,16 @@ MAX_METADATA_LENGTH = 1024
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_./:-]*", re.ASCII)
 _MODULE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*(\.[A-Za-z_][A-Za-z0-9_]*)*", re.ASCII)
 _TYPES: dict[str, type] = {"float": float, "int": int, "bool": bool, "str": str, "choice": str, "module": str}
-# Control characters, separators of lines, marks of direction, what has no width, halves of characters.
+# Control characters, line separators, direction marks, zero-width characters and surrogates.
 _UNSEEN = re.compile("[\x00-\x1f\x7f-\xa0\u200b-\u200f\u2028-\u202e\u2060-\u206f\ud800-\udfff\ufeff]")
 _INT_MIN, _INT_MAX = -(1 << 63), (1 << 63) - 1
 
 
 class Declaration(msgspec.Struct, array_like=True, frozen=True):
-    """What a variable is. The same declaration may be registered any number of times.
+    """A variable's name, type and constraints. Registering the same declaration is idempotent.
 
-    `history` is how many changes are kept, the present one included; `session` the id of the session whose end
-    removes the variable (None: it stays).
+    `history` is the number of changes retained, including the latest. If `session` is set, the variable is removed when
+    that session ends.
     """
 
     name: str
@@ -62,7 +62,9 @@ class Declaration(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Refusal(msgspec.Struct, array_like=True, frozen=True, tag="refused"):
-    """Why a command was not carried out. `rule` is stable and short, `message` is for people and names both.
+    """The reason a command was rejected. `rule` is a short, stable code; `message` is human-readable.
+
+    Results are cached in client sessions and snapshots, so the message must be identical on all replicas and releases.
 
     Rules: type, finite, ge, le, choices, max_length, name, declaration, history, metadata, unknown, conflict, limit,
     session, malformed.
@@ -82,16 +84,16 @@ class RefusedByRule(Refused):
 
 
 def refuse(subject: str, rule: str, problem: str) -> RefusedByRule:
-    """The exception for a broken rule."""
+    """Create the exception for a violated rule."""
     return RefusedByRule(Refusal(subject, rule, f"{subject}: {problem} (rule: {rule})"))
 
 
 def checked_value(declaration: Declaration, value: Any) -> Value:
-    """The value as it is stored; raises RefusedByRule naming variable and rule."""
+    """Validate a value and return its stored form. Raises RefusedByRule."""
     name, kind = declaration.name, declaration.kind
     if kind == "float" and type(value) is int and _INT_MIN <= value <= _INT_MAX:
         value = float(value)
-    # bool is a subclass of int in Python, and no number here: so types are compared, not asked for.
+    # Compare exact types, because isinstance would accept a bool as an int.
     if type(value) is not _TYPES[kind]:
         raise refuse(name, "type", f"{_shown(value)} is a {type(value).__name__}, the variable is a {kind}")
     if isinstance(value, (float, int)):
@@ -102,9 +104,9 @@ def checked_value(declaration: Declaration, value: Any) -> Value:
 
 
 def open_range(declaration: Declaration) -> tuple[type, float, float] | None:
-    """Type and inclusive bounds such that a value of exactly this type within them needs no further check.
+    """Return the exact type and inclusive bounds within which a number needs no further validation.
 
-    NaN is within nothing. None if there is no such range: ask checked_value then.
+    NaN fails every bound. Returns None for non-numeric variables; use `checked_value` for those.
     """
     if declaration.kind not in ("float", "int"):
         return None
@@ -117,14 +119,14 @@ def open_range(declaration: Declaration) -> tuple[type, float, float] | None:
 
 
 def longest_text(declaration: Declaration) -> int:
-    """ASCII text of at most this many characters needs no further check; -1: ask checked_value."""
+    """Return the length up to which an ASCII string needs no further validation, or -1 for other types."""
     if declaration.kind != "str":
         return -1
     return MAX_TEXT_LENGTH if declaration.max_length is None else declaration.max_length
 
 
 def checked_declaration(declaration: Declaration) -> Declaration:
-    """The declaration as it is stored, its numbers in the variable's own type; raises RefusedByRule."""
+    """Validate a declaration and convert its numbers to the variable's type. Raises RefusedByRule."""
     name, kind = declaration.name, declaration.kind
     if len(name) > MAX_NAME_LENGTH or not _NAME.fullmatch(name):
         raise refuse(
@@ -158,7 +160,7 @@ def checked_declaration(declaration: Declaration) -> Declaration:
 
 
 def checked_metadata(subject: str, metadata: Mapping[str, str]) -> dict[str, str]:
-    """Metadata sorted by key; raises RefusedByRule."""
+    """Validate metadata and return it sorted by key. Raises RefusedByRule."""
     if len(metadata) > MAX_METADATA_KEYS:
         raise refuse(subject, "metadata", f"{len(metadata)} keys are more than {MAX_METADATA_KEYS}")
     for key, value in metadata.items():
@@ -173,7 +175,7 @@ def checked_metadata(subject: str, metadata: Mapping[str, str]) -> dict[str, str
 
 
 def difference(known: Declaration, given: Declaration) -> str | None:
-    """What differs between two declarations of a variable, for people; None if nothing does."""
+    """Describe the differences between two declarations, or return None if they are equal."""
     differing = [
         f"{field} is {_written(getattr(known, field))}, not {_written(getattr(given, field))}"
         for field in Declaration.__struct_fields__
@@ -224,8 +226,8 @@ def _checked_bound(declaration: Declaration, rule: str) -> float | int | None:
 
 
 def check_text(subject: str, text: str) -> None:
-    """Refuse text that can't travel."""
-    # A lone surrogate is a Python string and no text: it can't be encoded, so it can't be replicated.
+    """Reject a string that cannot be encoded as UTF-8."""
+    # A lone surrogate cannot be encoded, so it cannot be replicated.
     if not text.isascii():
         try:
             text.encode()
@@ -239,7 +241,7 @@ def _shown(value: Any) -> str:
 
 
 def _written(value: Any) -> str:
-    """As `repr` has it, but the same for every Python: each takes other characters for printable."""
+    """Like `repr`, but independent of which characters a Python version considers printable."""
     if type(value) is tuple:
         return f"({', '.join(map(_written, value))}{',' if len(value) == 1 else ''})"
     if type(value) is not str or value.isascii():

@@ -1,17 +1,17 @@
-"""Shared variables: typed, constrained, versioned, with metadata and a bounded history. Pure and deterministic.
+"""Shared variables: typed, constrained and versioned, with metadata and a bounded history. Pure and deterministic.
 
-Versions rise with every command and are the same on every node (composite.py says how they are counted). A variable's
-life, as watchers see it, in this order:
+Versions increase with every command and are the same on every node (see composite.py). An example lifecycle, as seen by
+watchers:
 
     version  command                         change
     12       Register(temperature = 0.7)     registered  0.7   version 12
-    13       Register(the same again)        none: it is answered `Written(12)`
+    13       Register(the same again)        none; returns `Written(12)`
     14       Set(temperature, 0.3)           set         0.3   version 14, before 12
-    15       Compare(temperature, 0.7, 1.0)  none: it is answered `Compared(False, 14, 0.3)`
+    15       Compare(temperature, 0.7, 1.0)  none; returns `Compared(False, 14, 0.3)`
     16       Unregister(temperature)         removed     0.3   version 16, before 14
 
-`check` tells whether a command would be refused as things stand. It is what `apply` itself asks first, so who checks
-before proposing is told the same words; only that the state may have changed meanwhile.
+`check` runs the same validation as `apply`, so checking before proposing gives the same error unless the state changes
+in between.
 """
 
 from __future__ import annotations
@@ -42,27 +42,27 @@ from consensus.machines.values import (
 
 MAX_VARIABLES = 10_000
 MAX_TOTAL_BYTES = 64 << 20
-"""Texts and metadata of all variables with their histories: what a snapshot must carry, roughly."""
+"""Limit on the strings and metadata in all variable histories, which roughly bounds the snapshot size."""
 
 
 class Register(msgspec.Struct, array_like=True, frozen=True, tag="register"):
-    """Declare a variable. The same declaration again is no error and changes nothing."""
+    """Declare a variable. Repeating the same declaration is a no-op."""
 
     declaration: Declaration
     writer: str = ""
 
 
 class Unregister(msgspec.Struct, array_like=True, frozen=True, tag="unregister"):
-    """Remove a variable and its history. One that is unknown is no error: it is gone, as asked."""
+    """Remove a variable and its history. Succeeds even if the variable does not exist."""
 
     name: str
     writer: str = ""
 
 
 class Set(msgspec.Struct, array_like=True, frozen=True, tag="set", gc=False):
-    """Change a value. `writer` (a node or person) and `wall_ms` (Unix time, as the writer saw it) are for people.
+    """Set a value. `writer` (a node or person) and `wall_ms` (the writer's Unix time) are informational.
 
-    `version`: change it only if this is its version now; 0: whatever it is.
+    A nonzero `version` makes the write conditional on the variable's current version.
     """
 
     name: str
@@ -74,8 +74,10 @@ class Set(msgspec.Struct, array_like=True, frozen=True, tag="set", gc=False):
 
 
 class Sets(msgspec.Struct, array_like=True, frozen=True, tag="sets", gc=False):
-    """Sets without metadata or condition, by columns: as one entry carries them. `names` and `writers` stand for all if
-    they are one text. Made by `packed`."""
+    """A columnar batch of unconditional Sets without metadata, built by `packed`.
+
+    `names` and `writers` may each be a single string that applies to every row.
+    """
 
     names: str | list[str]
     values: list[Value]
@@ -83,7 +85,7 @@ class Sets(msgspec.Struct, array_like=True, frozen=True, tag="sets", gc=False):
     wall_ms: list[int]
 
     def rows(self) -> list[Set] | None:
-        """Each for itself; None if the columns differ in length."""
+        """Expand into individual Sets, or return None if the columns differ in length."""
         count = len(self.values)
         names = [self.names] * count if isinstance(self.names, str) else self.names
         writers = [self.writers] * count if isinstance(self.writers, str) else self.writers
@@ -110,13 +112,13 @@ Command: TypeAlias = Register | Unregister | Set | Compare
 
 
 class Written(msgspec.Struct, array_like=True, frozen=True, tag="written", gc=False):
-    """It holds, as of this version. For an Unregister: 0 if there was nothing to remove."""
+    """The command took effect at `version`. For an Unregister, 0 means there was nothing to remove."""
 
     version: int
 
 
 class Compared(msgspec.Struct, array_like=True, frozen=True, tag="compared", gc=False):
-    """Whether the expectation held and the value was changed; version and value are those afterwards."""
+    """The result of a compare-and-set, with the resulting version and value."""
 
     swapped: bool
     version: int
@@ -124,7 +126,7 @@ class Compared(msgspec.Struct, array_like=True, frozen=True, tag="compared", gc=
 
 
 class WrittenAll(msgspec.Struct, array_like=True, frozen=True, tag="written-all", gc=False):
-    """All Sets hold: the first as of `first`, each other one version later. `count` is bounded as that of Runs."""
+    """All Sets succeeded, with consecutive versions from `first`. `count` has the same limit as in Runs."""
 
     first: int
     count: Annotated[int, msgspec.Meta(ge=0, le=1 << 16)]
@@ -134,9 +136,9 @@ Result: TypeAlias = Written | Compared | Refusal
 
 
 class Change(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """What watchers see and history keeps. `before` is the version it follows, 0 for the first.
+    """A change to a variable, for watchers and history. `before` is the previous version, or 0.
 
-    `log_ms` is the machine's own time (composite.py), `wall_ms` the writer's clock.
+    `log_ms` is log time (composite.py) and `wall_ms` is the writer's clock.
     """
 
     name: str
@@ -154,7 +156,7 @@ _WRITES = (Set, Compare)  # a tuple: isinstance with a union takes several times
 
 
 def packed(commands: Sequence[Set]) -> Sets:
-    """Sets without metadata or condition as one."""
+    """Pack unconditional Sets without metadata into one batch."""
     names = [command.name for command in commands]
     writers = [command.writer for command in commands]
     return Sets(
@@ -166,14 +168,14 @@ def packed(commands: Sequence[Set]) -> Sets:
 
 
 class Stored(msgspec.Struct, array_like=True, frozen=True):
-    """A variable as a snapshot holds it. `history` has the newest changes, the oldest first."""
+    """A variable in a snapshot. `history` holds its recent changes, oldest first."""
 
     declaration: Declaration
     history: tuple[Change, ...]
 
 
 class Variable:
-    """A variable as it is. `history` holds the newest changes, the oldest first; the last made the present value."""
+    """A variable's current state. `history` holds its recent changes, ending with the current value."""
 
     __slots__ = ("_range", "declaration", "has_text", "history", "longest", "value", "version")
 
@@ -188,7 +190,7 @@ class Variable:
         self.has_text = type(self.value) is str or any(change.metadata for change in self.history)
 
     def checked(self, value: Any) -> Value:
-        """The value as it is stored; raises RefusedByRule. Most writes are plain text, or numbers in their range."""
+        """Validate a value, with fast paths for ASCII strings and numbers in range. Raises RefusedByRule."""
         if type(value) is str:
             if len(value) <= self.longest and value.isascii():
                 return value
@@ -205,7 +207,7 @@ class Variable:
         return is_exact and low <= value <= high
 
     def put(self, change: Change) -> None:
-        """Take a change in."""
+        """Record a change and update the current value."""
         self.history.append(change)
         self.value = change.value
         self.version = change.version
@@ -232,7 +234,7 @@ class Variables:
         return self._by_name.get(name)
 
     def check(self, command: Command) -> Refusal | None:
-        """Why this command would be refused as things stand; None if it would be carried out."""
+        """Return the rejection that the command would get in the current state, or None."""
         if type(command) is Set:
             known = self._by_name.get(command.name)
             if known is not None and self._plain_size(known, command) >= 0:
@@ -249,7 +251,7 @@ class Variables:
         return None
 
     def apply(self, version: int, log_ms: int, command: Command) -> tuple[Result, Change | None]:
-        """Carry out a command as this version; returns its answer and the change it made."""
+        """Apply a command at `version` and return its result and change."""
         try:
             if isinstance(command, _WRITES):
                 return self._write(version, log_ms, command)
@@ -260,7 +262,7 @@ class Variables:
             return error.refusal, None
 
     def apply_set(self, version: int, log_ms: int, command: Set) -> tuple[Result, Change | None]:
-        """`apply` for what is by far the most frequent."""
+        """Apply a Set; a fast path of `apply` for the most common command."""
         known = self._by_name.get(command.name)
         size = -1 if known is None else self._plain_size(known, command)
         if known is None or size < 0:
@@ -275,11 +277,10 @@ class Variables:
     def apply_sets(
         self, first: int, log_ms: int, sets: Sets, *, is_watched: bool = True
     ) -> tuple[WrittenAll | list[Result], list[Change]] | None:
-        """`apply` for each in turn, the first as version `first`; None, and nothing has changed, if the columns differ
-        in length. Not watched, not all changes are made, only those that a history keeps.
+        """Apply a batch with versions from `first`. Returns None, changing nothing, if the columns differ in length.
 
-        Plain values for one variable are the mass of what there is under load, on every node: they are taken by
-        columns, in C.
+        Unless `is_watched`, changes that would not fit in the history may be omitted. Plain writes to a single variable
+        dominate under load, so they are processed column-wise in C.
         """
         if isinstance(sets.names, str) and isinstance(sets.writers, str):
             count, known = len(sets.values), self._by_name.get(sets.names)
@@ -301,7 +302,7 @@ class Variables:
 
     @staticmethod
     def _put_all(known: Variable, first: int, log_ms: int, sets: Sets, is_watched: bool) -> list[Change]:
-        """Take in what was checked; the changes, as far as anybody will see them."""
+        """Store a validated batch and return the changes needed by watchers and history."""
         values, wall_ms, end = sets.values, sets.wall_ms, first + len(sets.values)
         skipped = 0 if is_watched else max(0, len(values) - known.declaration.history)
         versions = range(first + skipped, end)
@@ -325,13 +326,13 @@ class Variables:
         return changes
 
     def _size_with(self, known: Variable, values: Sequence[Any]) -> int:
-        """The bytes of all once the variable has had these values, in turn; -1 if there is more to check before."""
+        """Return the total size after writing these values, or -1 if they need full validation."""
         kinds = set(map(type, values))
         if len(kinds) != 1:
             return -1
         (kind,) = kinds
         if kind is not str:
-            # What is no number is greater and less than nothing, so the extremes would not show it.
+            # NaN compares false with everything, so min and max would not reveal it.
             is_plain = not known.has_text and known.is_in_range(min(values)) and known.is_in_range(max(values))
             return self._bytes if is_plain and not any(map(isnan, values)) else -1
         sizes = list(map(len, values))
@@ -343,7 +344,7 @@ class Variables:
         return self._bytes + added - old - sum(sizes[: max(0, pushed_out - len(history))])
 
     def _plain_size(self, known: Variable, command: Set) -> int:
-        """The bytes of all once this is carried out; -1 if there is more to check before, as there rarely is."""
+        """Return the total size after this Set, or -1 in the rare case that it needs full validation."""
         value, writer = command.value, command.writer
         if command.metadata or command.version or not writer.isascii() or len(writer) > MAX_NAME_LENGTH:
             return -1
@@ -360,16 +361,16 @@ class Variables:
         return size if size <= MAX_TOTAL_BYTES else -1
 
     def remove_session(self, version: int, log_ms: int, session: str) -> list[Change]:
-        """Remove what a session owned, by name: the first as this version, each other one version later."""
+        """Remove a session's variables in name order, with consecutive versions from `version`."""
         names = sorted(self._by_session.get(session, ()))
         return [self._remove(at, log_ms, self._by_name[name], "") for at, name in enumerate(names, version)]
 
     def dump(self) -> list[Stored]:
-        """All as they are now; what comes later does not alter it."""
+        """Return an immutable copy of all variables."""
         return [Stored(variable.declaration, tuple(variable.history)) for variable in self]
 
     def restore(self, variables: list[Stored]) -> list[Variable]:
-        """Replace all; returns those that are no more."""
+        """Replace all variables and return those that no longer exist."""
         before, self._by_name = self._by_name, {}
         self._by_session = {}
         self._bytes = 0
@@ -390,7 +391,7 @@ class Variables:
         return declaration
 
     def _checked_write(self, command: Set | Compare) -> tuple[Variable, Value, dict[str, str]]:
-        """The variable, and value and metadata as they will be stored."""
+        """Validate a write and return the variable, with the value and metadata to store."""
         name = command.name
         known = self._by_name.get(name)
         if known is None:
@@ -412,7 +413,7 @@ class Variables:
         before = known.version
         result: Result
         if isinstance(command, Compare):
-            # Of the variable's own type, as checked: only there 0 and 0.0 and False can't be mixed up.
+            # `expected` has been type-checked, so 0, 0.0 and False cannot be confused.
             if command.expected != known.value:
                 return Compared(False, before, known.value), None
             result = Compared(True, version, value)
@@ -421,16 +422,16 @@ class Variables:
                 raise refuse(command.name, "conflict", f"its version is {before}, not {command.version}")
             result = Written(version)
         change = Change(command.name, "set", value, version, before, metadata, command.writer, command.wall_ms, log_ms)
-        if metadata or known.has_text:  # not the plain number, by far the most frequent
+        if metadata or known.has_text:  # plain numbers, the common case, need no accounting
             self._bytes = self._bytes_with(known, value, metadata)
         known.put(change)
         return result, change
 
     def _bytes_with(self, known: Variable, value: Value, metadata: dict[str, str]) -> int:
-        """The bytes of all, once this change is in the variable's history, and the oldest perhaps out of it."""
+        """Return the total size after adding this change, allowing for eviction from the history."""
         history = known.history
         size = self._bytes + _size(value, metadata)
-        if len(history) < history.maxlen:  # type: ignore[operator]  # bounded, as each is made
+        if len(history) < history.maxlen:  # type: ignore[operator]  # maxlen is always set
             return size
         pushed_out = history[0]
         return size - _size(pushed_out.value, pushed_out.metadata)
@@ -475,7 +476,7 @@ class Variables:
 
 
 def _size(value: Value, metadata: dict[str, str]) -> int:
-    """What counts towards MAX_TOTAL_BYTES. Numbers don't: MAX_VARIABLES and MAX_HISTORY bound them."""
+    """Return a change's size for MAX_TOTAL_BYTES. Numbers are bounded by MAX_VARIABLES and MAX_HISTORY instead."""
     size = len(value) if type(value) is str else 0
     return size + sum(len(key) + len(text) for key, text in metadata.items()) if metadata else size
 

@@ -1,4 +1,4 @@
-"""Raft as a pure core. `node` tells the protocol on one page; the driver needs no more than what is named here."""
+"""A pure Raft core. `node` describes the protocol; the exports here are all that a driver needs."""
 
 from consensus.raft.configuration import Configuration
 from consensus.raft.messages import HardState, Snapshot

@@ -1,20 +1,20 @@
-"""Client sessions: a command that is retried applies once (§8; dissertation §6.3).
+"""Client sessions: exactly-once application of retried commands (§8; dissertation §6.3).
 
-A client that gets no answer can't know whether its command was applied, so it must ask again, perhaps another leader.
-What was applied is remembered where nothing can be forgotten: in the replicated machine itself.
+A client that gets no response must retry, perhaps with another leader. Results are cached in the replicated state, so
+any leader can detect the duplicate.
 
     client                          log (any leader)               table, the same on every node
     open                            7: Open                        session 7 = {}
     sequence 1: "add 5"             8: Run(7, 1, 0, "add 5")       runs; session 7 = {1: "5"}
-      no answer: sends it again     9: Run(7, 1, 0, "add 5")       answers "5", runs nothing
-    sequence 2, has all up to 1    10: Run(7, 2, 1, "add 1")       forgets 1, runs; session 7 = {2: "6"}
-    3 to 5 at once                 11: Runs(7, 3, 2, 3, "add 1 1 1")   the same as three Runs, in one entry
+      no response: retries          9: Run(7, 1, 0, "add 5")       returns "5", runs nothing
+    sequence 2, acknowledges 1     10: Run(7, 2, 1, "add 1")       drops 1, runs; session 7 = {2: "6"}
+    batch of 3 to 5                11: Runs(7, 3, 2, 3, "add 1 1 1")   three commands in one entry
 
-A session is named by the index of its Open, so an Open that is repeated only leaves an idle session. A client may
-have many commands under way, in any order; `acknowledged` says up to which sequence it has all answers. The table is
-bounded: the session unused for the longest time, by log order, makes room. Its client is told `Expired` and can't know
-what became of a command without answer: to it, that is an unknown outcome. A machine keeps one `ClientSessions`, hands
-it every entry of kind COMMAND, and puts `dump()` into its snapshots.
+A session's id is the index of its Open, so a duplicate Open only leaves an idle session. A client may have many
+commands in flight, in any order; `acknowledged` is cumulative. When the table is full, the least recently used session
+is evicted. Its client gets `Expired`, and the outcome of its pending commands is unknown.
+
+A state machine passes every COMMAND entry to one `ClientSessions` and includes `dump()` in its snapshots.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class Close(msgspec.Struct, array_like=True, frozen=True, tag=1):
 
 
 class Run(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=2):
-    """Run a command of a session once. All answers up to `acknowledged` have arrived."""
+    """Run a command once. The client has received all results up to `acknowledged`."""
 
     session: Natural
     sequence: Natural
@@ -51,8 +51,7 @@ class Run(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=2):
 
 
 class Runs(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=4):
-    """`count` Runs of a session, of which the first has `sequence` and the others follow, packed as their machine packs
-    them: one entry to send, log and apply. Tag 3 is taken (machines/composite.py)."""
+    """A batch of `count` commands in one entry, numbered from `sequence`. Tag 3 is used by machines/composite.py."""
 
     session: Natural
     sequence: Natural
@@ -62,51 +61,52 @@ class Runs(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=4):
 
 
 class Opened(msgspec.Struct, frozen=True):
-    """The new session."""
+    """The result of an Open: the new session's id."""
 
     session: int
 
 
 class Closed(msgspec.Struct, frozen=True):
-    """The session is no more, whether it was before or not."""
+    """The result of a Close, whether or not the session existed."""
 
 
 class Applied(msgspec.Struct, frozen=True, gc=False):
-    """What the machine answered when the command was applied: now, or at the first try. For Runs: to all, packed."""
+    """The command's result, either new or cached. For Runs, a single packed result for the batch."""
 
     result: bytes
 
 
 class Each(msgspec.Struct, frozen=True):
-    """What became of each of Runs, where one answer can't say it; an Applied is told by its bytes."""
+    """Per-command outcomes of a Runs that has no packed result. Applied results appear as plain bytes."""
 
     outcomes: list[bytes | Outcome]
 
 
 class Expired(msgspec.Struct, frozen=True):
-    """There is no such session (any more); the command was not run now."""
+    """The session is unknown or was evicted; this attempt did not run."""
 
 
 class Stale(msgspec.Struct, frozen=True):
-    """A copy of a command whose answer the client has acknowledged; it was not run again."""
+    """A duplicate of an acknowledged command; it was not run again."""
 
 
 class Unacknowledged(msgspec.Struct, frozen=True):
-    """Too many answers of this session are remembered; the command was not run. Acknowledge, then retry."""
+    """The session's result cache is full, so the command did not run. Acknowledge results and retry."""
 
 
 class Malformed(msgspec.Struct, frozen=True):
-    """The entry is no session command; nothing was run."""
+    """The entry is not a session command; nothing was run."""
 
 
 Outcome: TypeAlias = Opened | Closed | Applied | Each | Expired | Stale | Unacknowledged | Malformed
 
 
 class Packing(NamedTuple):
-    """How a machine deals with several commands in one.
+    """A state machine's callbacks for batched commands.
 
-    run(index, packed, count): apply them; one answer to all (bytes), or one to each; None, having done nothing, if
-    these are not `count` commands. commands(packed): each for itself, None as before. answers(answer): that to each.
+    run(index, packed, count): apply a batch and return a packed result or a list; None, with no effect, if malformed.
+    commands(packed): split a batch into commands; None if malformed.
+    answers(packed_result): split a packed result into individual results.
     """
 
     run: Callable[[int, bytes, int], bytes | list[bytes] | None]
@@ -123,12 +123,12 @@ _RUNS_PREFIX = _encoder.encode(Runs(0, 0, 0, 1, b""))[:2]
 _EXPIRED, _STALE, _UNACKNOWLEDGED, _MALFORMED, _CLOSED = Expired(), Stale(), Unacknowledged(), Malformed(), Closed()
 
 
-#: A command as the data of an entry.
+#: Encodes a session command as entry data.
 encode: Callable[[Open | Close | Run | Runs], bytes] = _encoder.encode
 
 
 def command_in(entry: bytes) -> bytes | None:
-    """The machine's own command, or commands, in an entry; None if it holds none."""
+    """Extract the state machine's command or batch from an entry, or return None."""
     try:
         command = decode(_decoder, entry)
     except MALFORMED:
@@ -137,35 +137,38 @@ def command_in(entry: bytes) -> bytes | None:
 
 
 class Table(msgspec.Struct, array_like=True):
-    """One session: answers by sequence, all above `acknowledged`. `packs`: by the first sequence, how many there are
-    and the answer to all of them; some of them may be acknowledged."""
+    """The result cache of one session.
+
+    answers: results by sequence number, all above `acknowledged`.
+    packs: (count, packed result) by first sequence number; may be partly acknowledged.
+    """
 
     acknowledged: int = 0
     answers: dict[int, bytes] = {}
     packs: dict[int, tuple[int, bytes]] = {}
 
     def remembered(self) -> int:
-        """How many answers that are not acknowledged."""
+        """Return the number of unacknowledged results."""
         if not self.packs:
             return len(self.answers)
         packed = sum(first + count - 1 - max(first - 1, self.acknowledged) for first, (count, _) in self.packs.items())
         return len(self.answers) + packed
 
     def knows_any(self, first: int, count: int) -> bool:
-        """Whether there is an answer to any of these sequences."""
+        """Whether any sequence number in the range has a cached result."""
         last = first + count - 1
         if self.answers and not self.answers.keys().isdisjoint(range(first, last + 1)):
             return True
         return any(begin <= last and first < begin + length for begin, (length, _) in self.packs.items())
 
     def forget(self, to: int) -> None:
-        """The answers up to this one have arrived."""
+        """Discard the results that the client has acknowledged, up to `to`."""
         answers, packs = self.answers, self.packs
         if answers:
             if to - self.acknowledged <= len(answers):
                 for sequence in range(self.acknowledged + 1, to + 1):
                     answers.pop(sequence, None)
-            else:  # a large step, honest or not, costs no more than what is there
+            else:  # for a large jump, scan the cache instead of the range
                 for sequence in [each for each in answers if each <= to]:
                     del answers[sequence]
         if packs:
@@ -178,8 +181,10 @@ _dump_decoder = msgspec.msgpack.Decoder(list[tuple[int, Table]])
 
 
 class ClientSessions:
-    """The table of client sessions. `run(index, command)` applies a command to the machine and returns its answer;
-    without `packing`, Runs are malformed."""
+    """The table of client sessions.
+
+    `run(index, command)` applies a command and returns its result. Without `packing`, Runs are treated as malformed.
+    """
 
     def __init__(
         self,
@@ -218,9 +223,9 @@ class ClientSessions:
     def apply_all(
         self, first_index: int, entries: Sequence[bytes], otherwise: Callable[[int, bytes], Outcome | T]
     ) -> list[bytes | Outcome | T]:
-        """`apply` for entries that stand one after the other; an Applied is told by its bytes.
+        """Apply consecutive entries. Applied results are returned as plain bytes.
 
-        `otherwise(index, data)` takes what does not look like a Run or Runs.
+        `otherwise(index, data)` handles entries that are not a Run or Runs.
         """
         outcomes: list[bytes | Outcome | T] = []
         for index, data in enumerate(entries, first_index):
@@ -245,7 +250,7 @@ class ClientSessions:
         self._tables = dict(_dump_decoder.decode(data))
 
     def _apply_run(self, index: int, command: Run) -> bytes | Outcome:
-        """The machine's answer, or why there is none."""
+        """Apply a Run and return its result, or the reason it did not run."""
         table = self._used(command.session, command.acknowledged)
         if table is None:
             return _EXPIRED
@@ -266,7 +271,7 @@ class ClientSessions:
         return result
 
     def _apply_runs(self, index: int, command: Runs) -> bytes | Outcome:
-        """The machine's answer to all, or what became of each, or why there is none."""
+        """Apply a Runs and return a packed result, per-command outcomes, or the reason it did not run."""
         packing, first, count = self._packing, command.sequence, command.count
         if packing is None:
             return _MALFORMED
@@ -292,7 +297,7 @@ class ClientSessions:
         return Each([self._run_once(index, table, at, each) for at, each in enumerate(commands, first)])
 
     def _used(self, session: int, acknowledged: int) -> Table | None:
-        """The session's table, which is now the most recently used."""
+        """Return the session's table and mark it as most recently used."""
         table = self._tables.pop(session, None)
         if table is None:
             return None
@@ -302,7 +307,7 @@ class ClientSessions:
         return table
 
     def _packed_answer(self, table: Table, sequence: int) -> bytes | None:
-        assert self._packing is not None, "who has no packing packs nothing"
+        assert self._packing is not None, "packed results require packing"
         for first, (count, answer) in table.packs.items():
             if first <= sequence < first + count:
                 return self._packing.answers(answer)[sequence - first]

@@ -1,4 +1,4 @@
-"""Advancing commit_index, and applying what is committed."""
+"""Advances commit_index and applies committed entries."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from consensus.raft.state import State
 
 
 def advance(state: State, index: int) -> bool:
-    """Entries up to `index` are known to be committed; returns whether that is news. Never moves backwards."""
+    """Advance commit_index to `index` if that is higher. Returns whether it changed."""
     if index <= state.commit_index:
         return False
-    assert index <= state.log.last_index, "only what is in the log is committed"
+    assert index <= state.log.last_index, "cannot commit beyond the end of the log"
     before, state.commit_index = state.commit_index, index
     apply(state)
     if state.history.index > before:

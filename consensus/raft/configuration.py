@@ -1,17 +1,16 @@
-"""Who votes, who only listens, and what a majority is (§6; dissertation §4.3).
+"""Cluster configurations: voters, learners and majorities (§6; dissertation §4.3).
 
-A configuration takes effect when it is appended, committed or not, and ceases to when it is cut off again. From one
-set of voters to another the way always leads over a joint configuration: while `outgoing` is not empty, every
-decision needs a majority of `voters` and a majority of `outgoing`.
+A configuration takes effect when appended, committed or not, and is reverted if truncated. Voter changes always use
+joint consensus: while `outgoing` is not empty, decisions need majorities of both `voters` and `outgoing`.
 
-    {a b c}  --change to {b c d}-->  {b c d} and {a b c}  --committed: the leader leaves by itself-->  {b c d}
+    {a b c}  --change to {b c d}-->  {b c d} and {a b c}  --automatically, once committed-->  {b c d}
 
-A learner gets all entries and counts for nothing. A voter that becomes a learner is in `outgoing` and `learners`
-while the change is joint.
+A learner receives entries but does not vote. A voter being demoted is in both `outgoing` and `learners` during the
+joint phase.
 
-A voter is a node and the life of its log: a number that is drawn anew when the node begins with an empty disk, or finds
-that its disk has lost something. What it said in a life before, it can't know; so it is another voter from then on, and
-the one it was never comes back. It votes again once a configuration says so:
+A voter is identified by its node id and log epoch (the `life` fields): a random number chosen when the node starts with
+an empty disk or detects data loss. Such a node has forgotten its votes and acknowledgements, so it becomes a different
+voter. It votes again once a configuration names its new epoch:
 
     {a b c}  --c has lost its log-->  {a b c'} and {a b c}  -->  {a b c'}
 """
@@ -24,13 +23,16 @@ from typing import TypeAlias
 
 import msgspec
 
-#: A node, and the life of its log.
+#: A node id and its log epoch.
 Voter: TypeAlias = tuple[str, int]
 
 
 class Configuration(msgspec.Struct, array_like=True, frozen=True):
-    """Node ids, each tuple sorted. `voters` and `learners` are disjoint. `lives` are those of `voters`, one by one, and
-    `outgoing_lives` those of `outgoing`; empty: all are 0, as of nodes that began before there were lives."""
+    """Cluster membership as sorted node ids. `voters` and `learners` are disjoint.
+
+    `lives` and `outgoing_lives` are the log epochs of `voters` and `outgoing`, by position. An empty tuple means all
+    zeros, as for nodes that predate log epochs.
+    """
 
     voters: tuple[str, ...] = ()
     learners: tuple[str, ...] = ()
@@ -50,11 +52,11 @@ class Configuration(msgspec.Struct, array_like=True, frozen=True):
 
     @property
     def life_of(self) -> dict[str, int]:
-        """The lives in which nodes vote by this configuration, or did by the one before."""
+        """The log epoch of each current or outgoing voter."""
         return dict(voters_in(self.outgoing, self.outgoing_lives)) | dict(voters_in(self.voters, self.lives))
 
     def counts(self, voter: Voter) -> bool:
-        """Whether its vote counts in at least one half."""
+        """Whether the voter is in the current or outgoing set."""
         return voter in voters_in(self.voters, self.lives) or voter in voters_in(self.outgoing, self.outgoing_lives)
 
     def agreed(self, yes: Container[Voter]) -> bool:
@@ -64,7 +66,7 @@ class Configuration(msgspec.Struct, array_like=True, frozen=True):
         )
 
     def entering(self, voters: Iterable[str], learners: Iterable[str]) -> Configuration:
-        """The joint configuration on the way from this one; if the voters stay the same, none is needed."""
+        """Return the next configuration towards the given membership: a joint one if the voters change."""
         target = tuple(sorted(set(voters)))
         listening = tuple(sorted(set(learners)))
         if target == self.voters:
@@ -72,10 +74,7 @@ class Configuration(msgspec.Struct, array_like=True, frozen=True):
         return Configuration(target, listening, self.voters, self._lives_of(target), self.lives)
 
     def entering_lives(self, before: Configuration, lives: Mapping[str, int]) -> Configuration:
-        """This one, which follows `before`, with its voters in the lives they have by now, as far as these are known.
-
-        If that makes them other voters, the way is joint, too.
-        """
+        """Return this successor of `before` with updated log epochs; joint if any epoch changes."""
         living = self._lives_of(self.voters, lives)
         if living == self.lives:
             return self
@@ -87,55 +86,55 @@ class Configuration(msgspec.Struct, array_like=True, frozen=True):
         return living if any(living) else ()
 
     def leaving(self) -> Configuration:
-        """What follows this joint configuration."""
+        """Return the configuration that follows this joint one."""
         return Configuration(self.voters, self.learners, (), self.lives)
 
 
 class History:
-    """The configurations of the log that may still matter: the newest committed one and all after it.
+    """The newest committed configuration and all later ones.
 
-    `current` is the newest, which is in force whether committed or not, and `index` where it stands in the log.
+    `current` is the newest, which is in effect whether committed or not, and `index` is its log index.
     """
 
     def __init__(self, index: int, configuration: Configuration) -> None:
         self._indexes = [index]
         self._configurations = [configuration]
-        self.index, self.current = index, configuration  # asked for at each message
+        self.index, self.current = index, configuration  # cached: read for every message
 
     def at(self, index: int) -> Configuration:
-        """The one in force at an index that is not compacted."""
+        """Return the configuration in effect at an uncompacted index."""
         return self._configurations[max(bisect_right(self._indexes, index) - 1, 0)]
 
     def from_index(self, index: int) -> list[Configuration]:
-        """The one in force at `index` and all later ones."""
+        """Return the configuration in effect at `index` and all later ones."""
         return self._configurations[max(bisect_right(self._indexes, index) - 1, 0) :]
 
     def between(self, after: int, to: int) -> list[tuple[int, Configuration]]:
-        """Those at indexes above `after`, up to `to`."""
+        """Return the configurations with indexes in (`after`, `to`]."""
         return [pair for pair in zip(self._indexes, self._configurations, strict=True) if after < pair[0] <= to]
 
     def add(self, index: int, configuration: Configuration) -> None:
-        """One was appended to the log."""
-        assert index > self._indexes[-1], "configurations come in the order of the log"
+        """Record a configuration appended to the log."""
+        assert index > self._indexes[-1], "configurations must be added in log order"
         self._indexes.append(index)
         self._configurations.append(configuration)
         self.index, self.current = index, configuration
 
     def truncate_from(self, index: int) -> None:
-        """The log was cut: fall back to the configuration before."""
+        """Discard configurations from `index` on, after the log was truncated."""
         while len(self._indexes) > 1 and self._indexes[-1] >= index:
             self._indexes.pop()
             self._configurations.pop()
         self.index, self.current = self._indexes[-1], self._configurations[-1]
 
     def forget_before(self, index: int) -> None:
-        """Nothing before `index` will be asked for again."""
+        """Discard configurations older than the one in effect at `index`."""
         keep = max(bisect_right(self._indexes, index) - 1, 0)
         del self._indexes[:keep], self._configurations[:keep]
 
 
 def voters_in(nodes: tuple[str, ...], lives: tuple[int, ...]) -> list[Voter]:
-    """These nodes, each in its life."""
+    """Pair node ids with their log epochs."""
     return list(zip(nodes, lives or (0,) * len(nodes), strict=True))
 
 
@@ -144,6 +143,6 @@ def _majority(voters: Sequence[Voter], yes: Container[Voter]) -> bool:
 
 
 def middle(values: list[int]) -> int:
-    """The highest value that a majority has reached, by that of each voter; -1 without voters. Sorts them."""
+    """Return the highest value reached by a majority, or -1 if there are no values. Sorts in place."""
     values.sort(reverse=True)
     return values[len(values) // 2] if values else -1

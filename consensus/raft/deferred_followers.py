@@ -1,17 +1,15 @@
-"""Who gets entries at once, and who may wait a little for them.
+"""Defers replication to followers that are not needed for a majority.
 
-A majority's disks decide (§5.3), so entries leave at once for as many voters as it takes, with the leader, to make one;
-these are *prompt*. The other voters, and learners, are the *reserve*: they get what has gathered a little later, in one
-Append, and so cost everyone a fraction of the messages, wake-ups and writes. (Sending to a quorum only is known as
-thrifty: I. Moraru, D. Andersen, M. Kaminsky, "There Is More Consensus in Egalitarian Parliaments", SOSP 2013.)
+Entries are sent immediately to just enough voters to form a majority with the leader (`prompt`; §5.3). The other voters
+and the learners (`reserve`) get them slightly later in one batch, which saves messages, wake-ups and writes. This is
+known as thrifty replication (I. Moraru, D. Andersen, M. Kaminsky, "There Is More Consensus in Egalitarian Parliaments",
+SOSP 2013).
 
-Nothing is decided otherwise than before: entries may be late at any follower at any time. What it costs: if a prompt
-voter fails, or a disk is slow, what is under way waits until the reserve gets it. The commit that follows shows who was
-not needed for it, and places are changed: one whose disk lagged waits, and if it was the leader's, a voter more is
-prompt until the next heartbeat.
+Safety is unaffected, because Raft tolerates any delay. If a prompt voter fails or a disk is slow, the commit waits for
+the deferred batch. The lagging voter is then swapped out. If the leader's disk lagged, one extra voter is prompt until
+the next heartbeat.
 
-The reserve is sent entries later, rather than told to sync them later: that saves its wake-ups and the leader's as
-well, 11 to 20 % of all processor time instead of 5 %.
+Deferring the send rather than the fsync also saves wake-ups: 11 to 20% of total CPU time instead of 5%.
 """
 
 from __future__ import annotations
@@ -21,9 +19,9 @@ from consensus.raft.state import State
 
 
 def review(state: State) -> None:
-    """After a commit: keep the prompt voters if they and the leader itself were needed for it, else choose anew."""
+    """After a commit, reselect the prompt voters if one of them or the leader lagged."""
     leadership, index = state.leadership, state.commit_index
-    assert leadership is not None, "only a leader has a reserve"
+    assert leadership is not None, "only a leader defers followers"
     if state.durability.durable_index < index:
         _choose(state, 1)
         return
@@ -36,20 +34,20 @@ def review(state: State) -> None:
 
 
 def relax(state: State) -> None:
-    """Try anew whether the leader's own disk is in time."""
+    """Drop the extra prompt voter, to test whether the leader's disk has recovered."""
     if len(office(state).prompt) > len(state.configuration.voters) // 2:
         _choose(state, 0)
 
 
 def disband(state: State) -> None:
-    """Nobody waits any more: who decides, or leads, is about to change."""
+    """Stop deferring, because the membership or leader is about to change."""
     spread(state)
     leadership = office(state)
     leadership.prompt, leadership.reserve = (), frozenset()
 
 
 def spread(state: State) -> None:
-    """Send the reserve what it lacks."""
+    """Send pending entries to the deferred followers."""
     leadership = office(state)
     leadership.holding_since = None
     for node in sorted(leadership.reserve):
@@ -57,7 +55,7 @@ def spread(state: State) -> None:
 
 
 def _choose(state: State, more: int) -> None:
-    """The voters with the longest logs are prompt: as many as make a majority with the leader, and `more`."""
+    """Make the voters with the longest logs prompt: enough for a majority with the leader, plus `more`."""
     leadership, configuration = office(state), state.configuration
     is_changing = state.id not in configuration.voters or configuration.outgoing or leadership.handover is not None
     if is_changing or not state.settings.reserve_ticks:
@@ -65,7 +63,8 @@ def _choose(state: State, more: int) -> None:
     spread(state)
     life_of, progress = configuration.life_of, leadership.progress
     others = [node for node in configuration.voters if node != state.id]
-    others = [node for node in others if progress[node].life in (None, life_of[node])]  # else it does not count
+    # skip voters that lost their log
+    others = [node for node in others if progress[node].life in (None, life_of[node])]
     others.sort(key=lambda node: (-progress[node].match_index, node not in leadership.prompt))
     needed = len(configuration.voters) // 2 + more
     leadership.prompt = tuple(others[:needed])

@@ -1,12 +1,12 @@
-"""What is on disk, and what may not be said before it is.
+"""Tracks durable state and holds back messages that depend on unfinished writes.
 
 Three rules cover all messages:
 
-    1. No message leaves before the term and vote it was sent under are durable. A vote would be forgotten otherwise,
-       and a term that was forgotten could be led twice.
-    2. An AppendReply names the agreed and durable index, whatever else has arrived: it never needs to wait, and one
-       reply after an fsync acknowledges all it covered.
-    3. A leader counts itself like anyone else: up to its durable index. Its Appends need not wait for its own disk.
+    1. No message is sent until its term and vote are durable. Otherwise a crash could lead to a second vote, or a
+       second leader, in the same term.
+    2. An AppendReply reports only the matched and durable index, so it never has to wait, and one reply acknowledges
+       everything that an fsync covered.
+    3. A leader counts itself only up to its durable index, so its Appends need not wait for its own disk.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from consensus.raft.state import State, Write
 
 
 def persist_hard_state(state: State, term: int, vote: str | None) -> None:
-    """Change term and vote. A term never falls, and within one a vote is never changed."""
-    assert term > state.term or (term == state.term and state.vote in (None, vote)), "a vote is given once in a term"
+    """Set and persist the term and vote. The term never decreases, and a vote never changes within a term."""
+    assert term > state.term or (term == state.term and state.vote in (None, vote)), "a node votes only once per term"
     state.term, state.vote = term, vote
     _persist_hard_state(state)
 
 
 def begin_life(state: State) -> None:
-    """What this node said before, it can't know any more: from now on it is another voter, of whom that isn't true."""
+    """Start a new log epoch after data loss, which makes this node a new voter."""
     state.life = 1 + state.rng.getrandbits(32)
     _persist_hard_state(state)
 
@@ -42,7 +42,7 @@ def persist_entries(state: State, first_index: int, entries: list[Entry]) -> Non
 
 
 def persist_snapshot(state: State, snapshot: Snapshot) -> None:
-    """Put a received snapshot in the place of the whole log."""
+    """Persist a received snapshot, replacing the whole log."""
     state.durability.truncate_from(1)
     number = _begin_write(state, snapshot.index)
     state.out.append(Persist(number, snapshot=snapshot))
@@ -59,9 +59,9 @@ def send(state: State, to: str, message: Message) -> None:
 
 
 def complete_writes(state: State, number: int) -> None:
-    """All writes up to `number` are durable: release what waited for them."""
+    """Mark writes up to `number` as durable and release the messages that waited for them."""
     durability = state.durability
-    assert durability.durable_number < number <= durability.number, "writes are reported once, and only those begun"
+    assert durability.durable_number < number <= durability.number, "the write must be pending"
     durability.durable_number = number
     durability.hard_state_is_durable = durability.hard_state_number <= number
     while durability.writes and durability.writes[0].number <= number:

@@ -1,7 +1,7 @@
-"""What the core asks its driver to do, to be performed strictly in order.
+"""Effects that the core returns for its driver to perform, strictly in order.
 
-None of them blocks the core. `Persist` and `LoadChunk` are answered later, by `persisted` and `chunk_loaded`; the
-core goes on meanwhile and holds back by itself what has to wait.
+None of them blocks the core. The driver completes `Persist` and `LoadChunk` later by calling `persisted` and
+`chunk_loaded`; until then the core holds back dependent effects.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from consensus.raft.messages import Entry, HardState, Message, Snapshot
 
 
 class Role(Enum):
-    """What a node is in its term."""
+    """A node's role in its current term."""
 
     FOLLOWER = "follower"
     PRE_CANDIDATE = "pre-candidate"
@@ -25,11 +25,11 @@ class Role(Enum):
 
 
 class Persist(msgspec.Struct, frozen=True):
-    """Make these durable, in order of `number`, and then call `persisted(number)`; one fsync may cover many.
+    """Write durably, in `number` order, then call `persisted(number)`. One fsync may cover many writes.
 
-    `hard_state` (if not None) replaces the one before. `entries` stand at `first_index` and on: what is on disk from
-    there on is cut off first. `snapshot` (if not None) is the one whose chunks were just stored: it becomes the
-    node's snapshot and the log before it is void; afterwards the log starts at `snapshot.index + 1`.
+    hard_state: if set, replaces the previous one.
+    entries: written from `first_index`, after truncating the stored log there.
+    snapshot: if set, installs the chunks just stored and discards the log, which restarts at `snapshot.index + 1`.
     """
 
     number: int
@@ -40,10 +40,10 @@ class Persist(msgspec.Struct, frozen=True):
 
 
 class Send(msgspec.Struct, frozen=True):
-    """Send `message` to the node `to`; it may get lost, doubled, late. The same object may go to several nodes.
+    """Send `message` to node `to`. It may be lost, duplicated or delayed, and may be shared between recipients.
 
-    `after` is the number of the newest `Persist` whose loss would make this message a lie. The core hands a Send out
-    only when that one is durable; a driver or test that knows better should assert it.
+    `after` is the newest `Persist` that the message depends on. The core emits a Send only once that write is durable;
+    drivers and tests can assert this.
     """
 
     to: str
@@ -52,15 +52,14 @@ class Send(msgspec.Struct, frozen=True):
 
 
 class Apply(msgspec.Struct, frozen=True):
-    """Apply committed entries, of which the first has `first_index`. Only those of kind COMMAND are the machine's."""
+    """Apply committed entries starting at `first_index`. Only COMMAND entries go to the state machine."""
 
     first_index: int
     entries: list[Entry]
 
 
 class Accepted(msgspec.Struct, frozen=True):
-    """The commands of one `propose` stand at these indexes. If `Apply` brings them there with this term, they are
-    applied; if it brings another term there, they never will be."""
+    """The log positions of proposed commands. They succeed only if `Apply` delivers these indexes with this term."""
 
     first_index: int
     last_index: int
@@ -68,14 +67,14 @@ class Accepted(msgspec.Struct, frozen=True):
 
 
 class ReadReady(msgspec.Struct, frozen=True):
-    """These reads may be answered from the machine as it is now: all `Apply` they must see came before."""
+    """These reads can be served now: every `Apply` that they must observe has been emitted."""
 
     ids: list[Any]
     index: int
 
 
 class ReadFailed(msgspec.Struct, frozen=True):
-    """These reads got no answer, for leadership changed. A read may always be retried."""
+    """These reads failed because leadership changed. Reads are always safe to retry."""
 
     ids: list[Any]
 
@@ -96,7 +95,7 @@ class Configured(msgspec.Struct, frozen=True):
 
 
 class LostLog(msgspec.Struct, frozen=True):
-    """This leader found that a voter has lost its log, or part of it. It learns it anew, and gets its vote back."""
+    """A voter has lost all or part of its log. The leader replicates it again and restores the node's vote."""
 
     node: str
 
@@ -111,7 +110,7 @@ class LoadChunk(msgspec.Struct, frozen=True):
 
 
 class StoreChunk(msgspec.Struct, frozen=True):
-    """Keep a piece of a coming snapshot aside; offset 0 starts anew. It counts only once a `Persist` names it."""
+    """Stage a chunk of an incoming snapshot; offset 0 starts over. A later `Persist` installs the snapshot."""
 
     snapshot: Snapshot
     offset: int
@@ -119,7 +118,7 @@ class StoreChunk(msgspec.Struct, frozen=True):
 
 
 class Restore(msgspec.Struct, frozen=True):
-    """Replace the machine's state by this snapshot, which is durable by now."""
+    """Restore the state machine from this snapshot, which is now durable."""
 
     snapshot: Snapshot
 

@@ -1,4 +1,4 @@
-"""Ticks, pre-votes, votes, taking office (§5.2, §5.4.1; dissertation §4.2.3, §9.6)."""
+"""Leader election: ticks, pre-votes and votes (§5.2, §5.4.1; dissertation §4.2.3, §9.6)."""
 
 from __future__ import annotations
 
@@ -25,28 +25,28 @@ from consensus.raft.state import Leadership, State
 
 RIVAL_TICKS = 3
 TURN_TICKS = 2
-#: A node that nobody leads and that has no vote waits for others: time brings it nothing.
+#: Sleep interval of a non-voter without a leader, which can only wait for messages.
 OUTSIDE_TICKS = 500
 _contact_at = attrgetter("contact_at")
 
 
 def tick(state: State, elapsed: int) -> None:
-    """`elapsed` ticks went by."""
+    """Advance time by `elapsed` ticks and run the timers that are due."""
     state.now += elapsed
     note_lateness(state, elapsed)
     if state.leadership is not None:
         _tick_leader(state, state.leadership)
         return
-    # However long a pause was, what waits in the inbox may be a heartbeat: it counts as what was agreed to.
+    # After a stall a heartbeat may be waiting in the inbox, so count only the planned sleep.
     state.countdown -= min(elapsed, state.rest)
     if state.countdown <= 0:
         reset_countdown(state)
         if may_campaign(state):
             stand_first(state)
         else:
-            become_follower(state, state.term, None)  # whoever led us, does so no more
+            become_follower(state, state.term, None)  # forget the silent leader
     elif state.role is Role.PRE_CANDIDATE and (_is_early(state) or _is_time_to_retry(state)):
-        _ask_pre_votes(state)  # who refused may have heard a leader a tick later than this node, or been its rival
+        _ask_pre_votes(state)  # a rejecting voter's lease or rival campaign may have ended
     elif state.forwarded_reads and state.now % state.settings.retry_ticks == 0:
         reads.ask_again(state)
 
@@ -56,13 +56,15 @@ def _is_time_to_retry(state: State) -> bool:
 
 
 def _is_early(state: State) -> bool:
-    """Whether this node stands only for its link to the leader broke: others may notice a moment later."""
+    """Whether this node is campaigning early because its link to the leader broke; others may notice later."""
     return state.is_bereft and state.now - state.heard_at < state.settings.election_timeout_ticks
 
 
 def lost(state: State, node: str) -> None:
-    """The link to a node broke. If it was the leader's, that one has most likely died: stand once no lease of it can
-    last, instead of waiting out a timeout. If it lives, those who hear it refuse, as ever."""
+    """Handle a broken link. If it was the leader's, campaign as soon as its lease must have expired.
+
+    The leader has probably crashed. If not, the voters that still hear from it reject the pre-vote.
+    """
     if state.role is not Role.FOLLOWER or state.leader != node:
         return
     state.is_bereft = True
@@ -71,9 +73,9 @@ def lost(state: State, node: str) -> None:
 
 
 def _turn(state: State, gone: str) -> int:
-    """How many ticks this node lets others go first, for all who are left notice at once.
+    """Return a delay in ticks that staggers candidates, since all survivors notice a crash together.
 
-    If every one of them is needed for a majority, only one can be promised it (`goes_first`), so none waits.
+    It is zero if a majority needs every survivor, because `goes_first` then lets only one win the pre-vote.
     """
     deciders = state.configuration.deciders
     left = sorted(deciders - {gone}, reverse=True)
@@ -83,7 +85,7 @@ def _turn(state: State, gone: str) -> int:
 
 
 def rest(state: State) -> int:
-    """How many ticks the node needs none, if nothing else happens to it."""
+    """Return how many ticks the driver may sleep if no other event occurs."""
     leadership = state.leadership
     if leadership is not None:
         is_level = state.commit_index == state.log.last_index and leadership.announced_index >= state.commit_index
@@ -92,7 +94,7 @@ def rest(state: State) -> int:
     elif state.role is Role.FOLLOWER and not state.forwarded_reads:
         if state.leader is None and not counts(state):
             state.rest = OUTSIDE_TICKS
-        else:  # no longer: of a countdown little goes by in a pause, and a lost question is soon asked again
+        else:  # capped, so that the countdown stays accurate and lost requests are retried soon
             state.rest = min(state.countdown - 1, state.settings.heartbeat_ticks)
     else:
         state.rest = 1
@@ -118,9 +120,9 @@ def _tick_leader(state: State, leadership: Leadership) -> None:
 
 
 def _is_deserted(state: State, leadership: Leadership) -> bool:
-    """Check-quorum: whether no majority answers, so that others may have a leader by now.
+    """Check-quorum: whether a majority has been silent long enough to have elected another leader.
 
-    A leader that was held up itself asks first; after a long pause it need not.
+    A leader that was stalled itself first waits for a new heartbeat round, unless the stall was long.
     """
     settings = state.settings
     heard_at = replication.reached(state, state.now, _contact_at)
@@ -132,7 +134,7 @@ def _is_deserted(state: State, leadership: Leadership) -> bool:
 
 
 def stand_first(state: State) -> None:
-    """Ask whether an election could be won, before disturbing anyone with a new term."""
+    """Start a pre-vote, to check that an election can be won before incrementing the term."""
     leave_office(state)
     state.role, state.stood_at = Role.PRE_CANDIDATE, state.now
     state.votes.add((state.id, state.life))
@@ -141,7 +143,7 @@ def stand_first(state: State) -> None:
 
 
 def stand(state: State, *, transfer: bool = False) -> None:
-    """Begin a new term and ask for votes; the own vote counts when it is durable."""
+    """Start a new term and request votes. The node's own vote counts once it is durable."""
     leave_office(state)
     state.role = Role.CANDIDATE
     persist_hard_state(state, state.term + 1, state.id)
@@ -150,7 +152,7 @@ def stand(state: State, *, transfer: bool = False) -> None:
 
 
 def own_vote_durable(state: State) -> None:
-    """After a write: a candidate may count its own vote if that can't be forgotten any more."""
+    """Count a candidate's own vote if it has become durable."""
     me = state.id, state.life
     if state.role is Role.CANDIDATE and state.durability.hard_state_is_durable and me not in state.votes:
         state.votes.add(me)
@@ -158,7 +160,7 @@ def own_vote_durable(state: State) -> None:
 
 
 def receive_pre_vote(state: State, source: str, message: PreVote) -> None:
-    """Yes, if this node would vote so and hears no leader. Promises nothing and changes nothing."""
+    """Grant a pre-vote if this node would vote for the candidate and has no active leader. Changes no state."""
     granted = (
         message.term > state.term
         and not is_sticky(state)
@@ -169,15 +171,17 @@ def receive_pre_vote(state: State, source: str, message: PreVote) -> None:
 
 
 def goes_first(state: State, source: str, message: PreVote) -> bool:
-    """Whether this node asks for pre-votes, too, just now, and has the better claim: else both would be promised the
-    votes, and then split them. Only for a moment, for it may be this one that can't win."""
+    """Whether this node has just started a competing pre-vote and outranks the sender.
+
+    This tie-break prevents split votes. It applies only briefly, because this node may be unable to win.
+    """
     is_rival = state.role is Role.PRE_CANDIDATE and state.now - state.stood_at < RIVAL_TICKS
     log = state.log
     return is_rival and (log.last_term, log.last_index, state.id) > (message.last_term, message.last_index, source)
 
 
 def receive_vote(state: State, source: str, message: Vote) -> None:
-    """One vote a term, first come, first served, and only for a log that lacks nothing of ours (§5.2, §5.4.1)."""
+    """Grant one vote per term, to the first candidate whose log is at least as up to date (§5.2, §5.4.1)."""
     granted = (
         message.term == state.term
         and state.vote in (None, source)
@@ -190,21 +194,21 @@ def receive_vote(state: State, source: str, message: Vote) -> None:
 
 
 def receive_pre_vote_reply(state: State, source: str, message: PreVoteReply) -> None:
-    """Count it, if it answers the question asked last."""
+    """Count a response to the current pre-vote."""
     if state.role is Role.PRE_CANDIDATE and message.term == state.term + (1 if message.granted else 0):
         (state.votes if message.granted else state.refusals).add((source, message.life))
         _count(state)
 
 
 def receive_vote_reply(state: State, source: str, message: VoteReply) -> None:
-    """Count it, if it is of this term's election. Only deciders of the configuration count."""
+    """Count a response in the current election. Only configured voters contribute to the majority."""
     if state.role is Role.CANDIDATE and message.term == state.term:
         (state.votes if message.granted else state.refusals).add((source, message.life))
         _count(state)
 
 
 def receive_timeout_now(state: State, source: str, message: TimeoutNow) -> None:
-    """The leader wants this node to follow it in office: no pre-vote, for the leader is known to be alive."""
+    """Start an election at the leader's request, skipping the pre-vote because the leader is alive."""
     if message.term == state.term and source == state.leader and may_campaign(state):
         stand(state, transfer=True)
 
@@ -230,7 +234,7 @@ def _count(state: State) -> None:
 
 
 def _take_office(state: State) -> None:
-    """Lead: with an entry of its own, so that what earlier terms left can be committed (§5.4.2, §8)."""
+    """Become leader and append a no-op, so that entries from earlier terms can be committed (§5.4.2, §8)."""
     leave_office(state)
     state.role, state.leader = Role.LEADER, state.id
     state.leadership = Leadership({}, first_index=state.log.last_index + 1)

@@ -24,13 +24,13 @@ _kind = attrgetter("kind")
 
 
 def follow(state: State, source: str) -> None:
-    """A leader of this term was heard."""
+    """Record contact from this term's leader and reset the election timer."""
     if state.role is Role.LEADER or state.leader not in (None, source):
-        raise ProtocolViolation(source, f"leads term {state.term}, in which {state.leader} was elected")
+        raise ProtocolViolation(source, f"claims to lead term {state.term}, in which {state.leader} was elected")
     if state.leader is None or state.role is not Role.FOLLOWER:
         become_follower(state, state.term, source)
     elif state.heard_at == state.now and not state.is_bereft:
-        return  # as while much is written: nothing of this has changed since
+        return  # already updated in this tick; common under load
     else:
         note_slowness(state, state.now - state.heard_at)
     state.heard_at = state.now
@@ -39,9 +39,9 @@ def follow(state: State, source: str) -> None:
 
 
 def receive_append(state: State, source: str, message: Append) -> None:
-    """Take entries that fit, say no to those that don't."""
+    """Append the entries if they match the log; otherwise reject them."""
     if message.term < state.term:
-        # The sender no longer leads, or this node is alone ahead: either way our term brings it to a new election.
+        # The sender is deposed, or only this node is ahead. Either way, our term makes it step down.
         send(state, source, AppendReject(state.term, message.prev_index, 0, 0, 0, state.life))
         return
     follow(state, source)
@@ -50,7 +50,7 @@ def receive_append(state: State, source: str, message: Append) -> None:
         state.heard_round = message.round
     prev, entries = message.prev_index, message.entries
     if prev < state.commit_index:
-        # What is committed agrees, compacted or not: skip it (and never take it for a conflict).
+        # Committed entries always match, even if compacted, so skip them.
         entries = entries[state.commit_index - prev :]
         prev = min(state.commit_index, prev + len(message.entries))
     elif state.log.term_at(prev) != message.prev_term:
@@ -64,25 +64,25 @@ def receive_append(state: State, source: str, message: Append) -> None:
     # Beyond `agreed` our log may differ from the leader's, whatever it has committed there.
     if message.commit_index > state.commit_index:
         commit.advance(state, min(message.commit_index, agreed))
-    # What is fresh is acknowledged once it is durable; what was sent twice, for our answer may have been lost; and
-    # each round. What only tells how far things are committed needs no answer.
+    # New entries are acknowledged once durable. Duplicates (our reply may have been lost) and new rounds are
+    # acknowledged now. A bare commit update needs no reply.
     if not fresh and (is_new_round or message.entries):
         acknowledge(state)
 
 
 def acknowledge(state: State) -> None:
-    """Tell the leader up to where our log agrees with its own, durably."""
+    """Report the durable match index to the leader."""
     if state.leader is not None and state.role is Role.FOLLOWER:
         send(state, state.leader, AppendReply(state.term, durable_match(state), state.heard_round, state.life))
 
 
 def durable_match(state: State) -> int:
-    """Up to where the leader may count on this node: agreed, and on disk."""
+    """Return the highest index that both matches the leader's log and is durable."""
     return min(state.matched_index, state.durability.durable_index)
 
 
 def receive_forgotten(state: State, source: str, message: Forgotten) -> None:
-    """The leader found out that this node's disk has lost what it had confirmed."""
+    """Start a new log epoch, because the leader found that this node lost acknowledged entries."""
     if source == state.leader and message.life == state.life:
         begin_life(state)
 
@@ -94,7 +94,7 @@ def _reject(state: State, source: str, message: Append) -> None:
 
 
 def _without_known(state: State, prev: int, entries: list[Entry]) -> list[Entry]:
-    """The entries from the first one on that the log does not hold. What agrees stays, however late it comes."""
+    """Drop the leading entries that are already in the log, so that a late Append never truncates it."""
     if prev == state.log.last_index:
         return entries
     for offset, entry in enumerate(entries):
@@ -106,12 +106,12 @@ def _without_known(state: State, prev: int, entries: list[Entry]) -> list[Entry]
 def _extend(state: State, source: str, first_index: int, entries: list[Entry]) -> None:
     if first_index <= state.log.last_index:
         if first_index <= state.matched_index:
-            raise ProtocolViolation(source, f"entry {first_index} contradicts one it sent before or that is committed")
+            raise ProtocolViolation(source, f"entry {first_index} contradicts an earlier or committed entry")
         state.log.truncate_from(first_index)
         state.history.truncate_from(first_index)
         state.durability.truncate_from(first_index)
     state.log.append(entries)
-    if CONFIGURATION in map(_kind, entries):  # rare, so looked for in C
+    if CONFIGURATION in map(_kind, entries):  # rare, so scan in C first
         for index, entry in enumerate(entries, first_index):
             if entry.kind == CONFIGURATION:
                 state.history.add(index, configuration_of(entry))

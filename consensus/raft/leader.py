@@ -1,6 +1,6 @@
-"""Taking proposals, counting replicas: the leader's part of §5.3 and §5.4.
+"""Proposals and commit tracking: the leader's part of §5.3 and §5.4.
 
-A proposal is appended, written and sent in one step: the followers' disks work while the leader's own does.
+A proposal is appended, written and sent in one step, so the leader and followers write to disk in parallel.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from consensus.raft.state import State
 _match_index = attrgetter("match_index")
 
 ENTRY_OVERHEAD_BYTES = 100
-"""About what an entry costs in memory besides its data: empty commands are not for nothing."""
+"""Approximate memory overhead per entry, so that empty commands also count towards the backlog."""
 
 
 def propose(state: State, commands: Sequence[bytes]) -> None:
-    """Append commands and send them on. Raises a Refused."""
+    """Append and replicate commands. Raises Refused."""
     leadership = state.leadership or office(state)
     if leadership.handover is not None:
         raise TransferUnderWay(leadership.handover.target)
@@ -45,7 +45,7 @@ def propose(state: State, commands: Sequence[bytes]) -> None:
 
 
 def receive_append_reply(state: State, source: str, message: AppendReply) -> None:
-    """A follower acknowledged."""
+    """Handle a follower's acknowledgement."""
     peer = _hear(state, source, message)
     if peer is None:
         return
@@ -64,13 +64,13 @@ def receive_append_reply(state: State, source: str, message: AppendReply) -> Non
 
 
 def receive_append_reject(state: State, source: str, message: AppendReject) -> None:
-    """A follower lacks what an Append built on: go back to where the logs can agree."""
+    """Handle a rejected Append by backtracking to where the logs may match."""
     peer = _hear(state, source, message)
     if peer is None:
         return
     if message.hint_index < peer.match_index and message.round > peer.matched_round:
-        # It heard a later round than when it confirmed more: so this is not late, its disk has lost something. What it
-        # confirmed may be committed by its word, and what it voted it may have lost as well.
+        # The rejection is newer than the follower's higher acknowledgement, so its disk has lost data. That may include
+        # committed entries and its vote.
         send(state, source, Forgotten(state.term, message.life))
         return
     prev = message.prev_index
@@ -82,7 +82,7 @@ def receive_append_reject(state: State, source: str, message: AppendReject) -> N
 
 
 def maybe_commit(state: State) -> None:
-    """Commit what a majority holds durably, if it is of this term; what is before it is committed with it (§5.4.2)."""
+    """Commit up to the highest current-term entry that is durable on a majority (§5.4.2)."""
     leadership = state.leadership
     assert leadership is not None, "only a leader counts replicas"
     index = reached(state, state.durability.durable_index, _match_index)
@@ -99,26 +99,25 @@ def maybe_commit(state: State) -> None:
     if state.waiting_reads or leadership.waiting_followers:
         reads.ask(state)
     if index == state.log.last_index and leadership.announced_at < state.now:
-        # Nothing follows that could carry the news. But if much happens, something will soon: then what comes within
-        # the same tick waits for that, for `Raft.announce`, or for the next tick.
+        # No pending entry can carry the commit index, so announce it, at most once per tick. Later commits wait for the
+        # next Append, `Raft.announce` or tick.
         leadership.announced_at = state.now
         announce(state, index)
 
 
 def may_count(state: State, index: int) -> bool:
-    """An entry is committed by counting replicas only in the term that made it: a majority may hold an older one, and
-    yet a leader without it could be elected (§5.4.2, figure 8)."""
+    """Whether the entry is from the current term, and so may be committed by counting replicas (§5.4.2, figure 8)."""
     return state.log.term_at(index) == state.term
 
 
 def _hear(state: State, source: str, message: AppendReply | AppendReject) -> Progress | None:
-    """Note that a follower of this term answered; None if this node does not lead it."""
+    """Record a follower's response and return its progress, or None if this node is not its leader."""
     leadership = state.leadership
     peer = leadership.progress.get(source) if leadership else None
     if leadership is None or peer is None:
         return None
     if message.round > leadership.round:
-        raise ProtocolViolation(source, f"answered round {message.round}, which was not begun")
+        raise ProtocolViolation(source, f"acknowledged round {message.round}, which has not started")
     peer.contact_at = state.now
     if message.life != peer.life:
         peer.begin_life(message.life)
@@ -126,21 +125,21 @@ def _hear(state: State, source: str, message: AppendReply | AppendReject) -> Pro
             state.out.append(LostLog(source))
     if message.round > peer.round:
         peer.round = message.round
-        began = leadership.rounds_begun  # of late: an answer to one before them is later still
+        began = leadership.rounds_begun  # recent rounds only; the oldest gives a lower bound on the delay
         peer.confirmed_at = began.get(message.round, peer.confirmed_at)
         note_slowness(state, state.now - began.get(message.round, next(iter(began.values()))))
     return peer
 
 
 def _go_on(state: State, node: str, peer: Progress) -> None:
-    """After an answer: what can be done now that could not before?"""
+    """Continue the replication, reads and leadership transfer that a response may have unblocked."""
     leadership = state.leadership
     if leadership is None or node not in leadership.progress:
         return
     if peer.next_index <= state.log.last_index and (leadership.holding_since is None or node not in leadership.reserve):
         send_entries(state, node, peer)
     if peer.commit_sent < leadership.announced_index and peer.next_index > state.log.last_index:
-        tell_commit(state, node, peer)  # it was not level when the others were told
+        tell_commit(state, node, peer)  # it was lagging when the commit was announced
     if leadership.asked_reads is not None:
         reads.confirm(state)
     if leadership.handover is not None:

@@ -28,7 +28,7 @@ class Log:
 
     def __init__(self, base_index: int, base_term: int, entries: Sequence[Entry] = ()) -> None:
         self.base_index, self.base_term = base_index, base_term
-        self.last_index = base_index  # of the newest entry, committed or not; it is asked for too often to be counted
+        self.last_index = base_index  # newest entry, committed or not; cached for speed
         self._entries: list[Entry] = []
         self._ends = [0]
         self.append(entries)
@@ -60,32 +60,32 @@ class Log:
     def truncate_from(self, index: int) -> None:
         """Drop the entry at `index` and all after it (§5.3)."""
         keep = index - self.base_index - 1
-        assert keep >= 0, "compacted entries are committed and never cut"
+        assert keep >= 0, "compacted entries cannot be truncated"
         del self._entries[keep:], self._ends[keep + 1 :]
         self.last_index = self.base_index + len(self._entries)
 
     def compact(self, index: int) -> None:
-        """Forget the entries up to `index`, of which the last one's term is kept (§7)."""
+        """Discard entries up to `index`, remembering the last one's term (§7)."""
         if index <= self.base_index:
             return
         term = self.term_at(index)
-        assert term is not None, "only what is in the log can be compacted"
+        assert term is not None, "cannot compact beyond the end of the log"
         gone = index - self.base_index
         del self._entries[:gone], self._ends[:gone]
         self.base_index, self.base_term = index, term
 
     def reset(self, base_index: int, base_term: int) -> None:
-        """Start anew after a snapshot that this log does not lead to."""
+        """Discard all entries and restart from an installed snapshot."""
         self.base_index, self.base_term = base_index, base_term
         self.last_index = base_index
         self._entries, self._ends = [], [0]
 
     def bytes_after(self, index: int) -> int:
-        """How many bytes of data stand after `index`."""
+        """Return the total data size of the entries after `index`."""
         return self._ends[-1] - self._ends[max(index - self.base_index, 0)]
 
     def first_within(self, last: int, limit_bytes: int) -> int:
-        """The first index from which up to `last` the limit is kept; `last + 1` if one entry is too much."""
+        """Return the start of the longest range ending at `last` that fits the limit; `last + 1` if none does."""
         end = self._ends[max(last - self.base_index, 0)]
         return self.base_index + bisect_left(self._ends, end - limit_bytes) + 1
 
@@ -96,7 +96,7 @@ class Log:
         return self.base_index + min(max(end, start + 1), start + limit_entries, len(self._entries))
 
     def last_index_within_term(self, index: int, term: int) -> int:
-        """The last index up to `index` whose term is at most `term`: where two logs can agree at best (§5.3)."""
+        """Return the last index up to `index` with a term of at most `term`: the latest possible match (§5.3)."""
         index = min(index, self.last_index)
         if index <= self.base_index:
             return index

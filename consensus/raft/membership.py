@@ -1,4 +1,4 @@
-"""Changing who votes: joint consensus, left automatically (§6; dissertation §4.3)."""
+"""Membership changes by joint consensus, with automatic exit from the joint phase (§6; dissertation §4.3)."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from consensus.raft.state import State
 
 
 def change(state: State, voters: Iterable[str], learners: Iterable[str]) -> None:
-    """Begin to make these the voters and learners. Raises a Refused."""
+    """Start a change to the given voters and learners. Raises Refused."""
     leadership = replication.office(state)
     if leadership.handover is not None:
         raise TransferUnderWay(leadership.handover.target)
@@ -22,7 +22,7 @@ def change(state: State, voters: Iterable[str], learners: Iterable[str]) -> None
         # The bug in single-server changes that Ongaro reported in 2015 had its root here.
         raise ChangeRefused("no entry of this term is committed yet")
     if state.history.index > state.commit_index or state.configuration.outgoing:
-        raise ChangeRefused("another change is under way")
+        raise ChangeRefused("another change is in progress")
     now = state.configuration
     target = now.entering(voters, learners).entering_lives(now, _lives(state))
     if not target.voters:
@@ -35,11 +35,11 @@ def change(state: State, voters: Iterable[str], learners: Iterable[str]) -> None
 
 
 def welcome(state: State) -> None:
-    """Let voters that have lost their log vote again, in the life they have now.
+    """Restore the votes of nodes that lost their log, under their new log epochs.
 
-    It takes a change like any other: its first half is decided without them, so all that was decided by their word
-    before is on a majority without them by then, and no vote they have forgotten is of use to anyone. At once, though
-    they may have much to learn: if another voter fails before, nobody can decide it any more.
+    This is an ordinary joint change. The outgoing half commits without them, so earlier entries are safe on a majority
+    of the others, and their forgotten votes no longer matter. It starts before they catch up, because a second voter
+    failure would make it impossible.
     """
     leadership, now = replication.office(state), state.configuration
     if state.history.index > state.commit_index or leadership.handover is not None or not reads.knows_commit(state):
@@ -50,13 +50,13 @@ def welcome(state: State) -> None:
 
 
 def _lives(state: State) -> dict[str, int]:
-    """In which lives the followers are, as far as they have answered this leader."""
+    """Return the log epochs of the followers that have responded to this leader."""
     progress = replication.office(state).progress
     return {node: peer.life for node, peer in progress.items() if peer.life is not None}
 
 
 def watch_members(state: State) -> None:
-    """Keep track of all who get entries: members of the newest configuration and of those it has yet to replace."""
+    """Track replication progress for every member of the committed and pending configurations."""
     leadership = replication.office(state)
     settings = state.settings
     wanted = frozenset[str]().union(*(each.members for each in state.history.from_index(state.commit_index)))
@@ -68,7 +68,7 @@ def watch_members(state: State) -> None:
 
 
 def committed(state: State) -> None:
-    """A configuration was committed, or the first entry of this term: leave a joint one; leave office if removed."""
+    """After a configuration or the term's first entry commits, leave the joint phase, or step down if removed."""
     if state.history.index > state.commit_index:
         return
     if state.configuration.outgoing:

@@ -1,7 +1,7 @@
-"""What Raft nodes say to each other, and what an entry of the log is.
+"""Raft messages and log entries.
 
-Every message is a tagged MessagePack array, encoded and validated in C. A message does not name its sender: the
-channel knows who it came from. Terms, indexes and rounds are integers from 0; index 0 of term 0 is the empty log.
+Every message is a tagged MessagePack array, encoded and validated in C. The channel identifies the sender. Terms,
+indexes and rounds start at 0; index 0 in term 0 is the empty log.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class Entry(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class HardState(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """What must survive a crash besides the log (§5.1, figure 2), and the life of this log (see `configuration`)."""
+    """Persistent state other than the log (§5.1, figure 2). `life` is the log epoch (see `configuration`)."""
 
     term: Natural = 0
     vote: str | None = None
@@ -46,7 +46,7 @@ class Snapshot(msgspec.Struct, array_like=True, frozen=True):
 
 
 class PreVote(msgspec.Struct, array_like=True, frozen=True, tag=0):
-    """Would you vote for me in `term`, which I have not begun? (dissertation §9.6)"""
+    """Asks whether the receiver would grant a vote in `term`, without starting that term (dissertation §9.6)."""
 
     term: Natural
     last_index: Natural
@@ -54,7 +54,7 @@ class PreVote(msgspec.Struct, array_like=True, frozen=True, tag=0):
 
 
 class PreVoteReply(msgspec.Struct, array_like=True, frozen=True, tag=1, repr_omit_defaults=True):
-    """Granted: `term` is the one asked for. Refused: `term` is the answerer's own."""
+    """The response to a PreVote. `term` is the proposed term if granted, otherwise the responder's."""
 
     term: Natural
     granted: bool
@@ -71,7 +71,7 @@ class Vote(msgspec.Struct, array_like=True, frozen=True, tag=2):
 
 
 class VoteReply(msgspec.Struct, array_like=True, frozen=True, tag=3, repr_omit_defaults=True):
-    """The answer to a Vote of the same term."""
+    """The response to a Vote of the same term."""
 
     term: Natural
     granted: bool
@@ -79,8 +79,11 @@ class VoteReply(msgspec.Struct, array_like=True, frozen=True, tag=3, repr_omit_d
 
 
 class Append(msgspec.Struct, array_like=True, frozen=True, tag=4):
-    """AppendEntries (§5.3); without entries, a heartbeat if `round` is new, which comes back in the answer and proves
-    reads and leases; else it only tells commit_index, and only a refusal answers it."""
+    """AppendEntries (§5.3).
+
+    With no entries and a new `round`, it is a heartbeat, whose reply confirms reads and leases. With neither, it only
+    announces `commit_index` and gets no reply unless rejected.
+    """
 
     term: Natural
     prev_index: Natural
@@ -91,7 +94,7 @@ class Append(msgspec.Struct, array_like=True, frozen=True, tag=4):
 
 
 class AppendReply(msgspec.Struct, array_like=True, frozen=True, tag=5, repr_omit_defaults=True):
-    """Up to `match_index` my log agrees with yours and is on disk; `round` is the highest I heard from you."""
+    """Confirms that the log matches and is durable up to `match_index`. `round` is the highest round received."""
 
     term: Natural
     match_index: Natural
@@ -100,7 +103,7 @@ class AppendReply(msgspec.Struct, array_like=True, frozen=True, tag=5, repr_omit
 
 
 class AppendReject(msgspec.Struct, array_like=True, frozen=True, tag=6, repr_omit_defaults=True):
-    """I have no entry `prev_index` of your term. We can agree at `hint_index` at most, where I have `hint_term`."""
+    """Rejects an Append at `prev_index`. `hint_index` and `hint_term` identify the latest entry that could match."""
 
     term: Natural
     prev_index: Natural
@@ -121,7 +124,7 @@ class SnapshotChunk(msgspec.Struct, array_like=True, frozen=True, tag=7):
 
 
 class SnapshotReply(msgspec.Struct, array_like=True, frozen=True, tag=8):
-    """Of the snapshot at `index` I want the bytes from `offset` on. (All of it: an AppendReply.)"""
+    """Requests the snapshot at `index` from `offset` on. A complete snapshot is acknowledged with an AppendReply."""
 
     term: Natural
     index: Natural
@@ -129,20 +132,20 @@ class SnapshotReply(msgspec.Struct, array_like=True, frozen=True, tag=8):
 
 
 class TimeoutNow(msgspec.Struct, array_like=True, frozen=True, tag=9):
-    """Stand for election at once (dissertation §3.10)."""
+    """Tells a follower to start an election immediately (dissertation §3.10)."""
 
     term: Natural
 
 
 class ReadIndex(msgspec.Struct, array_like=True, frozen=True, tag=10):
-    """A follower asks the leader from which index on a read is linearizable (dissertation §6.4)."""
+    """A follower's request for the index at which a read is linearizable (dissertation §6.4)."""
 
     term: Natural
     id: Natural
 
 
 class ReadIndexReply(msgspec.Struct, array_like=True, frozen=True, tag=11):
-    """A machine that has applied `index` may answer read `id`."""
+    """Allows read `id` to be served once `index` is applied."""
 
     term: Natural
     id: Natural
@@ -150,7 +153,7 @@ class ReadIndexReply(msgspec.Struct, array_like=True, frozen=True, tag=11):
 
 
 class Forgotten(msgspec.Struct, array_like=True, frozen=True, tag=12):
-    """To a follower: in this life you confirmed more than you have, so you have forgotten. Begin another."""
+    """Tells a follower that it lost acknowledged entries in log epoch `life` and must start a new epoch."""
 
     term: Natural
     life: Natural
@@ -176,21 +179,21 @@ _encoder = msgspec.msgpack.Encoder()
 _decoder: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(Message)
 
 
-#: A message as bytes. The leader sends one object to all followers that are level: encode that object once.
+#: Encodes a message. Up-to-date followers share one message object, so encode it only once.
 encode: Callable[[Message], bytes] = _encoder.encode
 
 
 def decode(data: bytes) -> Message:
-    """Bytes as a message. Raises msgspec.DecodeError (ValidationError if it is MessagePack, but not a message)."""
+    """Decode a message. Raises msgspec.DecodeError (ValidationError for valid MessagePack of the wrong shape)."""
     try:
         message: Message = _decoder.decode(data)
     except UnicodeDecodeError as error:
-        raise msgspec.DecodeError(f"a text is not UTF-8: {error}") from None
+        raise msgspec.DecodeError(f"a string is not valid UTF-8: {error}") from None
     return message
 
 
 def configuration_entry(term: int, configuration: Configuration) -> Entry:
-    """An entry that says who votes (§6)."""
+    """Create a configuration entry (§6)."""
     return Entry(term, _encoder.encode(configuration), CONFIGURATION)
 
 

@@ -1,35 +1,33 @@
-"""Raft: several nodes keep one log, as if it were on one machine that does not fail.
+"""Raft: a fault-tolerant replicated log.
 
-A majority of the nodes must be up and reach each other; then commands are put into one order, and every node's state
-machine applies the same commands in that order. No minority, partition, crash or delay can make two nodes disagree.
-Nodes may stop and come back with what their disk has, or without it, if they know that they lost it (that is what the
-log's checksums are for). They may not lie (that is what `consensus/bft` is for).
+While a majority of nodes is up and connected, every state machine applies the same commands in the same order. No
+partition, crash or delay can make two nodes disagree. A node may restart with its persisted state, or without it if it
+detects the loss (log checksums ensure that). Byzantine faults are out of scope; see `consensus/bft`.
 
-**This core is pure.** It reads no clock, opens no socket and no file. Its inputs are method calls: `tick` (time
-passed), `step` (a message came), `persisted` (the disk has caught up), and what the application wants: `propose`,
-`read`, `change_configuration`, `transfer`. Each returns a list of effects (see `effects`), which a driver performs
-strictly in order; chance comes from the generator it was given. So the simulator runs this very code, and the same
-inputs give the same outputs.
+**The core is pure.** It has no clock or I/O. Its inputs are `tick` (time), `step` (messages), `persisted` (completed
+writes) and the application's `propose`, `read`, `change_configuration` and `transfer`. Each returns effects (see
+`effects`) for a driver to perform in order. The random number generator is injected, so the simulator runs this same
+code deterministically.
 
 **Papers.** D. Ongaro, J. Ousterhout, "In Search of an Understandable Consensus Algorithm" (extended version, 2014):
-the § numbers here. D. Ongaro, "Consensus: Bridging Theory and Practice" (dissertation, 2014): named so.
+the § numbers here. D. Ongaro, "Consensus: Bridging Theory and Practice" (dissertation, 2014): cited as such.
 
 The log
 -------
 
-An entry has an index (its place), a term (which leader made it) and data. Here is a cluster of three in term 3:
+An entry has an index (its position), a term (which leader made it) and data. Here is a cluster of three in term 3:
 
     index            1       2       3       4       5       6
     a  leader     1 noop  1 x=1   2 noop  2 y=7   3 noop  3 x=2      commit_index 5
     b             1 noop  1 x=1   2 noop  2 y=7   3 noop             has not got 6 yet
     c             1 noop  1 x=1   1 x=9                              was away: 3 will be replaced
 
-An entry is *committed* once the leader knows it on a majority's disks (5 is: on a and b). Committed entries are never
-lost and are applied in order. What is not committed may vanish, as `x=9` at c will: its client was never answered.
+An entry is *committed* once the leader knows that it is durable on a majority (here entry 5, on a and b). Committed
+entries are never lost and are applied in order. Uncommitted entries, such as `x=9` on c, may be overwritten; their
+clients never got a response.
 
-Two properties carry everything (log matching, §5.3): entries of the same index and term hold the same, and so do all
-entries before them. The first, since a leader makes one entry per index; the second, since an Append names the entry
-before its own, and a follower that lacks that one refuses.
+Log matching (§5.3): entries with the same index and term are identical, because a leader creates one entry per index.
+All preceding entries are identical too, because a follower rejects an Append unless it has the previous entry.
 
 Roles
 -----
@@ -43,12 +41,12 @@ Roles
                       a higher term, a leader of this term; a leader also when it hears no majority
                       for an election timeout (check-quorum), or its disk makes no progress
 
-Time is divided in terms, each with one leader at most. A higher term always wins: whoever hears of one, follows.
+Time is divided into terms, each with at most one leader. A node that sees a higher term becomes a follower.
 
-**Elections (§5.2).** A node grants one vote a term, durably. Before it raises its term, a candidate asks whether it
-would be elected (pre-vote): a node that was cut off comes back without disturbing anyone. A node that heard a leader
-within the least election timeout says no to both, so a leader that a majority hears is safe, and may hold a lease.
-Whoever is told that its link to the leader broke (`lost`) waits only until no lease can last, and stands then.
+**Elections (§5.2).** A node grants one durable vote per term. A candidate runs a pre-vote before incrementing its term,
+so a partitioned node can rejoin without disruption. A node rejects votes and pre-votes for one election timeout after
+leader contact, which makes leader leases possible. If its link to the leader breaks (`lost`), it campaigns as soon as
+the lease must have expired.
 
 **Vote rule (§5.4.1).** A voter refuses a candidate whose log is less up to date than its own: the later last term
 wins, then the longer log. A committed entry is on a majority and a winner needs a majority, so some voter has the
@@ -58,14 +56,13 @@ entry, and the winner does, too (leader completeness).
 with them. An older entry may be on a majority, and yet a node without it could be elected (figure 8). So a leader
 begins with an empty entry of its own, and until that is committed it answers no read and changes no membership (§8).
 
-**Replication (§5.3).** `propose` appends, hands the entries to the disk and sends them, all in one step: the
-followers' disks work while the leader's own does. A follower that is level is sent ahead, up to a window of messages
-and bytes; what does not fit waits, and goes as one larger batch. A lost Append shows when the next one, or a
-heartbeat, is refused; then the leader asks back to where the logs agree, whole terms at a time. Voters that a majority
-does not need, and learners, may be left to wait a moment for what gathers (see `reserve`).
+**Replication (§5.3).** `propose` appends, writes and sends in one step, so all disks work in parallel. Appends to an
+up-to-date follower are pipelined within a window; the excess is sent later as a larger batch. A lost Append is detected
+when the next one is rejected, and the leader then backtracks a term at a time. Learners and voters outside the majority
+may get entries slightly later (see `deferred_followers`).
 
-What must be durable before what is sent
-----------------------------------------
+State that must be durable before sending
+-----------------------------------------
 
     any message                    the term and vote that the sender has
     VoteReply(granted), Vote       therefore the vote in it
@@ -74,13 +71,13 @@ What must be durable before what is sent
     Append                         nothing more: the leader's own fsync runs meanwhile
     a snapshot's AppendReply       the snapshot; until then nothing after it is applied
 
-The core keeps this by itself: it hands out a `Send` only once what it depends on was reported by `persisted`. Each
-`Send` names that write in `after`, so that a driver and the simulator can assert it. The rules are in `durability`.
+The core enforces this: it emits a `Send` only after `persisted` has reported the write it depends on. `Send.after`
+names that write, so drivers and the simulator can assert it. See `durability`.
 
-Who may retry
--------------
+Retries
+-------
 
-    propose raised a `Refused`          it was not taken: retry, at the leader that NotLeader names
+    propose raised a `Refused`          not accepted: retry, at the leader that NotLeader names
     another term was applied there      it is lost: retry
     no answer, leadership changed       unknown: retry in a client session, which applies once (see `client_sessions`)
     a read failed or got no answer      retry: a read changes nothing
@@ -91,24 +88,24 @@ trusted; or stale, straight from any machine without asking the core.
 Invariants (figure 3, checked by the simulator after every step)
 ----------------------------------------------------------------
 
-    at most one leader a term; a leader never changes its own log but by appending
-    applied_index <= commit_index <= last_index, and none of the first two ever falls
-    matched_index >= commit_index: what is committed is never truncated
-    what one node applied at an index, no other node ever differs in
-    no message says what its sender would not know after a crash
+    at most one leader per term; a leader only appends to its log
+    applied_index <= commit_index <= last_index, and the first two never decrease
+    matched_index >= commit_index: committed entries are never truncated
+    all nodes apply the same entry at each index
+    no message depends on state that its sender could lose in a crash
 
 Where this differs from the paper
 ---------------------------------
 
-    pre-vote, check-quorum, refusing votes while a leader is heard: always on
-    membership changes are joint (§6), from any set of voters to any other, and the second half follows by itself;
-      a configuration holds from when it is appended; learners get entries and have no say
-    entries go at once only to as many as make a majority, to the rest up to `reserve_ticks` later (0: to all at once)
+    pre-vote, check-quorum and leader stickiness are always on
+    membership changes use joint consensus (§6) between any two voter sets and complete automatically;
+      a configuration takes effect when appended; learners receive entries but do not vote
+    only a majority gets entries immediately, the rest up to `reserve_ticks` later (0 disables this)
     a removed leader hands over with TimeoutNow when its removal is committed
-    a node that lost what was on its disk comes back by itself, as another voter (see `configuration`): what it
-      acknowledged and whom it voted for is for ever, and it can't know it
-    snapshots go in chunks, one at a time; the follower asks for the offset it wants
-    not here: witnesses, follower priorities, more than one group of nodes
+    a node that lost its disk rejoins automatically as a new voter (see `configuration`), because it cannot
+      honor its earlier votes and acknowledgements
+    snapshots are sent one chunk at a time, at the offset that the follower requests
+    not implemented: witnesses, follower priorities, multiple Raft groups
 
 Driving it
 ----------
@@ -120,7 +117,7 @@ Driving it
             case Tick(elapsed): effects = core.tick(elapsed)
             case Received(source, message): effects = core.step(source, message)
             case Written(number): effects = core.persisted(number)
-            case Asked(commands): effects = core.propose(commands)      # all that came meanwhile, in one call
+            case Proposed(commands): effects = core.propose(commands)   # batch all queued commands
         for effect in effects:
             perform(effect)                             # in order; Persist begins a write and does not wait for it
 """
@@ -176,13 +173,13 @@ class Raft:
 
     def __init__(self, node_id: str, settings: Settings, rng: random.Random, stored: Stored) -> None:
         self.state = load(node_id, settings, rng, stored)
-        if self.state.configuration.deciders != {node_id}:  # alone, there is nobody to wait for
+        if self.state.configuration.deciders != {node_id}:  # a single voter campaigns immediately
             reset_countdown(self.state)
         self._told = (Role.FOLLOWER, self.state.term, self.state.leader)
 
     @property
     def role(self) -> Role:
-        """What this node is in its term."""
+        """This node's role in its current term."""
         return self.state.role
 
     @property
@@ -192,7 +189,7 @@ class Raft:
 
     @property
     def leader(self) -> str | None:
-        """Whom this node follows (itself, if it leads)."""
+        """The id of the current leader, or None if unknown."""
         return self.state.leader
 
     @property
@@ -202,29 +199,28 @@ class Raft:
 
     @property
     def configuration(self) -> Configuration:
-        """Who votes and who learns, by the newest entry that says so."""
+        """The newest configuration in the log."""
         return self.state.configuration
 
     def statistics(self) -> Statistics:
-        """Where this node stands; on the leader, where its followers do."""
+        """Return this node's status and, on the leader, each follower's progress."""
         return statistics.describe(self.state)
 
     def tick(self, elapsed: int = 1) -> list[Effect]:
-        """`elapsed` ticks of true time have passed since the last call; more than 1 after a pause."""
+        """Advance time by the ticks that really elapsed since the last call; more than 1 after a pause."""
         election.tick(self.state, elapsed)
         return self._effects()
 
     def rest(self) -> int:
-        """How many ticks this node can do without, from the last one on, at least 1; they then count in one call.
+        """Return how many ticks (at least 1) the driver may sleep, counted from the last tick.
 
-        A driver may sleep so long, if it passes the ticks that went by meanwhile before it does anything else to the
-        core, ticks in time again after a `RoleChanged`, and calls `spread` soon once `is_holding`. One that ticks every
-        tick need not ask.
+        A sleeping driver must report the elapsed ticks before any other call, resume regular ticks after `RoleChanged`,
+        and call `spread` soon after `is_holding` becomes true. A driver that never skips ticks does not need this.
         """
         return election.rest(self.state)
 
     def step(self, source: str, message: Message) -> list[Effect]:
-        """A message arrived from `source`. Raises ProtocolViolation if no correct peer could have sent it."""
+        """Handle a message from `source`. Raises ProtocolViolation if no correct peer could have sent it."""
         state = self.state
         if message.term > state.term and not _is_about_next_term(message):
             if type(message) is Vote and not message.transfer and is_sticky(state):
@@ -236,15 +232,15 @@ class Raft:
         return self._effects()
 
     def lost(self, node: str) -> list[Effect]:
-        """The link to a node broke, as it does when its process dies. Never calling this only costs time after a crash.
+        """Report a broken link to a node. Optional: it only speeds up failover after a crash.
 
-        A driver that lets the core rest must tick in time again afterwards.
+        A sleeping driver must resume regular ticks afterwards.
         """
         election.lost(self.state, node)
         return self._effects()
 
     def persisted(self, number: int) -> list[Effect]:
-        """All Persists up to `number` are durable."""
+        """Report that all Persists up to `number` are durable."""
         state = self.state
         durable_index = state.durability.durable_index
         complete_writes(state, number)
@@ -261,15 +257,15 @@ class Raft:
         return self._effects()
 
     def propose(self, commands: Sequence[bytes]) -> list[Effect]:
-        """Append commands. `Accepted` says where they stand; `Apply` when they are committed. Raises a Refused."""
+        """Append commands. `Accepted` gives their indexes and `Apply` follows on commit. Raises Refused."""
         leader.propose(self.state, commands)
         return self._effects()
 
     def announce(self, index: int, to: str | None = None) -> list[Effect]:
-        """Tell the followers (or one) that `index` is committed, if no entries took the news along.
+        """Announce to all followers, or to one, that `index` is committed, unless an Append already did.
 
-        The next tick would, too. A driver that calls this a few milliseconds after an `Apply` shortens their delay to
-        that; one that calls it before it answers a follower lets that one see what it wrote.
+        The next tick would also do this. Call it shortly after an `Apply` to reduce follower lag, or before responding
+        to a follower so that it can read its own write.
         """
         if self.state.leadership is not None:
             replication.announce(self.state, index, to)
@@ -277,51 +273,50 @@ class Raft:
 
     @property
     def is_holding(self) -> bool:
-        """Whether entries wait for `spread`."""
+        """Whether deferred entries are waiting for `spread`."""
         leadership = self.state.leadership
         return leadership is not None and leadership.holding_since is not None
 
     def spread(self) -> list[Effect]:
-        """Send those who were left to wait (`Settings.reserve_ticks`) what has gathered for them."""
+        """Send pending entries to the deferred followers (`Settings.reserve_ticks`)."""
         if self.state.leadership is not None:
             deferred_followers.spread(self.state)
         return self._effects()
 
     def read(self, ids: list[Any]) -> list[Effect]:
-        """Begin linearizable reads; `ReadReady` or `ReadFailed` names their ids again. Raises NotLeader."""
+        """Start linearizable reads, which complete with `ReadReady` or `ReadFailed`. Raises NotLeader."""
         reads.read(self.state, ids)
         return self._effects()
 
     def holds_lease(self) -> bool:
-        """Whether a read may be answered from the machine at once, on the strength of clocks.
+        """Whether the leader lease allows serving a read immediately.
 
-        Right only if this node's driver has just passed all ticks that truly went by (by a clock that does not stand
-        still while the machine sleeps), and if no voter's clock runs faster than this one by more than
-        `vacancy_ticks - 1` to `lease_ticks`.
+        This is safe only if the driver has just reported all elapsed ticks, using a clock that runs during suspend, and
+        no voter's clock is faster than ours by more than the ratio of `vacancy_ticks - 1` to `lease_ticks`.
         """
         return reads.holds_lease(self.state)
 
     def change_configuration(self, voters: Iterable[str], learners: Iterable[str] = ()) -> list[Effect]:
-        """Make these the voters and learners; joint on the way, if voters change. Raises a Refused."""
+        """Change the voters and learners, using joint consensus if the voters differ. Raises Refused."""
         membership.change(self.state, voters, learners)
         return self._effects()
 
     def transfer(self, target: str) -> list[Effect]:
-        """Hand leadership to a voter; given up after an election timeout. Raises a Refused."""
+        """Transfer leadership to a voter, aborting after an election timeout. Raises Refused."""
         transfer.begin(self.state, target)
         return self._effects()
 
     def snapshot(self) -> Snapshot:
-        """What a snapshot of the machine, taken now that all `Apply` so far are performed, stands for."""
+        """Return the metadata for a snapshot taken after all `Apply` effects so far."""
         return snapshots.describe(self.state)
 
     def compacted(self, snapshot: Snapshot) -> list[Effect]:
-        """A snapshot that `snapshot()` described is durable: the log before it may go."""
+        """Compact the log once a snapshot described by `snapshot()` is durable."""
         snapshots.compacted(self.state, snapshot)
         return self._effects()
 
     def chunk_loaded(self, request: LoadChunk, data: bytes | None, *, done: bool) -> list[Effect]:
-        """The bytes a LoadChunk asked for; `done` if they are the last. None: that snapshot is gone."""
+        """Complete a LoadChunk. `done` marks the last chunk; `data` is None if the snapshot no longer exists."""
         snapshots.chunk_loaded(self.state, request, data, done=done)
         return self._effects()
 

@@ -1,4 +1,4 @@
-"""What a leader knows of one follower, and how much it may send ahead of the acknowledgements.
+"""The leader's replication state and flow control for one follower.
 
            a success             too far behind the log
     PROBE ----------> REPLICATE ------------------------> SNAPSHOT
@@ -6,8 +6,8 @@
       |    a reject                                          | installed
       +------------------------------------------------------+
 
-PROBE sends one Append and waits, for it is still unknown where the logs agree. REPLICATE sends ahead until the window
-is full. SNAPSHOT streams chunks, one at a time.
+PROBE sends one Append at a time until it finds where the logs match. REPLICATE pipelines Appends until the window is
+full. SNAPSHOT streams chunks, one at a time.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class Mode(Enum):
 
 
 class Window:
-    """Appends on their way: their last indexes and sizes. A window without bytes left still lets one message out."""
+    """The last indexes and sizes of Appends in flight. The final message may overshoot the byte limit."""
 
     __slots__ = ("_bytes", "_sent", "is_full", "limit_bytes", "limit_messages")
 
@@ -46,19 +46,19 @@ class Window:
         return len(self._sent)
 
     def add(self, last_index: int, size: int) -> None:
-        """An Append up to `last_index` was sent."""
+        """Record a sent Append that ends at `last_index`."""
         self._sent.append((last_index, size))
         self._bytes += size
         self.is_full = len(self._sent) >= self.limit_messages or self._bytes >= self.limit_bytes
 
     def acknowledge(self, match_index: int) -> None:
-        """All up to `match_index` has arrived."""
+        """Release the Appends acknowledged up to `match_index`."""
         while self._sent and self._sent[0][0] <= match_index:
             self._bytes -= self._sent.popleft()[1]
             self.is_full = len(self._sent) >= self.limit_messages or self._bytes >= self.limit_bytes
 
     def clear(self) -> None:
-        """Nothing sent counts any more: the follower is asked anew where it stands."""
+        """Forget all Appends in flight, before probing the follower again."""
         self._sent.clear()
         self._bytes = 0
         self.is_full = False
@@ -66,7 +66,7 @@ class Window:
 
 @dataclass(slots=True)
 class Stream:
-    """A snapshot on its way to a follower: it has all bytes before `offset`."""
+    """A snapshot transfer to a follower, acknowledged up to `offset`."""
 
     snapshot: Snapshot
     asked_at: int
@@ -79,19 +79,19 @@ class Progress:
 
     next_index: int  # match_index < next_index: the next entry to send
     window: Window
-    contact_at: int  # when it was last heard; check-quorum
-    life: int | None = None  # of its log, by its last answer; None: there was none yet
-    match_index: int = 0  # its log agrees up to here and is durable; never falls in one life
+    contact_at: int  # time of its last response, for check-quorum
+    life: int | None = None  # its log epoch; None before its first response
+    match_index: int = 0  # matched and durable up to here; monotonic within a log epoch
     mode: Mode = Mode.PROBE
-    is_probing: bool = False  # in PROBE: one Append is out
-    round: int = 0  # the highest round it answered; reads
-    matched_round: int = 0  # the one it had heard of when it confirmed match_index
-    confirmed_at: int = NEVER  # when that round was begun; leases
-    commit_sent: int = 0  # the commit index last told
+    is_probing: bool = False  # in PROBE: an Append is in flight
+    round: int = 0  # highest acknowledged round, for reads
+    matched_round: int = 0  # the round in which it acknowledged match_index
+    confirmed_at: int = NEVER  # when `round` started, for leases
+    commit_sent: int = 0  # the last commit index sent to it
     stream: Stream | None = None  # in SNAPSHOT
 
     def advance(self, match_index: int, heard_round: int) -> bool:
-        """Take an acknowledgement, which may be late or doubled; returns whether it told anything new."""
+        """Record an acknowledgement, possibly late or duplicated. Returns whether match_index advanced."""
         self.window.acknowledge(match_index)
         if match_index <= self.match_index:
             return False
@@ -100,7 +100,7 @@ class Progress:
         return True
 
     def begin_life(self, life: int) -> None:
-        """It answers in another life: what it had in the one before, it has no more."""
+        """Record the follower's new log epoch and discard the progress of the old one."""
         if self.life is not None:
             self.match_index = self.round = self.matched_round = 0
             self.confirmed_at = NEVER
@@ -108,7 +108,7 @@ class Progress:
         self.life = life
 
     def probe_from(self, next_index: int) -> None:
-        """Ask anew where the logs agree; never below what is acknowledged."""
+        """Switch to PROBE at `next_index`, but never below the acknowledged entries."""
         self.mode = Mode.PROBE
         self.is_probing = False
         self.stream = None
@@ -116,7 +116,7 @@ class Progress:
         self.next_index = max(next_index, self.match_index + 1)
 
     def replicate(self) -> None:
-        """Send ahead."""
+        """Switch to pipelined replication."""
         self.mode = Mode.REPLICATE
         self.is_probing = False
         self.stream = None

@@ -1,15 +1,13 @@
 """Linearizable reads without a log entry (§8; dissertation §6.4).
 
-A read is answered from the machine at an index that was committed when the read was asked, once it is proved that
-this node still led then:
+A read is served at the commit index from when it was requested, once this node has proved that it was still leader:
 
-    ReadIndex   a majority answers a round begun after the read was asked. One round proves all reads that wait.
-    lease       a majority answered a round begun less than `lease_ticks` ago, and none of it helps another to office
-                before `election_timeout_ticks`, or `vacancy_ticks` if its link to this node broke. It costs no message,
-                but trusts clocks: every node's driver passes the ticks that truly went by, and the leader's does so
-                before it asks. See `Raft.holds_lease`.
+    ReadIndex   A majority acknowledges a heartbeat round started after the request. One round covers all queued reads.
+    lease       A majority acknowledged a round started less than `lease_ticks` ago. Those voters reject candidates for
+                `election_timeout_ticks`, or `vacancy_ticks` if their link to the leader broke. This needs no messages
+                but relies on accurate ticks from every driver. See `Raft.holds_lease`.
 
-Neither holds before the leader has committed an entry of its own term: until then it does not know what is committed.
+Both require a committed entry from the leader's own term; until then its commit index may be stale.
 """
 
 from __future__ import annotations
@@ -28,9 +26,9 @@ _round, _confirmed_at = attrgetter("round"), attrgetter("confirmed_at")
 
 
 def read(state: State, ids: list[Any]) -> None:
-    """Begin reads; on a follower, by asking its leader. Raises NotLeader if there is none, or none of ours."""
+    """Start reads, forwarding them if this is a follower. Raises NotLeader without a leader or on a non-member."""
     if state.leadership is None and (state.leader is None or state.id not in state.configuration.members):
-        raise NotLeader(state.leader)  # whoever is no member will never apply what it would have to wait for
+        raise NotLeader(state.leader)  # a non-member would never apply the read index
     state.waiting_reads.extend(ids)
     if state.leadership is not None:
         ask(state)
@@ -39,7 +37,7 @@ def read(state: State, ids: list[Any]) -> None:
 
 
 def ask(state: State) -> None:
-    """Begin a round for the reads that wait, unless one is under way."""
+    """Start a heartbeat round for the queued reads, unless one is in progress."""
     leadership = replication.office(state)
     if leadership.asked_reads is not None or not knows_commit(state):
         return
@@ -53,7 +51,7 @@ def ask(state: State) -> None:
 
 
 def confirm(state: State) -> None:
-    """Settle the reads whose round a majority has answered."""
+    """Complete the reads whose round a majority has acknowledged."""
     leadership = replication.office(state)
     asked = leadership.asked_reads
     if asked is None:
@@ -65,20 +63,21 @@ def confirm(state: State) -> None:
         state.out.append(ReadReady(asked.reads, asked.index))
     for follower, number in asked.followers.items():
         if follower in leadership.reserve:
-            replication.send_entries(state, follower, leadership.progress[follower])  # it has to apply up to there
+            # it must apply up to the read index
+            replication.send_entries(state, follower, leadership.progress[follower])
         send(state, follower, ReadIndexReply(state.term, number, asked.index))
     ask(state)
 
 
 def receive_read_index(state: State, source: str, message: ReadIndex) -> None:
-    """A follower asks on behalf of its own clients."""
+    """Queue a follower's ReadIndex request."""
     if state.leadership is not None:
         state.leadership.waiting_followers[source] = message.id
         ask(state)
 
 
 def receive_read_index_reply(state: State, source: str, message: ReadIndexReply) -> None:
-    """The leader told from which index on our reads are linearizable."""
+    """Record the leader's read index; the forwarded reads complete once it is applied."""
     if source == state.leader and message.id == state.read_number and state.forwarded_reads:
         state.settled_reads.append((message.index, state.forwarded_reads))
         state.forwarded_reads = []
@@ -87,13 +86,13 @@ def receive_read_index_reply(state: State, source: str, message: ReadIndexReply)
 
 
 def ask_again(state: State) -> None:
-    """The question or its answer may have been lost."""
+    """Send or resend the pending ReadIndex request, which may have been lost."""
     if state.forwarded_reads and state.leader is not None:
         send(state, state.leader, ReadIndex(state.term, state.read_number))
 
 
 def _ask_leader(state: State) -> None:
-    """One question at a time, for all reads that wait by then."""
+    """Forward all queued reads to the leader in one request, unless one is in flight."""
     if state.waiting_reads and not state.forwarded_reads:
         state.read_number += 1
         state.forwarded_reads, state.waiting_reads = state.waiting_reads, []

@@ -1,4 +1,4 @@
-"""Sending entries: AppendEntries, the sender's part (§5.3), batched and sent ahead of the acknowledgements."""
+"""The sender's side of AppendEntries (§5.3), with batching and pipelining."""
 
 from __future__ import annotations
 
@@ -15,17 +15,16 @@ from consensus.raft.state import Leadership, State
 
 
 def office(state: State) -> Leadership:
-    """What this node knows as leader. Raises NotLeader."""
+    """Return the leader-only state. Raises NotLeader."""
     if state.leadership is None:
         raise NotLeader(state.leader)
     return state.leadership
 
 
 def reached(state: State, own: int, value_of: Callable[[Progress], int]) -> int:
-    """The highest value that a majority (of each half, if joint) has reached: this leader `own`, a follower what its
-    progress says.
+    """Return the highest value reached by a majority (of each half, if joint).
 
-    One that has lost its log is not who the configuration speaks of, and counts as one that is gone.
+    The leader's value is `own` and a follower's is `value_of(progress)`. A voter that lost its log counts as absent.
     """
     now = state.history.current
     value = _reached_by(state, voters_in(now.voters, now.lives), own, value_of)
@@ -47,7 +46,7 @@ def _reached_by(state: State, voters: Iterable[Voter], own: int, value_of: Calla
 
 
 def append(state: State, entries: list[Entry]) -> None:
-    """Put entries of this term into the log, onto the disk and on their way."""
+    """Append, send and persist entries of the current term."""
     first_index = state.log.last_index + 1
     state.log.append(entries)
     leadership = state.leadership
@@ -58,7 +57,7 @@ def append(state: State, entries: list[Entry]) -> None:
                 leadership.holding_since = state.now
         else:
             send_entries(state, node, peer)
-    persist_entries(state, first_index, entries)  # behind them: the way to the others' disks is longer
+    persist_entries(state, first_index, entries)  # after sending, because remote writes take longer
 
 
 def send_entries(state: State, node: str, peer: Progress) -> None:
@@ -88,9 +87,9 @@ def send_entries(state: State, node: str, peer: Progress) -> None:
 
 
 def announce(state: State, index: int, to: str | None = None) -> None:
-    """Tell the followers (or one) how far things are committed, if nothing has told them of `index` yet."""
+    """Send the commit index to all followers, or to one, if they do not yet know that `index` is committed."""
     leadership = state.leadership
-    assert leadership is not None, "only a leader knows first what is committed"
+    assert leadership is not None, "only a leader announces commits"
     if to is None:
         leadership.announced_index = index
     for node, peer in leadership.progress.items():
@@ -99,19 +98,19 @@ def announce(state: State, index: int, to: str | None = None) -> None:
         if peer.commit_sent < index < peer.next_index:
             tell_commit(state, node, peer)
         elif to is not None and peer.next_index <= index:
-            send_entries(state, node, peer)  # they tell it
+            send_entries(state, node, peer)  # the Append carries the commit index
 
 
 def tell_commit(state: State, node: str, peer: Progress) -> None:
-    """Tell a follower how far things are committed, with no entries to carry it."""
+    """Send the commit index to a follower in an empty Append."""
     if peer.mode is Mode.REPLICATE and peer.next_index > state.log.base_index:
         _send_append(state, office(state), node, peer, peer.next_index, peer.next_index - 1)
 
 
 def heartbeat(state: State) -> None:
-    """Begin a new round: tell all followers that this node leads, and have them tell where they stand.
+    """Start a heartbeat round, which asserts leadership and collects each follower's progress.
 
-    To one that is sent ahead, it also shows a loss: it does not have what was sent last.
+    It also detects lost Appends, because a follower that missed the last one rejects the heartbeat.
     """
     leadership = office(state)
     leadership.heartbeat_at = state.now + state.settings.heartbeat_ticks
@@ -141,7 +140,7 @@ def _send_append(state: State, leadership: Leadership, node: str, peer: Progress
         or recent.commit_index != state.commit_index
     ):
         prev_term = state.log.term_at(first - 1)
-        assert prev_term is not None, "what is compacted is sent as a snapshot"
+        assert prev_term is not None, "compacted entries must be sent as a snapshot"
         entries = state.log.slice(first, last) if count else []
         recent = Append(state.term, first - 1, prev_term, state.commit_index, leadership.round, entries)
         leadership.recent = recent
@@ -150,5 +149,5 @@ def _send_append(state: State, leadership: Leadership, node: str, peer: Progress
 
 
 def _beat(state: State, node: str) -> None:
-    """A heartbeat that says nothing of the log: all logs agree on index 0."""
+    """Send a heartbeat at index 0, which matches every log."""
     send(state, node, Append(state.term, 0, 0, state.commit_index, office(state).round, []))

@@ -1,4 +1,4 @@
-"""Leaving office, following, and when to stand for election."""
+"""Role transitions and adaptive election timeouts."""
 
 from __future__ import annotations
 
@@ -6,22 +6,22 @@ from consensus.raft.durability import persist_hard_state
 from consensus.raft.effects import ReadFailed, Role
 from consensus.raft.state import State
 
-#: One pause says little; a machine that has more to do than it can holds its processes up again and again.
+#: Moving-average weight: one stall means little, but an overloaded machine stalls repeatedly.
 LATENESS_WEIGHT = 1 / 16
 LATENESS_FACTOR = 4
-#: Pauses come seldom and are long, so an average says little of the next one.
+#: Peer stalls are rare and long, so use a decaying maximum instead of an average.
 SLOWNESS_FACTOR = 2
 SLOW_FOR_TIMEOUTS = 40
 
 
 def note_lateness(state: State, elapsed: int) -> None:
-    """`elapsed` ticks went by since the driver was told how many may."""
+    """Update the moving average of how far the driver overshoots its planned sleep."""
     late = min(max(0, elapsed - state.rest), 4 * state.settings.election_timeout_ticks)
     state.lateness += (late - state.lateness) * LATENESS_WEIGHT
 
 
 def note_slowness(state: State, ticks: int) -> None:
-    """A heartbeat came so long after the one before, or its answer after it was sent."""
+    """Record a heartbeat interval or round-trip time, in ticks."""
     settings = state.settings
     late = min(max(0, ticks - settings.heartbeat_ticks), 4 * settings.election_timeout_ticks)
     if late and late >= slowness(state):
@@ -29,7 +29,7 @@ def note_slowness(state: State, ticks: int) -> None:
 
 
 def slowness(state: State) -> float:
-    """How many ticks late heartbeats or their answers have been at worst; what is long ago counts less and less."""
+    """Return the worst recent heartbeat delay in ticks, decaying over time."""
     if not state.slow_by:
         return 0.0
     kept_ticks = SLOW_FOR_TIMEOUTS * state.settings.election_timeout_ticks
@@ -37,27 +37,26 @@ def slowness(state: State) -> float:
 
 
 def silence(state: State) -> int:
-    """For how many ticks a leader or followers must be silent to count as gone.
+    """Return the ticks of silence after which a leader or follower is considered down.
 
-    Longer for a node that is held up itself, for it would hear them late, and where the others have been slow of late.
-    Where all are, as hundreds of processes on few cores, none would stay in office otherwise, and elections would take
-    what time there is.
+    The timeout grows when this node or its peers have recently stalled. Otherwise an overloaded cluster, such as
+    hundreds of processes on a few cores, would spend all its time on elections.
     """
     late = max(LATENESS_FACTOR * state.lateness, SLOWNESS_FACTOR * slowness(state))
     return state.settings.election_timeout_ticks + int(late)
 
 
 def reset_countdown(state: State) -> None:
-    """Wait a whole timeout again, plus chance, so that votes are rarely split (§5.2).
+    """Restart the election timer, with jitter to make split votes rare (§5.2).
 
-    Up to half of it, not all as in the paper: who stands at the same time is told apart by `election.goes_first`.
+    The jitter is up to half the timeout, less than in the paper, because `election.goes_first` breaks ties.
     """
     least = silence(state)
     state.timeout = state.countdown = least + state.rng.randrange(max(1, least // 2))
 
 
 def become_follower(state: State, term: int, leader: str | None) -> None:
-    """Follow `leader` (None: not known yet) in `term`, giving up whatever this node was."""
+    """Become a follower of `leader` (None if unknown) in `term`."""
     if term > state.term:
         persist_hard_state(state, term, None)
     elif leader is not None and leader == state.leader and state.role is Role.FOLLOWER:
@@ -70,7 +69,7 @@ def become_follower(state: State, term: int, leader: str | None) -> None:
 
 
 def leave_office(state: State) -> None:
-    """Forget all that held for one role in one term; reads that were asked then fail."""
+    """Clear all role-specific state and fail pending reads."""
     asked = state.leadership.asked_reads if state.leadership else None
     failed = (asked.reads if asked else []) + state.forwarded_reads + state.waiting_reads
     if failed:
@@ -86,31 +85,33 @@ def leave_office(state: State) -> None:
 
 
 def is_sticky(state: State) -> bool:
-    """Whether a leader was heard so lately that it may still hold a lease: then this node helps nobody else to office
-    (dissertation §4.2.3). A leader itself is: it steps down by check-quorum, not because someone asks."""
+    """Whether to reject candidates because the current leader may still hold a lease (dissertation §4.2.3).
+
+    Always true on the leader, which steps down through check-quorum instead.
+    """
     return state.role is Role.LEADER or state.now - state.heard_at < patience(state)
 
 
 def patience(state: State) -> int:
-    """For how many ticks after hearing a leader this node stands by it."""
+    """Return how many ticks after leader contact this node keeps rejecting candidates."""
     settings = state.settings
     least = settings.election_timeout_ticks
     return min(least, settings.vacancy_ticks) if state.is_bereft else least
 
 
 def is_ill(state: State) -> bool:
-    """Whether the disk makes no progress: no leader of use, and a vote could never be durable."""
+    """Whether the disk has stalled, so that this node can neither lead nor persist a vote."""
     return state.durability.stalled_ticks(state.now) > state.settings.disk_timeout_ticks
 
 
 def may_campaign(state: State) -> bool:
-    """A voter of the newest configuration may, and of any before it that may still be the one that counts.
+    """Whether this node may campaign: it is healthy and a voter in the committed or a pending configuration.
 
-    A node that a change removes may be needed until the change is committed (dissertation §4.2.2).
+    A node being removed may still be needed until the change commits (dissertation §4.2.2).
     """
     return state.restoring is None and not is_ill(state) and counts(state)
 
 
 def counts(state: State) -> bool:
-    """Whether this node's vote counts in any configuration that may still be the one that counts."""
+    """Whether this node is a voter in the committed or any pending configuration."""
     return any(each.counts((state.id, state.life)) for each in state.history.from_index(state.commit_index))

@@ -1,4 +1,4 @@
-"""Times in ticks and sizes in bytes. What a tick is worth in seconds, only the driver knows."""
+"""Raft settings, in ticks and bytes. The driver defines the length of a tick."""
 
 from __future__ import annotations
 
@@ -6,41 +6,46 @@ import msgspec
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
-    """The same on all nodes of a cluster. Raises ValueError if they contradict each other."""
+    """Settings that must match on all nodes of a cluster. Raises ValueError if they are inconsistent."""
 
     election_timeout_ticks: int = 24
-    """Silence after which a follower campaigns: this long at least, at most half as long again. The paper has twice as
-    long; here two who campaign at once are told apart by log and name, and who was refused tries again after
-    `retry_ticks`. For this long after hearing a leader, a node helps nobody else to office."""
+    """A follower campaigns after 1 to 1.5 times this much silence.
+
+    The paper uses 1 to 2; here ties are broken by log and node id, and rejected candidates retry after `retry_ticks`. A
+    node also rejects candidates for this long after leader contact.
+    """
     vacancy_ticks: int = 21
-    """For this long after hearing a leader to which the link has broken since, a node helps nobody else to office. Then
-    the leader has most likely died; but it may live and hold its lease."""
+    """How long after leader contact a node rejects candidates if its link to the leader has broken.
+
+    The leader has probably crashed, but may still hold its lease.
+    """
     heartbeat_ticks: int = 10
-    """What an idle leader spends most on; more heartbeats would find a dead one little sooner."""
+    """The heartbeat interval. It dominates an idle leader's cost, and shortening it barely speeds up failover."""
     retry_ticks: int = 4
-    """Between two tries of what a message lost or a refusal held up: pre-votes, reads asked of the leader."""
+    """The retry interval for pre-votes and forwarded reads."""
     lease_ticks: int = 17
-    """How long a majority's word lasts. A voter's first tick may come at once and its clock may run faster: the rest
-    of the election timeout pays for that (here 23 ticks against 17: up to 35 % faster; where links to the leader broke,
-    20 against 17: 17 %)."""
+    """The leader lease duration.
+
+    The margin below the election timeout covers one early tick and clock drift: by default 23 ticks against 17 (35%),
+    or 20 against 17 (17%) after a broken link.
+    """
     reserve_ticks: int = 0
-    """For how long voters that a majority does not need, and learners, may wait for entries at most, if the driver does
-    not call `Raft.spread` before; 0: nobody waits."""
+    """The maximum delay for deferred followers, if the driver does not call `Raft.spread` first; 0 disables it."""
     disk_timeout_ticks: int = 30
-    """A leader whose oldest write is not durable after this long steps down; nobody so ill campaigns."""
+    """A node with a write pending for this long steps down as leader and does not campaign."""
 
     max_entry_bytes: int = 1 << 20
     max_append_bytes: int = 256 << 10
     max_append_entries: int = 8192
     max_uncommitted_bytes: int = 64 << 20
     window_messages: int = 32
-    """Appends on their way to one follower, unacknowledged."""
+    """The maximum number of unacknowledged Appends per follower."""
     window_bytes: int = 4 << 20
     chunk_bytes: int = 64 << 10
     retained_entries: int = 4096
     """How many entries before a snapshot stay in memory, for followers a little behind."""
     retained_bytes: int = 8 << 20
-    """And how many bytes of them at most."""
+    """The size limit of those retained entries."""
 
     def __post_init__(self) -> None:
         if not 0 < self.heartbeat_ticks * 2 <= self.election_timeout_ticks:

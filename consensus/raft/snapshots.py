@@ -1,4 +1,4 @@
-"""Snapshots: compacting the log, and streaming to followers that need what is compacted (§7)."""
+"""Log compaction, and snapshot transfer to followers that need compacted entries (§7)."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ from consensus.raft.state import Incoming, State
 
 
 def describe(state: State) -> Snapshot:
-    """What a snapshot of the machine as it is now stands for; its configuration is committed, too."""
+    """Return snapshot metadata for the applied state, with its committed configuration."""
     index = state.applied_index
     term = state.log.term_at(index)
-    assert term is not None, "what is applied is in the log or at its base"
+    assert term is not None, "the applied index must be in the log or at its base"
     return Snapshot(index, term, state.history.at(index))
 
 
 def compacted(state: State, snapshot: Snapshot) -> None:
-    """A snapshot of this node's own is durable: forget entries before it, but for a few that followers may need."""
+    """Compact the log after a local snapshot becomes durable, retaining some entries for lagging followers."""
     if snapshot.index <= state.snapshot.index:
         return
-    assert snapshot.index <= state.applied_index, "only what is applied is in a snapshot"
+    assert snapshot.index <= state.applied_index, "a snapshot cannot be ahead of the applied index"
     state.snapshot = snapshot
     kept = state.log.first_within(snapshot.index, state.settings.retained_bytes)
     state.log.compact(max(kept - 1, snapshot.index - state.settings.retained_entries))
@@ -40,14 +40,14 @@ def begin(state: State, node: str, peer: Progress) -> None:
 
 
 def retry(state: State, node: str, peer: Progress) -> None:
-    """A chunk or its answer may have been lost."""
+    """Resend the current chunk if its acknowledgement has timed out."""
     stream = peer.stream
     if stream is not None and state.now - stream.asked_at >= state.settings.election_timeout_ticks:
         _load(state, node, stream)
 
 
 def chunk_loaded(state: State, request: LoadChunk, data: bytes | None, *, done: bool) -> None:
-    """The driver read a chunk; `data` is None if that snapshot is gone, and the newest is streamed instead."""
+    """Send a loaded chunk. If `data` is None the snapshot was deleted, so restart with the newest one."""
     peer = state.leadership.progress.get(request.to) if state.leadership else None
     if peer is None or peer.stream is None or peer.stream.snapshot != request.snapshot:
         return
@@ -58,7 +58,7 @@ def chunk_loaded(state: State, request: LoadChunk, data: bytes | None, *, done: 
 
 
 def receive_snapshot_reply(state: State, source: str, message: SnapshotReply) -> None:
-    """A follower says which chunk it wants."""
+    """Load the chunk that a follower requests."""
     peer = state.leadership.progress.get(source) if state.leadership else None
     if peer is None:
         return
@@ -70,19 +70,19 @@ def receive_snapshot_reply(state: State, source: str, message: SnapshotReply) ->
 
 
 def receive_chunk(state: State, source: str, message: SnapshotChunk) -> None:
-    """A piece of a snapshot from this term's leader: kept aside until it is complete, then taken as a whole."""
+    """Stage a snapshot chunk from the leader, and install the snapshot once it is complete."""
     if message.term < state.term:
         send(state, source, SnapshotReply(state.term, 0, 0))
         return
     follower.follow(state, source)
     snapshot = message.snapshot
     if snapshot.index <= state.commit_index or state.log.term_at(snapshot.index) == snapshot.term:
-        # We have all it replaces; entries after it stay (§7).
+        # The log already covers the snapshot; keep the entries after it (§7).
         state.matched_index = max(state.matched_index, snapshot.index)
         commit.advance(state, snapshot.index)
         follower.acknowledge(state)
         return
-    # Only within one term two chunks of one index are surely of one snapshot: `incoming` ends with the term.
+    # An index identifies a snapshot only within one term, so `incoming` is cleared when the term ends.
     if state.incoming is None or state.incoming.snapshot.index != snapshot.index:
         state.incoming = Incoming(snapshot)
     if message.offset == state.incoming.offset:
@@ -95,7 +95,7 @@ def receive_chunk(state: State, source: str, message: SnapshotChunk) -> None:
 
 
 def restored(state: State) -> None:
-    """If the adopted snapshot is durable by now, let the machine have it, and what came after."""
+    """Once the received snapshot is durable, restore the state machine and apply later entries."""
     snapshot = state.restoring
     if snapshot is not None and state.durability.durable_index >= snapshot.index:
         state.restoring = None
@@ -104,7 +104,7 @@ def restored(state: State) -> None:
 
 
 def _adopt(state: State, snapshot: Snapshot) -> None:
-    """Put the snapshot in the place of the log. Not acknowledged, and nothing applied, before it is durable."""
+    """Replace the log with the snapshot. Nothing is acknowledged or applied until it is durable."""
     state.log.reset(snapshot.index, snapshot.term)
     state.history = History(snapshot.index, snapshot.configuration)
     state.snapshot = state.restoring = snapshot

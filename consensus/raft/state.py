@@ -1,17 +1,17 @@
-"""All a node knows, in one place; the modules beside this one are the rules that change it.
+"""The complete state of a Raft node. The sibling modules implement its transitions:
 
-    durability   what is on disk, and what waits for it
-    roles        leaving office, following, who may stand
-    commit       advancing commit_index, applying
-    follower     receiving entries
-    snapshots    compacting, streaming, receiving
-    replication  sending entries
-    reserve      who gets them at once, and who may wait
-    reads        ReadIndex and leases
-    transfer     handing leadership over
-    membership   changing who votes
-    leader       taking proposals, counting replicas
-    election     ticks, pre-votes, votes, taking office
+    durability          pending writes and the messages that wait for them
+    roles               role changes and election timeouts
+    commit              advancing commit_index and applying entries
+    follower            receiving entries
+    snapshots           compaction and snapshot transfer
+    replication         sending entries
+    deferred_followers  delaying entries to followers outside the majority
+    reads               ReadIndex and leases
+    transfer            leadership transfer
+    membership          configuration changes
+    leader              proposals and commit tracking
+    election            ticks, pre-votes and votes
 
 Each imports only from those above it.
 """
@@ -42,7 +42,7 @@ from consensus.raft.settings import Settings
 
 
 class Stored(msgspec.Struct, frozen=True):
-    """What the disk holds when a node starts: `entries` are those from `snapshot.index + 1` on."""
+    """The persisted state at startup. `entries` begin at `snapshot.index + 1`."""
 
     hard_state: HardState = HardState()
     snapshot: Snapshot = Snapshot()
@@ -50,13 +50,13 @@ class Stored(msgspec.Struct, frozen=True):
 
 
 def founding(configuration: Configuration) -> Stored:
-    """What each founder of a cluster makes durable before its first start: the same first entry on all of them."""
+    """Return the bootstrap state that every founding member must persist before its first start."""
     return Stored(HardState(term=1), Snapshot(), [configuration_entry(1, configuration)])
 
 
 @dataclass(slots=True)
 class Incoming:
-    """A snapshot being received: bytes before `offset` are kept aside."""
+    """A snapshot being received, staged up to `offset`."""
 
     snapshot: Snapshot
     offset: int = 0
@@ -64,7 +64,7 @@ class Incoming:
 
 @dataclass(slots=True)
 class Handover:
-    """Leadership on its way to `target`; given up at `deadline`."""
+    """A leadership transfer to `target`, aborted at `deadline`."""
 
     target: str
     deadline: int
@@ -72,7 +72,7 @@ class Handover:
 
 @dataclass(slots=True)
 class Asked:
-    """Reads that may be answered at `index`, once a majority has answered `round`."""
+    """Reads to serve at `index` once a majority has acknowledged `round`."""
 
     round: int
     index: int
@@ -81,7 +81,7 @@ class Asked:
 
 
 class Write(msgspec.Struct):
-    """A Persist under way: once it is durable, so is the log up to `last_index`."""
+    """A pending Persist, which makes the log durable up to `last_index`."""
 
     number: int
     last_index: int
@@ -90,8 +90,11 @@ class Write(msgspec.Struct):
 
 @dataclass(slots=True)
 class Durability:
-    """durable_number <= number; durable_index <= log.last_index; hard_state_number <= number, and hard_state_is_durable
-    exactly if it is <= durable_number."""
+    """The progress of disk writes.
+
+    Invariants: durable_number <= number; durable_index <= log.last_index; hard_state_number <= number;
+    hard_state_is_durable == (hard_state_number <= durable_number).
+    """
 
     number: int = 0  # of the last Persist handed out
     durable_number: int = 0  # of the last one reported
@@ -102,40 +105,40 @@ class Durability:
     held: deque[Send] = field(default_factory=deque)
 
     def truncate_from(self, index: int) -> None:
-        """The log was cut: what was durable from there on counts no more."""
+        """Lower the durable and pending indexes after the log is truncated at `index`."""
         self.durable_index = min(self.durable_index, index - 1)
         for write in self.writes:
             write.last_index = min(write.last_index, index - 1)
 
     def stalled_ticks(self, now: int) -> int:
-        """For how long the oldest write has been under way."""
+        """Return the age of the oldest pending write, in ticks."""
         return now - self.writes[0].asked_at if self.writes else 0
 
 
 @dataclass(slots=True)
 class Leadership:
-    """What only a leader knows; gone with its office."""
+    """Leader-only state, discarded on stepping down."""
 
     progress: dict[str, Progress]
-    first_index: int  # of its own first entry: until that is committed, it doesn't know what is (§8)
+    first_index: int  # first entry of this term; commit_index may be stale until it commits (§8)
     heartbeat_at: int = 0
-    announced_at: int = -1  # when a commit was last told at once
-    announced_index: int = 0  # the last commit_index that followers were told without entries
+    announced_at: int = -1  # tick of the last immediate commit announcement
+    announced_index: int = 0  # last commit index announced without entries
     round: int = 0  # stamped on every Append; a majority's echo proves that this leader led when it began
     rounds_begun: dict[int, int] = field(default_factory=dict)  # round: tick
-    waiting_followers: dict[str, int] = field(default_factory=dict)  # its question; one at a time
+    waiting_followers: dict[str, int] = field(default_factory=dict)  # one ReadIndex id per follower
     asked_reads: Asked | None = None
     handover: Handover | None = None
     prompt: tuple[str, ...] = ()  # voters that, with this node, make a majority
-    reserve: frozenset[str] = frozenset()  # who may wait for entries; see `reserve`
-    holding_since: int | None = None  # when the oldest entry was that waits for the reserve
+    reserve: frozenset[str] = frozenset()  # see `deferred_followers`
+    holding_since: int | None = None  # tick of the oldest deferred entry
     may_lease: bool = True  # False for good once TimeoutNow was sent: it may arrive at any time
-    recent: Append | None = None  # the last Append built, for the next follower that stands at the same place
+    recent: Append | None = None  # last Append built, reused for followers at the same position
 
 
 @dataclass(slots=True)
 class State:
-    """One node. Invariants stand beside the fields they bind."""
+    """The state of one node. Invariants are noted next to their fields."""
 
     id: str
     settings: Settings
@@ -143,7 +146,7 @@ class State:
     # Durable before any message that shows it.
     term: int
     vote: str | None
-    life: int  # of this log: with the id it makes the voter (see `configuration`)
+    life: int  # log epoch; together with the id, identifies the voter (see `configuration`)
     # applied_index <= commit_index <= log.last_index; snapshot.index <= commit_index; log.base_index <= snapshot.index
     log: Log
     snapshot: Snapshot
@@ -153,16 +156,16 @@ class State:
     durability: Durability = field(default_factory=Durability)
     role: Role = Role.FOLLOWER
     leader: str | None = None
-    now: int = 0  # true ticks since the start; leases and their other half, refusing votes, go by it
-    heard_at: int = 0  # when a leader was last heard. 0 at the start: before a crash it may have been just now
-    is_bereft: bool = False  # the link to the leader heard last is broken, and none was heard since
-    timeout: int = 1  # drawn anew with each leader and each election
-    countdown: int = 1  # ticks to live through before campaigning; a pause counts as `rest`
-    rest: int = 1  # ticks that the driver was last told it may let go by in one
-    lateness: float = 0.0  # how many ticks this node is told of the time too late, on average
-    slow_by: int = 0  # how many ticks late a heartbeat was, or its answer, the worst of late; see `roles.slowness`
-    slow_at: int = 0  # when that was
-    stood_at: int = 0  # when pre-votes were last asked for
+    now: int = 0  # real ticks since startup; used for leases and vote rejection
+    heard_at: int = 0  # last leader contact; starts at 0 because it may have been just before a restart
+    is_bereft: bool = False  # the link to the leader broke after its last message
+    timeout: int = 1  # randomized for each leader and election
+    countdown: int = 1  # ticks until campaigning; a stall counts as at most `rest`
+    rest: int = 1  # ticks that the driver was last allowed to sleep
+    lateness: float = 0.0  # average delay of the driver's ticks
+    slow_by: int = 0  # worst recent heartbeat delay in ticks; see `roles.slowness`
+    slow_at: int = 0  # when `slow_by` was recorded
+    stood_at: int = 0  # when the last pre-vote started
     votes: set[Voter] = field(default_factory=set)  # for me, in this term (pre-votes: for the next)
     refusals: set[Voter] = field(default_factory=set)
     leadership: Leadership | None = None  # not None exactly if role is LEADER
@@ -171,25 +174,25 @@ class State:
     heard_round: int = 0
     incoming: Incoming | None = None
     restoring: Snapshot | None = None  # adopted, not durable yet: nothing is applied meanwhile
-    forwarded_reads: list[Any] = field(default_factory=list)  # asked of the leader, in question `read_number`
+    forwarded_reads: list[Any] = field(default_factory=list)  # sent to the leader as request `read_number`
     read_number: int = 0
-    settled_reads: list[tuple[int, list[Any]]] = field(default_factory=list)  # answered; wait to be applied
-    waiting_reads: list[Any] = field(default_factory=list)  # for the next round (as follower: question)
+    settled_reads: list[tuple[int, list[Any]]] = field(default_factory=list)  # waiting for their index to be applied
+    waiting_reads: list[Any] = field(default_factory=list)  # queued for the next round or ReadIndex request
     out: list[Effect] = field(default_factory=list)
 
     @property
     def configuration(self) -> Configuration:
-        """The one in force: the newest in the log, committed or not (§6)."""
+        """The configuration in effect: the newest in the log, committed or not (§6)."""
         return self.history.current
 
 
 def load(node_id: str, settings: Settings, rng: random.Random, stored: Stored) -> State:
-    """The state of a node that starts from what its disk holds. Raises ValueError if that contradicts itself."""
+    """Build a node's state from persisted data. Raises ValueError if the data is inconsistent."""
     snapshot, terms = stored.snapshot, [entry.term for entry in stored.entries]
     if terms != sorted(terms) or (terms and not snapshot.term <= terms[0] <= terms[-1] <= stored.hard_state.term):
-        raise ValueError("terms in the stored log fall, or are above the stored term")
+        raise ValueError("terms in the stored log decrease or exceed the stored term")
     if snapshot.term > stored.hard_state.term:
-        raise ValueError("the stored snapshot is of a later term than the stored term")
+        raise ValueError("the stored snapshot has a later term than the stored term")
     history = History(snapshot.index, snapshot.configuration)
     for index, entry in enumerate(stored.entries, snapshot.index + 1):
         if entry.kind == CONFIGURATION:
@@ -206,7 +209,7 @@ def load(node_id: str, settings: Settings, rng: random.Random, stored: Stored) -
         history=history,
         commit_index=snapshot.index,
         applied_index=snapshot.index,
-        # Reads asked before a restart must not be confused with those after it.
+        # A random start keeps read ids distinct across restarts.
         read_number=rng.getrandbits(48),
     )
     state.durability.durable_index = state.log.last_index

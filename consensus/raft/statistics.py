@@ -1,4 +1,4 @@
-"""What one node knows of itself and, as leader, of the others: for operators, and for whoever promotes learners."""
+"""Raft node and follower status, for operators and learner promotion."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ class FollowerStatistics(msgspec.Struct, frozen=True):
     mode: Mode
     silent_ticks: int
     in_flight: int  # Appends not acknowledged yet
-    has_forgotten: bool = False  # it has lost its log: it has no vote until the configuration names its new life
+    has_forgotten: bool = False  # lost its log; cannot vote until the configuration names its new log epoch
 
 
 class Statistics(msgspec.Struct, frozen=True):
-    """One node, now. `followers` is empty but on the leader."""
+    """The current status of one node. `followers` is empty except on the leader."""
 
     role: Role
     term: int
@@ -37,7 +37,7 @@ class Statistics(msgspec.Struct, frozen=True):
 
 
 def describe(state: State) -> Statistics:
-    """The numbers of this moment."""
+    """Collect the node's current statistics."""
     progress = state.leadership.progress if state.leadership else {}
     life_of = state.configuration.life_of
     return Statistics(

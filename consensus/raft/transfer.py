@@ -1,4 +1,4 @@
-"""Handing leadership over (dissertation §3.10): stop proposing, wait until the target has all, tell it to stand now."""
+"""Leadership transfer (dissertation §3.10): stop proposing, let the target catch up, then send TimeoutNow."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from consensus.raft.state import Handover, State
 
 
 def begin(state: State, target: str) -> None:
-    """Hand leadership to a voter; given up after an election timeout. Raises a Refused."""
+    """Start transferring leadership to a voter, aborting after an election timeout. Raises Refused."""
     leadership = replication.office(state)
     if leadership.handover is not None:
         raise TransferUnderWay(leadership.handover.target)
     if target not in state.configuration.voters:
-        raise ChangeRefused(f"{target} is no voter and can't lead")
+        raise ChangeRefused(f"{target} is not a voter and cannot become leader")
     if target == state.id:
         return
     deferred_followers.disband(state)
@@ -25,7 +25,7 @@ def begin(state: State, target: str) -> None:
 
 
 def maybe_hand_over(state: State) -> None:
-    """Once the target's log is complete, let it stand."""
+    """Send TimeoutNow once the target has caught up, or abort an expired transfer."""
     leadership = replication.office(state)
     handover = leadership.handover
     if handover is None:
@@ -34,13 +34,13 @@ def maybe_hand_over(state: State) -> None:
     if peer is None or state.now >= handover.deadline:
         leadership.handover = None
     elif peer.match_index == state.log.last_index:
-        # The word may arrive at any later time, and lets the target's voters forget their promise to wait.
+        # TimeoutNow may arrive arbitrarily late, and its election overrides the lease.
         leadership.may_lease = False
         send(state, handover.target, TimeoutNow(state.term))
 
 
 def resign(state: State) -> None:
-    """Leave office at once, and let the voter that has most of the log stand for it."""
+    """Step down immediately and tell the most up-to-date voter to campaign."""
     progress = replication.office(state).progress
     voters = [node for node in state.configuration.voters if node in progress]
     if voters:

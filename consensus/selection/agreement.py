@@ -1,8 +1,7 @@
-"""What the validators of a round vote on, and the proof that anyone can check without the mesh.
+"""The value that a round's validators vote on, and its offline-verifiable proof.
 
-The value of a vote says all that the result depends on: how to choose, the score vectors that count, the digest of the
-demos that follow, and the candidates by the digest of their set. Whoever validates it chooses again.
-The proof adds the candidates and the certificate.
+The value contains the selection rules, the score vectors, and digests of the candidate set and the result. Validating
+it repeats the selection. The proof adds the candidates and the certificate.
 """
 
 from __future__ import annotations
@@ -23,21 +22,21 @@ PROOF_FORMAT = 2
 
 
 class Rules(msgspec.Struct, array_like=True, frozen=True):
-    """What a round is about, and how it chooses. purpose: a program's name, or what its users agreed on."""
+    """A round's selection parameters. `purpose` is a program name or another agreed label."""
 
     purpose: str
     k: int
     weights: Weights = Weights()
 
     def error(self) -> str | None:
-        """Why a round can't be held by these, in one line; None if it can."""
+        """Return a one-line reason why the rules are invalid, or None."""
         if not 1 <= self.k <= MAX_CHOSEN:
             return f"k lies between 1 and {MAX_CHOSEN}"
         return "the purpose has more than 128 characters" if len(self.purpose) > 128 else self.weights.error()
 
 
 class Agreement(msgspec.Struct, array_like=True, frozen=True):
-    """The value of a vote. `reveals` by node id, each at most once, n - f of them at least."""
+    """The value voted on. `reveals` holds at least n - f vectors, unique and sorted by node id."""
 
     rules: Rules
     candidates_digest: bytes
@@ -46,10 +45,9 @@ class Agreement(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Proof(msgspec.Struct, frozen=True):
-    """All it takes to check a result offline; as JSON, bytes are base64.
+    """Everything needed to verify a result offline. In JSON, bytes are base64.
 
-    format: PROOF_FORMAT. Format 1, which did not say so, held a digest in the place of each trace, and bounded no
-    node's share of the chosen.
+    `format` is PROOF_FORMAT. Format 1 lacked this field, stored digests instead of traces and had no per-node quota.
     """
 
     mesh_id: str
@@ -65,7 +63,7 @@ _decoder = msgspec.msgpack.Decoder(Agreement)
 
 
 def candidate_error(candidate: Candidate, the_round: Round, verify: Verify) -> str | None:
-    """Why a candidate does not count, in one line; None if it does."""
+    """Return a one-line reason why the candidate is invalid, or None."""
     key = the_round.validators.get(candidate.node_id)
     if key is None:
         return f"{candidate.node_id} is no validator of this round"
@@ -79,20 +77,20 @@ def candidate_error(candidate: Candidate, the_round: Round, verify: Verify) -> s
 def result_of(
     merged: Sequence[Merged], reveals: Iterable[Reveal], the_round: Round, rules: Rules
 ) -> tuple[Chosen, ...]:
-    """The demos that these vectors give. Raises ValueError for too few vectors."""
+    """Select demos using the revealed scores. Raises ValueError if there are too few vectors."""
     vectors = {reveal.node_id: reveal.scores for reveal in reveals}
     return select(merged, vectors, the_round.f, rules.k, rules.weights)
 
 
 def conclude(merged: Sequence[Merged], reveals: Iterable[Reveal], the_round: Round, rules: Rules) -> bytes:
-    """The value to propose: what this validator has found, encoded. Raises ValueError for too few vectors."""
+    """Compute and encode the value to propose. Raises ValueError if there are too few vectors."""
     ordered = tuple(sorted(reveals, key=lambda reveal: reveal.node_id))
     chosen = result_of(merged, ordered, the_round, rules)
     return msgspec.msgpack.encode(Agreement(rules, set_digest(merged), ordered, result_digest(chosen)))
 
 
 def read(value: bytes) -> Agreement:
-    """What a value that was decided says. Raises ValueError for what is none."""
+    """Decode a decided value. Raises ValueError if it is malformed."""
     try:
         return decode(_decoder, value)
     except MALFORMED:
@@ -106,9 +104,9 @@ def agreement_error(
     rules: Rules | None,
     reveal_error: Callable[[Reveal], str | None],
 ) -> str | None:
-    """Why a value does not follow from these candidates, in one line; None if it does.
+    """Return a one-line reason why the value does not follow from these candidates, or None.
 
-    rules: those of the round, None to take the value's own. reveal_error(reveal): why a vector does not count.
+    `rules` are the round's rules, or None to use those in the value. `reveal_error(reveal)` validates a score vector.
     """
     try:
         agreement = read(value)
@@ -135,13 +133,13 @@ def agreement_error(
 
 
 def check_proof(proof: Proof, verify: Verify) -> tuple[Chosen, ...]:
-    """The demos a proof proves. Raises ValueError saying what does not hold.
+    """Verify a proof and return the selected demos. Raises ValueError with the reason if it is invalid.
 
-    What it can't show is that scores were committed to before any was revealed: the validators saw to that, at least
-    f + 1 honest ones among those who signed.
+    The proof does not show that all commitments preceded the reveals. That was checked by the signers, of which at
+    least f + 1 are honest.
     """
     if proof.format != PROOF_FORMAT:
-        raise ValueError(f"it has format {proof.format}, and this reads {PROOF_FORMAT} only")
+        raise ValueError(f"the proof has format {proof.format}, but only format {PROOF_FORMAT} is supported")
     if not proof.validators:
         raise ValueError("a round needs at least one validator")
     the_round = Round(proof.mesh_id, proof.round_id, proof.validators)
@@ -153,9 +151,9 @@ def check_proof(proof: Proof, verify: Verify) -> tuple[Chosen, ...]:
     def error_of(reveal: Reveal) -> str | None:
         key = the_round.validators.get(reveal.node_id)
         if key is None or not verify(key, reveal.signature, reveal.signed_bytes(the_round)):
-            return f"the signature of {reveal.node_id} does not fit"
+            return f"the signature of {reveal.node_id} is invalid"
         if reveal.candidates_digest != set_digest(merged) or len(reveal.scores) != len(merged):
-            return "the scores are about other candidates"
+            return "the scores refer to other candidates"
         return None if all(0 <= score <= SCALE for score in reveal.scores) else f"a score lies outside 0 to {SCALE}"
 
     if (wrong := agreement_error(proof.value, merged, the_round, None, error_of)) is not None:

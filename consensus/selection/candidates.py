@@ -1,9 +1,8 @@
-"""Candidates: a demo, the trace of the run it came from, and who proposes it with a signature.
+"""Candidates: a demo, the trace of the run that produced it, and the proposer's signature.
 
-A demo is UTF-8 JSON: an object of its fields, inputs and outputs alike, or, for a program of several predictors, an
-object of such objects by predictor. A trace is UTF-8 JSON, too: a list of the run's steps, each an object of plain
-values or of objects of them; none for a plain example. Two candidates with the same demo and trace are one candidate
-with two proposers.
+A demo is a UTF-8 JSON object of input and output fields or, for a program with several predictors, one such object per
+predictor. A trace is a JSON list of steps, each an object nested at most two levels deep; it is empty for a plain
+example. Candidates with the same demo and trace are merged.
 """
 
 from __future__ import annotations
@@ -38,22 +37,22 @@ class Candidate(msgspec.Struct, array_like=True, frozen=True):
 
     @property
     def size(self) -> int:
-        """Bytes of demo and trace together: what a submission's limit counts."""
+        """The combined size of demo and trace in bytes, which counts towards the submission limit."""
         return len(self.demo) + len(self.trace)
 
     @property
     def digest(self) -> bytes:
-        """What it is known by: 32 bytes, the same for whoever proposes it."""
+        """The candidate's 32-byte content hash, independent of the proposer."""
         encoded = msgspec.msgpack.encode([self.demo, self.trace])
         return hashlib.sha256(b"meshnode.candidate.2\0" + encoded).digest()
 
     def signed_bytes(self, the_round: Round) -> bytes:
-        """What its signature covers: this round, this demo and trace, this proposer."""
+        """Return the bytes to sign, which cover the round, demo, trace and proposer."""
         return b"meshnode.propose.1\0" + msgspec.msgpack.encode([the_round.digest, self.digest, self.node_id])
 
 
 class Merged(msgspec.Struct, frozen=True):
-    """A candidate of the agreed set, with all who proposed it, sorted."""
+    """A deduplicated candidate with its sorted proposers."""
 
     demo: bytes
     trace: bytes
@@ -62,7 +61,7 @@ class Merged(msgspec.Struct, frozen=True):
 
 
 def demo_error(demo: bytes) -> str | None:
-    """Why these bytes are no demo, in one line; None if they are."""
+    """Return a one-line reason why the bytes are not a valid demo, or None."""
     if len(demo) > MAX_DEMO_BYTES:
         return f"a demo of {len(demo)} bytes is above the limit of {MAX_DEMO_BYTES}"
     try:
@@ -73,7 +72,7 @@ def demo_error(demo: bytes) -> str | None:
 
 
 def trace_error(trace: bytes) -> str | None:
-    """Why these bytes are no trace, in one line; None if they are."""
+    """Return a one-line reason why the bytes are not a valid trace, or None."""
     if len(trace) > MAX_TRACE_BYTES:
         return f"a trace of {len(trace)} bytes is above the limit of {MAX_TRACE_BYTES}"
     try:
@@ -84,7 +83,7 @@ def trace_error(trace: bytes) -> str | None:
 
 
 def texts_of(demo: bytes) -> list[bytes]:
-    """The values of a demo's fields as text, by field name; raises msgspec.DecodeError for what is no demo."""
+    """Return a demo's values as text, sorted by field name. Raises msgspec.DecodeError for an invalid demo."""
     fields = _demo_decoder.decode(demo)
     return [text for _, value in sorted(fields.items()) for text in _texts(value)]
 
@@ -96,7 +95,7 @@ def _texts(value: _Plain | list[_Plain] | dict[str, _Plain | list[_Plain]]) -> l
 
 
 def merge(candidates: Iterable[Candidate]) -> tuple[Merged, ...]:
-    """Byte-identical candidates become one. Sorted by digest, so the order of arrival is forgotten."""
+    """Merge identical candidates and sort them by digest, so that arrival order does not matter."""
     proposers: dict[bytes, set[str]] = {}
     found: dict[bytes, Candidate] = {}
     for candidate in candidates:
@@ -110,5 +109,5 @@ def merge(candidates: Iterable[Candidate]) -> tuple[Merged, ...]:
 
 
 def set_digest(merged: Iterable[Merged]) -> bytes:
-    """SHA-256 over the candidates' digests, in their order: what a score vector is about. 32 bytes."""
+    """Return the SHA-256 of the ordered candidate digests, which identifies the set that a vector scores."""
     return hashlib.sha256(b"".join([b"meshnode.candidates.1\0", *(one.digest for one in merged)])).digest()

@@ -1,16 +1,16 @@
-"""The choice of k demos: greedy, deterministic, in whole numbers.
+"""Greedy, deterministic selection of k demos, in integer arithmetic.
 
-Each step takes the candidate with the largest
+Each step takes the candidate that maximizes
 
-    weight * quality  +  weight * (SCALE - likeness to the most alike one chosen)  -  weight * cost
+    weight * quality  +  weight * (SCALE - highest similarity to a selected demo)  -  weight * cost
 
-(maximal marginal relevance: Carbonell and Goldstein, SIGIR 1998), ties to the smaller digest. A candidate as alike as
-`near_duplicate` to one that was chosen is out. cost is tokens in units of `cost_limit_tokens`, not of the longest
-candidate: a liar's huge one must not make all others look cheap.
+This is maximal marginal relevance (Carbonell and Goldstein, SIGIR 1998). Ties go to the smaller digest, and
+near-duplicates of a selected demo are excluded. Cost is relative to `cost_limit_tokens` rather than the longest
+candidate, so a malicious huge candidate cannot make the others look cheap.
 
-No node brings in more than its share, k / (proposers - f) rounded up: so many that the others can fill the set without
-f of them, and f liars never have more than f shares of it. A candidate of several proposers counts for the one that has
-most of its share left: who copies another's takes nothing from it.
+Each node has a quota of ceil(k / (proposers - f)) demos. The set can thus be filled without any f nodes, and f
+Byzantine nodes get at most f quotas. A candidate with several proposers is charged to the one with the most quota left,
+so copying a candidate does not hurt its author.
 """
 
 from __future__ import annotations
@@ -30,10 +30,11 @@ MAX_WEIGHT = 1_000_000
 
 
 class Weights(msgspec.Struct, array_like=True, frozen=True):
-    """How to choose; whole numbers, fixed for a round. Weights count against each other, on any scale up to 10^6.
+    """Integer selection parameters, fixed for a round. Weights are relative, up to 10^6.
 
-    near_duplicate: likeness from which on two demos are near-duplicates, of SCALE. min_quality: below it nothing is
-    taken, of SCALE. cost_limit_tokens: what costs as much as can be.
+    near_duplicate: the similarity at which two demos count as duplicates, out of SCALE.
+    min_quality: the minimum score for selection, out of SCALE.
+    cost_limit_tokens: the token count at which the cost is capped.
     """
 
     quality: int = 1000
@@ -44,7 +45,7 @@ class Weights(msgspec.Struct, array_like=True, frozen=True):
     cost_limit_tokens: int = 1000
 
     def error(self) -> str | None:
-        """Why one can't choose by these, in one line; None if one can."""
+        """Return a one-line reason why the parameters are invalid, or None."""
         if any(not 0 <= weight <= MAX_WEIGHT for weight in (self.quality, self.diversity, self.cost)):
             return f"weights are whole numbers from 0 to {MAX_WEIGHT}"
         if not 0 < self.near_duplicate <= SCALE or not 0 <= self.min_quality <= SCALE:
@@ -55,7 +56,7 @@ class Weights(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Chosen(msgspec.Struct, frozen=True):
-    """A demo that was chosen, in the order of choice, with the mesh's score of it (0 to SCALE) and who proposed it."""
+    """A selected demo, with its aggregate score (0 to SCALE) and proposers."""
 
     demo: bytes
     digest: bytes
@@ -66,14 +67,14 @@ class Chosen(msgspec.Struct, frozen=True):
 
 
 def share_of(k: int, proposers: int, f: int) -> int:
-    """How many of k chosen demos one of so many proposers may bring in, if f of them may lie."""
+    """Return each proposer's quota of the k demos, if up to f proposers are Byzantine."""
     return -(-k // max(1, proposers - f))
 
 
 def choose(
     candidates: Sequence[Merged], quality: Sequence[int], k: int, weights: Weights, f: int = 0
 ) -> tuple[Chosen, ...]:
-    """At most k of the candidates. `quality` has one score for each, in their order; f proposers may lie."""
+    """Select up to k candidates. `quality` has one score per candidate; up to f proposers may be Byzantine."""
     share = share_of(k, len({node for one in candidates for node in one.proposers}), f)
     brought: Counter[str] = Counter()
     counted = {one.digest: tokens_of(one.demo) for one in candidates}
@@ -101,7 +102,7 @@ def choose(
 def select(
     candidates: Sequence[Merged], vectors: Mapping[str, Sequence[int]], f: int, k: int, weights: Weights
 ) -> tuple[Chosen, ...]:
-    """The demos that these candidates and these validators' scores give. Raises ValueError for too few vectors."""
+    """Aggregate the validators' scores and select demos. Raises ValueError if there are too few vectors."""
     return choose(candidates, qualities(vectors, f), k, weights, f) if candidates else ()
 
 

@@ -1,9 +1,9 @@
-"""Scores: first everyone commits to a vector, then everyone shows it, so nobody can copy another's or answer it.
+"""Commit-reveal scoring, so that no validator can copy or react to another's scores.
 
-A score is fixed point: an integer from 0 to SCALE. A vector has one score for each candidate of the agreed set, in the
-order of their digests. The mesh's score of a candidate is the median of what is left when the f lowest and the f
-highest are put aside. Of m >= 2f + 1 vectors at most f lie, so what is left lies between two honest scores (trimming as
-in Dolev et al., "Reaching approximate agreement in the presence of faults", JACM 1986).
+A score is a fixed-point integer from 0 to SCALE. A vector has one score per candidate, in digest order. A candidate's
+aggregate score is the median after dropping the f lowest and f highest. With at least 2f + 1 vectors, of which at most
+f are dishonest, it lies between two honest scores (Dolev et al., "Reaching approximate agreement in the presence of
+faults", JACM 1986).
 """
 
 from __future__ import annotations
@@ -22,19 +22,19 @@ SALT_BYTES = 32
 
 
 class Commitment(msgspec.Struct, array_like=True, frozen=True):
-    """A promise of one vector: the hash of what will be revealed, 32 bytes, signed (64 bytes)."""
+    """A commitment to a score vector: its 32-byte hash and a 64-byte signature."""
 
     node_id: str
     hash: bytes
     signature: bytes = b""
 
     def signed_bytes(self, the_round: Round) -> bytes:
-        """What its signature covers."""
+        """Return the bytes that the signature covers."""
         return b"meshnode.commit.1\0" + msgspec.msgpack.encode([the_round.digest, self.node_id, self.hash])
 
 
 class Reveal(msgspec.Struct, array_like=True, frozen=True):
-    """A vector of scores (each 0 to SCALE) about the candidates with this set digest, and the salt that hid it."""
+    """A revealed score vector (each 0 to SCALE) for a candidate set, with the salt of its commitment."""
 
     node_id: str
     candidates_digest: bytes
@@ -43,11 +43,11 @@ class Reveal(msgspec.Struct, array_like=True, frozen=True):
     signature: bytes = b""
 
     def commitment_hash(self, the_round: Round) -> bytes:
-        """The hash that the commitment to this vector holds, 32 bytes."""
+        """Return the 32-byte hash that commits to this vector."""
         return hashlib.sha256(b"meshnode.vector.1\0" + self._content(the_round)).digest()
 
     def signed_bytes(self, the_round: Round) -> bytes:
-        """What its signature covers."""
+        """Return the bytes that the signature covers."""
         return b"meshnode.reveal.1\0" + self._content(the_round)
 
     def _content(self, the_round: Round) -> bytes:
@@ -57,14 +57,14 @@ class Reveal(msgspec.Struct, array_like=True, frozen=True):
 
 
 def to_fixed(score: float) -> int:
-    """A metric's value as a score; what lies outside 0 to 1, or is no number, is brought to the nearest end."""
+    """Convert a metric value to fixed point, clamping it to [0, 1]. NaN becomes 0."""
     return 0 if not score > 0 else SCALE if score >= 1 else math.floor(score * SCALE + 0.5)
 
 
 def reveal_error(
     reveal: Reveal, commitment: Commitment | None, candidates_digest: bytes, size: int, the_round: Round, verify: Verify
 ) -> str | None:
-    """Why a revealed vector does not count, in one line; None if it does. `size`: how many candidates there are."""
+    """Return a one-line reason why the reveal is invalid, or None. `size` is the number of candidates."""
     key = the_round.validators.get(reveal.node_id)
     if key is None:
         return f"{reveal.node_id} is no validator of this round"
@@ -84,17 +84,17 @@ def reveal_error(
 
 
 def trimmed_median(scores: Iterable[int], f: int) -> int:
-    """The median without the f lowest and f highest; of two in the middle their mean, rounded down.
+    """Return the median, rounded down, after dropping the f lowest and f highest scores.
 
-    Raises ValueError for fewer than 2f + 1 scores: liars could be all that is left.
+    Raises ValueError for fewer than 2f + 1 scores, because the result could then be dishonest.
     """
     ordered = sorted(scores)
     if len(ordered) < 2 * f + 1:
-        raise ValueError(f"{len(ordered)} scores are too few, with {f} possible liars {2 * f + 1} are needed")
+        raise ValueError(f"too few scores: got {len(ordered)}, but tolerating {f} faults needs {2 * f + 1}")
     kept = ordered[f : len(ordered) - f]
     return (kept[(len(kept) - 1) // 2] + kept[len(kept) // 2]) // 2
 
 
 def qualities(vectors: Mapping[str, Sequence[int]], f: int) -> tuple[int, ...]:
-    """The mesh's score of each candidate, from each validator's vector."""
+    """Aggregate the validators' vectors into one score per candidate."""
     return tuple(trimmed_median(scores, f) for scores in zip(*vectors.values(), strict=True))
