@@ -1,4 +1,4 @@
-"""Variables and sessions for blocking code: each method waits for the loop of the node, on a thread of its own."""
+"""Blocking wrappers for variables and sessions. Each call waits for the node's event loop in another thread."""
 
 from __future__ import annotations
 
@@ -20,19 +20,19 @@ class Runner(Protocol):
     """Runs a coroutine on the node's loop and waits for it."""
 
     def __call__(self, work: Coroutine[Any, Any, T]) -> T:
-        """What the coroutine returns or raises."""
+        """Run the coroutine and return its result or raise its exception."""
         ...
 
 
 class BlockingVariables:
-    """As `meshnode.state.variables.Variables`, for blocking code; safe to use from many threads."""
+    """A thread-safe blocking version of `meshnode.state.variables.Variables`."""
 
     def __init__(self, run: Runner, variables: Variables) -> None:
         self._run = run
         self._variables = variables
 
     def get(self, name: str, *default: Any, consistency: Consistency = "cached") -> Any:
-        """The value; see `Variables.get`."""
+        """Return a variable's value; see `Variables.get`."""
         return self._run(self._variables.get(name, *default, consistency=consistency))
 
     def set(
@@ -50,7 +50,7 @@ class BlockingVariables:
         metadata: Mapping[str, str] | None = None,
         timeout_s: float = WRITE_TIMEOUT_S,
     ) -> bool:
-        """Compare and set: True if it was `expected` and now is `value`."""
+        """Set `value` if the current value is `expected`, and return whether it was set."""
         return self._run(self._variables.cas(name, expected, value, metadata=metadata, timeout_s=timeout_s))
 
     def register(self, name: str, type: Any, initial: Any, **rules: Any) -> None:  # noqa: A002 - as in `Variables`
@@ -58,7 +58,7 @@ class BlockingVariables:
         self._run(self._variables.register(name, type, initial, **rules))
 
     def unregister(self, name: str, *, timeout_s: float = WRITE_TIMEOUT_S) -> None:
-        """Remove a variable and its history; one that is unknown is no error."""
+        """Remove a variable and its history, if it exists."""
         self._run(self._variables.unregister(name, timeout_s=timeout_s))
 
     def describe(self) -> list[dict[str, Any]]:
@@ -72,11 +72,11 @@ class BlockingVariables:
         return self._run(_now(lambda: self._variables.freshness))
 
     def history(self, name: str) -> list[VariableChange]:
-        """The last changes, oldest first."""
+        """Return a variable's recent changes, oldest first."""
         return self._run(self._variables.history(name))
 
     def watch(self, name: str | None = None, *, after: int | None = None) -> BlockingWatch:
-        """Every change from this call on, as an iterator that waits for the next; see `Variables.watch`."""
+        """Return a blocking iterator over future changes; see `Variables.watch`."""
 
         async def begin() -> Watch:
             return self._variables.watch(name, after=after)
@@ -85,7 +85,7 @@ class BlockingVariables:
 
 
 class BlockingWatch(Iterator[VariableChange]):
-    """Changes, in order, each once. `close` it, or use it in a `with`, so that the node stops collecting."""
+    """A blocking iterator over changes. Close it, or use it in a `with` block, to stop buffering."""
 
     def __init__(self, run: Runner, watch: Watch) -> None:
         self._run = run
@@ -96,7 +96,7 @@ class BlockingWatch(Iterator[VariableChange]):
         return self._run(self._watch.__anext__())
 
     def close(self) -> None:
-        """End it."""
+        """Stop watching."""
         self._run(_now(self._watch.close))
 
     def __enter__(self) -> BlockingWatch:
@@ -109,7 +109,7 @@ class BlockingWatch(Iterator[VariableChange]):
 
 
 class BlockingSession:
-    """As `meshnode.state.sessions.Session`, for `with`."""
+    """A blocking context manager for `meshnode.state.sessions.Session`."""
 
     def __init__(self, run: Runner, session: Session) -> None:
         self._run = run
@@ -119,12 +119,12 @@ class BlockingSession:
 
     @property
     def alive(self) -> bool:
-        """Whether it lives, as this node sees it."""
+        """Whether the session is active in this node's copy of the state."""
         return self._session.alive
 
     @property
     def key(self) -> str:
-        """What programs and the page know it by."""
+        """The session's public identifier, shown to programs and on the dashboard."""
         return self._session.key
 
     def __enter__(self) -> BlockingSession:

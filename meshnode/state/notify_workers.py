@@ -1,4 +1,4 @@
-"""Tells those who run programs what the mesh's variables are, whenever one was changed."""
+"""Pushes the shared variables to workers whenever they change."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from meshnode.mesh import State
 from meshnode.state.variable_declarations import UNKNOWN_STATE
 
 PUSH_AFTER_S = 0.01
-#: How long a run waits for what its caller has written; where the mesh is in two, that may not come.
+#: How long a run waits for its caller's writes, which may never arrive during a partition.
 REACH_S = 2.0
 
 
 class Pushing:
-    """Calls `push` with what `read` gives, now and soon after each change, until `stop`.
+    """Calls `push(read())` immediately and shortly after each change, until `stop`.
 
-    Many writes in a row are one push: programs need the newest values, not each.
+    Bursts of writes are coalesced, because programs need only the latest values.
     """
 
     def __init__(
@@ -30,7 +30,7 @@ class Pushing:
         self._push = push
         self._loop = asyncio.get_running_loop()
         self._due: asyncio.TimerHandle | None = None
-        self._given_up = 0  # what stands up to here in the log was waited for in vain
+        self._given_up = 0  # highest log index for which a wait timed out
         self._has_values = False
         self._is_catching_up = not state.freshness.is_synced
         self._stop_listening = state.listen(self._note)
@@ -56,7 +56,7 @@ class Pushing:
             self._is_catching_up = not freshness.is_synced
 
     async def reach(self, index: int) -> None:
-        """Return once what stands at `index` is pushed, or won't come soon."""
+        """Wait until the values as of `index` are pushed, for at most REACH_S."""
         if self._given_up < index > self._state.machine.index:
             try:
                 await self._state.reach(index, REACH_S)
@@ -78,7 +78,7 @@ class Pushing:
             self._due = self._loop.call_later(PUSH_AFTER_S, self._push_now)
 
     def stop(self) -> None:
-        """Push no more."""
+        """Stop pushing."""
         self._stop_listening()
         if self._due is not None:
             self._due.cancel()

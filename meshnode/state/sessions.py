@@ -1,14 +1,14 @@
-"""Sessions: what belongs to one piece of work, and goes with it, however it ends.
+"""Sessions: scopes whose variables are removed when the work ends or its node dies.
 
     async with node.session(ttl_s=30) as session:
-        await session.variables.register("attempt", int, 0)      # for the whole mesh, until the session ends
+        await session.variables.register("attempt", int, 0)      # mesh-wide, until the session ends
         await session.variables.set("attempt", 1)
 
-A session lives until its block is left, or, if its node dies, until `ttl_s` seconds of the mesh's own time (kept in
-the log, by no machine's clock) have passed without a renewal. It is renewed in the background, well before that. What
-was registered in it is removed in the same step of the log in which it ends, so nobody sees one without the other.
-Its id is nobody's business: who has it could end it. Programs that are run in its block know it by `key`, and have the
-newest values of what is registered in it, whichever node they run on.
+A session is renewed in the background. It ends when its block exits, or after `ttl_s` seconds of log time without a
+renewal. Its variables are removed atomically with it.
+
+The session id is secret, because it allows ending the session. Programs called within the block identify the session by
+`key` and see the latest values of its variables on any node.
 """
 
 from __future__ import annotations
@@ -36,19 +36,19 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger("meshnode.sessions")
 
-RENEW_SHARE = 3.0  # renewals in a time to live
+RENEW_SHARE = 3.0  # renewals per TTL
 STOP_S = 2.0
 
 
 def key_of(session_id: str) -> str:
-    """What may be shown of a session: by its id it could be ended."""
+    """Derive a session's public key from its secret id."""
     return hashlib.sha256(session_id.encode()).hexdigest()[:8]
 
 
 class Session:
-    """What belongs to one piece of work: `async with node.session() as session`. Each session can be used once.
+    """A single-use scope for one piece of work: `async with node.session() as session`.
 
-    `variables` is what `node.variables` is, but what it registers is removed when the session ends.
+    `variables` works like `node.variables`, but variables registered through it are removed when the session ends.
     """
 
     def __init__(
@@ -63,27 +63,25 @@ class Session:
         self._renewing: asyncio.Task[None] | None = None
         self._started = False
         self._here = ExitStack()
-        self._packed: tuple[int, bytes | None] = -1, None  # the values, as of this place in the log
+        self._packed: tuple[int, bytes | None] = -1, None  # cache: (log index, packed values)
 
     @property
     def alive(self) -> bool:
-        """Whether the session lives, as this node sees it: False once it has ended, or expired because no renewal got
-        through.
-        """
+        """Whether the session is active in this node's copy of the state. False once it has ended or expired."""
         return self._state.machine.sessions.get(self._id) is not None
 
     @property
     def key(self) -> str:
-        """What programs and the page know it by."""
+        """The session's public identifier, shown to programs and on the dashboard."""
         return key_of(self._id)
 
     async def catch_up(self) -> None:
-        """Wait until `values` has what this node has written; in a partition, for a while."""
+        """Wait, with a timeout, until `values` reflects this node's writes."""
         with contextlib.suppress(NoLeader):
             await self._state.reach(self._state.written_index, OWN_WRITES_S)
 
     def values(self) -> bytes | None:
-        """What is registered in it, a packed mapping; None if nothing is."""
+        """Return the session's variables as a serialized mapping, or None if it has none."""
         machine = self._state.machine
         if self._packed[0] != machine.index:
             own = {one.declaration.name: one.value for one in machine.variables if one.declaration.session == self._id}
@@ -92,18 +90,18 @@ class Session:
 
     @contextlib.contextmanager
     def here(self) -> Iterator[None]:
-        """Whatever is asked for in this block is asked for in this session."""
+        """Make this the current session for calls within the block."""
         token = session_here.set(self)
         try:
             yield
         finally:
-            with contextlib.suppress(ValueError):  # left in another task than it was entered in, as fixtures do
+            with contextlib.suppress(ValueError):  # exited in a different task, as in fixtures
                 session_here.reset(token)
 
     async def start(self) -> None:
         """Begin the session. Raises InvalidInput (`ttl_s` is out of bounds), NoLeader, OutcomeUnknown."""
         if self._started:
-            raise InvalidInput("a session begins once; make another")
+            raise InvalidInput("a session can be started only once; create a new one")
         self._started = True
         begin = Start(self._id, self._sessions.owner, int(self._ttl_s * 1000), dict(self._metadata))
         self._state.follow()
@@ -111,14 +109,12 @@ class Session:
         await self._state.propose(begin)
         self._sessions.opened.add(self)
         self._renewing = asyncio.get_running_loop().create_task(self._renew())
-        if not self.alive:  # this node's copy lags: what is to belong to the session would be refused
+        if not self.alive:  # the local copy lags and would reject the session's variables
             with contextlib.suppress(MeshError):
                 await self._state.barrier("linearizable")
 
     async def stop(self) -> None:
-        """End the session and remove all that was registered in it. If there is no leader, it expires after its
-        `ttl_s`.
-        """
+        """End the session and remove its variables. Without a leader, it expires after `ttl_s` instead."""
         if self not in self._sessions.opened:
             return
         self._sessions.opened.discard(self)
@@ -127,7 +123,7 @@ class Session:
         await asyncio.wait([self._renewing])
         with contextlib.suppress(MeshError):
             await self._state.propose(Stop(self._id), STOP_S)
-            if self.alive:  # this node's copy lags: what belonged to the session would still be read
+            if self.alive:  # the local copy lags and would still show the session's variables
                 await self._state.barrier("linearizable", STOP_S)
 
     async def __aenter__(self) -> Session:
@@ -158,7 +154,7 @@ class Session:
 
 
 class Sessions:
-    """Those this node began and has not ended. `owner` is its id."""
+    """The open sessions of this node. `owner` is the node id."""
 
     def __init__(self, state: State, declared: Mapping[str, Variable[Any]], owner: str, writer: str) -> None:
         self.owner = owner
@@ -168,12 +164,12 @@ class Sessions:
         self._writer = writer
 
     def make(self, ttl_s: float, metadata: Mapping[str, str] | None) -> Session:
-        """A session that has not begun."""
+        """Create a session without starting it."""
         session: Session
         variables = Variables(self._state, self._declared, self._writer, session=lambda: session._id)
         session = Session(self, self._state, variables, ttl_s, metadata or {})
         return session
 
     async def close(self) -> None:
-        """End them all."""
+        """End all open sessions."""
         await asyncio.gather(*(session.stop() for session in list(self.opened)))

@@ -1,6 +1,6 @@
-"""Typed variables as an app declares them: what a value may be, and how a program reads the current one.
+"""Typed variable declarations, through which programs validate and read values.
 
-A declaration checks values and holds none: the value lives in the mesh and is pushed to workers.
+A declaration stores no value: values live in the mesh and are pushed to workers.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _KINDS: Mapping[Any, Kind] = {
     "module": "module",
 }
 
-#: What declared variables are worth where this code runs; a worker sets it around each call of a program.
+#: The variable values in the current context. A worker sets this around each program call.
 variables_here: ContextVar[Mapping[str, Any]] = ContextVar("variables_here", default=MappingProxyType({}))
 
 #: Pushed to workers, with the reason as its value, while the node does not know the variables. Not a valid name.
@@ -78,7 +78,7 @@ class Variable(Generic[T]):
     modules: Mapping[str, Callable[..., Any]] = field(default_factory=dict, compare=False, repr=False)
 
     def check(self, value: Any) -> T:
-        """The value in this variable's type. Raises InvalidInput, which names the variable and the rule."""
+        """Validate and coerce a value. Raises InvalidInput naming the variable and the violated rule."""
         value = self._typed(value)
         rule = ""
         if self.ge is not None and value < self.ge:
@@ -93,7 +93,7 @@ class Variable(Generic[T]):
         return checked
 
     def get(self) -> T:
-        """The value for the run in which this is called; outside of any run the initial one."""
+        """Return the value for the current run, or the initial value outside a run."""
         value: T = variables_here.get().get(self.name, self.initial)
         return value
 
@@ -126,36 +126,38 @@ def declare(
     choices: Any = None,
     description: str = "",
 ) -> Variable[T]:
-    """A declaration, checked: raises AppError if it contradicts itself or its initial value breaks a rule."""
+    """Build a declaration. Raises AppError if it is inconsistent or its initial value is invalid."""
     if kind not in _KINDS:
-        raise AppError(f"variable {name!r}: the type is one of float, int, bool, str, 'choice', 'module', not {kind!r}")
+        raise AppError(
+            f"variable {name!r}: the type must be one of float, int, bool, str, 'choice', 'module', not {kind!r}"
+        )
     known = _KINDS[kind]
     if (ge is not None or le is not None) and known not in ("float", "int"):
-        raise AppError(f"variable {name!r}: ge and le bound numbers, not a {known}")
+        raise AppError(f"variable {name!r}: ge and le apply only to numbers, not a {known}")
     if known == "int":
         ge, le = _whole(ge), _whole(le)
     if ge is not None and le is not None and ge > le:
         raise AppError(f"variable {name!r}: ge={ge} is above le={le}")
     if known in ("choice", "module") and not choices:
-        raise AppError(f"variable {name!r}: a {known} needs its choices")
+        raise AppError(f"variable {name!r}: a {known} requires choices")
     if known == "module" and not isinstance(choices, Mapping):
-        raise AppError(f"variable {name!r}: the choices of a module are a dict of name to builder")
+        raise AppError(f"variable {name!r}: module choices must be a dict of name to builder")
     modules = dict(choices) if isinstance(choices, Mapping) else {}
     allowed = tuple(choices) if choices is not None else None
     variable = Variable(name, known, initial, ge, le, allowed, description, modules)
     try:
         return Variable(name, known, variable.check(initial), ge, le, allowed, description, modules)
     except InvalidInput as error:
-        raise AppError(f"its initial value: {error}") from None
+        raise AppError(f"invalid initial value: {error}") from None
 
 
 def declared_as(described: Mapping[str, Any]) -> Variable[Any]:
-    """A variable of the mesh as `Variables.describe` tells it, to check values by its rules."""
+    """Rebuild a declaration from `Variables.describe` output, for validating values."""
     choices = tuple(described.get("choices") or ()) or None
     low, high = described.get("ge"), described.get("le")
     return Variable(described["name"], described["type"], described.get("initial"), low, high, choices)
 
 
 def _whole(bound: float | None) -> float | None:
-    """A bound as the whole number that it is: what came as JSON, or from a flag, may be 0.0."""
+    """Convert an integral float bound, such as 0.0 from JSON or a flag, to an int."""
     return int(bound) if isinstance(bound, float) and bound.is_integer() else bound

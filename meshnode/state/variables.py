@@ -1,20 +1,21 @@
-"""Shared variables: the same typed values on every node, agreed through Raft, watched by whoever cares.
+"""Shared variables: typed, watchable values replicated to every node by Raft.
 
     await node.variables.set("temperature", 0.3)
-    await node.variables.get("temperature")                               # this node's copy, no network
-    await node.variables.get("temperature", consistency="linearizable")   # as new as any write that was acknowledged
+    await node.variables.get("temperature")                               # local copy, no network
+    await node.variables.get("temperature", consistency="linearizable")   # sees every acknowledged write
     async for change in node.variables.watch("temperature"): ...
 
-What each consistency promises
-    cached           this node's copy: a moment old, longer in a partition; never goes back, and shows own writes
-    stale            the same, without waiting for own writes to come back
-    lease            the leader's copy, on the strength of clocks; elsewhere the same as linearizable
-    linearizable     every write acknowledged before the call is seen; a cached read after it sees it, too
+Consistency levels:
+
+    cached           the local copy, which may lag; monotonic, and includes this node's writes
+    stale            the same, without waiting for this node's writes
+    lease            on the leader, a local read under its clock-based lease; elsewhere linearizable
+    linearizable     sees every write acknowledged before the call, as do later cached reads
 
 A node that has not synced since it started reads the state it recovered, and logs that this is stale. If it recovered
 nothing, reads raise NoLeader instead of returning defaults (see `meshnode.core.state_freshness`).
 
-Writes are applied exactly once, however often they had to be sent again. What can't be known is said: OutcomeUnknown.
+Writes are applied exactly once despite retries. If the outcome cannot be determined, they raise OutcomeUnknown.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from consensus.machines.variables import Compare, Compared, Register, Set, Unreg
 from meshnode.errors import AppError, InvalidInput, MeshError, NoLeader
 from meshnode.mesh import Consistency, State
 from meshnode.state.variable_declarations import declare
-from meshnode.state.watch import VariableChange as VariableChange  # where they have always been found, too
+from meshnode.state.watch import VariableChange as VariableChange  # re-exported for compatibility
 from meshnode.state.watch import Watch as Watch
 from meshnode.state.watch import public
 
@@ -46,13 +47,13 @@ log = structlog.get_logger("meshnode.variables")
 T = TypeVar("T")
 _MISSING: Any = object()
 WRITE_TIMEOUT_S = 10.0
-OWN_WRITES_S = 2.0  # how long a cached read waits for an own write to come back; in a partition it may not
+OWN_WRITES_S = 2.0  # how long a cached read waits for this node's writes, in case of a partition
 
 
 class Variables:
-    """The mesh's variables as one node sees them. `declared` are those of its app; `writer` is the node's name.
+    """One node's access to the shared variables. `declared` are its app's variables; `writer` is its name.
 
-    `session()`: the id of the session that owns what is registered; None: nobody does.
+    `session()` returns the id of the session that owns newly registered variables, or None.
     """
 
     def __init__(
@@ -70,7 +71,7 @@ class Variables:
 
     @property
     def state(self) -> State:
-        """What they are kept in, with the sessions that own some of them."""
+        """The state that stores the variables and sessions."""
         return self._state
 
     @property
@@ -79,7 +80,7 @@ class Variables:
         return self._state.freshness.level
 
     async def get(self, name: str, default: Any = _MISSING, *, consistency: Consistency = "cached") -> Any:
-        """The value. An unknown variable gives `default`, or raises InvalidInput without one. Raises NoLeader."""
+        """Return a value. For an unknown variable, return `default` or raise InvalidInput. Raises NoLeader."""
         state = self._state
         if consistency not in ("cached", "stale"):
             await state.barrier(consistency)
@@ -92,7 +93,7 @@ class Variables:
         return self.peek(name, default) if known is None else known.value
 
     def peek(self, name: str, default: Any = _MISSING) -> Any:
-        """This node's copy of the value, at once, for code that can't await. Raises NoLeader if it is unknown."""
+        """Return the local value without waiting, for synchronous code. Raises NoLeader if it is unknown."""
         self._state.freshness.check()
         known = self._state.machine.variables.get(name)
         if known is not None:
@@ -107,7 +108,7 @@ class Variables:
         raise InvalidInput(f"there is no variable {name!r}; register it, or list them: meshnode vars list")
 
     def all(self) -> dict[str, Any]:
-        """Every value as this node has it, by name. Raises NoLeader if they are unknown."""
+        """Return all local values by name. Raises NoLeader if they are unknown."""
         self._state.freshness.check()
         values = {name: variable.initial for name, variable in self.declared.items()}
         values.update((variable.declaration.name, variable.value) for variable in self._state.machine.variables)
@@ -168,7 +169,7 @@ class Variables:
     async def register(
         self,
         name: str,
-        type: type[T] | str,  # noqa: A002 - the public surface names it so
+        type: type[T] | str,  # noqa: A002 - public parameter name
         initial: T,
         *,
         ge: float | None = None,
@@ -177,10 +178,10 @@ class Variables:
         description: str = "",
         timeout_s: float = WRITE_TIMEOUT_S,
     ) -> None:
-        """Declare a variable for the whole mesh. The same declaration again is no error.
+        """Declare a variable for the whole mesh. Repeating an identical declaration has no effect.
 
-        Through a session, the variable is removed when the session ends. Raises InvalidInput if the declaration
-        contradicts itself, or another one of that name.
+        A variable registered through a session is removed when the session ends. Raises InvalidInput if the declaration
+        is inconsistent or conflicts with an existing one.
         """
         try:
             declared = declare(name, type, initial, ge=ge, le=le, choices=choices, description=description)
@@ -189,17 +190,15 @@ class Variables:
         await self._register(declared, self._session(), timeout_s)
 
     async def unregister(self, name: str, *, timeout_s: float = WRITE_TIMEOUT_S) -> None:
-        """Remove a variable and its history. It is no error if there is none."""
+        """Remove a variable and its history, if it exists."""
         await self._state.propose(Unregister(name, self._writer), timeout_s)
 
     def watch(self, name: str | None = None, *, after: int | None = None) -> Watch:
-        """Every change from this call on, each once, in order. Without a name: of all variables.
+        """Watch future changes of one variable, or of all. Each is delivered once, in order.
 
-        after: begin with the changes after this version.
-
-        Only changes that a variable's history still holds can be given from before the call, or after this node has
-        fallen far behind. If some are missing, the next change says which: `change.missed`. A write of this node that
-        was acknowledged before the call is not repeated.
+        `after` resumes from a version. Past changes, and those skipped when this node falls far behind, are available
+        only as far as the variable's history reaches; `change.missed` reports any gap. This node's writes acknowledged
+        before the call are not repeated.
         """
         self._state.follow()
         now = max(self._state.machine.version, self._state.written_version)
@@ -218,18 +217,18 @@ class Variables:
         return watch
 
     async def history(self, name: str) -> list[VariableChange]:
-        """The last changes of a variable, the oldest first, as this node has them."""
+        """Return a variable's recent changes from the local copy, oldest first."""
         await self._state.freshness.require_known()
         known = self._state.machine.variables.get(name)
         if known is None:
-            self.peek(name)  # raises, unless it is declared and only not registered yet
+            self.peek(name)  # raises unless it is declared but not yet registered
             return []
         return [public(change) for change in known.history]
 
     async def register_declared(self) -> None:
-        """Register what this node's app declares, as soon as there is a leader to do it through; retried until then.
+        """Register the app's variables, retrying until there is a leader.
 
-        Where the mesh has one declared otherwise, it keeps its own: nodes get a changed app one after the other.
+        On a conflict the mesh's declaration wins, because nodes receive a changed app one at a time.
         """
         for variable in self.declared.values():
             while True:
@@ -238,8 +237,8 @@ class Variables:
                     break
                 except InvalidInput as refused:
                     log.warning(
-                        "the mesh goes on with its own declaration of a variable; to have the app's, end that one by "
-                        "`meshnode vars unregister` and restart the nodes",
+                        "the app declares a variable differently; keeping the mesh's declaration. To "
+                        "use the app's, run `meshnode vars unregister` and restart the nodes",
                         variable=variable.name,
                         why=str(refused),
                     )
@@ -266,8 +265,7 @@ class Variables:
             await self._state.propose(command, timeout_s)
 
     async def _catch_up(self, name: str, timeout_s: float) -> None:
-        """Before a write: a copy that lags may not know the variable yet, and a node that has just started may not have
-        registered what its app declares."""
+        """Before writing an unknown variable, sync the local copy and register the app's declaration if needed."""
         known = self._state.machine.variables
         if known.get(name) is None:
             await self._state.barrier("linearizable", timeout_s)

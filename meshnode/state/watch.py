@@ -1,12 +1,11 @@
-"""Watching variables: every change once, in order; where some had to be left out, the next one says so.
+"""Variable watches, which deliver each change once, in order, and report any gaps.
 
-A node takes in every change while it follows the mesh without a break. A watch still lacks some where
+A watch can miss changes in three cases:
 
-    the node fell behind    it slept, or was cut off, while more was written than the others keep for those who follow
-                            (`replication/feed.py`: 20,000 writes or 8 MB). It goes on from a snapshot, which has
-                            only the changes that each variable's history keeps
-    the program is slow     it left more than MAX_WAITING_BYTES of changes unread: the oldest make room
-    a cursor is old         the histories do not reach back to it
+    the node fell behind    it missed more than the change feed buffers (20,000 writes or 8 MB) and resumed from a
+                            snapshot, which has only each variable's recent history
+    the consumer is slow    more than MAX_WAITING_BYTES of changes were unread, so the oldest were dropped
+    the cursor is old       the histories do not reach back to it
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from consensus.machines.variables import Change
 from meshnode.mesh import State
 
 MAX_WAITING_BYTES = 64 << 20
-CHANGE_BYTES = 512  # what a change takes beside its text
+CHANGE_BYTES = 512  # estimated size of a change without its strings
 
 
 class Missed(NamedTuple):
@@ -33,14 +32,14 @@ class Missed(NamedTuple):
 
 
 class VariableChange(msgspec.Struct, frozen=True, kw_only=True):
-    """One change, as `watch` and `history` give it.
+    """One change, as returned by `watch` and `history`.
 
-    what: "registered", "set" or "removed".
-    version: rises with every change in the mesh, so it can be passed on as `after`. before: the version that this
-        change replaced, 0 if there was none.
-    writer: the name of the node that wrote. wall_ms: when it did by its own clock, in milliseconds of Unix time.
-    missed: the changes that a watch had to leave out before this one; None if it left out none. A program that needs
-        more than the newest value then reads the variable anew.
+    what      "registered", "set" or "removed"
+    version   increases with every change in the mesh; usable as the `after` cursor
+    before    the version that this change replaced, or 0
+    writer    the name of the writing node
+    wall_ms   the writer's Unix time in milliseconds
+    missed    the versions that the watch skipped before this change, or None; re-read the variable if they matter
     """
 
     name: str
@@ -55,7 +54,7 @@ class VariableChange(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def public(change: Change, missed: Missed | None = None) -> VariableChange:
-    """A change of the machine as users see it."""
+    """Convert a state machine change to the public type."""
     return VariableChange(
         name=change.name,
         what=change.what,
@@ -70,21 +69,21 @@ def public(change: Change, missed: Missed | None = None) -> VariableChange:
 
 
 class Watch(AsyncIterator[VariableChange]):
-    """The changes since the watch began, or since a version, in order, each once. It ends when nobody holds it."""
+    """An async iterator over changes, in order. It unsubscribes when closed or garbage collected."""
 
     def __init__(self, state: State, name: str | None, after: int) -> None:
         self._state = state
         self._name = name
-        self._seen = after  # all up to this version was given, or is told as missed
+        self._seen = after  # last version delivered or reported as missed
         self._has_cursor = False
-        self._missed: Missed | None = None  # to be told with the next change
+        self._missed: Missed | None = None  # reported with the next change
         self._waiting: deque[VariableChange] = deque()
         self._waiting_bytes = 0
         self._news = asyncio.Event()
         self._stop: Callable[[], None] = lambda: None
 
     def listen(self, changes: list[Any]) -> None:
-        """Take in what was applied; an empty list: the machine jumped, so look at the histories."""
+        """Queue applied changes. An empty list signals a snapshot restore, so the histories are read instead."""
         if not changes:
             self._catch_up(jumped=self._state.machine.jumped_from > 0)
             return
@@ -94,19 +93,19 @@ class Watch(AsyncIterator[VariableChange]):
                 self._give(change)
 
     def catch_up(self) -> None:
-        """Take in what the histories hold beyond the cursor."""
+        """Queue the changes after the cursor from the histories."""
         self._has_cursor = True
         self._catch_up(jumped=False)
 
     def take(self) -> list[VariableChange]:
-        """The changes that can be read at once, oldest first."""
+        """Remove and return all queued changes, oldest first."""
         taken = list(self._waiting)
         self._waiting.clear()
         self._waiting_bytes = 0
         return taken
 
     def close(self) -> None:
-        """End it; what came before can still be read."""
+        """Stop watching. Queued changes can still be read."""
         self._stop()
 
     async def __anext__(self) -> VariableChange:
@@ -125,7 +124,7 @@ class Watch(AsyncIterator[VariableChange]):
         if jumped:
             kept += [change for change in machine.gone if self._name in (None, change.name)]
         kept = sorted((change for change in kept if change.version > self._seen), key=lambda change: change.version)
-        # A node that knew nothing hears of the mesh for the first time: what was before is only asked for by a cursor.
+        # A node's first sync is not a gap, unless a cursor requested earlier changes.
         if (jumped or self._has_cursor) and machine.version > self._seen and self._may_lack(kept, jumped=jumped):
             is_one = self._name is not None and kept
             first = self._seen + 1 if self._missed is None else self._missed.first
@@ -135,14 +134,15 @@ class Watch(AsyncIterator[VariableChange]):
         self._seen = max(self._seen, machine.version)
 
     def _may_lack(self, kept: list[Change], *, jumped: bool) -> bool:
-        """Whether there may have been changes beyond the cursor that are not among these."""
+        """Return whether changes after the cursor may be missing from the given ones."""
         if self._name is None:
-            # In a jump, a variable may have come and gone. A cursor is used after every pause, and would always say so.
+            # A snapshot may hide a variable that was created and removed. Ignore that case for cursors, or every resume
+            # would report a gap.
             first = {change.name: change for change in reversed(kept)}
             return jumped or any(change.before > self._seen for change in first.values())
         if self._state.machine.variables.get(self._name) is None:
             return self._seen > 0
-        # One that was registered anew may have had a life before, of which nothing is kept.
+        # A newly registered variable may have existed before, with its history deleted.
         return bool(kept) and (kept[0].before > self._seen or (kept[0].before == 0 and self._seen > 0))
 
     def _give(self, change: Change) -> None:

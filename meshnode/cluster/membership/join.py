@@ -182,7 +182,7 @@ class Joining(msgspec.Struct):
         except ConfigError as error:
             raise Refused(str(error), final=True) from None
         except TimeoutError:
-            raise Refused("name resolution timed out", final=False) from None
+            raise Refused("resolving the name timed out", final=False) from None
         except OSError as error:
             raise Refused(f"the name can't be resolved ({error.strerror})", final=False) from None
         asked = [asyncio.ensure_future(self._ask_address(address, deadline)) for address in addresses]

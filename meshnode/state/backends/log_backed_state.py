@@ -1,16 +1,15 @@
-"""The shared state as one process has it, where a log elsewhere keeps its order: implements `meshnode.mesh.State`.
+"""Implements `meshnode.mesh.State` as a local copy of an externally stored log.
 
-    write     a client session's entry, as in a mesh (replication/submission.py): sent again after a lost answer, it
-              still applies once. Its answer is what this copy makes of it when it comes to it
-    read      linearizable: ask for what is new, and apply it. Those who ask while others wait share one question
-    follow    the log wakes whoever waits for more; now and then all ask, so that a home that lost something is noticed
+    write     appends an entry in a client session, so retries apply once; the local machine computes the result
+    read      a linearizable read fetches and applies new entries; concurrent reads share one request
+    follow    waits for new entries, and polls periodically to detect data loss in the backend
 
-When the home does not know how far this copy has come
-    it is empty, or lacks only the newest,    this copy takes its place: nothing is lost that anybody here has seen
-    or somebody has just begun anew
-    it has gone on while this one was away    the copy jumps to the snapshot; watches tell what they missed
-    it has another history                    acknowledged changes are lost: said in the log, and to watches by the
-                                              values as they are now. Versions go on above all that were seen here
+If the backend does not recognize this copy's log position:
+
+    empty, missing its tail, or reinitialized   this copy restores it; nothing seen here is lost
+    compacted past this position                the copy loads the snapshot; watches report the gap
+    diverged                                    acknowledged changes are lost. This is logged, watches get the current
+                                                values, and versions continue above all those seen here
 """
 
 from __future__ import annotations
@@ -47,28 +46,28 @@ from meshnode.state.replication.write_submission import Submission
 log = structlog.get_logger("meshnode.homes")
 
 
-KEEP_EVERY = 5_000  # entries since the home's snapshot, after which there is a new one
-KEEP_BYTES = 8 << 20  # or so many bytes in them, or as many as the last snapshot had
+KEEP_EVERY = 5_000  # take a snapshot after this many entries
+KEEP_BYTES = 8 << 20  # or after this many bytes, but at least the size of the last snapshot
 KEEP_AGAIN_S = 30.0
-PAST = 20_000  # places remembered, to know a home that lost its newest entries
+PAST = 20_000  # positions remembered, to detect a backend that lost its newest entries
 PAUSE_S, PAUSE_MAX_S = 0.05, 3.0
-TIME_EVERY_S = 1.0  # while a session lives
-OWN_S = 0.005  # how long who writes does not listen: a write's answer tells as much
+TIME_EVERY_S = 1.0  # log clock interval while a session is active
+OWN_S = 0.005  # delay before listening again after a local write, whose response has all new entries
 _HERE = "here"
 
 
 class _Alone:
-    """All that a `Submission` asks of a mesh if it is itself who leads."""
+    """A stand-in mesh for a `WriteSubmitter` that is its own leader."""
 
     me = Member(name=_HERE, node_id=_HERE, state="alive", address="")
 
 
 class _Outdated(Exception):
-    """These writes belong to a history that this copy has left."""
+    """The writes belong to a history that this copy has abandoned."""
 
 
 class LogState:
-    """`home` is the log's id, empty until it was reached; `trouble` why it can't be reached now, None if it can."""
+    """Shared state backed by a log. `home` is the log's id, empty until connected; `trouble` is the current error."""
 
     def __init__(self, kept_in: Log) -> None:
         self.machine = Machine()
@@ -83,20 +82,20 @@ class LogState:
         self._bytes = self._snapshot_bytes = 0
         self._listeners = Listeners(self.machine)
         self._own = OwnCommands(self._on_wrote)
-        self._life = 0  # of the history that this copy follows
+        self._life = 0  # incremented when the history diverges
         self._submission = self._begin_submission()
         self._turn = asyncio.Lock()
-        self._reading: asyncio.Task[bool] | None = None  # that did not ask yet: others may join it
+        self._reading: asyncio.Task[bool] | None = None  # not sent yet, so others may join it
         self._reads: set[asyncio.Task[bool]] = set()
         self._keeping: asyncio.Task[None] | None = None
         self._pause_s = self._not_before = 0.0
-        self._clock: tuple[int, float] | None = None  # the log's time, and when this copy heard of it
-        self._supervisor = Supervisor(lambda name, error: log.error("gave up", task=name, error=repr(error)))
+        self._clock: tuple[int, float] | None = None  # log time, and local time when it was seen
+        self._supervisor = Supervisor(lambda name, error: log.error("task failed", task=name, error=repr(error)))
         self._is_following = self._is_closed = False
 
     @property
     def name(self) -> str:
-        """Where it is kept, for people."""
+        """The backend's display name."""
         return self._log.name
 
     def follow(self) -> None:
@@ -104,17 +103,17 @@ class LogState:
         if not self._is_following and not self._is_closed:
             self._is_following = True
             self.freshness.start_grace_period()
-            self._supervisor.start("variables' home", self._follow)
-            self._supervisor.start("variables' time", self._keep_time)
+            self._supervisor.start("state backend follower", self._follow)
+            self._supervisor.start("state backend clock", self._keep_time)
 
     async def synced(self, timeout_s: float = 10.0) -> None:
-        """Return once the home was reached. Raises NoLeader, or ConfigError if it can't be used."""
+        """Wait for the first sync. Raises NoLeader, or ConfigError if the backend is unusable."""
         self.follow()
         if not self.freshness.is_synced:
             await self.barrier("linearizable", timeout_s)
 
     async def barrier(self, consistency: Consistency, timeout_s: float = 10.0) -> None:
-        """Return once a read of the copy is as fresh as that. Raises NoLeader, or ConfigError as above."""
+        """Wait until a local read satisfies `consistency`. Raises NoLeader or ConfigError."""
         if consistency in ("cached", "stale"):
             return
         self.follow()
@@ -126,12 +125,12 @@ class LogState:
             raise self.reason("retry, or read with consistency='stale'") from None
 
     async def reach(self, index: int, timeout_s: float = 10.0) -> None:
-        """Return once the copy holds what stands at `index`."""
+        """Wait until the entry at `index` is applied locally."""
         if self.machine.index < index:
             await self.barrier("linearizable", timeout_s)
 
     def check(self, command: Command) -> None:
-        """Raise InvalidInput if a command would be refused as things stand."""
+        """Raise InvalidInput if the current state would reject the command."""
         try:
             self.machine.check(command)
         except RefusedByRule as error:
@@ -147,7 +146,7 @@ class LogState:
                     return await submission.submit(command, timeout_s)
                 except NoLeader:
                     raise self.reason("nothing was written, retry") from None
-                except Closed:  # surely not written
+                except Closed:  # definitely not written
                     if submission is self._submission:
                         raise
                 except OutcomeUnknown:
@@ -157,12 +156,12 @@ class LogState:
                 timeout_s -= monotonic() - began
 
     def listen(self, listener: Listener) -> Callable[[], None]:
-        """Call `listener(changes)` for all that is applied from now on, in order; returns the way to stop."""
+        """Call `listener(changes)` for all future changes, in order. Return an unsubscribe function."""
         self.follow()
         return self._listeners.add(listener)
 
     async def close(self) -> None:
-        """Write and follow no more."""
+        """Stop writing and following, and close the backend."""
         self._is_closed = True
         await self._submission.close()
         await self._supervisor.close()
@@ -172,10 +171,10 @@ class LogState:
             await asyncio.wait(self._reads)
         await self._log.close()
 
-    # Asking the home: one question at a time, so that this copy is at one place.
+    # Backend requests, serialized so that this copy has a single position.
 
     def _next_read(self) -> asyncio.Task[bool]:
-        """The next question that is not asked yet; whether it was answered. Raises what another try would not mend."""
+        """Return the next unsent read. The task returns whether it succeeded, and raises non-retryable errors."""
         if self._reading is None:
             self._reading = asyncio.get_running_loop().create_task(self._read())
             self._reads.add(self._reading)
@@ -185,11 +184,11 @@ class LogState:
     def _was_read(self, task: asyncio.Task[bool]) -> None:
         self._reads.discard(task)
         if not task.cancelled():
-            task.exception()  # whoever waited has it; perhaps nobody did
+            task.exception()  # mark as retrieved, as there may be no waiter
 
     async def _read(self) -> bool:
         async with self._turn:
-            self._reading = None  # who comes now was not here when it is asked
+            self._reading = None  # later readers need a new request
             try:
                 await self._exchange(())
             except Trouble:
@@ -197,9 +196,9 @@ class LogState:
             return True
 
     async def _propose(self, life: int, entries: list[bytes]) -> Proposed:
-        """As a leader would: append, apply, answer."""
+        """Append and apply entries and return their outcomes, as a leader would."""
         if self.trouble is not None and monotonic() < self._not_before:
-            return Proposed([], _HERE)  # not tried, so that who gives up knows that nothing was written
+            return Proposed([], _HERE)  # not attempted, so a timeout can report that nothing was written
         async with self._turn:
             try:
                 page, outcomes = await self._exchange(entries, life)
@@ -211,11 +210,11 @@ class LogState:
                 return Proposed([], _HERE)
             is_long = self._at.index - page.kept >= KEEP_EVERY or self._bytes > max(KEEP_BYTES, self._snapshot_bytes)
             if is_long and (self._keeping is None or self._keeping.done()):
-                self._keeping = self._supervisor.start("variables' snapshot", self._keep)
+                self._keeping = self._supervisor.start("state backend snapshot", self._keep)
             return Proposed([outcomes[page.first_own + place] for place in range(len(entries))], _HERE, page.first_own)
 
     async def _exchange(self, entries: Sequence[bytes], life: int | None = None) -> tuple[Page, dict[int, Outcome]]:
-        """Append entries and apply all there is. Raises Trouble, MeshError; the next question then waits a while."""
+        """Append entries and apply all new ones. Raises Trouble or MeshError, after which requests back off."""
         if self.trouble is not None:
             await asyncio.sleep(self._not_before - monotonic())
         is_sure = True
@@ -233,14 +232,14 @@ class LogState:
             while self._at.index < page.newest:
                 outcomes |= self._take((await self._more()).entries)
         except Parted:
-            raise self._troubled(Trouble("it has another history", is_sure=is_sure)) from None
+            raise self._troubled(Trouble("its history has diverged", is_sure=is_sure)) from None
         except Trouble as error:
             raise self._troubled(Trouble(str(error), is_sure=is_sure and error.is_sure)) from None
         except MeshError as error:
             self._troubled(error)
             raise
         if self.trouble is not None:
-            log.info("variables can be reached again", home=self.name)
+            log.info("state backend is reachable again", home=self.name)
             self.trouble, self._pause_s, self._clock = None, 0.0, None
         self.freshness.mark_synced()
         self._note_time()
@@ -254,29 +253,29 @@ class LogState:
 
     def _lacking(self) -> ConfigError:
         return ConfigError(
-            f"{self.name} lacks a part of the variables' log; let it evict nothing (maxmemory-policy noeviction)"
+            f"{self.name} is missing part of the variables' log; disable eviction (maxmemory-policy noeviction)"
         )
 
     def _troubled(self, error: Trouble | MeshError) -> Trouble | MeshError:
         before = self.trouble
         self.trouble = error if isinstance(error, MeshError) else NoLeader(f"{self.name}: {error}")
         if before is None:
-            log.warning("variables can't be reached, trying on", error=str(self.trouble))
+            log.warning("state backend is unreachable; retrying", error=str(self.trouble))
         self._pause_s = backoff_delay(self._pause_s, PAUSE_MAX_S, minimum=PAUSE_S)
         self._not_before = monotonic() + self._pause_s * chance.uniform(0.5, 1.0)
         return error
 
     def reason(self, then: str) -> MeshError:
-        """Why nothing came of it in time."""
+        """Build the error for a timed-out operation, ending with the given advice."""
         trouble = self.trouble
         if trouble is None:
             return NoLeader(f"{self.name} did not answer in time; {then}")
         return trouble if isinstance(trouble, ConfigError) else type(trouble)(f"{trouble}; {then}")
 
-    # Taking in.
+    # Applying entries.
 
     def _take(self, entries: Sequence[Entry]) -> dict[int, Outcome]:
-        """Apply what follows; the outcome of each by its index."""
+        """Apply entries, notify listeners and return the outcomes by index."""
         outcomes, changes = self._apply(entries)
         if changes:
             self._listeners.tell(changes)
@@ -302,28 +301,28 @@ class LogState:
         self.written_index = max(self.written_index, index)
         self.written_version = max(self.written_version, version)
 
-    # Where the home does not know this copy's place.
+    # Reconciling when the backend does not recognize this copy's position.
 
     async def _meet(self) -> None:
         whole, mine = await self._log.load(), self._at
         if whole is None and not self.home:
             home = secrets.token_hex(6)
             begun = Whole(home, Place(0, home), Place(0, home), b"".join(self.machine.snapshot()))
-            await self._log.begin(None, begun)  # if somebody was quicker, the next question tells
+            await self._log.begin(None, begun)  # the next request detects a lost race
         elif not self.home or (whole is not None and whole.home == self.home and whole.at.index > mine.index):
-            assert whole is not None, "or there would be a home to begin"
+            assert whole is not None, "an empty backend is initialized above"
             self._jump(whole)
             self._listeners.tell([])
         elif whole is None or whole.newest in self._past or await self._knows_all(whole):
             lost = "all variables" if whole is None or whole.home != self.home else "its newest changes"
             own = Whole(self.home, mine, mine, b"".join(self.machine.snapshot()))
             if await self._log.begin(None if whole is None else whole.newest, own):
-                log.warning(f"the variables' home had lost {lost}; they are there again, from here", home=self.name)
+                log.warning(f"state backend had lost {lost}; restored from the local copy", home=self.name)
         else:
             await self._follow_another(whole)
 
     async def _knows_all(self, whole: Whole) -> bool:
-        """Whether somebody only began anew: declared what is declared here as well, and set nothing."""
+        """Return whether the backend was only reinitialized, with the same declarations and no writes."""
         if whole.at.index > 0:
             return False
         there = LogState(self._log)
@@ -346,7 +345,7 @@ class LogState:
         self._past.append(whole.at)
 
     async def _follow_another(self, whole: Whole) -> None:
-        """Take over a history without changes that this copy has seen."""
+        """Adopt a diverged history that lacks changes this copy has seen."""
         before, seen = _values(self.machine), max(self.machine.version, self.written_version)
         self._jump(whole)
         newest = whole.newest.index
@@ -355,7 +354,7 @@ class LogState:
             self._apply(page.entries)
             newest = page.newest
         changes = _differences(before, self.machine, seen)
-        # What is written from now on has versions above all that were told here.
+        # Future versions must exceed all those already reported here.
         page = await self._log.exchange(self._at, [encode_advance(self.machine.log_ms)], above=seen + len(changes))
         self._apply(page.entries)
         self._life += 1
@@ -363,7 +362,7 @@ class LogState:
         self._supervisor.start("former writes", former.close)
         self.written_index = 0
         log.error(
-            "the variables' home lost changes that it had acknowledged; what it has now counts",
+            "state backend lost acknowledged changes; adopting its current state",
             home=self.name,
             variables=sorted({change.name for change in changes}),
         )
@@ -381,7 +380,7 @@ class LogState:
             applied=lambda _, __: None,
         )
 
-    # In the background.
+    # Background tasks.
 
     async def _follow(self) -> None:
         while True:
@@ -391,13 +390,13 @@ class LogState:
             except (Trouble, MeshError) as error:
                 self._troubled(error)
             if 0 < seen <= self._at.index:
-                await asyncio.sleep(OWN_S)  # this copy's own write, whose answer brought all there was
+                await asyncio.sleep(OWN_S)  # a local write, whose response had all new entries
             else:
-                with contextlib.suppress(MeshError):  # it is kept as `trouble`, and the next question waits a while
+                with contextlib.suppress(MeshError):  # recorded in `trouble`; the next request backs off
                     await asyncio.shield(self._next_read())
 
     async def _keep(self) -> None:
-        """Let a snapshot stand for all up to here."""
+        """Save a snapshot that replaces the entries applied so far."""
         at, chunks = self._at, self.machine.snapshot()
         snapshot = await asyncio.to_thread(b"".join, chunks)
         self._bytes, self._snapshot_bytes = 0, len(snapshot)
@@ -405,11 +404,11 @@ class LogState:
             async with self._turn:
                 await self._log.keep(at, snapshot)
         except (Trouble, MeshError) as error:
-            log.warning("no snapshot of the variables was kept, trying later", home=self.name, error=str(error))
-            await asyncio.sleep(KEEP_AGAIN_S)  # one at a time: until then no other begins
+            log.warning("cannot save a snapshot to the state backend; will retry", home=self.name, error=str(error))
+            await asyncio.sleep(KEEP_AGAIN_S)  # blocks further attempts meanwhile
 
     def _note_time(self) -> None:
-        """The log's time goes on only while a session lives, and while the home can be reached."""
+        """Track the log clock, which advances only while a session is active and the backend is reachable."""
         if not len(self.machine.sessions):
             self._clock = None
         elif self._clock is None or self._clock[0] != self.machine.log_ms:
@@ -433,7 +432,7 @@ async def _nothing() -> None:
 
 
 def _stretches(entries: Iterable[Entry]) -> list[list[Entry]]:
-    """Entries whose indexes follow each other, together."""
+    """Group entries into runs of consecutive indexes."""
     found: list[list[Entry]] = []
     for entry in entries:
         if found and found[-1][-1].at.index + 1 == entry.at.index:
@@ -448,7 +447,7 @@ def _values(machine: Machine) -> dict[str, Value]:
 
 
 def _differences(before: dict[str, Value], machine: Machine, seen: int) -> list[VariableChange]:
-    """What a watch has to be told that saw `before`, as changes with the versions above `seen`."""
+    """Return the changes from `before` to the current state, with versions above `seen`."""
     now: dict[str, Any] = _values(machine)
     changed = [(name, "removed", value) for name, value in before.items() if name not in now]
     changed += [

@@ -1,12 +1,12 @@
-"""What a home for variables must do: keep entries in one order, and a snapshot that stands for the oldest of them.
+"""The state backend interface: a totally ordered log, plus a snapshot that replaces its oldest entries.
 
-    index   data               mark                        a copy at Place(2, m2) that asks for more
+    index   data               mark                        a copy at position (2, m2)
     1       Open               m1 = mark_after(m0, data)
     2       Run(set t 0.3)     m2 = mark_after(m1, data)   is here
-    3       Run(set t 0.4)     m3 = mark_after(m2, data)   gets this, and checks that m3 follows from its own m2
+    3       Run(set t 0.4)     m3 = mark_after(m2, data)   fetches this and checks that m3 follows from m2
 
-The mark tells histories apart. A server that lost its newest entries, or all, gives their numbers again to others: by
-the index alone a copy would go on as if nothing had happened.
+Marks form a hash chain that identifies the history. A server that loses entries reuses their indexes, so the index
+alone would not reveal the loss.
 """
 
 from __future__ import annotations
@@ -17,28 +17,25 @@ from typing import NamedTuple, Protocol
 
 import msgspec
 
-MARK_LENGTH = 16  # hex digits of a SHA-1: it tells histories apart, it proves nothing
+MARK_LENGTH = 16  # SHA-1 hex digits; detects divergence, not tampering
 
 
 class Place(msgspec.Struct, frozen=True):
-    """Up to where a copy has come: the index of the last entry in it, and the mark of all up to there."""
+    """A log position: an entry's index and the hash of the log up to it."""
 
     index: int
     mark: str
 
 
 class Entry(msgspec.Struct, frozen=True, gc=False):
-    """One entry, and the place where it stands. Indexes rise, nearly always by one."""
+    """A log entry and its position. Indexes increase, almost always by one."""
 
     at: Place
     data: bytes
 
 
 class Page(NamedTuple):
-    """What follows a place: the next entries, where the newest stands, and the first of those just appended.
-
-    `kept`: the index that the home's snapshot stands for.
-    """
+    """A page of entries, with the indexes of the newest entry, the first one appended and the snapshot (`kept`)."""
 
     entries: Sequence[Entry]
     newest: int
@@ -47,9 +44,9 @@ class Page(NamedTuple):
 
 
 class Whole(NamedTuple):
-    """All that a home has for who begins: a snapshot, the place it stands for, and the newest place.
+    """A backend's snapshot, its position and the newest log position.
 
-    `home` is its id, the same as long as no one begins it anew.
+    `home` is the backend's id, which changes only when it is reinitialized.
     """
 
     home: str
@@ -59,11 +56,11 @@ class Whole(NamedTuple):
 
 
 class Parted(Exception):
-    """The home does not know the place that a copy has come to; nothing was appended."""
+    """The backend does not recognize the caller's log position. Nothing was appended."""
 
 
 class Trouble(Exception):
-    """The home could not be asked now; another try may go well. `is_sure`: nothing was appended."""
+    """A transient backend failure. `is_sure` means that nothing was appended."""
 
     def __init__(self, why: str, *, is_sure: bool) -> None:
         super().__init__(why)
@@ -71,42 +68,41 @@ class Trouble(Exception):
 
 
 class Log(Protocol):
-    """A home. Methods raise Trouble, or a MeshError where another try would not help; then nothing was done.
+    """A state backend. Methods raise Trouble for transient failures, or MeshError, with no effect, for permanent ones.
 
-    name: for people, without credentials.
+    `name` is a display name without credentials.
     """
 
     name: str
 
     async def exchange(self, at: Place, entries: Sequence[bytes], *, above: int = 0) -> Page:
-        """Append entries, all or none, and tell what follows `at`. Raises Parted.
+        """Atomically append entries and return those after `at`. Raises Parted.
 
-        The first of them stands above the index `above`. What was appended before the call is in this page, or `newest`
-        says that more is to come.
+        New entries get indexes greater than `above`. If the page is incomplete, `newest` is beyond its last entry.
         """
         ...
 
     async def load(self) -> Whole | None:
-        """All there is; None: it is empty."""
+        """Return the snapshot and newest position, or None if the backend is empty."""
         ...
 
     async def keep(self, at: Place, snapshot: bytes) -> None:
-        """Let a snapshot stand for the entries up to `at`, if that is a place here and newer than the one there is."""
+        """Replace the entries up to `at` with a snapshot, if `at` is known and newer than the current snapshot."""
         ...
 
     async def begin(self, instead_of: Place | None, whole: Whole) -> bool:
-        """Put this in the place of all there is, if that is empty (None) or ends at `instead_of`; whether it was."""
+        """Replace the contents if the log ends at `instead_of` (None: is empty). Return whether it was replaced."""
         ...
 
     async def wait(self, index: int) -> int:
-        """Wait for an entry above `index` and tell its own; 0 after some seconds without."""
+        """Wait for an entry after `index` and return its index, or 0 after a few seconds."""
         ...
 
     async def close(self) -> None:
-        """Let go of it."""
+        """Release the backend's resources."""
         ...
 
 
 def mark_after(mark: str, data: bytes) -> str:
-    """The mark of a history with one more entry."""
+    """Extend the hash chain by one entry."""
     return hashlib.sha1(mark.encode() + data, usedforsecurity=False).hexdigest()[:MARK_LENGTH]

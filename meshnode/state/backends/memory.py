@@ -1,4 +1,4 @@
-"""Variables in this process: for tests, and for scripts without a node. Gone with the process."""
+"""An in-memory state backend, for tests and for scripts without a node."""
 
 from __future__ import annotations
 
@@ -12,19 +12,17 @@ from meshnode.state.backends.log_protocol import Entry, Page, Parted, Place, Who
 WAIT_S = 5.0
 PAGE = 1000
 
-_named: dict[str, MemoryLog] = {}  # those that somebody has open
+_named: dict[str, MemoryLog] = {}  # open logs by name
 _naming = threading.Lock()
 
 
 class MemoryLog:
-    """Implements `meshnode.state.backends.log_protocol.Log`. Safe to use from several threads, each with a loop of its
-    own.
-    """
+    """Implements `log_protocol.Log` in memory. Safe to share between threads with separate event loops."""
 
     name = "this process"
 
     def __init__(self, key: str = "") -> None:
-        self._key = key  # in `_named`, if it is there
+        self._key = key  # key in `_named`; empty for a private log
         self._users = 0
         self._lock = threading.Lock()
         self._whole: Whole | None = None
@@ -32,7 +30,7 @@ class MemoryLog:
         self._waiting: list[tuple[asyncio.AbstractEventLoop, asyncio.Event]] = []
 
     async def exchange(self, at: Place, entries: Sequence[bytes], *, above: int = 0) -> Page:
-        """Append, and tell what follows `at`."""
+        """Append entries and return those after `at`."""
         with self._lock:
             whole = self._whole
             if whole is None or not self._knows(at):
@@ -51,12 +49,12 @@ class MemoryLog:
         return page
 
     async def load(self) -> Whole | None:
-        """All there is."""
+        """Return the snapshot and newest position, or None if empty."""
         with self._lock:
             return None if self._whole is None else self._whole._replace(newest=self._newest(self._whole))
 
     async def keep(self, at: Place, snapshot: bytes) -> None:
-        """Let a snapshot stand for what is old."""
+        """Replace the entries up to `at` with a snapshot."""
         with self._lock:
             whole = self._whole
             if whole is not None and at.index > whole.at.index and self._knows(at):
@@ -64,7 +62,7 @@ class MemoryLog:
                 self._entries = [entry for entry in self._entries if entry.at.index > at.index]
 
     async def begin(self, instead_of: Place | None, whole: Whole) -> bool:
-        """Begin, or begin anew."""
+        """Initialize or replace the log if it ends at `instead_of`."""
         with self._lock:
             newest = None if self._whole is None else self._newest(self._whole)
             if newest != instead_of:
@@ -73,7 +71,7 @@ class MemoryLog:
             return True
 
     async def wait(self, index: int) -> int:
-        """Until there is more."""
+        """Wait for an entry after `index`."""
         event = asyncio.Event()
         with self._lock:
             if self._whole is not None and (newest := self._newest(self._whole).index) > index:
@@ -90,7 +88,7 @@ class MemoryLog:
                 self._waiting = [one for one in self._waiting if one[1] is not event]
 
     async def close(self) -> None:
-        """The last who closes it takes it away."""
+        """Release the log, and discard it if this was its last user."""
         with _naming:
             self._users -= 1
             if not self._users and self._key:
@@ -111,7 +109,7 @@ def _index(entry: Entry) -> int:
 
 
 def memory_log(name: str) -> MemoryLog:
-    """The log of that name, shared by all who have it open; without a name, one of its own."""
+    """Open the shared log with this name, or a private one if the name is empty."""
     with _naming:
         log = _named.setdefault(name, MemoryLog(name)) if name else MemoryLog()
         log._users += 1

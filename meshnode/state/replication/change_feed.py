@@ -1,6 +1,6 @@
-"""What a node has applied lately, for those without a log of their own: so leaders serve voters, and replicas the rest.
+"""Streams applied commands from a replica to nodes without a log, so that the leader need not serve them all.
 
-A feed keeps the newest commands in memory. Who follows from further back first gets a snapshot of the machine.
+Recent commands are buffered in memory. A follower that is further behind first receives a snapshot.
 """
 
 from __future__ import annotations
@@ -20,21 +20,21 @@ from meshnode.state.replication.messages import Part, Reached, Stretch
 
 KEPT = 20_000  # entries
 KEPT_BYTES = 8 << 20
-#: Commands that come one by one are kept in groups of so many: what holds a small one alone takes more than itself.
+#: Commands are buffered in groups of this size, because per-group overhead exceeds a small command.
 GROUPED = 64
 GROUPED_BYTES = 16 << 10
 COMMANDS_A_PART = 1024
 PART_BYTES = 256 << 10
 SNAPSHOT_PART_BYTES = 64 << 10
 BEAT_S = 1.0
-PAUSE_S = 0.003  # between two parts with commands: while much is written, one carries what several writes brought
-OWN_PAUSE_S = 0.025  # the same for who writes itself, and so has most of it before
+PAUSE_S = 0.003  # minimum interval between parts, to batch commands under load
+OWN_PAUSE_S = 0.025  # the same for a follower that applies its own writes
 
 _decode_reached = msgspec.msgpack.Decoder(Reached).decode
 
 
 class _Follower:
-    """How far who follows has come by itself, and when it last said so."""
+    """The index that a follower has reached through its own writes, and when it reported that."""
 
     __slots__ = ("index", "told_at")
 
@@ -44,7 +44,7 @@ class _Follower:
 
 
 class Feed:
-    """What a node has applied lately, for those who follow it. `leader()` says whom it follows itself."""
+    """A buffer of recently applied commands, streamed to followers. `leader()` returns the current leader."""
 
     def __init__(
         self, machine: Machine, leader: Callable[[], str | None], is_known: Callable[[], bool] = lambda: False
@@ -52,10 +52,10 @@ class Feed:
         self._is_known = is_known
         self._machine = machine
         self._leader = leader
-        #: Nobody follows a client: it keeps no commands, of which others keep up to KEPT_BYTES.
+        #: False on clients, which have no followers and so buffer nothing.
         self.is_followed = True
         self._recent: deque[Stretch] = deque()
-        self._kept = self._kept_bytes = self._newest_bytes = 0  # the last: of the newest in `_recent`
+        self._kept = self._kept_bytes = self._newest_bytes = 0  # last: size of the newest group
         # Commands after this index are all in `_recent`.
         self._complete_after = machine.index
         self.applied_index = machine.index
@@ -64,7 +64,7 @@ class Feed:
         self._followers: dict[tuple[str, int], _Follower] = {}
 
     def add(self, applied_index: int, stretches: list[Stretch]) -> None:
-        """More was applied."""
+        """Buffer newly applied commands and wake the streams."""
         self.applied_index = max(self.applied_index, applied_index)
         if not self.is_followed:
             self._complete_after = self.applied_index
@@ -77,7 +77,7 @@ class Feed:
                 self._recent[-1][1].extend(commands)
                 self._newest_bytes += size
             else:
-                self._recent.append((first_index, list(commands)))  # a list of its own, to be extended
+                self._recent.append((first_index, list(commands)))  # copied, as it will be extended
                 self._newest_bytes = size
             while self._kept - len(self._recent[0][1]) >= KEPT or (
                 self._kept_bytes > KEPT_BYTES and len(self._recent) > 1
@@ -90,14 +90,14 @@ class Feed:
             self.wake()
 
     def _goes_on(self, first_index: int, count: int, size: int) -> bool:
-        """Whether these commands follow on the newest group, and it has room for them."""
+        """Return whether these commands directly follow the newest group and fit into it."""
         if not self._recent or self._newest_bytes + size > GROUPED_BYTES:
             return False
         first, commands = self._recent[-1]
         return first + len(commands) == first_index and len(commands) + count <= GROUPED
 
     def jumped(self) -> None:
-        """The machine was restored from a snapshot: the commands before are not known."""
+        """Discard the buffer after the machine was restored from a snapshot."""
         self._recent.clear()
         self._kept = self._kept_bytes = 0
         self._complete_after = self._machine.index
@@ -105,12 +105,12 @@ class Feed:
         self.wake()
 
     def wake(self) -> None:
-        """Let the streams look again."""
+        """Wake all idle streams."""
         for event in self._news:
             event.set()
 
     def hurry(self) -> None:
-        """Let the streams bring what there is without a pause: somebody waits for it."""
+        """Cut the batching delay short, because a reader is waiting."""
         for event in self._pausing:
             event.set()
 
@@ -125,7 +125,7 @@ class Feed:
             self._pausing.discard(event)
 
     def reached(self, peer: str, raw: bytes) -> None:
-        """Who follows says how far it has come by itself."""
+        """Record a follower's `Reached` progress report."""
         with contextlib.suppress(*UNDECODABLE):
             message = _decode_reached(raw)
             follower = self._followers.get((peer, message.number))
@@ -136,10 +136,10 @@ class Feed:
     async def stream(
         self, index: int, follower: tuple[str, int] = ("", 0), reads: int | None = None
     ) -> AsyncIterator[Part]:
-        """Everything after `index`, as it comes, without end, for (node, the number it gave this stream).
+        """Stream everything after `index` to a follower, identified by (node id, stream number).
 
-        What that one says it has by itself is left out, and as long as it says so, the rest has time. reads: the newest
-        format of the machine that it understands.
+        Entries that it reports having are skipped, and the rest is sent less often while reports keep arriving. `reads`
+        is the newest state format it supports.
         """
         news = asyncio.Event()
         self._news.add(news)
@@ -182,7 +182,7 @@ class Feed:
         return index >= self.applied_index and self._is_known()
 
     def _after(self, index: int) -> tuple[list[Stretch], int]:
-        """The next commands for one part, and up to where it tells all."""
+        """Return the commands for the next part and the last index it covers."""
         groups = []
         for group in reversed(self._recent):
             if group[0] + len(group[1]) - 1 <= index:

@@ -1,4 +1,4 @@
-"""This node's commands as the machine takes them, and its answers as who wrote gets them."""
+"""Encodes this node's commands for the state machine and decodes their results."""
 
 from __future__ import annotations
 
@@ -20,25 +20,25 @@ from consensus.machines.variables import Compared, Set, Written
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.errors import InvalidInput, OutcomeUnknown
 
-_PLAIN_BYTES = 48  # of a Set, besides its text
+_PLAIN_BYTES = 48  # size of a Set without its string value
 _LARGEST = 1 << 63
 
 
 class OwnCommands:
-    """Implements `writes.Commands`. `committed`: how many the machine answered.
+    """Implements `pending_writes.CommandCodec`. `committed` counts the commands that the machine processed.
 
-    wrote(index, version): one of them wrote this version, and stands there.
+    `wrote(index, version)` is called with the log index and version of each successful write.
     """
 
     def __init__(self, wrote: Callable[[int, int], None]) -> None:
         self.committed = 0
-        self.encode = encode_command  # one for itself
+        self.encode = encode_command  # encodes a single command
         self._wrote = wrote
 
     def size(self, command: Command) -> int | None:
-        """About how many bytes a plain Set has; None for all else.
+        """Estimate the size of a packable Set, or return None for any other command.
 
-        Also for what perhaps can't be encoded: who wrote it is to hear of that, not who wrote at the same time.
+        Commands that might fail to encode are not packed, so that the error affects only their own caller.
         """
         if not is_packable(command):
             return None
@@ -52,17 +52,17 @@ class OwnCommands:
         return _PLAIN_BYTES if is_plain else None
 
     def encode_all(self, commands: Sequence[Command]) -> bytes:
-        """Several Sets as one."""
+        """Pack several Sets into one command."""
         return encode_all(commands)  # type: ignore[arg-type]  # Sets: nothing else has a size
 
     def settle(self, future: asyncio.Future[Result], index: int, answer: bytes) -> None:
-        """The result, InvalidInput if a rule refused it, or OutcomeUnknown if nobody can tell what this says."""
+        """Resolve the future with the result, InvalidInput if rejected, or OutcomeUnknown if undecodable."""
         try:
             result = decode_result(answer)
-        except UNDECODABLE as error:  # raised, it would leave this future, and others behind it, without an end
-            future.set_exception(OutcomeUnknown(f"it was written, but the answer can't be understood ({error})"))
+        except UNDECODABLE as error:  # raising would leave this and later futures unresolved
+            future.set_exception(OutcomeUnknown(f"the write was applied, but its result cannot be decoded ({error})"))
             return
-        self.committed += 1  # one that a rule refused was committed, too
+        self.committed += 1  # rejected commands are committed too
         if isinstance(result, Refusal):
             future.set_exception(InvalidInput(result.message))
             return
@@ -71,16 +71,16 @@ class OwnCommands:
         future.set_result(result)
 
     def results(self, answer: bytes) -> list[Result]:
-        """Plain Sets that hold."""
-        results: list[Result] = decode_results(answer)  # type: ignore[assignment]  # a list that nobody else has
+        """Decode the results of packed Sets that all succeeded."""
+        results: list[Result] = decode_results(answer)  # type: ignore[assignment]  # the list is not shared
         return results
 
     def settled(self, index: int, results: Sequence[Result]) -> None:
-        """Note how many there were, and the newest version of this node's."""
+        """Count the results and record the newest version written."""
         self.committed += len(results)
         if results:
             self._wrote(index, results[-1].version)  # type: ignore[union-attr]  # a Written
 
     def answers(self, answer: bytes) -> list[bytes]:
-        """The answer to each, by that to all."""
+        """Split a packed response into one response per command."""
         return unpacked_answers(answer)

@@ -1,4 +1,4 @@
-"""Many deadlines, one timer: what waits is looked at every few milliseconds instead of having a timer each."""
+"""Tracks many deadlines with one periodic sweep instead of one timer each."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ SWEEP_S = 0.025
 
 
 class Waits(Protocol):
-    """Something with a deadline on the running loop's clock; equal only to itself."""
+    """An item with a deadline on the event loop's clock, compared by identity."""
 
     deadline: float
 
@@ -19,25 +19,25 @@ W = TypeVar("W", bound=Waits)
 
 
 class Deadlines(Generic[W]):
-    """Calls `expire(item)` for each item whose time is up, at most SWEEP_S late; it is forgotten then."""
+    """Removes each expired item and calls `expire(item)`, at most SWEEP_S late."""
 
     def __init__(self, expire: Callable[[W], None]) -> None:
         self._expire = expire
-        self.items: dict[W, None] = {}  # in the order they came; who has many takes them out himself
+        self.items: dict[W, None] = {}  # in insertion order; public for fast bulk removal
         self._timer: asyncio.TimerHandle | None = None
 
     def add(self, item: W) -> None:
-        """Watch it."""
+        """Start tracking an item."""
         self.items[item] = None
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(SWEEP_S, self._sweep)
 
     def drop(self, item: W) -> None:
-        """It waits no more."""
+        """Stop tracking an item."""
         self.items.pop(item, None)
 
     def close(self) -> list[W]:
-        """Watch nothing any more; returns what still waited."""
+        """Stop the timer and return the pending items."""
         if self._timer is not None:
             self._timer.cancel()
         left = list(self.items)

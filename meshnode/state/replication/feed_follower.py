@@ -1,9 +1,8 @@
-"""Keeps a node that has no log up to date by the feed of one that has.
+"""Keeps a node without a log up to date from a replica's change feed.
 
-A follower goes on from where it is with any other source: the index is the cursor. Where all nodes are short of cores,
-every source is slow now and then. If all who follow then ran from one to the next, the links they open would keep the
-sources from telling anybody anything. So who is silent is not left: another is asked as well, whoever speaks first is
-followed, and how late that was is how much longer silence may last next time.
+The log index is the cursor, so a follower can resume from any replica. Under CPU overload every replica stalls at
+times, and mass reconnection would make that worse. A silent stream is therefore hedged, not dropped: a second one is
+opened, the first to deliver wins, and its delay is added to the next silence timeout.
 """
 
 from __future__ import annotations
@@ -28,39 +27,39 @@ from meshnode.state.replication.messages import Follow, Part, Reached, Stretch
 
 log = structlog.get_logger("meshnode.following")
 
-KEPT_OWN = 2_000  # entries of its own that wait for what comes before them
-KEPT_OWN_BYTES = 8 << 20  # of these: one may hold many writes
-SILENCE_S = 3.0  # after which another source is asked
-ASKED = 3  # sources at once; of more that are silent the first is left
-AGAIN_S = 0.02  # the first pause between two that were asked; it doubles
+KEPT_OWN = 2_000  # local entries buffered until their predecessors arrive
+KEPT_OWN_BYTES = 8 << 20  # size limit of that buffer; an entry may hold many writes
+SILENCE_S = 3.0  # silence before another source is tried
+ASKED = 3  # concurrent streams; beyond this the oldest is dropped
+AGAIN_S = 0.02  # initial backoff between attempts
 AGAIN_MAX_S = 10.0
-HURRY_S = 2.0  # the longest pause while somebody waits for what a source would bring
-LATE_S = 9.0  # silence lasts no longer than so much more
-LATE_FOR_S = 60.0  # so long after a source was late nothing is left of that
-LEADERLESS_S = 2.0  # a source may be cut off from the others; an election is over sooner
+HURRY_S = 2.0  # maximum backoff while a reader is waiting
+LATE_S = 9.0  # maximum extension of the silence timeout
+LATE_FOR_S = 60.0  # time for that extension to decay to zero
+LEADERLESS_S = 2.0  # longer than an election, so the source is probably partitioned
 DAY_S = 24 * 3600.0
 
 _encode = msgspec.msgpack.Encoder().encode
 
 
 class _Stream:
-    """A source that was asked. number: what this node calls the stream. heard_at: when it last spoke, or was asked."""
+    """A stream from one source. `number` identifies it; `heard_at` is the time of its last activity."""
 
     __slots__ = ("heard_at", "number", "source", "task")
 
     def __init__(self, source: str, now: float) -> None:
         self.source = source
-        self.number = chance.getrandbits(48)  # not that of a stream of an earlier process
+        self.number = chance.getrandbits(48)  # unique across restarts
         self.heard_at = now
         self.task: asyncio.Task[None]
 
 
 class Following:
-    """Keeps a machine up to date from whichever node has the stream.
+    """Keeps a state machine up to date from any replica's feed.
 
-    sources(): nodes to ask, best first. is_needed(): false while this node has it from Raft itself. applied,
-    restored: as a replica tells them. heard(leader): whom the source follows. lost(source): it was of no use.
-    tell(source, bytes): a `Reached`. caught_up(): the machine now holds all of a source's known state.
+    sources(): candidate nodes, best first. is_needed(): False while this node is a replica. applied, restored: as for
+    `Replica`. heard(leader): the source reported its leader. lost(source): the source failed. tell(source, bytes): send
+    a `Reached`. caught_up(): the machine now holds all of a source's known state.
     """
 
     def __init__(
@@ -88,20 +87,20 @@ class Following:
         self._heard = heard
         self._tell = tell
         self._news = asyncio.Event()
-        self._streams: list[_Stream] = []  # in the order asked
-        self._tries = 0  # since a source was of use
+        self._streams: list[_Stream] = []  # oldest first
+        self._tries = 0  # attempts since the last working source
         self._asked_at = -math.inf
-        self._again_at = -math.inf  # when it may ask again
-        self._quiet_since = -math.inf  # since it heard anything, or asked another
-        self._late_s = 0.0  # how much longer than it may a source was silent, and then spoke
+        self._again_at = -math.inf  # earliest time of the next attempt
+        self._quiet_since = -math.inf  # time of the last message or attempt
+        self._late_s = 0.0  # how far a source exceeded the silence timeout before recovering
         self._late_at = -math.inf
         self._source = ""
         self._number = 0
         self._told_at = -math.inf
-        # What this node wrote and knows to stand in the log, by index, behind what it has not got yet.
+        # Committed local entries by index, waiting for earlier entries to arrive.
         self._own: dict[int, list[bytes]] = {}
         self._own_kept = self._own_bytes = 0
-        self._clock: Callable[[], float] = lambda: 0.0  # the loop's, once it runs
+        self._clock: Callable[[], float] = lambda: 0.0  # replaced by the loop's clock in `run`
         self._led_at = 0.0
 
     @property
@@ -110,7 +109,7 @@ class Following:
         return self._clock() - self._led_at > SILENCE_S + LEADERLESS_S
 
     def wrote(self, first_index: int, entries: list[bytes]) -> None:
-        """What this node wrote itself stands here: it need not wait for the stream to bring that."""
+        """Apply this node's committed writes without waiting for the feed to deliver them."""
         has_room = self._own_kept < KEPT_OWN and self._own_bytes < KEPT_OWN_BYTES
         if first_index > self._machine.index and first_index not in self._own and has_room:
             self._own[first_index] = entries
@@ -124,12 +123,12 @@ class Following:
 
     @property
     def source(self) -> str | None:
-        """Whom it follows and has told lately that it has all by itself: that one gives it the rest at leisure."""
+        """The current source if it is throttling its feed after our recent progress report, otherwise None."""
         is_ahead = asyncio.get_running_loop().time() < self._told_at + 2 * OWN_PAUSE_S
         return self._source if self._source and is_ahead else None
 
     def _apply_own(self) -> bool:
-        """Apply what follows on what the machine has; whether there was any."""
+        """Apply buffered local entries that are next in order. Return whether there were any."""
         machine, applied = self._machine, False
         while self._own:
             first_index = min(self._own)
@@ -167,30 +166,30 @@ class Following:
                     if nearest := next((source for source in sources if source not in asked), None):
                         self._ask(nearest)
                     else:
-                        self._pause(BEAT_S)  # to find out that nobody else is there costs little
+                        self._pause(BEAT_S)  # checking for new sources is cheap
         finally:
             self._let_go(self._streams)
 
     async def _wait(self, seconds: float) -> None:
-        """Until a source has come to its end, or for so long."""
+        """Wait until a stream ends or the timeout expires."""
         # Not wait_for: up to Python 3.11 it loses a cancellation that comes together with a result.
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 await self._news.wait()
 
     def _silence_s(self) -> float:
-        """How long nothing may come before another source is asked, too."""
+        """Return the current silence timeout, after which another source is tried."""
         since_s = asyncio.get_running_loop().time() - self._late_at
         return SILENCE_S + self._late_s * max(0.0, 1 - since_s / LATE_FOR_S)
 
     def hurry(self) -> None:
-        """Somebody waits for what a source would bring."""
+        """Shorten the reconnect backoff, because a reader is waiting."""
         if not self._source and self._again_at > (soon := self._asked_at + HURRY_S):
             self._again_at = soon
             self._news.set()
 
     def _pause(self, longest_s: float) -> None:
-        """Ask nobody for a while, each time for longer."""
+        """Schedule the next attempt with exponential backoff."""
         self._asked_at = asyncio.get_running_loop().time()
         self._tries += 1
         pause_s = backoff_delay(AGAIN_S, longest_s, doublings=self._tries)
@@ -208,7 +207,7 @@ class Following:
         self._streams.append(stream)
 
     def _let_go(self, streams: list[_Stream]) -> None:
-        """Of these nothing more is wanted. Raises what one has failed with that is not the source's doing."""
+        """Close these streams, re-raising any local error that ended one."""
         self._streams = [stream for stream in self._streams if stream not in streams]
         for stream in streams:
             if stream.number == self._number:
@@ -219,7 +218,7 @@ class Following:
                 stream.task.result()
 
     async def _follow(self, stream: _Stream) -> None:
-        # What a replica of this node's own applied counts, too: the machine is one.
+        # The machine is shared with the local replica, so resume from its index.
         follow = Follow(self._machine.index, stream.number, formats.NEWEST)
         parts = self._mesh.stream(stream.source, follow, timeout_s=DAY_S)
         chunks: list[bytes] = []
@@ -234,7 +233,7 @@ class Following:
                     led_at = self._led_at = stream.heard_at
                     self._heard(part.leader)
                 elif stream.heard_at - led_at > LEADERLESS_S:
-                    raise Unreachable(f"{stream.source} follows nobody")
+                    raise Unreachable(f"{stream.source} has no leader")
                 if part.snapshot or part.done:
                     chunks.append(part.snapshot)
                     if part.done:
@@ -251,7 +250,7 @@ class Following:
                 await close()
 
     def _hear(self, stream: _Stream, now: float) -> None:
-        """It has spoken: it is the one to follow."""
+        """Record activity on a stream and make it the current source."""
         late_s = min(now - stream.heard_at - SILENCE_S, LATE_S)
         if late_s > 0 and late_s >= self._silence_s() - SILENCE_S:
             self._late_s, self._late_at = late_s, now
@@ -260,10 +259,10 @@ class Following:
             self._source, self._number = stream.source, stream.number
             self._let_go([other for other in self._streams if other is not stream])
         else:
-            self._tries = 0  # who speaks but once may be gone as soon each time
+            self._tries = 0  # reset only on a second message, in case the source is flapping
 
     def _restore(self, index: int, chunks: list[bytes]) -> None:
-        if index > self._machine.index:  # a machine never goes back
+        if index > self._machine.index:  # never move the machine backwards
             self._machine.restore(chunks)
             self._restored(index)
 
@@ -272,7 +271,7 @@ class Following:
         changes: list[Change] = []
         fresh: list[Stretch] = []
         for first, commands in part.stretches:
-            known = max(0, machine.index + 1 - first)  # a replica of this node's own may have been ahead
+            known = max(0, machine.index + 1 - first)  # the local replica may have been ahead
             if known < len(commands):
                 fresh.append((first + known, commands[known:]))
                 changes += machine.apply_all(*fresh[-1])[1]

@@ -1,11 +1,10 @@
-"""Linearizable reads: learn an index that was committed when the read began, then wait until it is applied here.
+"""Linearizable reads: obtain a read index, then wait until it is applied locally.
 
-Reads share rounds. One that begins while a round is under way waits for the next, which begins when that ends. Where
-many read, there are two rounds by turns, so that the reads of one are answered while the question of the other is on
-its way. A question is always younger than the reads it answers.
+Reads are batched into rounds, and a round's request is always sent after its reads began. Under load, two rounds are
+pipelined.
 
-The question goes to the leader by the way that writes take: that takes a third of the time of a request. Who does not
-know such questions, or can't tell, is asked by a `messages.Barrier`.
+The request goes to the leader over the write path, which takes a third of the time of an ordinary request. If the peer
+does not support that or has no index, a `messages.Barrier` request is used instead.
 """
 
 from __future__ import annotations
@@ -25,12 +24,12 @@ from meshnode.state.replication.messages import SUBMIT, Submit, Submitted
 log = structlog.get_logger("meshnode.reading")
 
 PAUSE_S = 0.02
-ROUNDS = 2  # under way at once
-FEW = 16  # reads are not worth a round of their own beside another
-AGAIN_S = 10.0  # who could not tell is asked by requests for so long
-SWEEP_S = 0.025  # a read fails at most so long after its time is up
+ROUNDS = 2  # maximum rounds in flight
+FEW = 16  # minimum reads that justify a concurrent round
+AGAIN_S = 10.0  # how long to use Barrier requests after the fast path fails
+SWEEP_S = 0.025  # maximum delay in detecting a timeout
 
-#: Somebody waits to read until then, on the loop's clock. A tuple, for there are a hundred thousand a second.
+#: A pending read: (deadline on the loop's clock, future). A tuple, as there may be 100,000 per second.
 Read: TypeAlias = tuple[float, asyncio.Future[None]]
 
 
@@ -38,17 +37,19 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class Questions:
-    """Asks peers from which index on a read is linearizable. tell(peer, command, body): whether it left."""
+    """Requests read indexes over the write path. The callback sends (peer, command, body) and returns success."""
 
     def __init__(self, tell: Callable[[str, str, bytes], bool]) -> None:
         self._tell = tell
-        self._number = 0  # theirs fall, those of writes rise
+        self._number = 0  # reads count down, writes count up
         self._waiting: dict[int, tuple[str, asyncio.Future[int]]] = {}
-        self._unable: dict[str, float] = {}  # who could not tell, and until when not to ask
+        self._unable: dict[str, float] = {}  # peer -> end of its cooldown
 
     def ask(self, peer: str) -> asyncio.Future[int] | None:
-        """Ask at once. The index, or 0 if that one can't tell; None: it is of no use to ask. Cancel it when it takes
-        too long."""
+        """Request a read index, or return None if the peer is in cooldown.
+
+        The future resolves to the index, or to 0 if the peer has none. Cancel it on timeout.
+        """
         loop = asyncio.get_running_loop()
         if self._unable and self._unable.get(peer, 0.0) > loop.time():
             return None
@@ -61,13 +62,13 @@ class Questions:
         return future
 
     def answered(self, source: str, answer: Submitted) -> None:
-        """An answer came that belongs to no write."""
+        """Handle the response to a read index request."""
         peer, future = self._waiting.get(answer.number, ("", None))
         if future is not None and peer == source and not future.done():
             future.set_result(answer.first_index)
 
     def lost(self, peer: str) -> None:
-        """What was asked of a peer, or its answer, may be lost."""
+        """Resolve a peer's pending requests to 0 after a lost connection."""
         for asked, future in self._waiting.values():
             if asked == peer and not future.done():
                 future.set_result(0)
@@ -80,23 +81,22 @@ class Questions:
 
 
 class Barriers:
-    """ask(): ask, at once if that can be; the index, None if nobody could tell now. applied(): up to where this node's
-    machine has come."""
+    """Batches read barriers. `ask()` fetches a read index or None; `applied()` returns the local applied index."""
 
     def __init__(self, *, ask: Callable[[], Awaitable[int | None]], applied: Callable[[], int]) -> None:
         self._ask = ask
         self._applied = applied
         self._coming: list[Read] = []
-        self._rounds: dict[asyncio.Task[None], list[Read]] = {}  # under way
-        self._is_due = False  # one begins at the end of this turn of the loop
-        self._part = FEW  # so many reads begin a round beside another: their share of all
-        self._reached: deque[tuple[int, list[Read]]] = deque()  # wait to be applied; indexes never fall
+        self._rounds: dict[asyncio.Task[None], list[Read]] = {}  # in flight
+        self._is_due = False  # a round is scheduled for this loop iteration
+        self._part = FEW  # queued reads needed to start a concurrent round
+        self._reached: deque[tuple[int, list[Read]]] = deque()  # awaiting apply, in index order
         self._loop: asyncio.AbstractEventLoop | None = None
         self._sweeping: asyncio.TimerHandle | None = None
         self._is_closed = False
 
     def wait(self, timeout_s: float) -> asyncio.Future[None]:
-        """Done once the machine shows all that was acknowledged before this call. Fails with NoLeader, Closed."""
+        """Wait until all previously acknowledged writes are applied locally. Fails with NoLeader or Closed."""
         loop = self._loop
         if loop is None:
             loop = self._loop = asyncio.get_running_loop()
@@ -116,7 +116,7 @@ class Barriers:
         return future
 
     def reach(self, index: int, timeout_s: float) -> asyncio.Future[None]:
-        """Done once the machine holds what stands at `index`. Fails with NoLeader, Closed."""
+        """Wait until the entry at `index` is applied locally. Fails with NoLeader or Closed."""
         loop = asyncio.get_running_loop()
         future: asyncio.Future[None] = loop.create_future()
         if self._is_closed:
@@ -128,7 +128,7 @@ class Barriers:
         return future
 
     def moved(self) -> None:
-        """More was applied."""
+        """Resolve the reads whose index has been applied."""
         if not self._reached:
             return
         index = self._applied()
@@ -136,7 +136,7 @@ class Barriers:
             _settle(self._reached.popleft()[1])
 
     async def close(self) -> None:
-        """Fail what waits."""
+        """Fail all pending reads."""
         self._is_closed = True
         if self._sweeping is not None:
             self._sweeping.cancel()
@@ -186,8 +186,8 @@ class Barriers:
             return
         if task.cancelled() or task.exception() is not None:
             why = "cancelled" if task.cancelled() else repr(task.exception())
-            log.error("a round of reads broke off, asking again", error=why)
-            # What is in no list would wait for ever.
+            log.error("read index request failed; retrying", error=why)
+            # Requeue the reads, or they would never complete.
             self._coming = reads + self._coming
             if not self._is_due:
                 self._is_due = True
@@ -205,7 +205,7 @@ class Barriers:
             self.moved()
 
     def _sweep(self) -> None:
-        """One timer for all: fail those whose time is up."""
+        """Fail the reads whose deadline has passed."""
         loop = asyncio.get_running_loop()
         now, is_waiting = loop.time(), False
         for deadline, future in list(self._waiting()):

@@ -1,4 +1,4 @@
-"""Those who hear of what is applied to a machine. While there is nobody, the machine keeps no account of changes."""
+"""Change listeners of a state machine. The machine skips change tracking while there are none."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ Listener: TypeAlias = Callable[[list[Change]], None]
 
 
 class Listeners:
-    """Of one machine."""
+    """The listeners of one state machine."""
 
     def __init__(self, machine: Machine) -> None:
         self._machine = machine
@@ -19,7 +19,7 @@ class Listeners:
         machine.is_watched = False
 
     def add(self, listener: Listener) -> Callable[[], None]:
-        """Tell it of all that is applied from now on, in order; returns the way to stop."""
+        """Subscribe a listener to all future changes, in order. Return an unsubscribe function."""
         self._all[listener] = None
         self._machine.is_watched = True
 
@@ -30,6 +30,6 @@ class Listeners:
         return stop
 
     def tell(self, changes: list[Change]) -> None:
-        """Tell all; [] if what was missed is not known one by one."""
+        """Notify all listeners. An empty list means that a snapshot was restored."""
         for listener in list(self._all):
             listener(changes)

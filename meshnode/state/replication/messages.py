@@ -1,8 +1,7 @@
-"""What nodes say to each other about replicated state, on the coordination channel.
+"""Wire messages for state replication.
 
-Raft's own messages do not stand here: they travel as the core encodes them, under the command RAFT. These, and what
-goes under REACHED, SUBMIT and SUBMITTED, are told, not asked: neither kept nor acknowledged, for who needs an answer
-asks again.
+Raft's own messages are encoded by the core and sent under the RAFT command. These and REACHED, SUBMIT and SUBMITTED are
+one-way messages, neither buffered nor acknowledged; a sender that needs a response retries.
 """
 
 from __future__ import annotations
@@ -20,19 +19,19 @@ RAFT = "mesh.raft"
 REACHED = "mesh.replication.reached"
 SUBMIT, SUBMITTED = "mesh.replication.submit", "mesh.replication.submitted"
 
-#: The outcome of one command: a machine's answer, the number of a new client session, or one of the codes below.
+#: The outcome of one command: an encoded result, a new client session id, or one of the codes below.
 Single: TypeAlias = bytes | int
-#: That of one entry; of one that holds several commands: one answer or code for all, or the outcome of each.
+#: The outcome of one entry. A packed entry has one outcome for all its commands, or a list.
 Outcome: TypeAlias = bytes | int | list[Single]
 DONE, EXPIRED, STALE, UNACKNOWLEDGED, MALFORMED = 0, -1, -2, -3, -4
-#: Not the command's outcome but the proposal's: it was never and will never be applied; or nobody knows.
+#: Proposal outcomes: LOST will never be applied; UNKNOWN may have been.
 LOST, UNKNOWN = -5, -6
 
 
 class Proposed(msgspec.Struct, array_like=True, frozen=True):
-    """The outcomes, in the order of the entries; empty if this node does not lead: ask `leader`.
+    """The outcomes of a proposal, in entry order. Empty if this node is not the leader; try `leader` instead.
 
-    What has a machine's answer stands in the log, the first entry at `first_index`, the others behind it.
+    Applied entries have consecutive log indexes starting at `first_index`.
     """
 
     outcomes: list[Outcome]
@@ -41,7 +40,7 @@ class Proposed(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Propose(Request[Proposed], array_like=True, frozen=True):
-    """Append these entries; answered when all are applied."""
+    """A request to append entries. The response is sent once all are applied."""
 
     command: ClassVar[str] = "mesh.replication.propose"
     channel: ClassVar[ChannelName] = "coordination"
@@ -51,10 +50,10 @@ class Propose(Request[Proposed], array_like=True, frozen=True):
 
 
 class Submit(msgspec.Struct, array_like=True, frozen=True):
-    """As Propose, but answered by a Submitted of the same number, which is the sender's.
+    """A one-way Propose. The response is a Submitted with the same sender-chosen `number`.
 
-    Without entries, it asks what a `Barrier` asks. The answer is `first_index`; 0, as from nodes that don't know this
-    question: ask otherwise.
+    Without entries, it requests a read index, returned in `first_index`. On 0, which older nodes always send, use
+    `Barrier` instead.
     """
 
     number: int
@@ -62,7 +61,7 @@ class Submit(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Submitted(msgspec.Struct, array_like=True, frozen=True):
-    """As Proposed; `fault`: why none was taken, if not for want of a leader."""
+    """The response to a Submit. `fault` explains a rejection for any reason other than leadership."""
 
     number: int
     outcomes: list[Outcome]
@@ -72,7 +71,7 @@ class Submitted(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Located(msgspec.Struct, array_like=True, frozen=True):
-    """What a node believes: who leads in which term, who votes and learns, and how far it has applied."""
+    """A node's view of Raft: the leader, term, progress, voters and learners."""
 
     leader: str | None
     term: int
@@ -83,7 +82,7 @@ class Located(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Locate(Request[Located], array_like=True, frozen=True):
-    """Who leads?"""
+    """A request for the current leader and replicas."""
 
     command: ClassVar[str] = "mesh.replication.locate"
     channel: ClassVar[ChannelName] = "coordination"
@@ -91,23 +90,22 @@ class Locate(Request[Located], array_like=True, frozen=True):
 
 
 class Barrier(Request[int], array_like=True, frozen=True):
-    """From which index on is a read linearizable that begins now? Answered by a replica."""
+    """A request to a replica for a linearizable read index."""
 
     command: ClassVar[str] = "mesh.replication.barrier"
     channel: ClassVar[ChannelName] = "coordination"
     reply: ClassVar[Any] = int
 
 
-#: Commands that stand one after the other in the log, and the index of the first. Never empty.
+#: (first index, commands): a non-empty run of consecutive log commands.
 Stretch: TypeAlias = tuple[int, list[bytes]]
 
 
 class Part(msgspec.Struct, array_like=True, frozen=True):
-    """A piece of the committed stream: a chunk of a snapshot (the last one has `done`), or commands.
+    """One message of the change feed: commands, or a snapshot chunk (the last has `done` set).
 
-    Each says how far the replica is and whom it follows; an empty one says just that, and that the stream lives.
-    is_complete: the replica's state is known (see `meshnode.core.state_freshness`), and with this part the follower has
-    all of it.
+    Every part has the replica's applied index and leader; an empty part is a heartbeat. is_complete: the replica's
+    state is known (see `meshnode.core.state_freshness`), and with this part the follower has all of it.
     """
 
     applied_index: int
@@ -119,8 +117,10 @@ class Part(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Follow(Request[Part], array_like=True, frozen=True):
-    """Stream what is committed after `index`. `number` is the sender's, for its `Reached`; `reads` the newest format of
-    the machine that it understands."""
+    """A request to stream the commits after `index`.
+
+    `number` identifies the stream in `Reached`. `reads` is the newest state format that the sender supports.
+    """
 
     command: ClassVar[str] = "mesh.replication.follow"
     channel: ClassVar[ChannelName] = "inference"
@@ -132,14 +132,14 @@ class Follow(Request[Part], array_like=True, frozen=True):
 
 
 class Reached(msgspec.Struct, array_like=True, frozen=True):
-    """Under REACHED: who follows has all up to `index`, the last of it by itself; the stream `number` may skip it."""
+    """A follower's report that it has applied everything up to `index`, which stream `number` may skip."""
 
     number: int
     index: int
 
 
 class Retire(Request[bool], array_like=True, frozen=True):
-    """To the leader: this node is about to leave. True once it is out of the configuration."""
+    """A leaving node's request to the leader. The response is True once it is out of the configuration."""
 
     command: ClassVar[str] = "mesh.replication.retire"
     channel: ClassVar[ChannelName] = "coordination"
@@ -147,7 +147,7 @@ class Retire(Request[bool], array_like=True, frozen=True):
 
 
 class Steer(Request[bool], array_like=True, frozen=True):
-    """To the leader, from an operator: hand leadership to this node, let it learn, or take it out."""
+    """An operator's request to the leader to transfer leadership, add a learner or remove a node."""
 
     command: ClassVar[str] = "mesh.replication.steer"
     channel: ClassVar[ChannelName] = "coordination"

@@ -1,4 +1,4 @@
-"""Writes on their way: each with its place in this node's client session, together as a leader is told them."""
+"""Pending writes, their client session sequence numbers, and their packing into log entries."""
 
 from __future__ import annotations
 
@@ -12,46 +12,46 @@ import msgspec
 from consensus.raft import client_sessions as clients
 from meshnode.state.replication.messages import UNKNOWN, Proposed, Single
 
-PACK_BYTES = 256 << 10  # about as much as one entry holds of several writes
+PACK_BYTES = 256 << 10  # approximate size limit of a packed entry
 
 C = TypeVar("C", contravariant=True)
 T = TypeVar("T")
 
 
 class Commands(Protocol[C, T]):
-    """What becomes of commands: bytes, alone or several as one, and their answers results."""
+    """Encodes commands, singly or packed, and decodes their results."""
 
     def size(self, command: C) -> int | None:
-        """About how many bytes one has that may go with others as one; None: it goes alone."""
+        """Estimate the size of a packable command, or return None if it needs its own entry."""
         ...
 
     def encode(self, command: C) -> bytes:
-        """One for itself."""
+        """Encode a single command."""
         ...
 
     def encode_all(self, commands: Sequence[C]) -> bytes:
-        """Several, of those that have a size, as one."""
+        """Pack several packable commands into one."""
         ...
 
     def settle(self, future: asyncio.Future[T], index: int, answer: bytes) -> None:
-        """Give one who wrote what the machine answered at `index`. Raises nothing, whatever the answer is."""
+        """Resolve a write's future from the machine's response at `index`. Never raises."""
         ...
 
     def results(self, answer: bytes) -> list[T]:
-        """What to give each of several, by the one answer to all; changes nothing. Raises what decoding raises."""
+        """Decode a packed response into results, without side effects. Propagates decoding errors."""
         ...
 
     def settled(self, index: int, results: list[T]) -> None:
-        """These, from the answer at `index`, are what those who wrote get now."""
+        """Record that these results of the entry at `index` are being delivered."""
         ...
 
     def answers(self, answer: bytes) -> list[bytes]:
-        """The answer to each, by that to all. Raises what decoding raises."""
+        """Split a packed response into one response per command. Propagates decoding errors."""
         ...
 
 
 class Client:
-    """This node's client session, and the sequence numbers whose answers it still wants, in order."""
+    """This node's client session and its outstanding sequence numbers, in order."""
 
     def __init__(self, session: int) -> None:
         self.session = session
@@ -60,11 +60,11 @@ class Client:
 
     @property
     def acknowledged(self) -> int:
-        """All up to this one have their answer, or nobody wants it any more."""
+        """The sequence number up to which all writes are resolved or abandoned."""
         return next(iter(self.outstanding), self.sequence + 1) - 1
 
     def take(self, write: Write) -> None:
-        """Give it the next number."""
+        """Assign the next sequence number to a write."""
         self.sequence += 1
         write.client, write.sequence, write.entry = self, self.sequence, b""
         self.outstanding[self.sequence] = None
@@ -89,9 +89,9 @@ class Client:
 
 
 class Write(msgspec.Struct, eq=False):
-    """A command on its way. `raw`: its bytes, if it goes alone. `entry`: what it was sent as, if alone.
+    """A pending command. `raw` and `entry` cache the encoded command and entry when it is not packed.
 
-    `in_doubt`: some earlier try got no answer; `is_flying`: one is under way now.
+    `in_doubt`: an earlier attempt got no response. `is_flying`: an attempt is in flight.
     """
 
     command: Any
@@ -107,14 +107,14 @@ class Write(msgspec.Struct, eq=False):
 
 
 class Parcel(msgspec.Struct, eq=False):
-    """One entry, and the writes in it: one, or several of one session whose numbers follow each other."""
+    """One log entry and its writes, which have consecutive sequence numbers in one session."""
 
     entry: bytes
     writes: Sequence[Write]
 
 
 class Flight(msgspec.Struct, eq=False):
-    """Parcels sent to one leader; it has until `deadline` to answer. `task`: what waits for that, if anything must."""
+    """A batch of entries sent to a leader, with its response deadline. `task` is None on the one-way path."""
 
     leader: str
     parcels: Sequence[Parcel]
@@ -122,15 +122,14 @@ class Flight(msgspec.Struct, eq=False):
     task: asyncio.Future[Proposed] | None = None
 
     def __iter__(self) -> Iterator[Write]:
-        """The writes, in their order."""
+        """Iterate over the writes in order."""
         return (write for parcel in self.parcels for write in parcel.writes)
 
 
 def alone(commands: Commands[C, T], write: Write, acknowledged: int) -> Parcel:
-    """A write that goes as an entry of its own. It has a number in its session, whose answers up to `acknowledged` have
-    arrived."""
+    """Encode a numbered write as its own entry, acknowledging the session's responses up to `acknowledged`."""
     if not write.entry:
-        assert write.client is not None, "it has a number"
+        assert write.client is not None, "the write must have a sequence number"
         raw = write.raw or commands.encode(write.command)
         write.entry = clients.encode(clients.Run(write.client.session, write.sequence, acknowledged, raw))
     return Parcel(write.entry, (write,))
@@ -141,14 +140,14 @@ def packed(commands: Commands[C, T], writes: Sequence[Write], acknowledged: int)
     first = writes[0]
     if len(writes) == 1:
         return alone(commands, first, acknowledged)
-    assert first.client is not None, "it has a sequence number"
+    assert first.client is not None, "the write must have a sequence number"
     encoded = commands.encode_all([write.command for write in writes])
     runs = clients.Runs(first.client.session, first.sequence, acknowledged, len(writes), encoded)
     return Parcel(clients.encode(runs), writes)
 
 
 def outcomes_of(commands: Commands[C, T], parcel: Parcel, outcome: Any) -> Sequence[Single]:
-    """What became of each write of a parcel, by what is said of its entry. Raises what decoding raises."""
+    """Split an entry's outcome into one outcome per write. Propagates decoding errors."""
     count = len(parcel.writes)
     if isinstance(outcome, list):
         outcomes: Sequence[Single] = outcome

@@ -1,12 +1,11 @@
-"""What became of the entries this node proposed: one future a batch, however many entries it has.
+"""Tracks the outcomes of this node's proposals, with one future per batch.
 
-    applied   `Apply` brought the entry where `Accepted` said, of the term it said: it has an outcome
-    LOST      something of a later term was applied first. Terms never fall along a log, so it never will be applied:
-              who proposed it may retry, in a client session or not
-    UNKNOWN   a snapshot jumped over it, or this node stopped: only a client session makes a retry safe
+    applied   the entry was applied at the index and term given by `Accepted`, and has an outcome
+    LOST      an entry of a later term was applied first. Terms never decrease along a log, so this one will never be
+              applied and a retry is safe
+    UNKNOWN   a snapshot skipped it, or this node stopped; a retry is safe only in a client session
 
-Entries are kept by ranges, for under load the leader settles a hundred thousand a second. The simulator settles its
-clients' by the same code.
+Entries are tracked as ranges, since a busy leader resolves 100,000 per second. The simulator uses the same code.
 """
 
 from __future__ import annotations
@@ -21,23 +20,23 @@ from meshnode.state.replication.messages import LOST, UNKNOWN, Outcome
 
 
 class Asker(Protocol):
-    """Who wants to know: a future, or what sends the answer on."""
+    """The receiver of a batch's outcomes: a future, or an object that forwards them to a peer."""
 
     def done(self) -> bool:
-        """Whether nobody waits any more."""
+        """Return whether the outcomes are no longer awaited."""
         ...
 
     def set_result(self, outcomes: list[Outcome], /) -> None:
-        """These are the outcomes, in the order of the entries."""
+        """Deliver the outcomes, in entry order."""
         ...
 
     def set_exception(self, error: Exception, /) -> None:
-        """None was taken."""
+        """Report that the whole batch was rejected."""
         ...
 
 
 class Batch:
-    """Entries that are proposed together. `future` (None: nobody asks) gets their outcomes, in their order."""
+    """Entries proposed together. `future`, if any, receives their outcomes in order."""
 
     __slots__ = ("entries", "first_index", "future", "missing", "next_index", "outcomes", "term")
 
@@ -51,18 +50,18 @@ class Batch:
         self.term = 0
 
     def settle(self, rest: Outcome) -> None:
-        """Answer; what has no outcome yet has this one."""
+        """Deliver the outcomes, using the given one for all unresolved entries."""
         if self.future is not None and not self.future.done():
             self.future.set_result(self.outcomes + [rest] * self.missing)
 
     def refuse(self, error: Exception) -> None:
-        """Answer that none of it was taken."""
+        """Fail the whole batch with `error`."""
         if self.future is not None and not self.future.done():
             self.future.set_exception(error)
 
 
 class Batches:
-    """Those that wait, in the order they were accepted; their indexes rise."""
+    """The unresolved batches, in log order."""
 
     def __init__(self) -> None:
         self._batches: deque[Batch] = deque()
@@ -72,11 +71,11 @@ class Batches:
 
     @property
     def is_waiting(self) -> bool:
-        """Whether the outcome of anything is still to come."""
+        """Whether any batch is unresolved."""
         return bool(self._batches)
 
     def accepted(self, effect: Accepted, batches: Sequence[Batch]) -> None:
-        """The core took these, one after the other."""
+        """Assign log positions to batches that the core accepted."""
         index = effect.first_index
         for batch in batches:
             batch.first_index = batch.next_index = index
@@ -87,7 +86,7 @@ class Batches:
         self._batches.extend(batches)
 
     def applied(self, effect: Apply, outcomes: Sequence[Outcome]) -> None:
-        """Entries were applied, with these outcomes."""
+        """Resolve batches from the outcomes of applied entries."""
         first, entries = effect.first_index, effect.entries
         last, last_term = first + len(entries) - 1, entries[-1].term
         while self._batches:
@@ -97,7 +96,7 @@ class Batches:
                 begin = batch.next_index - first
                 end = min(begin + batch.missing, len(entries))
                 mine = begin
-                # Terms never fall along a log: if both ends are ours, so is all between.
+                # Terms never decrease along a log, so if both ends match, everything between does.
                 if entries[begin].term == entries[end - 1].term == batch.term:
                     mine = end
                 while mine < end and entries[mine].term == batch.term:
@@ -112,7 +111,7 @@ class Batches:
             batch.settle(LOST)
 
     def restored(self, snapshot: Snapshot) -> None:
-        """The machine jumped to a snapshot."""
+        """Resolve the batches that a restored snapshot skipped."""
         while self._batches and self._batches[0].term <= snapshot.term:
             batch = self._batches[0]
             jumped = max(0, min(batch.missing, snapshot.index + 1 - batch.next_index))
@@ -125,10 +124,10 @@ class Batches:
             batch.settle(LOST)
 
     def adopt(self, batches: Sequence[Batch]) -> None:
-        """The core took these, but where they stand will not be known any more."""
+        """Track accepted batches whose positions are unknown at shutdown."""
         self._batches.extend(batches)
 
     def close(self) -> None:
-        """Nothing will be applied here any more."""
+        """Resolve all remaining entries as UNKNOWN."""
         while self._batches:
             self._batches.popleft().settle(UNKNOWN)

@@ -1,4 +1,4 @@
-"""What became of an entry, as whoever proposed it is told."""
+"""Converts state machine results and Raft rejections into outcomes for the proposer."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _CODES: dict[type, int] = {
 
 
 def told(answer: bytes | clients.Outcome | Advanced) -> Outcome:
-    """An entry's outcome as other nodes are told of it."""
+    """Convert a state machine result to its wire outcome."""
     if isinstance(answer, bytes):
         return answer
     if type(answer) is clients.Each:
@@ -28,7 +28,7 @@ def told(answer: bytes | clients.Outcome | Advanced) -> Outcome:
 
 
 def refused_as(error: Exception) -> MeshError | None:
-    """What a caller is told when the core takes nothing; None: that this node leads no more, or hands over."""
+    """Convert a Raft rejection to a MeshError. Return None if leadership was lost or is being transferred."""
     if isinstance(error, EntryTooLarge):
         return TooLarge(str(error))
     if isinstance(error, EntryTooDeep):

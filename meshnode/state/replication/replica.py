@@ -1,8 +1,7 @@
-"""The Raft core at work on one node: ticked, persisted, sent, applied.
+"""Drives the Raft core on one node.
 
-Everything the core decides stands in `consensus.raft`; here its effects are carried out, strictly in order. Callers'
-proposals are gathered for one tick of the loop and go to the core as one batch, so under load one message and one sync
-carry hundreds.
+`consensus.raft` makes all decisions; this module performs its effects strictly in order. Proposals from one event loop
+iteration form one batch, so under load hundreds share a message and an fsync.
 """
 
 from __future__ import annotations
@@ -53,35 +52,35 @@ from meshnode.state.replication.store import Store
 log = structlog.get_logger("meshnode.raft")
 
 TICK_S = 0.02
-# A snapshot is due once the log has gathered so many commands, or bytes: at least as many as the last snapshot has.
-# Where little is written fewer will do, now and then, so that the log is short in memory and read soon at a start.
+# Take a snapshot after this many commands or bytes (at least the size of the last snapshot). Under light load a lower
+# threshold applies periodically, to limit memory use and startup time.
 SNAPSHOT_EVERY = 50_000
 SNAPSHOT_BYTES = 32 << 20
 CALM_EVERY, CALM_S = 4_000, 60.0
 ADVANCE_EVERY_S = 0.1
-APPLY_S = 0.004  # how long a follower leaves what is committed, so that the disk, and its answer, come first
-SPREAD_S = 0.02  # how long voters that a majority does not need may wait for entries
-ANNOUNCE_S = 0.002  # how long the news of a commit may wait for entries to travel with, while much is written
+APPLY_S = 0.004  # followers delay applying, to persist and acknowledge first
+SPREAD_S = 0.02  # maximum replication delay for voters not needed for a majority
+ANNOUNCE_S = 0.002  # how long a commit index may wait to be piggybacked on entries
 
-#: Seconds that go on while the machine sleeps, where the system has such a clock: leases depend on it.
+#: A clock that keeps running during system suspend, where available. Leases depend on that.
 _clock: Callable[[], float] = partial(time.clock_gettime, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 _kind, _data = attrgetter("kind"), attrgetter("data")  # COMMAND is 0
 _ANSWERS = frozenset({bytes})
 
 
 class Answer(msgspec.Struct, frozen=True):
-    """An effect of ours among the core's: performed in its turn."""
+    """An effect that sends a response, ordered with the core's effects."""
 
     to: str
     raw: bytes
 
 
 class Replica:
-    """One node's core, machine and disk.
+    """One node's Raft core, state machine and storage.
 
-    send(to, command, bytes): hand a message, or an answer, to the coordination channel.
-    applied(index, stretches, changes): entries were applied, for those who follow. changed(): role, term, leader or
-    configuration changed. failed(error): the disk or the core can't go on.
+    Callbacks: send(to, command, bytes) sends on the coordination channel; applied(index, commands, changes) reports
+    applied entries; changed() reports a new role, term, leader or configuration; failed(error) reports a fatal storage
+    or core error.
     """
 
     def __init__(
@@ -99,11 +98,11 @@ class Replica:
         settings: Settings | None = None,
     ) -> None:
         self.machine = machine
-        self.is_aside = False  # it doesn't stand for election: for the core, no time goes by
+        self.is_aside = False  # suspends the core's clock, so that it starts no elections
         self.leader_changes = 0
-        self.understood: Callable[[], int] = lambda: formats.FIRST  # the newest format that all understand
+        self.understood: Callable[[], int] = lambda: formats.FIRST  # newest format all replicas support
         self._led_by: str | None = None
-        self._lost_logs: dict[str, float] = {}  # who, and when this leader noticed (Unix time)
+        self._lost_logs: dict[str, float] = {}  # node id -> Unix time of detection
         self._store = store
         self._send = send
         self._applied = applied
@@ -111,7 +110,7 @@ class Replica:
         self._changed = changed
         self._failed = failed
         self._settings = settings or Settings(reserve_ticks=1)
-        self.core = Raft(node_id, self._settings, rng, store.stored)  # to be read
+        self.core = Raft(node_id, self._settings, rng, store.stored)  # read-only for other classes
         self._driver: Driver[Effect | Answer] = Driver(
             self, self._perform, tick_s=TICK_S, failed=failed, rest=self.core.rest
         )
@@ -120,19 +119,19 @@ class Replica:
         self._accepting: deque[Sequence[Batch]] = deque()  # handed to the core, `Accepted` not performed yet
         self._waiting: list[Batch] = []
         self._flushing = False
-        self._is_crowded = False  # more than one proposal came in the last tick that had any
+        self._is_crowded = False  # the last active tick had several proposals
         self._announcing: asyncio.TimerHandle | None = None
         self._spreading: asyncio.TimerHandle | None = None
-        self._unapplied: list[Apply] = []  # a follower's, in order; nothing is performed that could show the lag
+        self._unapplied: list[Apply] = []  # deferred by a follower; flushed before the lag is observable
         self._applying: asyncio.TimerHandle | None = None
         self._reads: dict[int, asyncio.Future[int]] = {}
         self._read_number = 0
         self._encoded: tuple[Message | None, bytes] = (None, b"")
         self._ticked = 0.0
-        self._term_began = (0, 0.0)  # the log's time and ours when this node took office
+        self._term_began = (0, 0.0)  # log time and local time when this node became leader
         self._advanced_at = -math.inf
-        self._saved_version = 0  # the machine's at the last snapshot
-        self._saved_bytes = 0  # of that snapshot
+        self._saved_version = 0  # machine version of the last snapshot
+        self._saved_bytes = 0  # size of the last snapshot
         self._saved_at = -math.inf
         self._due_bytes = SNAPSHOT_BYTES
         self._saving: asyncio.Task[None] | None = None
@@ -141,20 +140,20 @@ class Replica:
             machine.restore(store.restore(Restore(store.stored.snapshot)))
             self._saved_version = self._version
 
-    # What it is.
+    # Status and lifecycle.
 
     @property
     def leads(self) -> bool:
-        """Whether this node believes to lead."""
-        return self.core.state.leadership is not None  # one call, for each write asks a few times
+        """Whether this node considers itself the leader."""
+        return self.core.state.leadership is not None  # direct access: checked several times per write
 
     @property
     def configuration(self) -> Configuration:
-        """Who votes and who learns, by the newest entry here."""
+        """The voters and learners in the latest local configuration entry."""
         return self.core.configuration
 
     def statistics(self) -> dict[str, Any]:
-        """Counters of the log, and how much waits."""
+        """Return proposal, leadership and storage statistics."""
         return {
             "proposals_waiting": len(self._batches),
             "leader_changes": self.leader_changes,
@@ -165,17 +164,17 @@ class Replica:
 
     @property
     def _has_forgotten(self) -> bool:
-        """Whether this voter has lost its log, and has no vote until it is given a new one."""
+        """Whether this voter has lost its log and cannot vote until it is readmitted."""
         me, life = self.core.state.id, self.core.state.life
         return self.core.configuration.life_of.get(me, life) != life
 
     async def start(self) -> None:
-        """Begin to tick."""
+        """Start ticking the core."""
         self._ticked = _clock()
         self._driver.start()
 
     async def close(self) -> None:
-        """Stop, fail what waits, finish writing."""
+        """Stop the core, fail pending operations and flush storage."""
         await self._driver.stop()
         self.catch_up()
         for timer in (self._announcing, self._spreading):
@@ -198,18 +197,18 @@ class Replica:
         self._batches.close()
         await self._store.close()
 
-    # What it is asked.
+    # Requests.
 
     async def propose(self, entries: list[bytes]) -> tuple[list[Outcome], int]:
-        """Append entries; their outcomes, and where the first stands. Raises the Refused that says none was taken."""
+        """Append entries and return their outcomes and first index. Raises Refused if they are rejected."""
         future: asyncio.Future[list[Outcome]] = asyncio.get_running_loop().create_future()
         batch = self.submit(entries, future)
         return await future, batch.first_index
 
     def submit(self, entries: list[bytes], asker: Asker) -> Batch:
-        """Append entries; the asker hears what became of them. Raises EntryTooLarge, EntryTooDeep."""
+        """Append entries and report their outcomes to the receiver. Raises EntryTooLarge or EntryTooDeep."""
         largest = max(map(len, entries))
-        if largest > self._settings.max_entry_bytes:  # before it is mixed with others, who are not to blame
+        if largest > self._settings.max_entry_bytes:  # check now, so it cannot fail a shared batch
             raise EntryTooLarge(largest, self._settings.max_entry_bytes)
         if largest > MAX_NESTING and any(map(nests_too_deep, entries)):
             raise EntryTooDeep(MAX_NESTING)
@@ -219,25 +218,25 @@ class Replica:
             self._flushing = True
             if self._is_crowded:
                 asyncio.get_running_loop().call_soon(self._flush)
-            else:  # it would wait for company that mostly doesn't come; if it does, that goes on its own
+            else:  # under light load, batching would only add latency
                 asyncio.get_running_loop().call_soon(self._unflush)
                 self._propose_waiting()
         return batch
 
     def answer(self, peer: str, raw: bytes) -> None:
-        """Send what was asked, after the news of its commit: what a follower wrote, it shall be able to read."""
+        """Send a response after the commit index, so that a follower can read its own write."""
         leadership = self.core.state.leadership
-        if leadership is None or peer not in leadership.progress:  # it gets no such news, so it waits for nothing
+        if leadership is None or peer not in leadership.progress:  # not a Raft follower
             self._send(peer, SUBMITTED, raw)
             return
         self._run((*self.core.announce(self.core.commit_index, peer), Answer(peer, raw)))
 
     def tell_commit(self, peer: str) -> None:
-        """Let a follower know what is committed before it hears an answer: what it wrote, it shall be able to read."""
+        """Send the commit index to a follower ahead of a response, so that it can read its own write."""
         self._run(self.core.announce(self.core.commit_index, peer))
 
     def read(self) -> asyncio.Future[int]:
-        """The index from which on a read that begins now is linearizable, once it is applied here."""
+        """Return a future for the linearizable read index, resolved once that index is applied locally."""
         self._pass_time()
         self._read_number += 1
         future: asyncio.Future[int] = asyncio.get_running_loop().create_future()
@@ -250,31 +249,31 @@ class Replica:
         return future
 
     def holds_lease(self) -> bool:
-        """Whether the machine may be read at once on the strength of the leader's lease."""
+        """Return whether the leader lease permits an immediate local read."""
         self._pass_time()
         self.catch_up()
         return self.core.holds_lease() and self.core.state.applied_index >= self.core.commit_index
 
     def receive(self, source: str, raw: bytes) -> None:
-        """A message of Raft arrived."""
+        """Handle an incoming Raft message."""
         if _clock() - self._ticked >= TICK_S:
             self._pass_time()
         try:
             self._run(self.core.step(source, decode(raw)))
         except (ProtocolViolation, *UNDECODABLE) as error:
-            log.warning("message refused", source=source, error=str(error))
-        if self.core.state.leadership is None:  # a leader's own disk comes after what it has to send
+            log.warning("Raft message rejected", source=source, error=str(error))
+        if self.core.state.leadership is None:  # a leader sends before it writes to disk
             self._store.hurry()
 
     def lost(self, peer: str) -> None:
-        """The link to a peer broke."""
+        """Handle a lost connection to a peer."""
         if peer == self.core.leader:
             self._pass_time()
             self._run(self.core.lost(peer))
             self._driver.hurry()
 
     def change(self, configuration: Configuration) -> None:
-        """Begin to make these the voters and learners; refused while another change is under way."""
+        """Start a configuration change. Ignored while another is in progress."""
         self._ask(lambda: self.core.change_configuration(configuration.voters, configuration.learners))
 
     def transfer(self, target: str) -> None:
@@ -282,7 +281,7 @@ class Replica:
         self._run(self.core.transfer(target))
 
     def tick(self) -> Iterable[Effect]:
-        """Called by the driver: all ticks that truly went by since the last call."""
+        """Advance the core by the ticks elapsed since the last call."""
         now = _clock()
         ticks = int((now - self._ticked) / TICK_S)
         if ticks <= 0:
@@ -291,12 +290,12 @@ class Replica:
         return [] if self.is_aside else self.core.tick(ticks)
 
     def _pass_time(self) -> None:
-        # The core may have rested: whatever comes, comes after all time that went by.
+        # The core may have been idle, so advance its clock before the next input.
         if _clock() - self._ticked >= TICK_S and (due := self.tick()):
             self._run(due)
 
     def advance(self) -> None:
-        """Called by the leader's own clock: keep the log's time going while sessions live."""
+        """On the leader, advance the log clock while sessions are active or a format upgrade is due."""
         if self.leads and (len(self.machine.sessions) or self.understood() > self.machine.format):
             self._waiting.append(Batch(self._of_leader(), None))
             self._propose_waiting()
@@ -344,7 +343,7 @@ class Replica:
             self._spread_soon()
 
     def _of_leader(self) -> tuple[bytes, ...]:
-        """What goes before others' commands now and then: the time, and the next format once all understand it."""
+        """Build the leader's periodic entries: the log time, and a format upgrade once all replicas support it."""
         self._advanced_at = _clock()
         base_ms, began = self._term_began
         advance = encode_advance(base_ms + int((self._advanced_at - began) * 1000))
@@ -356,7 +355,7 @@ class Replica:
             case Persist():
                 self._store.write(effect, partial(self._persisted, effect.number))
             case Send():
-                # The leader sends one object to all followers that are level: it is encoded once.
+                # All caught-up followers get the same message object, so encode it once.
                 known, raw = self._encoded
                 if known is not effect.message:
                     raw = encode(effect.message)
@@ -390,7 +389,7 @@ class Replica:
                 self._changed()
             case LostLog():
                 self._lost_logs[effect.node] = time.time()
-                log.error("a voter has lost its log; it learns it anew and votes again then", voter=effect.node)
+                log.error("a voter has lost its log; it will vote again after catching up", voter=effect.node)
             case LoadChunk():
                 self._start(self._load(effect))
             case StoreChunk():
@@ -406,7 +405,7 @@ class Replica:
             self._failed(error)
 
     def catch_up(self) -> None:
-        """Apply now what is committed; somebody waits to see it."""
+        """Apply all deferred committed entries now."""
         if self._applying is not None:
             self._applying.cancel()
             self._applying = None
@@ -424,12 +423,12 @@ class Replica:
         if first > machine.index and not any(map(_kind, entries)):  # nearly always
             data = list(map(_data, entries))
             answers, changes = machine.apply_all(first, data)
-            # Nearly always each was applied, and is told by the bytes it was answered.
+            # Fast path: every result is already encoded.
             outcomes: Any = answers if _ANSWERS.issuperset(map(type, answers)) else list(map(told, answers))
             stretches: list[Stretch] = [(first, data)]
         else:
             outcomes, stretches, changes = self._apply_mixed(first, entries)
-        if machine.format > formats.NEWEST:  # went back to an earlier release: it would hold another state than others
+        if machine.format > formats.NEWEST:  # after a downgrade this replica would diverge
             raise ConsensusError(formats.too_new(machine.format))
         self._batches.applied(effect, outcomes)
         last = first + len(entries) - 1
@@ -462,7 +461,7 @@ class Replica:
         for index, entry in enumerate(entries, first):
             if entry.kind != COMMAND:
                 outcomes.append(DONE)
-            elif index <= known:  # the stream brought it before: applied, but the answer is not kept
+            elif index <= known:  # already applied from the feed, which stores no results
                 outcomes.append(UNKNOWN)
             else:
                 (answer,), changed = machine.apply_all(index, [entry.data])
@@ -483,7 +482,7 @@ class Replica:
         if effect.leader not in (None, self._led_by):
             self.leader_changes += 1
         self._led_by = effect.leader
-        self._driver.hurry()  # it may rest for longer than an office allows
+        self._driver.hurry()  # a follower's idle interval is too long for a leader
         log.info("role", role=effect.role.value, term=effect.term, leader=effect.leader)
         self._changed()
 
@@ -540,7 +539,7 @@ class Replica:
         self._run(self.core.chunk_loaded(request, data, done=done))
 
     def _restore(self, effect: Restore) -> None:
-        if effect.snapshot.index > self.machine.index:  # the stream may have brought more
+        if effect.snapshot.index > self.machine.index:  # the feed may be ahead
             self.machine.restore(self._store.restore(effect))
             self._restored()
         self._saved_version = self._version

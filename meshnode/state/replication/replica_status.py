@@ -1,8 +1,8 @@
-"""Whether a node that keeps the state, by its own log, still does: one that was replaced while it was away is told by
-nobody, for those who keep the state now have nothing to say to it. So it asks.
+"""Detects that this replica was removed from the configuration while offline.
 
-Nothing in Raft rests on the answer. A node that takes itself for replaced follows the committed stream, as any other
-does, and does not stand for election; it votes and takes entries all the same, and hears of a leader if it was wrong.
+Raft sends nothing to a removed node, so a leaderless replica polls its peers. Safety does not depend on the result: a
+node that considers itself replaced follows the change feed and starts no elections, but still votes and accepts
+entries, so a leader corrects any mistake.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from meshnode.state.replication.replica import Replica
 
 log = structlog.get_logger("meshnode.replication")
 
-ASK_AFTER_S = 1.0  # without a leader: an election is mostly over sooner
+ASK_AFTER_S = 1.0  # time without a leader; most elections finish sooner
 ASK_AGAIN_S = 5.0
 MOST_ASKED = 8
 
 
 class Standing:
-    """others(): whom to ask. found(located): this node was replaced; who keeps the state now. back(): it is not so."""
+    """Polls the peers in `others()`. Calls `found(located)` if this node was replaced, and `back()` if that ends."""
 
     def __init__(
         self,
@@ -45,13 +45,13 @@ class Standing:
         self.is_replaced = False
 
     def changed(self) -> None:
-        """The core's leader, or its configuration, may be another one."""
+        """Handle a possible change of leader or configuration."""
         self._news.set()
         if self.is_replaced and not self._is_lost:
             self._set(is_replaced=False)
 
     async def run(self) -> None:
-        """Ask while there is reason to, until cancelled."""
+        """Poll peers whenever this replica has no leader, until cancelled."""
         while True:
             self._news.clear()
             if not self._is_lost:
@@ -66,7 +66,7 @@ class Standing:
 
     @property
     def _is_lost(self) -> bool:
-        """Whether this node belongs to the keepers by its own log, and hears none that leads them."""
+        """Whether this node is a replica according to its own log, but has no leader."""
         replica = self._replica
         return replica.core.leader is None and self._mesh.me.node_id in replica.configuration.members
 
@@ -75,12 +75,12 @@ class Standing:
             return
         self.is_replaced = self._replica.is_aside = is_replaced
         if is_replaced:
-            log.warning("this node was replaced while it was away; it follows those who keep the state now")
+            log.warning("this node was replaced while offline; following the current replicas")
         else:
             self._back()
 
     async def _ask(self) -> Located | None:
-        """What somebody says who keeps the state and knows a leader, if this node is not among them any more."""
+        """Return the view of an up-to-date replica with a leader, if its configuration excludes this node."""
         me, waiting, asked = self._mesh.me.node_id, list(self._others()), set[str]()
         while waiting and len(asked) < MOST_ASKED:
             source = waiting.pop(0)
@@ -93,7 +93,7 @@ class Standing:
                 continue
             keepers = {*located.voters, *located.learners} - {me}
             if source not in keepers:
-                waiting = [*sorted(keepers), *waiting]  # it knows by hearsay only
+                waiting = [*sorted(keepers), *waiting]  # not a replica, so not authoritative
             elif located.leader is not None and located.commit_index >= self._replica.core.state.history.index:
                 return None if me in (*located.voters, *located.learners) else located
         return None

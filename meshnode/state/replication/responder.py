@@ -22,20 +22,20 @@ class SubmitResponder:
         self._replica = replica
         self._peer = peer
         self._number = number
-        self.batch: Batch | None = None  # None: it was refused at once
+        self.batch: Batch | None = None  # None if rejected immediately
 
     def done(self) -> bool:
-        """It does not know."""
+        """Return False, since the peer may still be waiting."""
         return False
 
     def set_result(self, outcomes: list[Outcome]) -> None:
-        """The outcomes, in the order of the entries."""
+        """Send the outcomes to the peer, in entry order."""
         first_index = 0 if self.batch is None else self.batch.first_index
         answer = Submitted(self._number, outcomes, self._replica.core.state.leader, first_index)
         self._replica.answer(self._peer, _encode(answer))
 
     def set_exception(self, error: Exception) -> None:
-        """None was taken."""
+        """Send a rejection of the whole batch to the peer."""
         refused = refused_as(error)
         fault = None if refused is None else to_fault(refused)
         answer = Submitted(self._number, [], self._replica.core.leader, fault=fault)

@@ -1,7 +1,7 @@
-"""One door to the mesh's replicated state: propose, read, watch, status. One per node.
+"""A node's API to the replicated state: propose, read, watch and status.
 
-A node that works runs a core; the leader decides which of them learn and vote. Every other node, and every client that
-asks for state, follows the committed stream. Both feed the same kind of machine, so reading and watching are the same.
+Every full node runs a Raft core, and the leader picks the voters and learners among them. Other nodes, and clients that
+use state, follow the change feed. Both update the same kind of state machine, so reads and watches work alike.
 """
 
 from __future__ import annotations
@@ -72,15 +72,15 @@ READ_TRY_S = 2.0
 
 
 async def _at_once() -> None:
-    """There is nothing to wait for."""
+    """Complete immediately."""
 
 
 class Replication:
-    """The replicated state as this node has it.
+    """This node's copy of the replicated state.
 
-    machine: read it at any time; it changes only between two events of the loop. send(to, command, bytes): a message
-    of Raft, or a write or its answer, to the coordination channel; whether it left. is_linked(peer): whether that
-    channel has a link to it. fail(error): the disk or the core can't go on. data_dir: None keeps all in memory.
+    `machine` may be read at any time; it changes only between event loop callbacks. send(to, command, bytes) sends on
+    the coordination channel and returns success. is_linked(peer) checks for a connection on that channel. fail(error)
+    reports a fatal storage or core error. Without `data_dir`, all state is in memory.
     """
 
     def __init__(
@@ -128,13 +128,13 @@ class Replication:
         self._leader_changed = asyncio.Event()
         self.spans: Spans | None = None
 
-    # Life.
+    # Lifecycle.
 
     async def start(self, mesh_id: str, *, founder: bool, alone: bool = False) -> None:
-        """Open what is kept and run the core. The founder begins as a cluster of one.
+        """Open storage and start the core. The founder starts as a single-voter cluster.
 
-        Clients run no core, but for one that began a mesh: it keeps the state until there are nodes. alone: it was
-        started to join nobody, and goes on with what it kept.
+        A client runs a core only if it created the mesh, and holds the state until nodes join. `alone` means that it
+        has no seeds and resumes from its stored state.
         """
         me = self._mesh.me
         has_log = self._data_dir is not None and (self._data_dir / "raft").exists()
@@ -199,7 +199,7 @@ class Replication:
             self._supervisor.start("sync", partial(sync_when_led, self.synced, self._who_leads, self._leader_changed))
 
     async def retire(self) -> None:
-        """Before leaving: hand over what this node holds, as far as the others are there to take it."""
+        """Hand over leadership and leave the Raft configuration before shutdown, if other nodes are available."""
         replica, placing, me = self._replica, self._placing, self._mesh.me.node_id
         others = any(m.state == "alive" and m.role == "node" and m.node_id != me for m in self._mesh.members())
         if replica is None or placing is None or me not in replica.configuration.members or not others:
@@ -229,22 +229,22 @@ class Replication:
 
     @property
     def leader(self) -> str | None:
-        """Who leads, as far as this node knows."""
+        """The leader's node id, if known."""
         return self._who_leads()
 
     def _who_leads(self) -> str | None:
-        # A member knows best, also that there is none; what it heard from others may be long past.
+        # A replica trusts its own core, even if that has no leader; hints may be stale.
         return self._replica.core.leader if self._replica is not None and self._is_member else self._leader_hint
 
     def status(self) -> Located:
-        """What this node believes of the state's keepers."""
+        """Return this node's view of the leader, replicas and log progress."""
         replica = self._replica
         if replica is None:
             return Located(self.leader, 0, 0, self._feed.applied_index)
         now, core = replica.configuration, replica.core
         applied_index = self._feed.applied_index
         if not self._is_member:
-            # Its own log stands still: the voters are those it heard of.
+            # The local log is outdated, so list the replicas that peers reported.
             return Located(self.leader, core.term, applied_index, applied_index, tuple(sorted(self._keepers.known)))
         commit_index = max(core.commit_index, applied_index)  # the core does not know of replayed entries
         return Located(self.leader, core.term, commit_index, applied_index, now.voters, now.learners)
@@ -255,13 +255,13 @@ class Replication:
         return {**proposals, **(self._replica.statistics() if self._replica is not None else {})}
 
     async def synced(self, timeout_s: float = 10.0) -> None:
-        """Return once the machine holds what the mesh had when this node began to follow. Raises NoLeader."""
+        """Wait for the initial sync with the mesh. Raises NoLeader."""
         self.follow()
         if not self.freshness.is_synced:
             await self.barrier("linearizable", timeout_s)
 
     def barrier(self, consistency: Consistency, timeout_s: float = 10.0) -> Awaitable[None]:
-        """Done once reading the machine gives what `consistency` promises. Fails with NoLeader."""
+        """Wait until a local read satisfies `consistency`. Fails with NoLeader."""
         if consistency != "linearizable":
             replica = self._replica
             has_lease = consistency == "lease" and replica is not None and replica.leads and replica.holds_lease()
@@ -275,23 +275,23 @@ class Replication:
         return barrier
 
     async def reach(self, index: int, timeout_s: float = 10.0) -> None:
-        """Return once what stands at `index` is applied here. Raises NoLeader."""
+        """Wait until the entry at `index` is applied locally. Raises NoLeader."""
         self.follow()
         if self._replica is not None:
             self._replica.catch_up()
         await self._barriers.reach(index, timeout_s)
 
     def listen(self, listener: Listener) -> Callable[[], None]:
-        """Call `listener(changes)` for all that is applied from now on, in order; returns the way to stop."""
+        """Call `listener(changes)` for all future changes, in order. Return an unsubscribe function."""
         self.follow()
         return self._listeners.add(listener)
 
     # Writing.
 
     def propose(self, command: Command, timeout_s: float = 10.0) -> Awaitable[Result]:
-        """Apply a command once, whatever happens on the way; the machine's answer.
+        """Apply a command exactly once, despite retries, and return its result.
 
-        Raises InvalidInput (a rule refused it), NoLeader (not applied), OutcomeUnknown.
+        Raises InvalidInput (rejected by a rule), NoLeader (not applied) or OutcomeUnknown.
         """
         spans = self.spans
         span = None if spans is None or spans.lets_by() else spans.begin("propose")
@@ -299,26 +299,26 @@ class Replication:
         return work if span is None else await_within(span, work)
 
     def check(self, command: Command) -> None:
-        """Raise InvalidInput if the command would be refused as things stand."""
+        """Raise InvalidInput if the current state would reject the command."""
         try:
             self.machine.check(command)
         except RefusedByRule as error:
             raise InvalidInput(error.refusal.message) from None
 
-    # What other nodes ask.
+    # Peer requests.
 
     def receive(self, source: str, raw: bytes) -> None:
-        """A message of Raft."""
+        """Handle an incoming Raft message."""
         if self._replica is not None:
             self._replica.receive(source, raw)
 
     def receive_submit(self, source: str, raw: bytes) -> None:
-        """Somebody's writes, as told by `messages.Submit`."""
+        """Handle a peer's `messages.Submit`."""
         replica = self._replica
         try:
             message = _decode_submit(raw)
         except UNDECODABLE as error:
-            log.warning("writes refused", source=source, error=str(error))
+            log.warning("malformed write request dropped", source=source, error=str(error))
             return
         if replica is not None and not message.entries and self._is_member:
             replica.read().add_done_callback(partial(self._answer_question, source, message.number))
@@ -335,27 +335,27 @@ class Replication:
     def _answer_question(self, source: str, number: int, found: asyncio.Future[int]) -> None:
         index = 0 if found.cancelled() or found.exception() is not None else found.result()
         self._send(source, SUBMITTED, _encode(Submitted(number, [], self.leader, index)))
-        self._feed.hurry()  # it may wait for the stream to bring that
+        self._feed.hurry()  # the peer may be waiting for this index on the feed
 
     def receive_answer(self, source: str, raw: bytes) -> None:
-        """What became of writes of this node, or the answer to a question."""
+        """Handle the response to a write or read index request."""
         answer = self._submission.answered(source, raw)
         if answer is not None:
             self._questions.answered(source, answer)
 
     def receive_reached(self, source: str, raw: bytes) -> None:
-        """How far one has come by itself who follows this node."""
+        """Handle a feed follower's progress report."""
         self._feed.reached(source, raw)
 
     def lost(self, peer: str) -> None:
-        """A link to a peer is gone."""
+        """Handle a lost connection to a peer."""
         self._submission.lost(peer)
         self._questions.lost(peer)
-        if self._replica is not None and not self._is_linked(peer):  # else it was another channel's, or one of two
+        if self._replica is not None and not self._is_linked(peer):  # ignore if a coordination link remains
             self._replica.lost(peer)
 
     def serve(self) -> None:
-        """Answer the others from now on."""
+        """Register the handlers for peer requests."""
         self._mesh.serve(Propose, self._answer_propose)
         self._mesh.serve(Locate, lambda _message, _caller: self.status())
         self._mesh.serve(Barrier, self._answer_barrier)
@@ -372,13 +372,13 @@ class Replication:
     async def _answer_barrier(self, _message: Barrier, caller: Caller) -> int:
         index = await self._own_read_index(caller.deadline - asyncio.get_running_loop().time())
         if index is None:
-            raise NoLeader("this replica knows no leader; ask another", retry_after_s=0.1)
-        self._feed.hurry()  # the caller waits for the stream to bring it
+            raise NoLeader("this replica has no leader; try another", retry_after_s=0.1)
+        self._feed.hurry()  # the caller waits for this index on the feed
         return index
 
     def _answer_follow(self, message: Follow, caller: Caller) -> AsyncIterator[Part]:
         if not self._is_member:
-            raise Unreachable("this node follows others itself; ask another")
+            raise Unreachable("this node is not a replica; try another")
         return self._feed.stream(message.index, (caller.peer, message.number), message.reads)
 
     async def _answer_retire(self, _message: Retire, caller: Caller) -> bool:
@@ -388,11 +388,11 @@ class Replication:
 
     async def _answer_steer(self, message: Steer, _caller: Caller) -> bool:
         if self._replica is None or self._placing is None or not self._replica.leads:
-            raise NoLeader("this node leads no more; retry", retry_after_s=0.2)
+            raise NoLeader("this node is no longer the leader; retry", retry_after_s=0.2)
         await self._placing.steer(message.op, message.node)
         return True
 
-    # Inside.
+    # Internals.
 
     @property
     def _is_member(self) -> bool:
@@ -434,7 +434,7 @@ class Replication:
         if index:
             if source in (None, leader) or index <= self._feed.applied_index:
                 return index
-            # else the stream is to bring what the read must see, and its source has to hurry
+            # Otherwise send a Barrier to the feed source, which makes it flush.
         elif not self._keepers.known:
             await self._keepers.locate()
         sources = self._keepers.sources()[:3]
@@ -445,7 +445,7 @@ class Replication:
                 return await self._mesh.request(source, Barrier(), timeout_s=READ_TRY_S)
             except MeshError:
                 self._keepers.avoid(source)
-        self._keepers.known = frozenset()  # perhaps others keep the state by now
+        self._keepers.known = frozenset()  # the replicas may have changed
         return None
 
     async def _own_read_index(self, left: float) -> int | None:
@@ -457,10 +457,10 @@ class Replication:
         return None
 
     async def _look(self) -> None:
-        if not self._is_member:  # else its core finds out who leads
+        if not self._is_member:  # a replica learns the leader from its core
             await self._keepers.locate()
 
-    # News.
+    # Callbacks.
 
     def _on_first_barrier(self, barrier: asyncio.Future[None]) -> None:
         if not barrier.cancelled() and barrier.exception() is None:

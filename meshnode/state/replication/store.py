@@ -1,7 +1,7 @@
-"""Where a replica keeps what it must not forget: term, vote, log and snapshots.
+"""A replica's storage for its term, vote, log and snapshots.
 
-Writes are carried out strictly in the order they were asked for; `told` is called once one is durable, and one sync may
-cover many. Nothing blocks the loop: the log syncs in its own thread, snapshots are written in another.
+Writes are performed strictly in order and call back once durable; one fsync may cover many. The log and the snapshots
+each use their own thread, so writing never blocks the event loop.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from meshnode.state.replication.commit_hint import CommitHint as CommitHint
 from meshnode.state.replication.commit_hint import CommitHintFile
 from meshnode.state.wal import RaftStore, open_or_repair
 
-#: Called once a write is durable, or with what makes that impossible.
+#: Called with None once a write is durable, or with the error if it failed.
 Told: TypeAlias = Callable[[Exception | None], None]
 
 
 class Store(Protocol):
-    """What a replica needs of its disk."""
+    """The storage interface of a replica."""
 
     stored: Stored
     commit_hint: CommitHint | None
@@ -34,40 +34,40 @@ class Store(Protocol):
         ...
 
     def write(self, persist: Persist, told: Told, /) -> None:
-        """Make it durable, in order, then call `told`; with an error if that can't be."""
+        """Persist the effect in order, then call back with None or an error."""
         ...
 
     def hurry(self) -> None:
-        """Nothing more comes in this step: write, if that waits only for company."""
+        """Start a write that is waiting only for batching."""
         ...
 
     def store_chunk(self, chunk: StoreChunk) -> None:
-        """Keep a piece of a coming snapshot aside."""
+        """Stage a chunk of an incoming snapshot."""
         ...
 
     async def load_chunk(self, request: LoadChunk) -> tuple[bytes | None, bool]:
-        """A piece of our newest snapshot, and whether it is the last; None if that snapshot is gone."""
+        """Return a snapshot chunk, or None if the snapshot is gone, and whether it is the last."""
         ...
 
     async def save(self, snapshot: Snapshot, chunks: Iterable[bytes]) -> None:
-        """Make a snapshot of our own durable; what it covers may be dropped from the log."""
+        """Persist a local snapshot, after which the log may be compacted."""
         ...
 
     def restore(self, effect: Restore) -> Iterable[bytes]:
-        """The content of that snapshot, which is the newest; blocks."""
+        """Read the newest snapshot. Blocks."""
         ...
 
     def statistics(self) -> dict[str, Any]:
-        """Counters of the log."""
+        """Return the log's counters."""
         ...
 
     async def close(self) -> None:
-        """Make durable what is not yet, and close."""
+        """Flush pending writes and close."""
         ...
 
 
 class MemoryStore:
-    """For a node that keeps nothing: all is as durable as the node itself."""
+    """In-memory storage for a node without a data directory."""
 
     def __init__(self, stored: Stored) -> None:
         self.stored = stored
@@ -79,7 +79,7 @@ class MemoryStore:
         """Do nothing: this store does not survive a restart."""
 
     def write(self, persist: Persist, told: Told, /) -> None:
-        """Nothing to wait for; but the core expects the answer later, not within its own step."""
+        """Complete the write on the next loop iteration, since the core is not reentrant."""
         if persist.snapshot is not None:
             assert self._incoming is not None
             assert self._incoming[0] == persist.snapshot
@@ -87,10 +87,10 @@ class MemoryStore:
         asyncio.get_running_loop().call_soon(told, None)
 
     def hurry(self) -> None:
-        """There is nothing to write to."""
+        """Do nothing: writes are not batched."""
 
     def store_chunk(self, chunk: StoreChunk) -> None:
-        """Keep a piece of a coming snapshot aside."""
+        """Stage a chunk of an incoming snapshot."""
         if chunk.offset == 0:
             self._incoming = (chunk.snapshot, bytearray())
         assert self._incoming is not None
@@ -98,7 +98,7 @@ class MemoryStore:
         self._incoming[1].extend(chunk.data)
 
     async def load_chunk(self, request: LoadChunk) -> tuple[bytes | None, bool]:
-        """A piece of our newest snapshot."""
+        """Return a chunk of the newest snapshot and whether it is the last."""
         known, content = self._snapshot
         if known != request.snapshot:
             return None, False
@@ -106,16 +106,16 @@ class MemoryStore:
         return content[request.offset : end], end >= len(content)
 
     async def save(self, snapshot: Snapshot, chunks: Iterable[bytes]) -> None:
-        """Keep a snapshot of our own."""
+        """Store a local snapshot."""
         self._snapshot = (snapshot, b"".join(chunks))
 
     def restore(self, effect: Restore) -> Iterable[bytes]:
-        """The content of that snapshot."""
+        """Return the snapshot's content."""
         assert effect.snapshot == self._snapshot[0], "only the newest is kept"
         return [self._snapshot[1]]
 
     def statistics(self) -> dict[str, Any]:
-        """There is no log."""
+        """Return no counters, since there is no log file."""
         return {}
 
     async def close(self) -> None:
@@ -131,7 +131,7 @@ class DiskStore:
         self.stored = store.stored
         self._store = store
         self._failed_writes = failed_writes.current()
-        # Each write comes by here, so these are what they stand for.
+        # Bound directly to save a call on every write.
         self.write, self.hurry = store.persist_and_tell, store.log.hurry
 
     async def save_commit_hint(self, hint: CommitHint | None) -> None:
@@ -140,11 +140,11 @@ class DiskStore:
         self.commit_hint = hint
 
     def store_chunk(self, chunk: StoreChunk) -> None:
-        """Write a piece of a coming snapshot aside, in a thread."""
+        """Stage a chunk of an incoming snapshot, in a thread."""
         self._store.store_chunk(chunk)
 
     async def load_chunk(self, request: LoadChunk) -> tuple[bytes | None, bool]:
-        """Read a piece of our newest snapshot, in a thread."""
+        """Read a chunk of the newest snapshot, in a thread."""
         return await self._store.load_chunk(request)
 
     async def save(self, snapshot: Snapshot, chunks: Iterable[bytes]) -> None:
@@ -158,15 +158,15 @@ class DiskStore:
         self._failed_writes.clear(self)
 
     def restore(self, effect: Restore) -> Iterable[bytes]:
-        """The content of the snapshot that was adopted, or loaded at the start; read piece by piece."""
+        """Read the newest snapshot in chunks."""
         return self._store.restore(effect)
 
     def statistics(self) -> dict[str, Any]:
-        """The log's counters, and what it had lost when it was opened."""
+        """Return the log's counters and any repair made when it was opened."""
         return {**self._store.log.statistics(), "repaired": self._store.repaired}
 
     async def close(self) -> None:
-        """Finish what was asked for, and close the log."""
+        """Flush pending writes and close the log."""
         self._failed_writes.clear(self)
         await self._store.close()
 
@@ -179,11 +179,10 @@ async def open_disk_store(
     *,
     others: bool = False,
 ) -> DiskStore:
-    """Open what is kept under a data directory. An empty one begins with what `founding` makes, if given.
+    """Open the store in a directory, initializing an empty one from `founding` if given.
 
-    others: whether the mesh has other nodes, from whom this one may learn what its log has lost.
-
-    Raises the errors of `open_raft_store`: each names the file and what to do.
+    `others` is whether the mesh has other nodes from which to recover lost entries. Raises the errors of
+    `open_raft_store`.
     """
     store = await asyncio.to_thread(
         open_or_repair, directory, mesh_id, node_id, others=others, is_first=founding is not None

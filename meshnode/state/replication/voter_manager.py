@@ -1,4 +1,4 @@
-"""The leader's regular look at who votes: carries out what `placement` decides, and lets go of those that leave."""
+"""Reconciles the Raft configuration on the leader: applies `voter_policy` and removes leaving nodes."""
 
 from __future__ import annotations
 
@@ -20,32 +20,32 @@ from meshnode.state.replication.voter_policy import place
 log = structlog.get_logger("meshnode.placing")
 
 PLACE_EVERY_S = 0.25
-REST_S = 1.0  # between looks while nothing is under way; a change among the members ends it
+REST_S = 1.0  # idle interval, cut short by a membership change
 DEAD_AFTER_S = 10.0
 STEER_S = 3.0
-# Entries behind the leader's log that still count as level: about what is written while they wait for theirs.
+# Maximum lag, in entries, that counts as caught up: roughly the writes made during one replication delay.
 LEVEL_WITHIN = 512
 
 
 class Placing:
-    """One per node with a core; does nothing but watch deaths while the node does not lead. `target` voters."""
+    """Maintains `target` voters while this node is the leader. Otherwise it only tracks dead members."""
 
     def __init__(self, mesh: Mesh, replica: Replica, target: int) -> None:
         self._mesh = mesh
         self._replica = replica
         self._target = target
-        self._leaving: dict[str, int] = {}  # which incarnation of a node goes; a later one is here to stay
+        self._leaving: dict[str, int] = {}  # node id -> leaving incarnation; a later one has rejoined
         self._dead_since: dict[str, float] = {}
-        self._agreed = formats.FIRST  # a format that members understood when this node led
+        self._agreed = formats.FIRST  # newest format that all replicas supported under this leader
         self._news = asyncio.Event()  # a member or the leader changed
         replica.understood = self.understood
 
     def changed(self) -> None:
-        """Who leads may be another one."""
+        """Handle a possible leader change."""
         self._news.set()
 
     async def run(self) -> None:
-        """Look until cancelled: when members or the leader change, and while this node leads, now and then."""
+        """Reconcile on membership and leader changes, and periodically while leading, until cancelled."""
         change = self._next()
         try:
             while True:
@@ -63,13 +63,13 @@ class Placing:
             change.cancel()
 
     def _next(self) -> asyncio.Future[None]:
-        # Of a new watch each time: what changed before is all in the members, and need not wait to be read.
+        # Use a new watch each time, since earlier changes are already in the member list.
         change = asyncio.ensure_future(_change_of_state(self._mesh.watch()))
         change.add_done_callback(lambda _: self._news.set())
         return change
 
     def _is_busy(self) -> bool:
-        """Whether there is something to watch closely: learners to promote, sessions whose time must go on."""
+        """Return whether frequent checks are needed, for example to promote learners or expire sessions."""
         replica = self._replica
         now = replica.configuration
         return replica.leads and bool(
@@ -81,10 +81,10 @@ class Placing:
         )
 
     async def let_go(self, node: str) -> bool:
-        """Take a node out of the configuration; False if this node leads no more before that is done."""
+        """Remove a node from the configuration. Return False if leadership is lost first."""
         replica = self._replica
         while True:
-            # Each time anew: a node that goes may still refute a rumour of its death.
+            # Refresh the incarnation, since a leaving node may still refute a suspicion.
             self._leaving[node] = max((m.incarnation for m in self._mesh.members() if m.node_id == node), default=0)
             self.look()
             if not replica.leads or node not in replica.configuration.members:
@@ -93,7 +93,7 @@ class Placing:
         return node not in replica.configuration.members
 
     async def steer(self, op: Literal["transfer", "add", "remove"], node: str) -> None:
-        """Carry out an operator's wish. Raises InvalidInput, NoLeader."""
+        """Perform an operator's request. Raises InvalidInput or NoLeader."""
         replica = self._replica
         now = replica.configuration
         try:
@@ -103,15 +103,17 @@ class Placing:
                     await self._until(lambda: not replica.leads or node == self._mesh.me.node_id)
                 case "add":
                     if node not in self._able():
-                        raise InvalidInput(f"{node} is no living node that may vote, or its release is too old for it")
+                        raise InvalidInput(f"{node} cannot vote: it is not a live node, or its release is too old")
                     if node not in now.members:
                         if len(now.members) >= self._target:
-                            raise InvalidInput(f"{len(now.members)} nodes vote or learn already, see `voters`")
+                            raise InvalidInput(
+                                f"there are already {len(now.members)} voters and learners; see `voters`"
+                            )
                         replica.change(Configuration(now.voters, (*now.learners, node)))
                         await self._until(lambda: node in replica.configuration.members)
                 case "remove":
                     if node in self._living():
-                        raise InvalidInput(f"{node} is alive and would be added again; let it leave: meshnode leave")
+                        raise InvalidInput(f"{node} is alive and would be added again; use `meshnode leave`")
                     await self.let_go(node)
         except Refused as error:
             raise InvalidInput(str(error)) from None
@@ -119,13 +121,13 @@ class Placing:
     async def _until(self, condition: Callable[[], bool]) -> None:
         try:
             async with asyncio.timeout(STEER_S):
-                while not condition():  # noqa: ASYNC110 - the core tells nobody
+                while not condition():  # noqa: ASYNC110 - the core has no event for this
                     await asyncio.sleep(0.01)
         except TimeoutError:
-            raise NoLeader("it was not done in time; see `meshnode status` and retry") from None
+            raise NoLeader("the change timed out; check `meshnode status` and retry") from None
 
     def understood(self) -> int:
-        """The newest format that all who keep the state understand, dead or alive; the leader is about to tell it."""
+        """Return the newest format that all replicas, dead or alive, support. The leader will commit it next."""
         if self._replica.machine.format < formats.NEWEST:
             by_node = {member.node_id: member.format for member in self._mesh.members()}
             agreed = min(
@@ -138,12 +140,12 @@ class Placing:
         return {m.node_id for m in self._mesh.members() if m.state == "alive" and m.role == "node"}
 
     def _able(self) -> set[str]:
-        """The living that understand the state as it is, or is about to be."""
+        """Return the live nodes that support the current or pending state format."""
         needed = max(self._agreed, self._replica.machine.format)
         return self._living() & {m.node_id for m in self._mesh.members() if m.format >= needed}
 
     def look(self) -> None:
-        """Change the configuration, if it is not as it should be."""
+        """Start a configuration change if the policy calls for one."""
         self._note_deaths()
         replica = self._replica
         if not replica.leads:
@@ -164,12 +166,12 @@ class Placing:
         level = {
             node
             for node, peer in progress.items()
-            # Only who has answered: a vote is given to a node in the life it has.
+            # Require a response first, because a vote is tied to the node's log epoch.
             if peer.life is not None and peer.match_index >= last - LEVEL_WITHIN
         }
         leaving = self._leaving.keys() | {m.node_id for m in members if m.state == "left"}
         if me.role == "client" and living & level - leaving:
-            leaving |= {me.node_id}  # it began the mesh, and led only for want of a node
+            leaving |= {me.node_id}  # a founding client leads only until a node can take over
         wanted = place(
             replica.configuration,
             me=me.node_id,
@@ -193,7 +195,7 @@ class Placing:
 
 
 async def _change_of_state(changes: AsyncIterator[MemberChange]) -> None:
-    """Until somebody comes, goes or is doubted. Loads, of which there is always news in a large mesh, are no matter."""
+    """Wait for a member's state to change, ignoring the frequent load updates."""
     async for change in changes:
         if change.before != change.member.state:
             return

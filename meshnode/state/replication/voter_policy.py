@@ -1,11 +1,11 @@
-"""Who should vote and who should learn: a pure decision the leader makes now and then.
+"""The pure policy by which the leader chooses voters and learners.
 
-    a node joins            learner, if there is room among the first `target`
-    a learner is level      voter, as soon as that keeps the number of voters odd
-    a voter is dead         replaced when another node is level; never just dropped, for that helps nobody
-    a node leaves           dropped; if that makes the number of voters even, one more becomes a learner
+    a node joins            becomes a learner if there are fewer than `target` replicas
+    a learner catches up    is promoted once that leaves an odd number of voters
+    a voter is dead         is replaced once another node has caught up, but never just removed
+    a node leaves           is removed; another voter is demoted if the count would be even
 
-The number of voters is odd, for an even one tolerates no more failures than the odd one below it.
+An even number of voters tolerates no more failures than the odd number below it.
 """
 
 from __future__ import annotations
@@ -25,14 +25,13 @@ def place(
     level: Set[str],
     target: int,
 ) -> Configuration | None:
-    """The configuration to change to, or None if all is well.
+    """Return the next configuration, or None if no change is needed.
 
-    me: the leader. living: nodes that may vote and are alive. dead: those dead for long enough to be given up.
-    leaving: nodes that go or have gone. level: learners whose log is as long as the leader's, voters always count.
-    target: how many voters there should be (odd).
+    me: the leader. living: live nodes eligible to vote. dead: nodes dead long enough to replace. leaving: nodes that
+    are leaving or have left. level: learners that have caught up. target: the desired, odd number of voters.
     """
     if now.outgoing:
-        return None  # a change is under way
+        return None  # a change is in progress
     staying = [voter for voter in now.voters if voter not in leaving]
     healthy = [voter for voter in staying if voter not in dead]
     candidates = sorted(node for node in living - leaving if node not in now.voters)
@@ -42,7 +41,7 @@ def place(
     missing = _odd(min(target, len(healthy) + len(ready))) - len(voters)
     voters += ready[: max(0, missing)]
     if len(voters) < len(staying) and len(voters) < target:
-        # Too few healthy ones to replace the dead: these keep their vote, they may come back.
+        # Without enough replacements, dead voters keep their vote in case they return.
         voters += [voter for voter in staying if voter in dead][: len(staying) - len(voters)]
     voters = _keep(voters, _odd(len(voters)), me)
     if not voters:
@@ -59,5 +58,5 @@ def _odd(count: int) -> int:
 
 
 def _keep(voters: list[str], count: int, me: str) -> list[str]:
-    """The first `count`, the leader among them: handing over for the sake of a number would be a disturbance."""
+    """Choose `count` voters, including the leader to avoid a needless transfer."""
     return sorted(voters, key=lambda node: (node != me, node))[:count]

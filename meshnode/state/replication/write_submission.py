@@ -1,14 +1,14 @@
-"""Gets commands to whoever leads, however often that changes, until their outcome is known or the time is up.
+"""Sends commands to the leader, retrying across leader changes until they resolve or time out.
 
-Commands handed over in one tick of the loop travel in one request, become one proposal, and get one answer; those that
-can be packed become one entry. Each runs in this node's client session under a sequence number, so what may have
-arrived and got no answer is sent again, for itself, and still applies once.
+Commands from one event loop iteration share a request, a proposal and a response; packable ones share an entry. Each
+has a sequence number in this node's client session, so a retry applies at most once.
 
-What a write's end says
-    its outcome       it was applied, once
-    MeshError         the leader can't read it, for it runs another version: it is not applied
-    NoLeader          it was never sent, or surely refused or lost wherever it went: it will never be applied
-    OutcomeUnknown    some try of it got no answer
+A write ends in one of these ways:
+
+    a result          applied exactly once
+    MeshError         not applied: the leader runs another version and cannot decode it
+    NoLeader          never applied: it was not sent, or every attempt definitely failed
+    OutcomeUnknown    at least one attempt got no response
 """
 
 from __future__ import annotations
@@ -70,36 +70,39 @@ log = structlog.get_logger("meshnode.submission")
 TRY_S = 5.0
 PAUSE_S = 0.02
 PAUSE_MAX_S = 0.3
-# Small enough that caller, leader, disks and followers each work on another batch. Larger ones carry no more with 1,024
-# writes in flight.
+# Small enough to pipeline batches across caller, leader, disks and followers. With 1,024 writes in flight, larger
+# batches add no throughput.
 BATCH = 192
 BATCH_BYTES = 1 << 20
 COMMAND_BYTES = 512 << 10
-FLIGHTS = 8  # requests on their way at once; what comes meanwhile goes in the next, larger one
-# A flight costs all processes together 0.6 ms and more, as much as fifteen commands: so few go together, and of many
-# the half, while the other half is on its way.
+FLIGHTS = 8  # requests in flight; further writes join the next batch
+# A request costs at least 0.6 ms of CPU overall, as much as 15 commands. So a few writes go in one batch, and many are
+# split into two pipelined halves.
 FEW = 16
 PARTS = 2
-COMPANY = 0.75  # what waits beside others goes once it is such a part of that
-WINDOW = 4000  # commands of one session without an answer; its table remembers 4096
+COMPANY = 0.75  # while a batch is in flight, send the next once it is this full
+WINDOW = 4000  # outstanding commands per session; the session table holds 4096
 WAITING = 100_000
 
 _ANSWERS = {bytes}
 
-#: (peer, command, body) -> whether it left.
+#: (peer, command, body) -> whether the message was sent.
 Tell: TypeAlias = Callable[[str, str, bytes], bool]
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Submitted).decode
 
 
 class Submission(Generic[C, T]):
-    """commands: how they are told and answered.
+    """Batches this node's writes and submits them to the leader.
 
-    leader(): whom to ask, None if unknown; look(): find out; heard(leader): somebody said who leads.
-
-    propose(entries): this node's own core, if it leads. tell: a Submit on its way, which the leader answers by
-    `answered`; a Propose, where that can't be or the write belongs to a trace, costs both sides a task.
-    applied(first_index, entries): these were applied, wherever a machine is.
+    commands                       encodes commands and decodes results
+    leader()                       returns the leader, or None if unknown
+    look()                         discovers the leader
+    heard(leader)                  reports a leader hint from a peer
+    propose(entries)               proposes to the local core when this node leads
+    tell(peer, command, body)      sends a one-way Submit. If that fails or the write is traced, a Propose request
+                                   is used, which costs a task on both sides
+    applied(first_index, entries)  reports entries that the leader applied
     """
 
     def __init__(
@@ -120,7 +123,7 @@ class Submission(Generic[C, T]):
         self._applied = applied
         self._loop: asyncio.AbstractEventLoop | None = None
         self._me = ""
-        self.failed = 0  # writes that got no answer of the machine
+        self.failed = 0  # writes that ended without a result
         self._leader = leader
         self._look = look
         self._heard = heard
@@ -130,19 +133,19 @@ class Submission(Generic[C, T]):
         self._open: Deadlines[Write] = Deadlines(self._expire)
         self._number = 0
         self._flights: dict[int, Flight] = {}
-        self._told: Deadlines[Flight] = Deadlines(self._unanswered)  # those of them that nothing else watches
+        self._told: Deadlines[Flight] = Deadlines(self._unanswered)  # timeouts of one-way requests
         self._finding: asyncio.Task[None] | None = None
         self._is_due = False
-        self._is_crowded = False  # the last flight was not of one write alone
-        self._crowd = 0  # writes without an answer when the last answer came
+        self._is_crowded = False  # the last batch had several writes
+        self._crowd = 0  # pending writes at the time of the last response
         self._pause_s = 0.0
         self._retry: asyncio.TimerHandle | None = None
         self._is_closed = False
 
     def submit(self, command: C, timeout_s: float) -> asyncio.Future[T]:
-        """Apply a command once; the future gets what `commands` makes of the answer, or else
+        """Submit a command to be applied exactly once and return a future for its result.
 
-        NoLeader, OutcomeUnknown, Overloaded, TooLarge, Closed.
+        The future may fail with NoLeader, OutcomeUnknown, Overloaded, TooLarge or Closed.
         """
         loop = self._loop
         if loop is None:
@@ -156,7 +159,7 @@ class Submission(Generic[C, T]):
         if size > COMMAND_BYTES:
             self._fail(future, TooLarge(f"a command of {size} bytes is above the limit of {COMMAND_BYTES}"))
         elif len(self._open.items) >= WAITING:
-            self._fail(future, Overloaded(f"{WAITING} writes of this node wait already", retry_after_s=0.5))
+            self._fail(future, Overloaded(f"this node already has {WAITING} pending writes", retry_after_s=0.5))
         elif self._is_closed:
             self._fail(future, Closed("the node is stopping"))
         else:
@@ -167,12 +170,12 @@ class Submission(Generic[C, T]):
                 if self._flights or self._is_crowded:
                     self._is_due = True
                     loop.call_soon(self._flush)
-                else:  # it would wait for company that mostly doesn't come; if it does, that goes on its own
+                else:  # under light load, batching would only add latency
                     self._flush()
         return future
 
     def leader_changed(self) -> None:
-        """What was sent to a former leader is sent to the present one instead of waiting for the former."""
+        """Resend writes that are in flight to a former leader."""
         leader = self._leader()
         if leader is None:
             return
@@ -190,17 +193,17 @@ class Submission(Generic[C, T]):
             self._soon()
 
     def lost(self, peer: str) -> None:
-        """A link to a peer is gone, and perhaps what was sent to it or what it answered."""
+        """Retry the one-way requests to a peer after its connection was lost."""
         for number, flight in list(self._flights.items()):
             if flight.leader == peer and flight.task is None:
                 self._land(number, None, Unreachable(f"the link to {peer} was lost"))
 
     def answered(self, source: str, raw: bytes) -> Submitted | None:
-        """The answer to a Submit came; returned if that had no writes."""
+        """Handle a Submitted. Return it instead if it belongs to a read index request."""
         try:
             answer = _decode(raw)
         except UNDECODABLE as malformed:
-            log.warning("answer refused", source=source, error=str(malformed))
+            log.warning("malformed write response dropped", source=source, error=str(malformed))
             return None
         if answer.number < 0:
             return answer
@@ -211,7 +214,7 @@ class Submission(Generic[C, T]):
         return None
 
     async def close(self) -> None:
-        """Give up what is under way."""
+        """Fail all pending writes and stop."""
         self._is_closed = True
         for write in self._open.close():
             self._give_up(write, "the node is stopping", Closed)
@@ -227,7 +230,7 @@ class Submission(Generic[C, T]):
         if tasks:
             await asyncio.wait(tasks)
 
-    # Going out.
+    # Sending.
 
     def _soon(self) -> None:
         if not self._is_due and self._retry is None:
@@ -248,20 +251,19 @@ class Submission(Generic[C, T]):
             self._launch(leader, parcels)
 
     def _has_company(self) -> bool:
-        """Whether what waits may go beside what is on its way: only together. Without that, it goes alone at once."""
+        """Return whether enough writes are queued to send a batch while others are in flight."""
         return len(self._flights) < FLIGHTS and len(self._queue) >= self._most * COMPANY
 
     @property
     def _most(self) -> int:
-        """How many writes one request takes: a part of all. Who has just got an answer counts, for more often than not
-        the next write is about to come."""
+        """The batch size: a share of all writers, including those just answered, who will probably write again."""
         return min(BATCH, max(FEW, -(-max(len(self._open.items), self._crowd) // PARTS)))
 
     def _take(self, client: Client) -> list[Parcel]:
-        """The next batch, each write with its place in the client session."""
+        """Dequeue the next batch and assign its sequence numbers."""
         queue, size, count = self._queue, 0, 0
         acknowledged = client.acknowledged
-        if len(queue) == 1:  # by the way below it would come to the same
+        if len(queue) == 1:  # fast path, equivalent to the loop below
             write = queue[0]
             if write.client is None and client.sequence - acknowledged < WINDOW and not write.future.done():
                 queue.clear()
@@ -276,12 +278,12 @@ class Submission(Generic[C, T]):
                 size += len(parcels[-1].entry)
                 continue
             write = queue[0]
-            if write.future.done():  # expired, or its caller went away
+            if write.future.done():  # expired or cancelled
                 queue.popleft()
                 self.failed += write.future.cancelled()
                 self._forget(write)
                 continue
-            # One in doubt stays with its session, even if that is gone: another could apply it a second time.
+            # An in-doubt write keeps its session, even an expired one; a new session could apply it twice.
             is_new = write.client is None or (write.client is not client and not write.in_doubt)
             if is_new:
                 if client.sequence - acknowledged >= WINDOW:
@@ -317,7 +319,7 @@ class Submission(Generic[C, T]):
             return await self._propose(entries)
         return await self._mesh.request(leader, Propose(entries), timeout_s=TRY_S)
 
-    # Coming back.
+    # Responses.
 
     def _asked(self, number: int, task: asyncio.Future[Proposed]) -> None:
         if task.cancelled():
@@ -333,7 +335,7 @@ class Submission(Generic[C, T]):
                 self._land(number, None, MeshTimeout(f"no answer from {flight.leader}"))
 
     def _land(self, number: int, answer: Proposed | Submitted | None, error: BaseException | None) -> None:
-        """A flight came to an answer, an error, or neither if it was cancelled."""
+        """Complete a request with a response, an error, or neither if it was cancelled."""
         flight = self._flights.pop(number)
         self._told.items.pop(flight, None)
         self._crowd = len(self._open.items)
@@ -348,7 +350,7 @@ class Submission(Generic[C, T]):
             self._refuse(flight, error)
             return
         if answer is None:
-            log.debug("no answer", leader=flight.leader, error=str(error))
+            log.debug("write request failed", leader=flight.leader, error=str(error))
         again = [
             write
             for write, index, outcome in self._outcomes(flight, answer)
@@ -360,14 +362,14 @@ class Submission(Generic[C, T]):
                 self._soon()
             return
         self._queue.extendleft(reversed(again))
-        if answer is None and error is None:  # another leads now: no reason to wait
+        if answer is None and error is None:  # the leader changed, so skip the backoff
             self._pause_s = 0.0
             self._soon()
         else:
             self._later()
 
     def _outcomes(self, flight: Flight, answer: Proposed | Submitted | None) -> list[tuple[Write, int, Single]]:
-        """What is known of each write, and at which index, after a try that is over."""
+        """Return the log index and outcome of each write after an attempt."""
         if answer is None:
             return [(write, 0, UNKNOWN) for write in flight]
         if len(answer.outcomes) != len(flight.parcels):
@@ -381,20 +383,20 @@ class Submission(Generic[C, T]):
             try:
                 outcomes = outcomes_of(self._commands, parcel, outcome)
             except UNDECODABLE as malformed:
-                log.warning("answer refused", source=flight.leader, error=str(malformed))
+                log.warning("malformed write response dropped", source=flight.leader, error=str(malformed))
                 outcomes = [UNKNOWN] * len(parcel.writes)
             found += [(write, index, single) for write, single in zip(parcel.writes, outcomes, strict=True)]
         return found
 
     def _all_answered(self, flight: Flight, answer: Proposed | Submitted) -> bool:
-        """Settle the writes if each has its answer, as nearly always; else do nothing."""
+        """Fast path: resolve the writes if all have results. Otherwise do nothing and return False."""
         outcomes, parcels = answer.outcomes, flight.parcels
         if len(outcomes) != len(parcels) or set(map(type, outcomes)) != _ANSWERS:
             return False
         every: list[list[T] | None] = []
         try:
             for parcel, outcome in zip(parcels, outcomes, strict=True):
-                results = self._commands.results(outcome) if len(parcel.writes) > 1 else None  # type: ignore[arg-type]  # bytes, as just asked
+                results = self._commands.results(outcome) if len(parcel.writes) > 1 else None  # type: ignore[arg-type]  # checked above
                 if results is not None and len(results) != len(parcel.writes):
                     return False
                 every.append(results)
@@ -409,27 +411,27 @@ class Submission(Generic[C, T]):
                 future, client = write.future, write.client
                 if client is not None:
                     client.outstanding.pop(write.sequence, None)
-                if future.done():  # its caller went away, or its time was up
+                if future.done():  # cancelled or expired
                     self.failed += future.cancelled()
                 elif results is not None:
                     future.set_result(results[place])
                 else:
                     self._commands.settle(future, answer.first_index + number, outcomes[number])  # type: ignore[arg-type]
         if len(parcels) == 1 and len(parcels[0].writes) <= FEW:
-            # Who wrote goes on first: what it writes next is on its way while this node's copy takes this in.
+            # Resume callers first, so that their next writes overlap with the local apply.
             asyncio.get_running_loop().call_soon(self._take_in, answer.first_index, [parcels[0].entry])
         else:
             self._applied(answer.first_index, [parcel.entry for parcel in parcels])
         return True
 
     def _take_in(self, first_index: int, entries: list[bytes]) -> None:
-        if self._is_due:  # what was written meanwhile leaves in the next turn
+        if self._is_due:  # let the scheduled flush run first
             asyncio.get_running_loop().call_soon(self._applied, first_index, entries)
         else:
             self._applied(first_index, entries)
 
     def _is_open_after(self, write: Write, index: int, outcome: Single) -> bool:
-        """Take in the outcome of one try; True if it takes another."""
+        """Process the outcome of one attempt and return whether to retry."""
         if write.future.done():
             self.failed += write.future.cancelled()
             self._forget(write)
@@ -444,10 +446,10 @@ class Submission(Generic[C, T]):
         if outcome == LOST:
             return True
         if outcome == UNACKNOWLEDGED:
-            write.entry = b""  # encoded anew, with what is acknowledged by now
+            write.entry = b""  # re-encode with the current acknowledgement
             return True
         if outcome == EXPIRED:
-            # This session was unused for so long that it made room for others.
+            # The idle session was evicted.
             if self._client is write.client:
                 self._client = None
             if not write.in_doubt:
@@ -462,7 +464,7 @@ class Submission(Generic[C, T]):
         return False
 
     def _refuse(self, writes: Iterable[Write], error: MeshError) -> None:
-        """The leader took none of these: say so, unless an earlier try may have arrived."""
+        """Fail rejected writes, but retry those for which an earlier attempt may have succeeded."""
         again = []
         for write in writes:
             if write.in_doubt and not write.future.done():
@@ -482,7 +484,7 @@ class Submission(Generic[C, T]):
 
     def _try_again(self) -> None:
         self._retry = None
-        # Whoever did not answer may lead no more.
+        # An unresponsive leader may have been replaced.
         self._find()
 
     def _expire(self, write: Write) -> None:
@@ -506,7 +508,7 @@ class Submission(Generic[C, T]):
         if write.client is not None:
             write.client.outstanding.pop(write.sequence, None)
 
-    # Finding a leader, and a session with it.
+    # Leader discovery and session setup.
 
     def _find(self) -> None:
         if self._finding is None and not self._is_closed:
@@ -517,11 +519,11 @@ class Submission(Generic[C, T]):
         self._finding = None
         if not task.cancelled():
             task.result()
-            if self._queue and self._open.items:  # else all that is queued has expired: it would look for ever
+            if self._queue and self._open.items:  # a queue of only expired writes would loop forever
                 self._soon()
 
     async def _prepare(self) -> None:
-        """Return once there are both a leader and a client session, or nothing waits any more."""
+        """Wait until there is a leader and a client session, or no write is pending."""
         pause = PAUSE_S
         await self._look()
         while self._open.items:
@@ -533,7 +535,7 @@ class Submission(Generic[C, T]):
             await self._look()
 
     async def _opened(self, leader: str) -> bool:
-        # Repeated, it leaves an idle session behind, no more.
+        # Safe to retry: at worst it leaves an idle session behind.
         try:
             async with asyncio.timeout(TRY_S):
                 answer = await self._ask(leader, [clients.encode(clients.Open())])

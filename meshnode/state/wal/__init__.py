@@ -1,22 +1,21 @@
-"""What a node must not forget: Raft's term, vote and log, and the snapshots that shorten it, safe on this node's disk.
+"""Durable storage for Raft's term, vote, log and snapshots.
 
-From the bytes up; each sees only what stands above it:
+Modules, lowest layer first:
 
-    errors      the tree of what can go wrong with a data directory
-    disk        the operating system's files behind two small protocols, so that tests can fail and forget
-    format      frames: how log and snapshots lie on disk, and how a torn write is told from damage
-    recovery    a log read back after a crash
-    segments    a log's files, written one frame at a time
-    log         the write-ahead log: group commit, and what an awaited sync promises
-    snapshots   whole states: written aside, synced, renamed
-    buffer      what the log was told and is not being written yet
-    order       the order in which log and snapshots become durable
-    raft_store  both together, as Raft's core asks for them
-    repair      a log that has lost something
+    errors          storage errors
+    disk            a file system interface that lets tests inject faults
+    format          the frame format, and how torn writes are distinguished from corruption
+    recovery        reads a log back after a crash
+    segments        writes segment files, one frame at a time
+    write_buffer    changes waiting for the next write
+    log             the write-ahead log with group commit
+    snapshots       atomically written snapshot files
+    write_ordering  orders log and snapshot writes
+    raft_store      combines log and snapshots for the Raft core
+    repair          repairs a damaged log
 
-The front is `open_or_repair` and `open_raft_store` with their `RaftStore`, `DirectoryLock`, and the errors. Two more
-doors are for people: `inspection` (a log in words) and `disaster_recovery` (when a majority of the voters, or the only
-one's log, is gone).
+The public API is `open_or_repair`, `open_raft_store`, `RaftStore`, `DirectoryLock` and the errors. Operators also use
+`inspection` (a readable log dump) and `disaster_recovery` (after losing the quorum or the only voter's log).
 """
 
 from meshnode.state.wal.directory_lock import DirectoryLock

@@ -1,4 +1,4 @@
-"""A node's data directory for one process at a time: made, checked for use, locked."""
+"""Creates a data directory and locks it for one process."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class DirectoryLock:
             raise unusable(directory, error) from None
 
     def release(self) -> None:
-        """Let another process in. Safe to call twice."""
+        """Release the lock. Idempotent."""
         if self._descriptor >= 0:
             os.close(self._descriptor)
             self._descriptor = -1

@@ -1,15 +1,14 @@
-"""When a majority of the voters is gone for good: a stopped node's state as the beginning of a new mesh.
+"""Recovers from a permanent loss of quorum by starting a new mesh from a stopped node's state.
 
-Raft takes no writes without a majority, and must not: those who are silent may have agreed on something. Only a person
-can know that they never come back. `recover` copies what one stopped node has, log and snapshot, into the state of a
-new mesh, whose only voter is this node; `forget` lets each of the others, stopped as well, leave the old mesh behind.
+Raft accepts no writes without a majority, and only an operator can know that the missing voters will never return.
+`recover` copies one node's log and snapshot into a new mesh with that node as its only voter. `forget` detaches each
+other stopped node from the old mesh.
 
-Why a new mesh: if the lost voters did come back, they would be a majority of the old one and agree without us. By its
-own id the recovered mesh never hears them, nor they it (a join is refused by the id). Nothing is deleted: what was
-there is set aside beside it.
+The new mesh id prevents a split brain: if the lost voters do return, the two meshes reject each other. The old state is
+moved aside, not deleted.
 
-What may be lost: entries that the lost majority committed and this node had not received. What may appear: entries
-that this node had received and that were never committed, whose writers were told that the outcome is unknown.
+Committed entries that this node never received are lost. Uncommitted entries that it did receive take effect; their
+writers got OutcomeUnknown.
 """
 
 from __future__ import annotations
@@ -38,18 +37,18 @@ RAFT = "raft"
 
 @dataclass(frozen=True)
 class Standing:
-    """What a stopped node has. Of several nodes, the one with the greatest (last_term, last_index) has the most."""
+    """A summary of a stopped node's log. The node with the greatest (last_term, last_index) is the most up to date."""
 
     node_id: str
     mesh_id: str
     last_index: int
     last_term: int
-    voters: tuple[str, ...]  # of the newest configuration, and of the one it replaces while that is under way
+    voters: tuple[str, ...]  # includes outgoing voters during a configuration change
 
 
 @dataclass(frozen=True)
 class Recovered:
-    """What became of it. `aside` is where the old state lies now."""
+    """The result of a recovery. `aside` is the new location of the old state."""
 
     before: Standing
     mesh_id: str
@@ -57,13 +56,13 @@ class Recovered:
 
 
 def look(data_dir: Path) -> Standing:
-    """What the stopped node of a data directory has; a torn tail is cut off, as at its next start.
+    """Summarize a stopped node's log, truncating a torn tail as a restart would.
 
-    Raises ConfigError for a directory that is no node's, StorageError for one in use or damaged.
+    Raises ConfigError if this is not a data directory, and StorageError if it is in use or damaged.
     """
     node_id, mesh_id = _owner(data_dir)
     if not (data_dir / RAFT).is_dir():
-        raise ConfigError(f"{data_dir}: this node kept none of the mesh's state")
+        raise ConfigError(f"{data_dir}: this node has no Raft state")
     store = open_raft_store(data_dir / RAFT, mesh_id, node_id, is_first=False)
     asyncio.run(store.close())
     return _standing(node_id, mesh_id, store.stored)
@@ -71,9 +70,9 @@ def look(data_dir: Path) -> Standing:
 
 @dataclass(frozen=True)
 class Loss:
-    """What a stopped node's log has lost: `reason` is None if nothing. Whole is all up to `last_index`.
+    """The damage to a stopped node's log, which is intact up to `last_index`. `reason` is None if undamaged.
 
-    others: who else votes; they have what is lost, and the node would learn it from them at its next start.
+    `others` are the other voters, from which the node would recover the lost entries at its next start.
     """
 
     reason: str | None
@@ -83,7 +82,7 @@ class Loss:
 
 
 def look_for_loss(data_dir: Path) -> Loss:
-    """Raises ConfigError for a directory that is no node's, StorageError for one in use."""
+    """Check a log for damage. Raises ConfigError if this is not a data directory, StorageError if it is in use."""
     node_id, mesh_id = _owner(data_dir)
     remains = salvage(data_dir / RAFT, mesh_id, node_id)
     standing = _standing(node_id, mesh_id, remains.stored)
@@ -93,15 +92,16 @@ def look_for_loss(data_dir: Path) -> Loss:
 
 
 def accept_loss(data_dir: Path) -> Path:
-    """Let a stopped node go on with what is whole; returns where the damaged log lies now. As `look_for_loss`."""
+    """Truncate a stopped node's log to its intact prefix and return the path of the damaged original."""
     node_id, mesh_id = _owner(data_dir)
     return repair(data_dir / RAFT, mesh_id, node_id, life=new_life() if look_for_loss(data_dir).others else None)
 
 
 def recover(data_dir: Path) -> Recovered:
-    """Make the stopped node's state that of a new mesh, in which it is the only voter. Raises as `look`.
+    """Turn a stopped node's state into a new mesh with that node as its only voter.
 
-    The new state is complete, on disk, before the old one is moved aside; a crash before that changes nothing.
+    The new state is durable before the old one is moved, so an earlier crash changes nothing. Raises ConfigError or
+    StorageError.
     """
     before = look(data_dir)
     fresh = uuid.uuid4().hex
@@ -110,16 +110,16 @@ def recover(data_dir: Path) -> Recovered:
     _copy(data_dir / RAFT, before, building, fresh)
     aside = _move_aside(data_dir, before.mesh_id)
     building.rename(data_dir / RAFT)
-    (data_dir / PEERS_FILE).unlink(missing_ok=True)  # of the old mesh: they would be asked and refuse
+    (data_dir / PEERS_FILE).unlink(missing_ok=True)  # peers of the old mesh would reject this node
     keep_mesh_id(data_dir, fresh)
     sync(data_dir)
     return Recovered(before, fresh, aside)
 
 
 def forget(data_dir: Path) -> Path | None:
-    """Let a stopped node leave its mesh behind, to join another as a new member with the identity it has.
+    """Detach a stopped node from its mesh, so that it can join another with the same identity.
 
-    Returns where its state lies now, None if it had none. Raises as `look`.
+    Return the new location of its state, or None if it had none. Raises ConfigError or StorageError.
     """
     _, mesh_id = _owner(data_dir)
     if (data_dir / RAFT).is_dir():
@@ -142,7 +142,7 @@ def _copy(old: Path, standing: Standing, new: Path, mesh_id: str) -> None:
         copies = Snapshots(new / SNAPSHOTS, mesh_id, node_id)
         copies.load()
         copies.save(found.description, found.chunks())
-    # Above every term there was: what the lost ones may send from theirs is old news, should it ever arrive.
+    # Use a higher term, so that any message from the lost voters is stale.
     term = max(stored.hard_state.term, standing.last_term) + 1
     entries = [*stored.entries, configuration_entry(term, Configuration(voters=(node_id,)))]
     write_log(new / LOG, (mesh_id, node_id), stored.snapshot.index, entries, HardState(term))
@@ -156,10 +156,10 @@ def _standing(node_id: str, mesh_id: str, stored: Stored) -> Standing:
 
 def _owner(data_dir: Path) -> tuple[str, str]:
     if not (data_dir / KEY_FILE).is_file():
-        raise ConfigError(f"{data_dir} is no node's data directory: there is no {KEY_FILE}")
+        raise ConfigError(f"{data_dir} is not a node's data directory: there is no {KEY_FILE}")
     mesh_id = load_mesh_id(data_dir)
     if mesh_id is None:
-        raise ConfigError(f"{data_dir}: this node is in no mesh; start it with --seed to join one")
+        raise ConfigError(f"{data_dir}: this node is not in a mesh; start it with --seed to join one")
     return load_identity(data_dir).node_id, mesh_id
 
 

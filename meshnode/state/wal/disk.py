@@ -1,7 +1,7 @@
-"""The seam between the log and the operating system's files: two small protocols and their real implementation.
+"""The file system interface of the log, and its real implementation.
 
-Tests put a disk behind it that fails, or that forgets what was not synced
-(`tests/meshnode/state/wal/simulated_disk.py`). Every call blocks; the log calls them from its own thread.
+Tests substitute a disk that fails or loses unsynced data (`tests/meshnode/state/wal/simulated_disk.py`). Every call
+blocks, so the log uses its own thread.
 """
 
 from __future__ import annotations
@@ -10,9 +10,8 @@ import os
 from pathlib import Path
 from typing import Protocol
 
-# One system call that writes and waits until the bytes are on disk (Linux 4.7). Measured on ext4 over bytes that were
-# zeroed before: 512 B 55 us, 20 kB 86 us; appending with fdatasync after it takes 89 us and 150 us, for the file's
-# size and extents change each time.
+# Writes and syncs in one system call (Linux 4.7). On ext4, overwriting zeros takes 55 us for 512 B and 86 us for 20 kB.
+# Appending plus fdatasync takes 89 us and 150 us, because the file's size and extents change.
 _DSYNC = getattr(os, "RWF_DSYNC", None)
 
 
@@ -28,7 +27,7 @@ class File(Protocol):
         ...
 
     def sync(self) -> None:
-        """Return when all that was written, and the size, is on disk; raises OSError."""
+        """Flush the data and file size to disk. Raises OSError."""
         ...
 
     def truncate(self, size: int) -> None:
@@ -41,7 +40,7 @@ class File(Protocol):
 
 
 class Disk(Protocol):
-    """What the log asks of a file system. Names are those inside `directory`."""
+    """The file system operations that the log needs."""
 
     def names(self, directory: Path) -> list[str]:
         """The names in a directory, sorted; none if there is no such directory."""
@@ -68,7 +67,7 @@ class Disk(Protocol):
         ...
 
     def rename(self, source: Path, target: Path) -> None:
-        """Move a file in one step."""
+        """Rename a file atomically."""
         ...
 
     def remove(self, path: Path) -> None:
@@ -76,7 +75,7 @@ class Disk(Protocol):
         ...
 
     def sync_directory(self, directory: Path) -> None:
-        """Return when names that were made, moved or removed are on disk."""
+        """Flush the directory's entries to disk."""
         ...
 
 
@@ -107,7 +106,7 @@ class OsFile:
         getattr(os, "fdatasync", os.fsync)(self._descriptor)
 
     def truncate(self, size: int) -> None:
-        """Cut the file."""
+        """Truncate the file to `size` bytes."""
         os.ftruncate(self._descriptor, size)
 
     def close(self) -> None:
@@ -128,7 +127,7 @@ class OsDisk:
             return []
 
     def make_directory(self, directory: Path) -> None:
-        """Make it, for the owner only."""
+        """Create a directory that only its owner can access."""
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
 
     def read(self, path: Path) -> bytes:
@@ -150,11 +149,11 @@ class OsDisk:
         return OsFile(os.open(path, os.O_RDWR | os.O_CLOEXEC))
 
     def rename(self, source: Path, target: Path) -> None:
-        """Move, replacing what is there."""
+        """Rename a file, replacing any existing target."""
         source.replace(target)
 
     def remove(self, path: Path) -> None:
-        """Delete, if it is there."""
+        """Delete a file if it exists."""
         path.unlink(missing_ok=True)
 
     def sync_directory(self, directory: Path) -> None:

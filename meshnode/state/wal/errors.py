@@ -1,17 +1,16 @@
-"""What can go wrong with what a node keeps on disk.
+"""Storage errors.
 
     StorageError
-    ├── DirectoryUnusable   it can't be made, read or written (permission, read-only, not a directory)
-    ├── DirectoryInUse      another process holds its lock
-    ├── ForeignDirectory    it belongs to another mesh or another node
-    ├── LogDamaged          bytes that were once durable have changed or are missing (`file`, `offset`)
+    ├── DirectoryUnusable   cannot be created, read or written (permissions, read-only, not a directory)
+    ├── DirectoryInUse      locked by another process
+    ├── ForeignDirectory    belongs to another mesh or node
+    ├── LogDamaged          durable log data is corrupt or missing (`file`, `offset`)
     ├── SnapshotDamaged     the same, in a snapshot
-    └── WriteFailed         a write or a sync failed; a log takes nothing more until it is opened again
-        └── StorageFull     because there is no space left, or a quota or size limit was met
+    └── WriteFailed         a write or sync failed; the log rejects writes until reopened
+        └── StorageFull     out of space, or a quota or size limit was reached
 
-A failed sync is never tried again: the kernel may have dropped the pages it could not write and report success the
-next time (Rebello et al., "Can Applications Recover from fsync Failures?", USENIX ATC '20). What is on disk is only
-known after the log was opened again.
+A failed sync is never retried: the kernel may drop the unwritten pages and report success the next time (Rebello et
+al., "Can Applications Recover from fsync Failures?", USENIX ATC '20). Only reopening the log reveals what is on disk.
 """
 
 from __future__ import annotations
@@ -38,15 +37,15 @@ class ForeignDirectory(StorageError):
 
 
 class LogDamaged(StorageError):
-    """Bytes of the log that were once durable have changed or are missing, from `offset` of `file` on.
+    """Durable log data is corrupt or missing, starting at `offset` of `file`.
 
-    `whole_index`: the last entry before that, if it is known.
+    `whole_index` is the last intact entry, if known.
     """
 
     code = "log_damaged"
 
     def __init__(self, file: Path, offset: int, what: str, *, whole_index: int | None = None) -> None:
-        lost = "what follows is" if whole_index is None else f"all entries after {whole_index} are"
+        lost = "all later entries are" if whole_index is None else f"all entries after {whole_index} are"
         super().__init__(
             f"{file}: damaged at offset {offset}: {what}; nothing was changed, but {lost} lost, and may have been "
             "acknowledged. Restore the file, or accept the loss: meshnode raft repair DATA-DIR --yes"
@@ -58,7 +57,7 @@ class LogDamaged(StorageError):
 
 
 class SnapshotDamaged(StorageError):
-    """A snapshot's bytes have changed or are missing, from `offset` of `file` on."""
+    """A snapshot is corrupt or truncated, starting at `offset` of `file`."""
 
     code = "snapshot_damaged"
 
@@ -82,12 +81,12 @@ class StorageFull(WriteFailed):
 
 
 def failed(path: Path, error: OSError) -> WriteFailed:
-    """The typed error a failed write or sync stands for."""
+    """Convert the OSError of a write or sync to a storage error."""
     if error.errno in _NO_SPACE:
         return StorageFull(f"{path}: no space left to write ({error.strerror}); free some and start the node again")
     return WriteFailed(
-        f"{path}: writing failed ({error.strerror or error}); it is not tried again, for what is on disk "
-        "is unknown now. Check the disk and start the node again"
+        f"{path}: writing failed ({error.strerror or error}); not retrying, because the state on disk "
+        "is unknown. Check the disk and start the node again"
     )
 
 

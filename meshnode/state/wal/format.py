@@ -1,34 +1,32 @@
-"""Frames: how the log and the snapshots lie on disk, and how a torn write is told from damage. Pure functions.
+"""The on-disk frame format of logs and snapshots, and torn write detection. Pure functions.
 
     offset  bytes
     0       4      b"MNwl"
-    4       4      length of the payload
-    8       8      sequence: number of the file << 32, plus one for each frame before it in the file
+    4       4      payload length
+    8       8      sequence: file number << 32, plus the frame's position in the file
     16      4      kind
     20      4      CRC32C of the 20 bytes above
-    24      n      payload, padded with zeros to n, a multiple of 8
+    24      n      payload, zero-padded to n, a multiple of 8
     24+n    4      CRC32C of sequence and padded payload
     28+n    4      b"MNok"
 
-All integers are little-endian. Frames start at multiples of 8, so a frame that crosses a sector has at least 8 of its
-bytes, never all zero at its end, on either side. Behind the last frame there is nothing, or zeros.
+Integers are little-endian. Frames are 8-byte aligned, so one that crosses a sector boundary has at least 8 bytes on
+each side, and its end is never all zeros. Only zeros may follow the last frame.
 
-Torn or damaged? (Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage", FAST '18.) A torn write was
-never acknowledged and may be cut off; damage may hit what is committed and must not. Two rules of the writer make
-them distinguishable: a frame is written only after the one before it is on disk, and only onto zeros that are on disk
-and reach beyond it. So a frame that can't be read is
+A torn write was never acknowledged and may be truncated. Damage may affect committed entries and must not be (Alagappan
+et al., "Protocol-Aware Recovery for Consensus-Based Storage", FAST '18). To distinguish them, a frame is written only
+after its predecessor is durable, and only over durable zeros. An unreadable frame is then
 
-    damaged   if the file ends within it;
-    damaged   if any later frame is found, in this file or the next: the bad one was durable once;
-    damaged   if its header is whole and no sector of it is missing or blank: it was written to its end, then changed;
-    damaged   if its header is not, but payload and trailer fit the sequence expected here;
+    damaged   if the file ends inside it;
+    damaged   if a later frame exists in this file or the next, which proves that it was durable;
+    damaged   if its header is valid and none of its sectors is missing or blank;
+    damaged   if its header is invalid but its payload and trailer match the expected sequence;
     torn      otherwise.
 
-Nor may whole frames be missing at the end. How far a log had come at least stands in the header of its last segment
-after it was closed, and in that of the one before it since the last was begun (`SegmentHeader.reached`).
+Missing trailing frames are detected through `SegmentHeader.reached`, which is written on close and on segment rotation.
 
-What is given up: damage that hits header and payload of the very last frame at once, or blanks a whole sector of it,
-passes for torn; so does the loss of whole frames at the very end after a crash.
+Limits: the last frame looks torn if both its header and payload are corrupt, or one of its sectors is zeroed. So does
+the loss of complete trailing frames after a crash.
 """
 
 from __future__ import annotations
@@ -41,7 +39,7 @@ import google_crc32c
 import msgspec
 
 FORMAT_VERSION = 1
-SECTOR = 512  # the smallest unit a disk writes as a whole
+SECTOR = 512  # the unit that a disk writes atomically
 
 KIND_SEGMENT = 1
 KIND_BATCH = 2
@@ -63,14 +61,13 @@ MAX_PAYLOAD_BYTES = 1 << 30
 _value = google_crc32c.value
 _extend = google_crc32c.extend
 
-#: One entry of the replicated log as the disk sees it: (index, term, kind, data). A plain tuple, for a million of them
-#: are made while recovering; what `kind` and `data` mean is the core's business.
+#: A stored log entry: (index, term, kind, data). A plain tuple, since recovery may create a million. Only the core
+#: interprets `kind` and `data`.
 Entry = tuple[int, int, int, bytes]
 
 
 class HardState(msgspec.Struct, array_like=True, frozen=True):
-    """What Raft must not forget besides the log: the current term, whom this node voted for in it (or None), and the
-    life of this log (see `consensus.raft.configuration`)."""
+    """Raft's persistent state: the term, the vote, and the log epoch `life` (see `consensus.raft.configuration`)."""
 
     term: int = 0
     voted_for: str | None = None
@@ -78,13 +75,13 @@ class HardState(msgspec.Struct, array_like=True, frozen=True):
 
 
 class SegmentHeader(msgspec.Struct, array_like=True, frozen=True):
-    """The first frame of a segment. It makes the segments before it dispensable once a snapshot covers their entries.
+    """The first frame of a segment, with enough state that earlier segments can be compacted away.
 
-    `follows` is the sequence of the last frame of the segment before (0: there was none); `first_index` the index the
-    next entry had when the segment was begun, `hard_state` what held then.
+    `follows` is the sequence of the previous segment's last frame, or 0. `first_index` and `hard_state` are the next
+    index and the hard state when the segment was created.
 
-    `reached` is all that is ever changed of a frame, in one sector and so as a whole: 0 while the segment is written
-    to; when it is left, the newest frame there is, here or the first of the next. Empty: begun by an older version.
+    `reached` is the only field updated in place, atomically within one sector. It starts at 0 and, on close or
+    rotation, becomes the sequence of the newest frame. It is empty in segments created by older versions.
     """
 
     format_version: int
@@ -98,10 +95,9 @@ class SegmentHeader(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Batch(msgspec.Struct, array_like=True, frozen=True):
-    """What one write adds, in this order: void all from `void_from` on; or begin anew at `begin_at`; then entries.
+    """The changes of one write: truncate from `void_from` or reset to `begin_at`, then append contiguous entries.
 
-    `begin_at` says that a snapshot replaced the whole log: all entries are void and the next has this index.
-    Entries are contiguous.
+    `begin_at` means that a snapshot replaced the whole log and the next entry has this index.
     """
 
     void_from: int | None
@@ -111,7 +107,7 @@ class Batch(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Frame(NamedTuple):
-    """One frame as read; `end` is the offset behind it."""
+    """A decoded frame. `end` is the offset just after it."""
 
     kind: int
     sequence: int
@@ -124,7 +120,7 @@ class Damage(Exception):
 
 
 class Torn(Exception):
-    """A write that was under way when the power or the process went."""
+    """A write was interrupted by a crash or power loss."""
 
 
 _batch_decoder = msgspec.msgpack.Decoder(Batch)
@@ -133,7 +129,7 @@ _encoder = msgspec.msgpack.Encoder()
 
 
 def encode_frame(kind: int, sequence: int, payload: bytes) -> bytes:
-    """One frame, ready to be written at a multiple of 8."""
+    """Encode a frame, to be written at an 8-byte aligned offset."""
     if len(payload) > MAX_PAYLOAD_BYTES:
         raise ValueError(f"a frame of {len(payload)} bytes is too large")
     header = _HEADER.pack(_MAGIC, len(payload), sequence, kind)
@@ -143,9 +139,9 @@ def encode_frame(kind: int, sequence: int, payload: bytes) -> bytes:
 
 
 def read_frame(data: bytes, offset: int, sequence: int) -> Frame | None:
-    """The frame at `offset`; None at the end of the log, that is where only zeros or nothing follow.
+    """Read the frame at `offset`, or return None at the end of the log.
 
-    Raises Torn or Damage, by the rules above.
+    Raises Torn or Damage, as described in the module docstring.
     """
     header = _read_header(data, offset)
     if header is None:
@@ -154,7 +150,7 @@ def read_frame(data: bytes, offset: int, sequence: int) -> Frame | None:
         raise _judge(data, offset, sequence, None)
     length, found, kind = header
     if found != sequence:
-        raise Damage(f"frame {found} where {sequence} should be")
+        raise Damage(f"found frame {found}, expected {sequence}")
     padded = _padded(length)
     if not _fits(data, offset, padded, sequence):
         raise _judge(data, offset, sequence, padded)
@@ -167,7 +163,7 @@ def first_sequence(number: int) -> int:
     return number << 32
 
 
-#: A batch as a payload.
+#: Encodes a batch as a frame payload.
 encode_batch: Callable[[Batch], bytes] = _encoder.encode
 
 
@@ -176,11 +172,11 @@ def decode_batch(payload: bytes) -> Batch:
     try:
         return _batch_decoder.decode(payload)
     except msgspec.DecodeError as error:
-        raise Damage(f"a batch that can't be understood ({error})") from None
+        raise Damage(f"cannot decode a batch ({error})") from None
 
 
 def encode_segment_header(header: SegmentHeader) -> bytes:
-    """A segment's header as a payload."""
+    """Encode a segment header as a frame payload."""
     return _encoder.encode(header)
 
 
@@ -189,16 +185,16 @@ def decode_segment_header(payload: bytes) -> SegmentHeader:
     try:
         return _segment_decoder.decode(payload)
     except msgspec.DecodeError as error:
-        raise Damage(f"a segment header that can't be understood ({error})") from None
+        raise Damage(f"cannot decode the segment header ({error})") from None
 
 
 def encode_reached(sequence: int) -> bytes:
-    """Always as long, for it is written over another."""
+    """Encode a sequence at a fixed width, so that it can be overwritten in place."""
     return sequence.to_bytes(8, "little")
 
 
 def decode_reached(reached: bytes) -> int:
-    """Reverse of encode_reached; 0 if nothing is said."""
+    """Decode `SegmentHeader.reached`. An empty value gives 0."""
     return int.from_bytes(reached, "little")
 
 
@@ -222,10 +218,10 @@ def _fits(data: bytes, offset: int, padded: int, sequence: int) -> bool:
 
 
 def _judge(data: bytes, offset: int, sequence: int, padded: int | None) -> Torn | Damage:
-    """Why the frame at `offset` can't be read; `padded` (its payload's length) is None if its header can't be."""
+    """Classify an unreadable frame. `padded` is its payload length, or None if its header is invalid."""
     later = _find_later_frame(data, offset + 8, sequence)
     if later is not None:
-        return Damage(f"frame {sequence} can't be read, but a later one stands at offset {later}")
+        return Damage(f"frame {sequence} can't be read, but a later one exists at offset {later}")
     if padded is not None and offset + OVERHEAD_BYTES + padded > len(data):
         return Damage(f"the file ends within frame {sequence}")
     if offset + HEADER_BYTES > len(data):
@@ -233,17 +229,17 @@ def _judge(data: bytes, offset: int, sequence: int, padded: int | None) -> Torn 
     if padded is not None:
         end = offset + OVERHEAD_BYTES + padded
         if not _has_blank_sector(data, offset, end):
-            return Damage(f"frame {sequence} was written to its end, but its checksum is wrong")
+            return Damage(f"frame {sequence} is complete, but its checksum is wrong")
     elif _find_end(data, offset, sequence):
-        return Damage(f"the header of frame {sequence} is wrong, what follows it is whole")
-    return Torn(f"frame {sequence} was not written to its end")
+        return Damage(f"the header of frame {sequence} is corrupt, but its payload is intact")
+    return Torn(f"frame {sequence} is incomplete")
 
 
 def _find_later_frame(data: bytes, start: int, sequence: int) -> int | None:
     at = data.find(_MAGIC, start)
     while at >= 0:
         header = _read_header(data, at)
-        # A whole header is proof enough, its frame itself may be torn: it was written after ours was durable.
+        # A valid header suffices, even in a torn frame: it was written after ours was durable.
         if at % 8 == 0 and header is not None and header[1] > sequence:
             return at
         at = data.find(_MAGIC, at + 1)

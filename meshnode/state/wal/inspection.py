@@ -1,6 +1,6 @@
-"""A log in words, for people: each frame and each entry, what is torn or damaged. Reads only; needs no lock.
+"""Dumps a log's frames and entries in readable form. Read-only, and needs no lock.
 
-Inspecting the log of a running node may catch its newest write half done, and then calls it torn.
+On a running node, a write in progress may be reported as torn.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _advance_decoder = msgspec.msgpack.Decoder(composite.Advance)
 
 
 class Line(msgspec.Struct, frozen=True):
-    """One thing the log says. `what`: segment, begin, void, entry, hard_state, torn, damaged, end."""
+    """One line of a log dump. `what` is segment, begin, void, entry, hard_state, torn, damaged or end."""
 
     file: str
     offset: int
@@ -35,9 +35,9 @@ class Line(msgspec.Struct, frozen=True):
 
 
 def inspect(path: Path, *, disk: Disk | None = None) -> Iterator[Line]:
-    """Each line of the log at `path`: a node's data directory, the log's own directory, or one segment.
+    """Dump the log at `path`: a data directory, a log directory or one segment.
 
-    Ends after the first damaged line of a segment and goes on with the next segment. Raises DirectoryUnusable.
+    Skips to the next segment after damage. Raises DirectoryUnusable.
     """
     disk = OsDisk() if disk is None else disk
     for segment in _segments(path, disk):
@@ -49,7 +49,7 @@ def inspect(path: Path, *, disk: Disk | None = None) -> Iterator[Line]:
 
 
 def describe(entry: Entry) -> str:
-    """What an entry says, in one line."""
+    """Describe an entry in one line."""
     _, term, kind, data = entry
     try:
         if kind == messages.NOOP:
@@ -86,9 +86,9 @@ def _segment(path: Path, data: bytes) -> Iterator[Line]:
     except Damage as error:
         yield Line(file, end, "damaged", str(error), bytes=len(data) - end)
     except ValueError:
-        yield Line(file, 0, "damaged", "the file's name is not the number of a segment", bytes=len(data))
+        yield Line(file, 0, "damaged", "the file name is not a segment number", bytes=len(data))
     else:
-        yield Line(file, end, "end", f"{len(data) - end} bytes of zeros ahead", bytes=len(data) - end)
+        yield Line(file, end, "end", f"{len(data) - end} bytes preallocated", bytes=len(data) - end)
 
 
 def _header(header: SegmentHeader) -> str:
@@ -100,9 +100,9 @@ def _header(header: SegmentHeader) -> str:
 
 def _batch(file: str, offset: int, size: int, batch: Batch) -> Iterator[Line]:
     if batch.begin_at is not None:
-        yield Line(file, offset, "begin", "a snapshot replaced all before", batch.begin_at)
+        yield Line(file, offset, "begin", "a snapshot replaced all earlier entries", batch.begin_at)
     if batch.void_from is not None:
-        yield Line(file, offset, "void", "all entries from this one on are void", batch.void_from)
+        yield Line(file, offset, "void", "log truncated from this entry", batch.void_from)
     for entry in batch.entries:
         yield Line(file, offset, "entry", describe(entry), entry[0], entry[1], len(entry[3]))
     if batch.hard_state is not None:

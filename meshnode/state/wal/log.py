@@ -1,31 +1,26 @@
-"""The write-ahead log of one node: what Raft must not forget, on disk before anyone is told.
+"""The write-ahead log, which makes Raft state durable before it is acknowledged.
 
     log, recovered = open_log(directory, mesh_id, node_id)
     log.append([(index, term, kind, data), …])        # buffered; replaces entries from that index on
     log.set_hard_state(term, voted_for)               # buffered
-    await log.sync()                                  # all of the above is on disk, for good
-    await log.compact(snapshot_index)                 # whole segments below it are removed
+    await log.sync()                                  # all of the above is durable
+    await log.compact(snapshot_index)                 # removes segments that the snapshot covers
     await log.close()
 
-What is promised
-    An awaited `sync` means: after a crash of process or machine, `open_log` returns everything appended before it.
-    What was appended but not synced is there whole, in order, up to some point, or not at all.
-    A torn tail is cut off and reported; damage elsewhere is refused and nothing is changed (format.py says how
-    they are told apart).
+Durability. Everything appended before a completed `sync` survives a process or machine crash. Of the unsynced entries,
+some prefix survives. A torn tail is truncated and reported; other damage raises an error and changes nothing (see
+format.py).
 
-Group commit
-    One write is in flight at a time, on the log's own thread: encode, then one system call that writes and syncs.
-    All that is appended meanwhile goes out in the next write, as one frame with one checksum. So under load a write
-    carries what hundreds of callers appended, and its cost is shared; an idle log writes at once.
+Group commit. The log's thread performs one write at a time, with a single system call that also syncs. Entries appended
+meanwhile share the next frame, so under load hundreds of callers share one sync. An idle log writes immediately.
 
-Failure
-    After any failed write or sync the log is failed: every waiting and later call raises the same WriteFailed, and the
-    sync is not tried again (errors.py says why). Opening the log anew finds out what is on disk.
+Failure. After a failed write or sync, all pending and later calls raise the same WriteFailed until the log is reopened
+(see errors.py).
 
-A slow disk shows in `statistics()` (a histogram of sync times) and, while it hangs, in `sync_age_s()`: a leader whose
-disk hangs should step down, for its heartbeats alone prove nothing (hashicorp/raft #503).
+`statistics()` has a histogram of sync times and `sync_age_s()` reveals a stalled disk. A leader with a stalled disk
+should step down, although its heartbeats still succeed (hashicorp/raft #503).
 
-Not promised: replication (that is what Raft is for), encryption, sharing a directory between processes (it is locked).
+The log provides no replication or encryption, and its directory is locked to one process.
 """
 
 from __future__ import annotations
@@ -56,8 +51,8 @@ from meshnode.state.wal.write_ordering import Told
 logger = structlog.get_logger("meshnode.wal")
 
 SEGMENT_BYTES = 16 << 20
-#: The thread's time slices where there are more threads than cores: as short as those of urgent channels, for whoever
-#: waits for the disk waits for it, and it needs little of the processor.
+#: The writer thread's scheduler time slice. It is as short as that of urgent channels, because the thread is latency
+#: critical and uses little CPU.
 SLICE_S = 0.0001
 
 
@@ -72,12 +67,12 @@ def open_log(
     disk: Disk | None = None,
     is_first: bool = True,
 ) -> tuple[Log, Recovered]:
-    """Lock the directory, read the log back, cut a torn tail off. Blocks; call it before the node serves.
+    """Lock the directory, recover the log and truncate a torn tail. Blocks; call it before the node serves.
 
-    `snapshot_index` is that of the newest snapshot (0: none): entries up to it are not returned, and a log that begins
-    above it has a hole, which is damage. A log that a crash kept from hearing of that snapshot is told now.
-    `is_first`: whether the log may have no beginning yet.
-    Raises DirectoryUnusable, DirectoryInUse, ForeignDirectory, LogDamaged, StorageFull, WriteFailed.
+    Entries up to `snapshot_index` (0: no snapshot) are not returned, and a gap after it counts as damage. A log that
+    missed the snapshot because of a crash is updated. `is_first` allows an uninitialized log.
+
+    Raises DirectoryUnusable, DirectoryInUse, ForeignDirectory, LogDamaged, StorageFull or WriteFailed.
     """
     disk = OsDisk() if disk is None else disk
     lock = DirectoryLock(directory)
@@ -87,7 +82,7 @@ def open_log(
             raise gap
         try:
             files = LogFiles(disk, directory, (mesh_id, node_id), recovered, segment_bytes)
-            # Only now: a segment begun above must say where the log on disk ended, not where it goes on.
+            # Do this after opening the files: a new segment's header must record where the stored log ended.
             news = recovered.behind(snapshot_index, snapshot_term)
             if news is not None:
                 files.write(news)
@@ -113,7 +108,7 @@ def open_log(
 
 
 class Log:
-    """An open log; made by `open_log`. Its methods belong to one event loop; only `sync` and below wait."""
+    """An open write-ahead log, created by `open_log`. Use it from a single event loop."""
 
     def __init__(self, files: LogFiles, lock: DirectoryLock, recovered: Recovered) -> None:
         self._files = files
@@ -123,8 +118,8 @@ class Log:
         self._buffer = Buffer(recovered.next_index)
         self._in_flight: list[Told] | None = None
         self._waiting: list[Told] = []
-        self._is_lonely = False  # the last write was for one alone
-        self._batch, self._size = Batch(None, None, [], None), 0  # of the write under way, or the last
+        self._is_lonely = False  # the last write had a single waiter
+        self._batch, self._size = Batch(None, None, [], None), 0  # the current or last write
         self._started = 0.0
         self._durations = Durations()
         self._frames = self._written_entries = self._written_bytes = self._batch_max = 0
@@ -134,32 +129,32 @@ class Log:
 
     @property
     def next_index(self) -> int:
-        """Where the next entry will stand."""
+        """The index of the next entry."""
         return self._buffer.next_index
 
     @property
     def durable_index(self) -> int:
-        """The last entry on disk."""
+        """The index of the last durable entry."""
         return self._buffer.durable_index
 
     def append(self, entries: Sequence[Entry]) -> None:
-        """Buffer contiguous entries; those already there from the first one's index on are replaced."""
+        """Buffer contiguous entries, replacing existing ones from the first index on."""
         if self._failure is not None or self._closed:
             self._check_open()
         self._buffer.append(entries)
 
     def void_from(self, index: int) -> None:
-        """Buffer that all entries from `index` on are void."""
+        """Buffer a truncation of all entries from `index` on."""
         self._check_open()
         self._buffer.void_from(index)
 
     def begin_at(self, index: int) -> None:
-        """Buffer that a snapshot, already on disk, replaces the whole log; the next entry has this index."""
+        """Buffer a reset of the log to start at `index`, after a durable snapshot replaced it."""
         self._check_open()
         self._buffer.begin_at(index)
 
     def set_hard_state(self, term: int, voted_for: str | None, life: int = 0) -> None:
-        """Buffer the term, the vote in it, and the life of this log."""
+        """Buffer the term, vote and log epoch."""
         self._check_open()
         self._buffer.set_hard_state(HardState(term, voted_for, life))
 
@@ -175,16 +170,16 @@ class Log:
         return future
 
     def tell_when_synced(self, told: Told) -> None:
-        """Call `told` once all that was buffered before is on disk, or with what makes that impossible.
+        """Call back with None once all buffered changes are durable, or with the error.
 
-        At once if nothing is buffered or under way; else as soon as the loop hears of it, without a turn in between.
+        The callback runs immediately if nothing is pending, and otherwise without a future's extra loop iteration.
         """
         if self._failure is not None or self._closed:
             self._check_open()
         if self._buffer.entries or self._buffer:
             self._waiting.append(told)
             if self._in_flight is None and len(self._waiting) == 1:
-                # At the end of this tick, so that all who append in it share one write.
+                # Defer to the end of this tick, so that concurrent appends share one write.
                 asyncio.get_running_loop().call_soon(self._flush)
         elif self._in_flight is not None:
             self._in_flight.append(told)
@@ -192,12 +187,12 @@ class Log:
             told(None)
 
     def hurry(self) -> None:
-        """Write at once what `tell_when_synced` would leave to the end of this tick, if of late that had no company."""
+        """Start a deferred write immediately if the last write had only one waiter."""
         if self._is_lonely and self._waiting and self._in_flight is None:
             self._flush()
 
     async def compact(self, index: int) -> int:
-        """Remove the segments whose entries a snapshot up to `index`, already on disk, holds; returns how many."""
+        """Remove the segments covered by a durable snapshot up to `index`, and return their number."""
         self._check_open()
         removed: int = await self._in_thread(lambda: self._files.compact(index))
         return removed
@@ -211,7 +206,7 @@ class Log:
                 await self.sync()
         finally:
             self._closed = True
-            waiting, self._waiting = self._waiting, []  # some only if we were cancelled: no write may follow now
+            waiting, self._waiting = self._waiting, []  # non-empty only after cancellation
             for told in waiting:
                 told(Closed("the log is closed"))
             try:
@@ -220,7 +215,7 @@ class Log:
                 self._jobs.put(None)
 
     def _finish(self) -> None:
-        """In the thread, which goes on if whoever closes is cancelled."""
+        """Close the files in the writer thread, which completes even if `close` is cancelled."""
         try:
             if self._failure is None:
                 self._files.finish()
@@ -230,7 +225,7 @@ class Log:
             self._lock.release()
 
     def sync_age_s(self) -> float:
-        """How long the write under way has been taking, in seconds; 0 if none is."""
+        """Return the age of the write in progress in seconds, or 0 if there is none."""
         return time.monotonic() - self._started if self._in_flight is not None else 0.0
 
     def statistics(self) -> dict[str, Any]:
@@ -274,14 +269,14 @@ class Log:
         self._jobs.put(write)
 
     def _written(self, error: Exception | None) -> None:
-        """The write under way is on disk, or can't be."""
+        """Handle the completion or failure of the current write."""
         done, self._in_flight = self._in_flight or [], None
         if error is not None:
             self._fail(error, done)
             return
         batch, size, took_s = self._batch, self._size, time.monotonic() - self._started
         self._buffer.written()
-        if self._waiting:  # first, so that the disk works while we tell
+        if self._waiting:  # keep the disk busy while the callbacks run
             self._flush()
         for told in done:
             told(None)
@@ -297,7 +292,7 @@ class Log:
             "the log failed",
             file=str(self._files.path),
             error=str(self._failure),
-            category=self._failure.category.value,  # by itself the record would have that of its traceback's error
+            category=self._failure.category.value,  # overrides the category derived from exc_info
             helps=self._failure.helps.value,
             exc_info=error,
         )
@@ -320,7 +315,7 @@ class Log:
                 result = job()
             except OSError as caught:
                 error = failed(self._files.path, caught)
-            except Exception as caught:  # a defect of ours; the thread must live on to say so
+            except Exception as caught:  # a bug; the thread must survive to report it
                 error = caught
             loop.call_soon_threadsafe(resolve, result, error)
 
@@ -330,5 +325,5 @@ class Log:
     def _work(self) -> None:
         hurry(0, SLICE_S)
         while (job := self._jobs.get()) is not None:
-            with contextlib.suppress(RuntimeError):  # the loop was closed under us: no one is left to tell
+            with contextlib.suppress(RuntimeError):  # the event loop is already closed
                 job()

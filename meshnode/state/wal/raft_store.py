@@ -1,15 +1,14 @@
-"""What Raft's core asks of the disk, carried out: log and snapshots of one node, opened together, kept in order.
+"""Performs the Raft core's storage effects on a node's log and snapshots.
 
     store = open_raft_store(directory, mesh_id, node_id)
     core = Raft(node_id, settings, rng, store.stored)
-    Persist     store.persist(effect)      -> a future: done when durable; then core.persisted(effect.number)
+    Persist     store.persist(effect)      -> a future, done when durable; then core.persisted(effect.number)
     StoreChunk  store.store_chunk(effect)
     LoadChunk   await store.load_chunk(effect)   -> (data, done) for core.chunk_loaded
     Restore     store.restore(effect)      -> chunks for the machine
-    and now and then: await store.save(core.snapshot(), machine.snapshot()); then core.compacted(snapshot)
+    periodically: await store.save(core.snapshot(), machine.snapshot()); then core.compacted(snapshot)
 
-Persists become durable in the order they were given (see `order`). A future that fails (StorageError) ends the matter:
-stop the node.
+Persists become durable in order (see `write_ordering`). If one fails with StorageError, the node must stop.
 """
 
 from __future__ import annotations
@@ -39,19 +38,19 @@ _encoder = msgspec.msgpack.Encoder()
 _configuration_decoder = msgspec.msgpack.Decoder(Configuration)
 
 
-#: What lies in a node's directory; REPAIRED takes the place of LOG when that was moved away (see `repair`).
+#: Subdirectory names. REPAIRED is renamed to LOG in the last step of a repair (see `repair`).
 LOG, SNAPSHOTS, REPAIRED = "log", "snapshots", "log.repaired"
 
 
 def open_raft_store(
     directory: Path, mesh_id: str, node_id: str, *, disk: Disk | None = None, is_first: bool = True
 ) -> RaftStore:
-    """Lock and read `directory`; what it held is in `stored`. Blocks. Raises what open_log and Snapshots.load do.
+    """Lock and load `directory`. Blocks, and raises the errors of `open_log` and `Snapshots.load`.
 
-    is_first: whether this may be its first start, which a crash may have ended before the log was begun; if not, a log
-    without a beginning is damaged.
+    `is_first` allows an uninitialized log, as a crash during the first start may leave. Otherwise that counts as
+    damage.
     """
-    lock = DirectoryLock(directory)  # before anything is read, for loading removes what another left half written
+    lock = DirectoryLock(directory)  # lock first, because loading deletes partial files
     try:
         finish_repair(directory)
         snapshots = Snapshots(directory / SNAPSHOTS, mesh_id, node_id, disk=disk)
@@ -79,16 +78,16 @@ def finish_repair(directory: Path) -> None:
 
 
 def stored_of(recovered: Recovered, snapshot: Snapshot) -> Stored:
-    """What a log that begins behind a snapshot is to the core."""
+    """Convert a recovered log and its snapshot to the core's initial state."""
     now = recovered.hard_state
     entries = [Entry(term, data, kind) for _, term, kind, data in recovered.entries]
     return Stored(HardState(now.term, now.voted_for, now.life), snapshot, entries)
 
 
 class RaftStore:
-    """The disk of one node as its core sees it; made by `open_raft_store`.
+    """A node's Raft storage, created by `open_raft_store`.
 
-    torn: what was cut off, or None. repaired: what had been lost, if it was repaired when it was opened.
+    `torn` describes a truncated tail and `repaired` a repair made on opening; each is None if there was none.
     """
 
     repaired: str | None = None
@@ -101,16 +100,16 @@ class RaftStore:
         self.log = log
         self._snapshots = snapshots
         self._lock = lock
-        # Snapshots belong to one thread at a time, and pieces are adopted after they were received.
+        # A single thread serializes snapshot access, so chunks are written before the snapshot is adopted.
         self._thread = ThreadPoolExecutor(1, "meshnode-snapshots")
         self._lost_chunk: Exception | None = None
         self._adopting: asyncio.Task[None] | None = None
         self._order = Order(log, self._receive_in_turn, self._adopt)
-        #: (effect, told): make durable what the effect says, then call `told`; with an error if that can't be.
+        #: (effect, callback): persist the effect, then call back with None or an error.
         self.persist_and_tell: Callable[[Persist, Told], None] = self._order.persist
 
     def persist(self, effect: Persist) -> asyncio.Future[None]:
-        """Make durable what the effect says; the future is done when it is."""
+        """Persist the effect and return a future that completes once it is durable."""
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
         def told(error: Exception | None) -> None:
@@ -121,17 +120,17 @@ class RaftStore:
         return done
 
     def store_chunk(self, effect: StoreChunk) -> None:
-        """Keep a piece of a coming snapshot; a failure shows when it is adopted."""
+        """Stage a chunk of an incoming snapshot. Errors surface when the snapshot is adopted."""
         self._order.store_chunk(effect)
 
     async def load_chunk(self, effect: LoadChunk) -> tuple[bytes | None, bool]:
-        """A piece of a snapshot and whether it is the last; (None, False) if that snapshot is gone."""
+        """Return a snapshot chunk and whether it is the last, or (None, False) if the snapshot is gone."""
         found = self._snapshots.find(_description(effect.snapshot))
         if found is None:
             return None, False
         try:
             data = await asyncio.to_thread(found.read, effect.offset, effect.length)
-        except SnapshotDamaged:  # or removed, for a newer one came meanwhile: then that one is streamed
+        except SnapshotDamaged:  # or replaced by a newer one, which is then streamed instead
             return None, False
         return data, effect.offset + len(data) >= found.size
 
@@ -139,19 +138,19 @@ class RaftStore:
         """The content of the snapshot that was just adopted, or loaded at the start."""
         found = self._snapshots.find(_description(effect.snapshot))
         if found is None:
-            raise AssertionError(f"snapshot {effect.snapshot.index} is durable, but not here")
+            raise AssertionError(f"snapshot {effect.snapshot.index} is durable but cannot be found")
         return found.chunks()
 
     async def save(self, snapshot: Snapshot, chunks: Iterable[bytes]) -> None:
-        """Write a snapshot of this node's own, then drop what of the log is not needed any more.
+        """Save a local snapshot and compact the log.
 
-        Raises WriteFailed or StorageFull: then nothing has changed.
+        Raises WriteFailed or StorageFull, in which case nothing has changed.
         """
         await self._in_thread(self._snapshots.save, _description(snapshot), chunks)
         await self.log.compact(await self._in_thread(self._snapshots.oldest_index))
 
     async def close(self) -> None:
-        """Finish what is under way, sync, and let the directory go. Safe to call twice."""
+        """Finish pending writes, sync and unlock the directory. Idempotent."""
         if self._adopting is not None:
             await asyncio.wait([self._adopting])
         await asyncio.to_thread(self._thread.shutdown)
@@ -198,7 +197,7 @@ def _description(snapshot: Snapshot) -> Description:
 
 
 def snapshot_of(held: Held | None) -> Snapshot:
-    """What a snapshot on disk, if there is one, is to the core."""
+    """Convert a snapshot file's metadata to the core's `Snapshot`, which is empty for None."""
     if held is None:
         return Snapshot()
     about = held.description

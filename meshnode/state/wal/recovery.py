@@ -1,4 +1,4 @@
-"""Reading a log back: what it holds, what of it was torn, whose it is. Changes nothing on disk."""
+"""Reads and validates a log without modifying it."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from meshnode.state.wal.format import (
 
 
 class TornTail(msgspec.Struct, frozen=True):
-    """What was cut off: `bytes_cut` from `offset` of `file` on; nothing in it was ever acknowledged."""
+    """An unacknowledged partial write: `bytes_cut` bytes from `offset` of `file`."""
 
     file: Path
     offset: int
@@ -37,7 +37,7 @@ class TornTail(msgspec.Struct, frozen=True):
 
 
 class Segment(msgspec.Struct, frozen=True):
-    """One file of the log. `end` is the offset behind its last whole frame, `size` the file's length."""
+    """One log file. `end` is the offset after its last intact frame, and `size` its length."""
 
     path: Path
     number: int
@@ -48,9 +48,9 @@ class Segment(msgspec.Struct, frozen=True):
 
 
 class Recovered(msgspec.Struct):
-    """What a log holds: entries first_index … next_index - 1, and the hard state.
+    """A recovered log: entries first_index … next_index - 1, and the hard state.
 
-    `torn` is None if the log ended cleanly. `last_sequence` is the number of the last whole frame.
+    `torn` is None if the log ended cleanly. `last_sequence` is the sequence of the last intact frame.
     """
 
     entries: list[Entry] = []
@@ -71,7 +71,7 @@ class Recovered(msgspec.Struct):
         if batch.entries:
             first, last = batch.entries[0][0], batch.entries[-1][0]
             if first != self.next_index or last - first + 1 != len(batch.entries):
-                raise Damage(f"entries {first} to {last} where {self.next_index} should follow")
+                raise Damage(f"found entries {first} to {last}, expected {self.next_index} next")
             self.entries += batch.entries
             self.next_index = last + 1
         if batch.hard_state is not None:
@@ -85,10 +85,10 @@ class Recovered(msgspec.Struct):
             self.next_index = max(self.next_index, self.first_index)
 
     def behind(self, index: int, term: int | None) -> Batch | None:
-        """What this log has not heard of the newest snapshot, up to `index` of `term`: a crash may have come between.
+        """Return the batch that aligns this log with the newest snapshot after a crash, or None if it is aligned.
 
-        A log that ends below it, or has an entry of another term there, is one that the snapshot should have replaced:
-        it begins anew. Nor may it know the term: this node has said nothing in that, so it has no vote there.
+        A log that ends before the snapshot or conflicts with its term is reset. An older term is raised with no vote,
+        since this node cannot have voted in a term that it never persisted.
         """
         is_held = self.first_index <= index < self.next_index and term is not None
         is_replaced = index >= self.next_index or (is_held and self.entries[index - self.first_index][1] != term)
@@ -102,15 +102,15 @@ class Recovered(msgspec.Struct):
 
     def _void(self, index: int) -> None:
         if index > self.next_index:
-            raise Damage(f"entries voided from {index} on, but the log ends at {self.next_index - 1}")
+            raise Damage(f"truncation from entry {index}, but the log ends at {self.next_index - 1}")
         del self.entries[max(0, index - self.first_index) :]
-        # Below our first: the voided ones were in segments that a snapshot has made dispensable.
+        # The truncation may reach into segments that were compacted since.
         self.first_index = min(self.first_index, index)
         self.next_index = index
 
 
 def segment_path(directory: Path, number: int) -> Path:
-    """Where segment `number` lies."""
+    """Return the path of segment `number`."""
     return directory / f"{number:08d}.wal"
 
 
@@ -132,7 +132,7 @@ def recover(disk: Disk, directory: Path, owner: tuple[str, str]) -> Recovered:
 
 
 def salvage(disk: Disk, directory: Path, owner: tuple[str, str]) -> tuple[Recovered, LogDamaged | None]:
-    """Read as far as the log is whole, and what is wrong with it there. Raises what `recover` does but LogDamaged."""
+    """Return the log's intact prefix and the damage after it, if any. Other errors are raised as in `recover`."""
     state = Recovered()
     try:
         _read(disk, directory, owner, state)
@@ -142,12 +142,12 @@ def salvage(disk: Disk, directory: Path, owner: tuple[str, str]) -> tuple[Recove
 
 
 def missing(recovered: Recovered, directory: Path, snapshot_index: int, *, is_first: bool = False) -> LogDamaged | None:
-    """What lacks between the newest snapshot (0: there is none) and a log that is whole in itself.
+    """Check for a missing log or a gap after the newest snapshot (index 0: none).
 
-    is_first: whether the log may have no beginning yet.
+    `is_first` allows an uninitialized log.
     """
     if not is_first and recovered.last_sequence == 0 and (recovered.segments or snapshot_index):
-        what = "the log was begun, and is empty or missing"
+        what = "the log was initialized, but is now empty or missing"
         return LogDamaged(segment_path(directory, 1), 0, what, whole_index=snapshot_index)
     if recovered.first_index > snapshot_index + 1:
         what = f"the log begins at entry {recovered.first_index}, the snapshot ends at {snapshot_index}"
@@ -161,7 +161,7 @@ def _read(disk: Disk, directory: Path, owner: tuple[str, str], state: Recovered)
         path = segment_path(directory, number)
         if number != numbers[0] + len(state.segments):
             missing = segment_path(directory, number - 1)
-            raise LogDamaged(missing, 0, f"this segment is missing, {path.name} is there")
+            raise LogDamaged(missing, 0, f"this segment is missing, but {path.name} exists")
         try:
             data = disk.read(path)
         except OSError as error:
@@ -171,7 +171,7 @@ def _read(disk: Disk, directory: Path, owner: tuple[str, str], state: Recovered)
     if state.last_sequence < reached:
         last = state.segments[-1]
         if reached >= first_sequence(last.number + 1):
-            raise LogDamaged(segment_path(directory, last.number + 1), 0, "this segment was begun, and is missing")
+            raise LogDamaged(segment_path(directory, last.number + 1), 0, "this segment was created, but is missing")
         raise LogDamaged(last.path, last.end, f"writes are missing at its end, up to frame {reached}")
 
 
@@ -185,7 +185,7 @@ def frames(data: bytes, number: int) -> Iterator[tuple[int, int, SegmentHeader |
         elif frame.kind == KIND_BATCH and offset > 0:
             yield offset, frame.end, decode_batch(frame.payload)
         else:
-            raise Damage(f"a frame of kind {frame.kind} where none may be")
+            raise Damage(f"unexpected frame of kind {frame.kind}")
         offset = frame.end
         sequence += 1
 
@@ -211,7 +211,7 @@ def _read_segment(state: Recovered, path: Path, data: bytes, number: int, newest
             raise LogDamaged(path, 0, f"the only segment has no header: {error}") from None
         raise LogDamaged(path, end, str(error)) from None
     except Torn as error:
-        # The segment after this one was begun when all of this one was durable.
+        # A later segment is created only once this one is fully durable.
         if not newest:
             raise LogDamaged(path, end, f"{error}, but segments follow it") from None
         state.torn = TornTail(path, end, len(data) - end, str(error))
@@ -236,9 +236,9 @@ def _check_header(state: Recovered, path: Path, header: SegmentHeader, owner: tu
         state.hard_state = header.hard_state
     elif header.follows != state.last_sequence:
         before = state.segments[-1]
-        raise LogDamaged(before.path, before.end, f"frames are missing at its end, by what {path.name} says")
+        raise LogDamaged(before.path, before.end, f"frames are missing at its end, according to {path.name}")
     elif header.first_index != state.next_index:
-        raise Damage(f"begun at entry {header.first_index} where {state.next_index} should follow")
+        raise Damage(f"segment starts at entry {header.first_index}, expected {state.next_index}")
 
 
 def check_owner(path: Path, found: tuple[str, str], owner: tuple[str, str]) -> None:

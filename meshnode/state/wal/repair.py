@@ -1,8 +1,8 @@
-"""A log that has lost something: kept as far as it is whole, and the damaged one set aside.
+"""Repairs a damaged log by keeping its intact prefix and moving the original aside.
 
-What this node had confirmed may be gone, and whom it voted for. Where others vote, it goes on by itself: in another
-life, so that nothing it said before counts as said by it (`consensus.raft.configuration`), and learns from them what it
-lacks. Where none do, nobody has what is lost, and only a person can accept that.
+The node may have lost acknowledged entries and its vote. If there are other voters, it continues automatically in a new
+log epoch, which invalidates its earlier promises (`consensus.raft.configuration`), and catches up from them. Otherwise
+the data is gone and an operator must accept the loss.
 """
 
 from __future__ import annotations
@@ -43,21 +43,21 @@ log = structlog.get_logger("meshnode.wal")
 
 
 class Remains(msgspec.Struct, frozen=True):
-    """What is left of a node's state, and what is wrong with the rest."""
+    """The intact part of a node's state and the damage found after it."""
 
     stored: Stored
     damage: LogDamaged | None
 
 
 def open_or_repair(directory: Path, mesh_id: str, node_id: str, *, others: bool, is_first: bool) -> RaftStore:
-    """As `open_raft_store`; but a damaged log is repaired if other nodes vote, who have what is lost.
+    """Open the store like `open_raft_store`, repairing a damaged log if other voters have the lost entries.
 
-    others: whether the mesh has other nodes; it is asked if the log does not say any more who votes.
+    `others` is whether the mesh has other nodes. It is used only if the log has no configuration left.
     """
     try:
         store = open_raft_store(directory, mesh_id, node_id, is_first=is_first)
         if store.stored == Stored() and not is_first:
-            # It may have been a voter whose log was removed. The life is on disk with the first term.
+            # This may be a voter whose log was deleted. The new epoch is persisted with the first term.
             store.stored = Stored(HardState(life=new_life()))
         return store
     except LogDamaged as damage:
@@ -66,7 +66,7 @@ def open_or_repair(directory: Path, mesh_id: str, node_id: str, *, others: bool,
             raise
         aside = repair(directory, mesh_id, node_id, life=new_life())
         log.error(
-            "the log was damaged; what it has lost is learned from the other voters, until then this node has no vote",
+            "the log was damaged; this node will not vote until it has caught up from the other voters",
             file=str(damage.file),
             offset=damage.offset,
             reason=damage.what,
@@ -74,17 +74,17 @@ def open_or_repair(directory: Path, mesh_id: str, node_id: str, *, others: bool,
             aside=str(aside),
         )
         store = open_raft_store(directory, mesh_id, node_id)
-        store.repaired = f"{damage.file}: {damage.what}; all after entry {damage.whole_index} is learned anew"
+        store.repaired = f"{damage.file}: {damage.what}; entries after {damage.whole_index} are fetched again"
         return store
 
 
 def new_life() -> int:
-    """One that no log of this node had before."""
+    """Generate a random, non-zero log epoch."""
     return 1 + chance.getrandbits(32)
 
 
 def look(directory: Path, mesh_id: str, node_id: str) -> Remains:
-    """Read as far as it is whole. Raises StorageError for all but a damaged log."""
+    """Read the intact part of the state. Raises StorageError for any failure other than log damage."""
     lock = DirectoryLock(directory)
     try:
         finish_repair(directory)
@@ -104,20 +104,20 @@ def look(directory: Path, mesh_id: str, node_id: str) -> Remains:
 
 
 def repair(directory: Path, mesh_id: str, node_id: str, *, life: int | None = None) -> Path:
-    """Let the log end where it is whole; returns where the damaged one lies now.
+    """Truncate the log to its intact prefix and return the path of the damaged original.
 
-    life: a new one, for a node that others vote with. None: as it was, for one that decides alone.
+    Pass a new epoch as `life` if there are other voters. None keeps the epoch, for a sole voter.
     """
     stored = look(directory, mesh_id, node_id).stored
     now = stored.hard_state
     lock = DirectoryLock(directory)
     try:
         building = directory / f"{LOG}.new"
-        for left in (building, directory / REPAIRED):  # by a crash
+        for left in (building, directory / REPAIRED):  # left over from a crash
             shutil.rmtree(left, ignore_errors=True)
         hard_state = frames.HardState(now.term, None, now.life if life is None else life)
         write_log(building, (mesh_id, node_id), stored.snapshot.index, stored.entries, hard_state)
-        # From here on it is whole, whatever happens: `open_raft_store` takes the last step if this doesn't.
+        # Commit point: after this rename, `open_raft_store` can complete an interrupted repair.
         building.rename(directory / REPAIRED)
         sync(directory)
         number = 1
@@ -137,7 +137,7 @@ def repair(directory: Path, mesh_id: str, node_id: str, *, life: int | None = No
 def write_log(
     directory: Path, owner: tuple[str, str], snapshot_index: int, entries: Sequence[Entry], hard_state: frames.HardState
 ) -> None:
-    """Make a whole log, in a new directory, that follows on a snapshot (0: none). Raises OSError."""
+    """Write a complete log into a new directory, starting after `snapshot_index`. Raises OSError."""
     directory.mkdir(mode=0o700, parents=True)
     first = snapshot_index + 1
     files = LogFiles(OsDisk(), directory, owner, Recovered(), SEGMENT_BYTES)
@@ -147,7 +147,7 @@ def write_log(
 
 
 def configuration_in(stored: Stored) -> Configuration:
-    """The newest one, committed or not."""
+    """Return the latest stored configuration, committed or not."""
     for entry in reversed(stored.entries):
         if entry.kind == CONFIGURATION:
             return configuration_of(entry)
@@ -155,7 +155,7 @@ def configuration_in(stored: Stored) -> Configuration:
 
 
 def sync(directory: Path) -> None:
-    """Return when names that were made or moved in it are on disk."""
+    """Flush the directory's entries to disk."""
     descriptor = os.open(directory, os.O_RDONLY)
     try:
         os.fsync(descriptor)

@@ -1,7 +1,7 @@
-"""The files of a log, written one frame at a time. Every call blocks; belongs to one thread at a time.
+"""Writes log segments one frame at a time. Calls block and are not thread safe.
 
-A frame is written only after the one before it is on disk, and only onto zeros: that is what lets recovery tell a torn
-write from damage (format.py). A new segment's header is on disk before the first frame behind it is written.
+A frame is written only after its predecessor, including the segment header, is durable, and only over zeros. This lets
+recovery distinguish a torn write from damage (see format.py).
 """
 
 from __future__ import annotations
@@ -26,19 +26,19 @@ from meshnode.state.wal.format import (
 )
 from meshnode.state.wal.recovery import Recovered, Segment, segment_path
 
-#: Zeros are written this far ahead at a time. Overwriting zeros is a third cheaper to sync than growing the file, for
-#: neither its size nor its extents change (figures in disk.py).
+#: Preallocation step. Syncing an overwrite of zeros is a third cheaper than growing the file, because its size and
+#: extents do not change (see disk.py).
 _AHEAD_BYTES = 1 << 20
-#: So many with one write. They are kept in memory.
+#: The buffer for one preallocation write.
 _ZEROS = bytes(1 << 16)
-#: A batch is split rather than written as one frame beyond this, so that recovery reads in bounded pieces.
+#: Larger batches are split into several frames, to bound reads during recovery.
 _FRAME_BYTES = 8 << 20
 
 
 class LogFiles:
-    """The segments in `directory`, continued where `recovered` ends. `owner` is (mesh id, node id).
+    """Appends to the segments in `directory` from where `recovered` ends. `owner` is (mesh id, node id).
 
-    Making it cuts a torn tail off and, if there is no segment yet, begins one.
+    The constructor truncates a torn tail and creates the first segment if needed.
     """
 
     def __init__(
@@ -64,16 +64,16 @@ class LogFiles:
 
     @property
     def path(self) -> Path:
-        """The segment written to."""
+        """The path of the active segment."""
         return segment_path(self._directory, self._segments[-1][0])
 
     @property
     def segments(self) -> int:
-        """How many segments there are."""
+        """The number of segments."""
         return len(self._segments)
 
     def write(self, batch: Batch) -> int:
-        """Return when the batch is on disk: how many bytes that took. Raises OSError; then nothing may follow."""
+        """Write a batch durably and return the bytes written. After an OSError, no further write is allowed."""
         payload = encode_batch(batch)
         if len(payload) > _FRAME_BYTES and len(batch.entries) > 1:
             half = len(batch.entries) // 2
@@ -107,18 +107,18 @@ class LogFiles:
         return removed
 
     def close(self) -> None:
-        """Give the zeros ahead back and close. What was written is on disk already."""
+        """Release preallocated space and close. All frames are already durable."""
         _leave(self._file, self._offset)
 
     def finish(self) -> None:
-        """Close, and note how far the log has come: so nothing of it can get lost unnoticed. Raises OSError."""
+        """Record the last sequence in the header, so that lost frames are detectable, and close. Raises OSError."""
         try:
             _note(self._file, self._header, self._sequence)
         finally:
             self.close()
 
     def abandon(self) -> None:
-        """Close without touching the file: after a failure its content is not ours to guess."""
+        """Close without modifying the file, whose content is unknown after a failure."""
         self._file.close()
 
     def _continue(self, before: Segment | None, newest: Segment) -> None:
@@ -126,7 +126,7 @@ class LogFiles:
         self._header = newest.header
         self._offset = self._zeroed = newest.end
         if newest.end < newest.size:
-            # What is cut must be gone from the disk before anything is written there, lest it return behind it.
+            # Make the truncation durable first, or old bytes could reappear after new frames.
             self._file.truncate(newest.end)
             self._file.sync()
         if newest.end == 0:
@@ -142,7 +142,7 @@ class LogFiles:
                     file.close()
 
     def _go_on(self) -> None:
-        """With the next segment. Only when its header is on disk, the one before says that there is another."""
+        """Start the next segment, and record it in the previous one only once its header is durable."""
         file, offset, header = self._file, self._offset, self._header
         try:
             self._begin(self._segments[-1][0] + 1)
@@ -173,7 +173,7 @@ class LogFiles:
         if self._zeroed < end:
             while self._zeroed < end:
                 self._write_zeros(self._ahead)
-            self._file.sync()  # without it their extents would be made one by one by the frames' own syncs
+            self._file.sync()  # allocate the extents now instead of in each frame's sync
         self._file.write_durably(frame, self._offset)
         self._sequence += 1
         self._offset = end
@@ -188,9 +188,9 @@ class LogFiles:
 
 
 def _note(file: File, header: SegmentHeader | None, sequence: int) -> None:
-    """Write into a segment's header how far the log has come."""
+    """Record the last written sequence in a segment's header."""
     if header is None or not header.reached:
-        return  # begun by an older version: there is no place for it
+        return  # headers from older versions have no room for it
     noted = msgspec.structs.replace(header, reached=encode_reached(sequence))
     frame = encode_frame(KIND_SEGMENT, first_sequence(header.number), encode_segment_header(noted))
     if len(frame) <= SECTOR:
@@ -198,7 +198,7 @@ def _note(file: File, header: SegmentHeader | None, sequence: int) -> None:
 
 
 def _leave(file: File, offset: int) -> None:
-    """Give the zeros ahead back and close."""
+    """Release preallocated space and close the file."""
     try:
         file.truncate(offset)
     finally:

@@ -1,18 +1,17 @@
-"""Snapshots on disk: written aside, synced, renamed, so that one is there whole or not at all.
+"""Snapshot files, written atomically by write, sync and rename.
 
     store = Snapshots(directory, mesh_id, node_id)
-    store.newest                                  # the newest that is valid, or None
-    store.save(Description(index, term, about), chunks)       # one of our own
-    store.receive(description, offset, data); store.adopt(description)    # one that a leader streams to us
+    store.newest                                  # the newest valid snapshot, or None
+    store.save(Description(index, term, about), chunks)       # a local snapshot
+    store.receive(description, offset, data); store.adopt(description)    # one streamed by the leader
     snapshot.chunks()                             # to restore the machine
     snapshot.read(offset, length)                 # to stream it to a follower
 
-A file `<index>-<term>.snapshot` is a sequence of frames (format.py): the header, pieces of 64 KiB of content (the
-last may be shorter), and an end that names the length. Each frame has its checksum, so every piece is verified when it
-is read, and reading at an offset needs no index. A snapshot under way is `<index>-<term>.part`; those left by a crash
-are removed.
+`<index>-<term>.snapshot` is a sequence of frames (format.py): a header, chunks of 64 KiB (the last may be shorter), and
+a trailer with the total size. Each chunk is checksummed, and random access needs no index. Incomplete snapshots end in
+`.part` and are removed after a crash.
 
-All methods block: call them from a thread. They belong to one thread at a time, except those of a `Snapshot`.
+All methods block, so call them from a thread. Only those of `Snapshot` are thread safe.
 """
 
 from __future__ import annotations
@@ -45,11 +44,11 @@ logger = structlog.get_logger("meshnode.snapshots")
 
 PIECE_BYTES = 64 << 10
 _FRAME_BYTES = PIECE_BYTES + OVERHEAD_BYTES
-_HEADER_LIMIT_BYTES = 4 << 20  # far above what a configuration of any size takes
+_HEADER_LIMIT_BYTES = 4 << 20  # far larger than any configuration
 
 
 class Description(msgspec.Struct, array_like=True, frozen=True):
-    """Which state a snapshot holds: that after entry `index`, of `term`. `about` is the core's own, kept as it is."""
+    """Snapshot metadata: the last included index and term, and opaque data from the core in `about`."""
 
     index: int
     term: int
@@ -74,7 +73,7 @@ _end_decoder = msgspec.msgpack.Decoder(_End)
 
 
 class Snapshot:
-    """A snapshot that was found valid. `size` is that of its content in bytes. Raises SnapshotDamaged when read."""
+    """A verified snapshot file with `size` bytes of content. Reads may raise SnapshotDamaged."""
 
     def __init__(self, disk: Disk, path: Path, description: Description, start: int, size: int) -> None:
         self._disk = disk
@@ -84,7 +83,7 @@ class Snapshot:
         self.size = size
 
     def chunks(self) -> Iterator[bytes]:
-        """The content, in pieces of up to 64 KiB."""
+        """Yield the content in chunks of up to 64 KiB."""
         for number in range(-(-self.size // PIECE_BYTES)):
             yield self._piece(number)
 
@@ -103,10 +102,10 @@ class Snapshot:
 
 
 class Snapshots:
-    """The snapshots in a directory, of which the newest `keep` are kept. Call `load` before the rest.
+    """A directory that retains the newest `keep` snapshots. Call `load` first.
 
-    Raises DirectoryUnusable, ForeignDirectory; when writing WriteFailed, StorageFull: then the snapshot is not there,
-    and those that were still are.
+    Raises DirectoryUnusable or ForeignDirectory. A failed write raises WriteFailed or StorageFull and leaves existing
+    snapshots intact.
     """
 
     def __init__(self, directory: Path, mesh_id: str, node_id: str, *, keep: int = 2, disk: Disk | None = None) -> None:
@@ -118,7 +117,7 @@ class Snapshots:
         self.newest: Snapshot | None = None
 
     def load(self) -> Snapshot | None:
-        """Find the newest valid one; those that are damaged are reported and passed over, none is removed."""
+        """Find the newest valid snapshot. Damaged ones are logged and skipped, but not removed."""
         try:
             self._disk.make_directory(self._directory)
             for name in self._disk.names(self._directory):
@@ -129,29 +128,29 @@ class Snapshots:
                     self.newest = self._verify(path)
                     break
                 except SnapshotDamaged as error:
-                    logger.error("a snapshot is damaged, an older one is tried", file=str(path), error=str(error))
+                    logger.error("a snapshot is damaged; trying an older one", file=str(path), error=str(error))
         except OSError as error:
             raise unusable(self._directory, error) from None
         return self.newest
 
     def oldest_index(self) -> int:
-        """Index of the oldest snapshot kept, 0 if fewer than `keep` are: compact the log no further than this.
+        """Return the log compaction limit: the oldest retained snapshot's index, or 0 with fewer than `keep`.
 
-        So that if the newest turns out damaged, the one before it and the log lead to the same state.
+        If the newest snapshot is damaged, the previous one plus the log can then rebuild the state.
         """
         paths = self._paths()
         return int(paths[0].stem.partition("-")[0]) if len(paths) >= self._keep else 0
 
     def find(self, description: Description) -> Snapshot | None:
-        """That snapshot, if it is the newest: older ones may be removed at any moment.
+        """Return the described snapshot only if it is the newest, since older ones may be removed at any time.
 
-        Index and term name it; `about` may be written otherwise by another version.
+        Only index and term are compared, because the encoding of `about` may differ between versions.
         """
         newest = self.newest
         return newest if newest is not None and _name(newest.description) == _name(description) else None
 
     def save(self, description: Description, chunks: Iterable[bytes]) -> Snapshot:
-        """Write a snapshot of our own; returns when it is on disk."""
+        """Write a local snapshot durably."""
         writer = _Writer(self._disk, self._directory, self._owner, description)
         try:
             for chunk in chunks:
@@ -162,14 +161,14 @@ class Snapshots:
             raise
 
     def receive(self, description: Description, offset: int, data: bytes) -> None:
-        """Keep a piece of a snapshot that is coming in, aside; offset 0 begins anew."""
+        """Stage a chunk of an incoming snapshot. Offset 0 restarts the transfer."""
         if offset == 0:
             if self._incoming is not None:
                 self._incoming.abandon()
             self._incoming = _Writer(self._disk, self._directory, self._owner, description)
         writer = self._incoming
         if writer is None or writer.description != description or writer.size != offset:
-            raise AssertionError(f"a piece at {offset} of snapshot {description.index} does not follow")
+            raise AssertionError(f"chunk at {offset} of snapshot {description.index} does not follow the previous one")
         try:
             writer.write(data)
         except BaseException:
@@ -178,7 +177,7 @@ class Snapshots:
             raise
 
     def adopt(self, description: Description) -> Snapshot:
-        """All pieces of the incoming snapshot are here: returns when it is on disk, the newest."""
+        """Make a fully received snapshot durable and return it."""
         writer, self._incoming = self._incoming, None
         if writer is None or writer.description != description:
             raise AssertionError(f"snapshot {description.index} was not received")
@@ -191,13 +190,13 @@ class Snapshots:
     def _finish(self, writer: _Writer) -> Snapshot:
         written = writer.finish()
         if self.newest is None or _name(written.description) >= _name(self.newest.description):
-            self.newest = written  # else one from a leader has overtaken it
-        # The name that came last must be on disk before an older file goes.
+            self.newest = written  # unless a newer one arrived from the leader
+        # Remove old files only after the new one's rename is durable.
         paths = self._paths()
         for path in paths[: -self._keep]:
             try:
                 self._disk.remove(path)
-            except OSError as error:  # it costs space, nothing else
+            except OSError as error:  # only wastes space
                 logger.warning("an old snapshot can't be removed", file=str(path), error=str(error))
         return written
 
@@ -210,7 +209,7 @@ class Snapshots:
         header_frame = _frame(self._disk, path, 0, _HEADER_LIMIT_BYTES, 0, KIND_SNAPSHOT)
         header = _decode(_header_decoder, path, 0, header_frame.payload)
         if header.format_version != FORMAT_VERSION:
-            raise SnapshotDamaged(path, 0, f"it is of format {header.format_version}, not {FORMAT_VERSION}")
+            raise SnapshotDamaged(path, 0, f"found format {header.format_version}, expected {FORMAT_VERSION}")
         check_owner(path, (header.mesh_id, header.node_id), self._owner)
         offset, sequence, size = header_frame.end, 1, 0
         while True:
@@ -222,12 +221,12 @@ class Snapshots:
             size += len(frame.payload)
         end = _decode(_end_decoder, path, offset, frame.payload)
         if frame.kind != KIND_END or end.size != size or sequence - 1 != -(-size // PIECE_BYTES):
-            raise SnapshotDamaged(path, offset, f"{size} bytes in {sequence - 1} pieces where {end.size} should be")
+            raise SnapshotDamaged(path, offset, f"found {size} bytes in {sequence - 1} chunks, expected {end.size}")
         return Snapshot(self._disk, path, header.description, header_frame.end, size)
 
 
 class _Writer:
-    """One snapshot under way: content is cut into pieces as it comes."""
+    """Writes one snapshot file, splitting its content into chunks."""
 
     def __init__(self, disk: Disk, directory: Path, owner: tuple[str, str], description: Description) -> None:
         self._disk = disk
@@ -258,7 +257,7 @@ class _Writer:
             del self._rest[:PIECE_BYTES]
 
     def finish(self) -> Snapshot:
-        """Put the end, sync, and give the file its name."""
+        """Write the trailer, sync, and rename the file into place."""
         if self._rest:
             self._put(KIND_CHUNK, bytes(self._rest))
         self._put(KIND_END, _encoder.encode(_End(self.size)))
@@ -273,7 +272,7 @@ class _Writer:
         return Snapshot(self._disk, path, self.description, self._start, self.size)
 
     def abandon(self) -> None:
-        """Remove what was written, if the disk still lets us."""
+        """Remove the partial file, ignoring errors."""
         for step in (self._file.close, lambda: self._disk.remove(self._part)):
             try:
                 step()
@@ -303,7 +302,9 @@ def _frame(disk: Disk, path: Path, offset: int, size: int, sequence: int, kind: 
     except (Torn, Damage) as error:
         raise SnapshotDamaged(path, offset, str(error)) from None
     if frame is None or (kind is not None and frame.kind != kind):
-        raise SnapshotDamaged(path, offset, "it ends too early" if frame is None else f"a frame of kind {frame.kind}")
+        raise SnapshotDamaged(
+            path, offset, "unexpected end of file" if frame is None else f"unexpected frame of kind {frame.kind}"
+        )
     return frame
 
 
@@ -311,4 +312,4 @@ def _decode(decoder: msgspec.msgpack.Decoder[T], path: Path, offset: int, payloa
     try:
         return decoder.decode(payload)
     except msgspec.DecodeError as error:
-        raise SnapshotDamaged(path, offset, f"it can't be understood ({error})") from None
+        raise SnapshotDamaged(path, offset, f"cannot decode the frame ({error})") from None

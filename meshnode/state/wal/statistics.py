@@ -1,4 +1,4 @@
-"""What a log tells of itself, above all how long its disk takes."""
+"""The histogram of the log's sync times."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class Durations:
         self.last_s = 0.0
 
     def add(self, seconds: float) -> None:
-        """Count one."""
+        """Record one duration."""
         self._counts[bisect_left(BOUNDS_S, seconds)] += 1
         self.count += 1
         self.sum_s += seconds
@@ -28,7 +28,7 @@ class Durations:
         self.last_s = seconds
 
     def statistics(self) -> dict[str, Any]:
-        """Cumulative counts by upper bound, as Prometheus has them, with count, sum, max and last."""
+        """Return Prometheus-style cumulative buckets, with count, sum, max and last."""
         buckets: dict[str, int] = {}
         total = 0
         for bound, count in zip((*map(str, BOUNDS_S), "+Inf"), self._counts, strict=True):

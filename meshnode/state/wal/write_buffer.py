@@ -1,4 +1,4 @@
-"""What a log was told and is not being written yet, reduced to what one write has to say. Pure."""
+"""Coalesces pending log changes into the next batch. Performs no I/O."""
 
 from __future__ import annotations
 
@@ -8,20 +8,20 @@ from meshnode.state.wal.format import Batch, Entry, HardState
 
 
 class Buffer:
-    """Begins where the log ends, before `next_index`.
+    """Pending changes to a log whose next entry is `next_index`.
 
-    Invariant: durable_index < next_index. A batch that was taken ends where the buffer begins, until `written`.
+    Invariant: durable_index < next_index. Until `written`, the batch in flight ends where the buffer begins.
     """
 
     def __init__(self, next_index: int) -> None:
         self.next_index = next_index
         self.durable_index = next_index - 1
-        self._taken_index = self.durable_index  # what durable_index becomes when the batch taken is written
+        self._taken_index = self.durable_index  # durable_index once the batch in flight is written
         self._void_from: int | None = None
         self._begin_at: int | None = None
-        self.entries: list[Entry] = []  # to be read
+        self.entries: list[Entry] = []  # read-only for other classes
         self._hard_state: HardState | None = None
-        self._first_index = next_index  # of the entries here, present or to come
+        self._first_index = next_index  # index of the first buffered entry
 
     def __bool__(self) -> bool:
         """Whether there is anything to write."""
@@ -33,7 +33,7 @@ class Buffer:
         )
 
     def append(self, entries: Sequence[Entry]) -> None:
-        """Contiguous entries; those already there from the first one's index on are replaced."""
+        """Append contiguous entries, replacing existing ones from the first index on."""
         if not entries:
             return
         first, last = entries[0][0], entries[-1][0]
@@ -45,13 +45,13 @@ class Buffer:
         self.next_index = last + 1
 
     def void_from(self, index: int) -> None:
-        """All entries from `index` on are void."""
+        """Truncate all entries from `index` on."""
         if index >= self.next_index:
             return
         if index < self._first_index:
             if self._begin_at is not None:
-                raise AssertionError(f"entries voided from {index} on, below the snapshot at {self._begin_at - 1}")
-            # What the buffer held of its own is gone; what is on disk, or under way, gets a mark.
+                raise AssertionError(f"truncation from entry {index}, below the snapshot at {self._begin_at - 1}")
+            # Drop the buffered entries, and record a truncation for those on disk or in flight.
             self._void_from = index
             self.entries = []
             self._first_index = index
@@ -62,18 +62,18 @@ class Buffer:
         self._taken_index = min(self._taken_index, index - 1)
 
     def begin_at(self, index: int) -> None:
-        """A snapshot replaces the whole log; the next entry has this index."""
+        """Reset the log to start at `index`, after a snapshot replaced it."""
         self._begin_at = self._first_index = self.next_index = index
         self._void_from = None
         self.entries = []
         self.durable_index = self._taken_index = index - 1
 
     def set_hard_state(self, hard_state: HardState) -> None:
-        """The term, the vote in it, the life."""
+        """Set the term, vote and log epoch."""
         self._hard_state = hard_state
 
     def take(self) -> Batch:
-        """All of it, to be written now."""
+        """Remove and return all pending changes as one batch."""
         batch = Batch(self._void_from, self._begin_at, self.entries, self._hard_state)
         self._void_from = self._begin_at = self._hard_state = None
         self.entries = []
@@ -82,5 +82,5 @@ class Buffer:
         return batch
 
     def written(self) -> None:
-        """What was taken is on disk."""
+        """Mark the last batch taken as durable."""
         self.durable_index = self._taken_index

@@ -1,10 +1,10 @@
-"""The order in which the core's writes become durable, though log and snapshots are different files.
+"""Orders the core's writes across the log and snapshot files.
 
-Persists are done one after the other, however many one write of the log covers. One that adopts a snapshot waits for
-the snapshot's file, and those after it wait for that: the log begins anew only behind a snapshot that is on disk.
+Persists complete in order. One that adopts a snapshot waits for the snapshot file and blocks later ones, so the log is
+reset only after the snapshot is durable.
 
-The file does not wait for the log. So after a crash it may be there while the log has not heard of it, nor of the term
-it came in: `Recovered.behind` says what a log has to be told then. The simulator runs both.
+The snapshot does not wait for the log, so a crash may leave it ahead of the log's entries and term.
+`RecoveredLog.catch_up_batch` reconciles them. The simulator exercises both.
 """
 
 from __future__ import annotations
@@ -25,28 +25,30 @@ _term, _kind, _data = attrgetter("term"), attrgetter("kind"), attrgetter("data")
 
 
 class Journal(Protocol):
-    """What is asked of the log; see `log.Log`."""
+    """The log operations used here; see `log.WriteAheadLog`."""
 
     def append(self, entries: Sequence[Entry], /) -> None:
-        """Buffer entries, in the place of those from the first one's index on."""
+        """Buffer entries, replacing existing ones from the first index on."""
         ...
 
     def begin_at(self, index: int, /) -> None:
-        """Buffer that a snapshot replaces the whole log."""
+        """Buffer a reset of the log after a snapshot replaced it."""
         ...
 
     def set_hard_state(self, term: int, vote: str | None, life: int, /) -> None:
-        """Buffer term, vote and life."""
+        """Buffer the term, vote and log epoch."""
         ...
 
     def tell_when_synced(self, told: Told, /) -> None:
-        """Call `told` once all that was buffered is on disk, or can't be."""
+        """Call back with None once all buffered changes are durable, or with the error."""
         ...
 
 
 class Order:
-    """Carries Persists and StoreChunks out. receive(chunk): keep it aside. adopt(snapshot, told): make the one whose
-    pieces were received durable, then tell."""
+    """Performs Persist and StoreChunk effects in order.
+
+    `receive(chunk)` stages a chunk. `adopt(snapshot, callback)` makes the staged snapshot durable.
+    """
 
     def __init__(
         self, journal: Journal, receive: Callable[[StoreChunk], None], adopt: Callable[[Snapshot, Told], None]
@@ -58,7 +60,7 @@ class Order:
         self.is_adopting = False
 
     def persist(self, effect: Persist, told: Told) -> None:
-        """Make durable what the effect says, after all before it; then call `told`, with an error if that can't be."""
+        """Persist the effect after all earlier ones, then call back with None or an error."""
         if effect.snapshot is not None or self._behind or self.is_adopting:
             self._behind.append((effect, told))
             if not self.is_adopting:
@@ -67,7 +69,7 @@ class Order:
             self._write(effect, told)
 
     def store_chunk(self, effect: StoreChunk) -> None:
-        """Keep a piece of a coming snapshot. It must not push aside one that still waits to be adopted."""
+        """Stage a snapshot chunk, after any adoption in progress so that it is not overwritten."""
         if self.is_adopting:
             self._behind.append((effect, lambda _: None))
         else:
@@ -91,7 +93,7 @@ class Order:
                 self._journal.begin_at(snapshot.index + 1)
                 self._write(effect, told)
             else:
-                # Nothing behind it may be written: the core takes the log to have begun anew.
+                # Fail the queued writes too: they assume that the log was reset.
                 lost = [told, *(each for _, each in self._behind)]
                 self._behind.clear()
                 for each in lost:
@@ -104,7 +106,7 @@ class Order:
         try:
             if effect.entries:
                 entries = effect.entries
-                # In C, for this runs for each entry on each node.
+                # zip and map loop in C; this runs for every entry on every node.
                 self._journal.append(
                     list(zip(count(effect.first_index), map(_term, entries), map(_kind, entries), map(_data, entries)))
                 )

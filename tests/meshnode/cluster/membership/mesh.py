@@ -24,7 +24,7 @@ from meshnode.mesh import Caller, Member, MemberChange, R, Request
 
 @dataclass
 class Peer:
-    """One membership and what it told its node."""
+    """One membership and the callbacks it has made."""
 
     membership: Membership
     address: str
@@ -50,7 +50,7 @@ class Peer:
 
 
 class Mesh:
-    """Starts peers, carries their coordination requests, closes all that is open."""
+    """Starts peers, routes their coordination requests and closes them on exit."""
 
     def __init__(self, settings: Settings = LOCAL, *, transport: Transport = "udp") -> None:
         self.settings = settings
@@ -123,7 +123,7 @@ class Mesh:
         return peer
 
     async def kill(self, peer: Peer) -> None:
-        """As SIGKILL does: no goodbye."""
+        """Stop a peer without a leave announcement, like SIGKILL."""
         peer.running = False
         await peer.membership.close()
 

@@ -1,4 +1,4 @@
-"""Steps of SWIM's core without a socket, and what came of them."""
+"""Helpers that step the SWIM core without sockets and filter its effects."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who asks the mesh is answered, also before all know who it is."""
+"""Responses to queries, including those from nodes that have just joined."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.meshnode.cluster.membership.steps import ME, A, B, hear, knowing, run
 
 
 @pytest.mark.parametrize("before", [[], [Alive(A), Left(A.node_id, A.incarnation)]])
-def test_who_asks_before_it_is_known_is_answered_as_soon_as_it_is(before: list[Claim]) -> None:
+def test_response_is_sent_once_the_requester_is_known(before: list[Claim]) -> None:
     swim = knowing(B)
     hear(swim, *before)
     query = Shout(A.node_id, 1, "where", b"", asks=True)
@@ -23,7 +23,7 @@ def test_who_asks_before_it_is_known_is_answered_as_soon_as_it_is(before: list[C
     assert answers == 2 * [Send(here.address, Answer(1, ME.node_id, b"here"), A.node_id)]
 
 
-def test_answers_to_who_stays_unknown_are_kept_for_a_while_and_only_so_many() -> None:
+def test_buffered_responses_are_bounded_and_expire() -> None:
     swim = knowing(B)
     for number in range(2 * UNSENT_MAX):
         swim.answer(Shout(A.node_id, number, "where", b"", asks=True), b"here")
@@ -33,7 +33,7 @@ def test_answers_to_who_stays_unknown_are_kept_for_a_while_and_only_so_many() ->
     assert not sent(hear(swim, Alive(A)), Answer)
 
 
-def test_who_asks_says_first_who_it_is() -> None:
+def test_requester_gossips_its_record_before_the_query() -> None:
     swim = knowing(A)
     swim.shout("where", b"", asks=True)
     (send,) = sent(run(swim, 2), Gossip)
@@ -41,7 +41,7 @@ def test_who_asks_says_first_who_it_is() -> None:
     assert said.index(Alive(swim.me)) < next(at for at, one in enumerate(said) if isinstance(one, Shout))
 
 
-def test_who_asks_while_it_leaves_is_still_said_to_have_left() -> None:
+def test_query_during_a_leave_keeps_the_left_claim() -> None:
     swim = knowing(A)
     swim.leave()
     swim.shout("where", b"", asks=True)

@@ -1,4 +1,4 @@
-"""Who is probed again, and who is accused before all."""
+"""Repeated probes before a suspicion is gossiped."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def pings(effects: list[Effect]) -> list[Ping]:
     return [effect.message for effect in effects if isinstance(effect, Send) and isinstance(effect.message, Ping)]
 
 
-def test_in_a_large_mesh_a_silent_member_is_probed_again_before_all_are_told() -> None:
+def test_large_mesh_reprobes_before_suspecting() -> None:
     doubts = doubts_before_all_are_told(LAN, len(MANY) + 1)
     assert doubts == 3
     assert doubts_before_all_are_told(LAN, len(FEW) + 1) == 0
@@ -48,7 +48,7 @@ def test_in_a_large_mesh_a_silent_member_is_probed_again_before_all_are_told() -
         assert len(probes) == rounds
 
 
-def test_an_answer_that_comes_late_ends_the_doubt() -> None:
+def test_late_ack_cancels_reprobing() -> None:
     swim = knowing(MANY)
     (ping,) = pings(swim.doubt(MANY[0].node_id))
     swim.tick(2 * INTERVAL)
@@ -56,12 +56,12 @@ def test_an_answer_that_comes_late_ends_the_doubt() -> None:
     assert MANY[0].name not in suspects(swim.tick(3 * INTERVAL))
 
 
-def test_where_many_seem_to_be_gone_not_all_are_probed_at_once() -> None:
+def test_hinted_probes_are_limited() -> None:
     swim = knowing(MANY)
     assert len([ping for other in MANY for ping in pings(swim.doubt(other.node_id))]) == 8
 
 
-def test_who_joins_probes_nobody_until_it_was_told_who_is_there() -> None:
+def test_joiner_delays_probing_until_the_first_exchange() -> None:
     swim, seed = knowing([]), knowing(MANY)
     swim.meet(seed.alive(seed.me.node_id))
     assert not pings(swim.tick(5 * INTERVAL))

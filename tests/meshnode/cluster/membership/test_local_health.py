@@ -1,11 +1,11 @@
-"""How far a node trusts what it sees of others."""
+"""The local health multiplier."""
 
 from __future__ import annotations
 
 from meshnode.cluster.membership.local_health import Health
 
 
-def test_where_several_answer_late_probes_wait_longer_but_not_for_two_slow_members() -> None:
+def test_timeouts_grow_only_with_three_slow_members() -> None:
     health = Health(limit=8, interval=10)
     for at in range(12):
         health.took(f"m{at % 4}", 25 if at % 4 < 2 else 0)

@@ -77,11 +77,11 @@ def test_a_broken_rule_of_precedence_is_caught(name: str) -> None:
         ((1, "dead"), (1, "suspect"), True),
         ((1, "suspect"), (1, "dead"), False),
         ((0, "dead"), (1, "alive"), False),
-        ((1, "dead"), (1, "left"), False),  # its own word about its leaving stands
+        ((1, "dead"), (1, "left"), False),  # left supersedes dead
         ((2, "alive"), (1, "left"), True),  # it came back
     ],
 )
-def test_precedence_is_the_papers(heard: Belief, known: Belief, wins: bool) -> None:
+def test_precedence_matches_the_swim_paper(heard: Belief, known: Belief, wins: bool) -> None:
     assert supersedes(*heard, *known) is wins
 
 
@@ -107,11 +107,11 @@ def believed_after(said: list[Update]) -> tuple[int, MemberState, object]:
 
 @settings(max_examples=60)
 @given(st.lists(claims(), max_size=4))
-def test_what_the_core_believes_does_not_depend_on_the_order_of_claims(said: list[Update]) -> None:
+def test_member_state_is_independent_of_claim_order(said: list[Update]) -> None:
     assert len({believed_after(list(order))[:2] for order in permutations(said)}) <= 1
     assert all(believed_after(list(order)) == believed_after(said) for order in permutations(said))
 
 
 @given(st.lists(claims(), max_size=6))
-def test_claims_heard_again_change_nothing(said: list[Update]) -> None:
+def test_duplicate_claims_change_nothing(said: list[Update]) -> None:
     assert believed_after(said) == believed_after(said + said)

@@ -1,4 +1,4 @@
-"""What a node tells of itself among its tags, and what nodes of other releases read of it."""
+"""The release tag and its compatibility across releases."""
 
 from __future__ import annotations
 
@@ -26,19 +26,19 @@ from tests.simulation.membership import make_record
         About("0.3.0", 3, "", "", 8),
     ],
 )
-def test_what_is_told_is_read(about: About) -> None:
+def test_release_info_round_trips(about: About) -> None:
     text = about.within({})[TAG]
     assert read_about(text) == about
-    release, _, *rest = text.split(" ")  # as a node reads it that knows no homes
+    release, _, *rest = text.split(" ")  # as parsed by a release without state backends
     assert (release, rest[0] if rest else "") == (about.release, about.app)
 
 
-def test_what_later_releases_add_is_skipped() -> None:
+def test_unknown_trailing_fields_are_ignored() -> None:
     assert read_about("9.9 12 app home more of it") == About("9.9", 12, "app", "home")
     assert read_about("") == About()
 
 
-def test_a_node_whose_load_was_not_heard_yet_has_the_slots_that_it_joined_with() -> None:
+def test_initial_slots_apply_until_a_load_report_arrives() -> None:
     record = make_record("b")
     record = replace(record, tags=About(slots=8).within(record.tags))
     swim = Swim(make_record("a"), LAN, random.Random(1))

@@ -1,4 +1,4 @@
-"""Which answers tell how long the way to a member is."""
+"""Round-trip time estimation."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ def measured(*took_s: float) -> float | None:
     return trips.seconds.get("b")
 
 
-def test_an_answer_from_before_a_suspension_does_not_count() -> None:
+def test_ack_delayed_by_a_suspend_is_ignored() -> None:
     assert measured(62.5) is None
     assert measured(0.001, 12.9, 0.001) == pytest.approx(0.001)
 
 
-def test_what_held_an_answer_up_is_soon_forgotten() -> None:
+def test_outlier_decays_quickly() -> None:
     found = measured(0.001, 0.9, 0.001, 0.001)
     assert found is not None
     assert found < 0.005
 
 
-def test_a_clock_of_whole_milliseconds_makes_no_round_trip_of_none() -> None:
+def test_coarse_clock_does_not_give_a_zero_estimate() -> None:
     found = measured(0.001, 0.001, 0.0)
     assert found == pytest.approx(0.0008)

@@ -1,4 +1,4 @@
-"""A seed with the port of something else that the node there has."""
+"""Seeds that name a channel port instead of the gossip port."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.ports import free_base
 
 
 @pytest.mark.parametrize("keyed", [True, False])
-async def test_who_names_the_port_of_a_channel_is_told_the_right_one(tmp_path: Path, keyed: bool) -> None:
+async def test_channel_port_error_names_the_gossip_port(tmp_path: Path, keyed: bool) -> None:
     settings = {"key_file": tmp_path / "mesh.key"} if keyed else {}
     if keyed:
         save_keys(tmp_path / "mesh.key", KeyFile((make_key(),)))
@@ -21,7 +21,7 @@ async def test_who_names_the_port_of_a_channel_is_told_the_right_one(tmp_path: P
     try:
         await nodes.start("n1", port=base, **settings)
         for offset in (1, 4):
-            with pytest.raises(JoinError, match=f"a channel of n1; join it with --seed 127.0.0.1:{base}\\)"):
+            with pytest.raises(JoinError, match=f"a channel port of n1; join it with --seed 127.0.0.1:{base}\\)"):
                 await nodes.start("n2", seeds=[f"127.0.0.1:{base + offset}"], **settings)
     finally:
         await nodes.close()

@@ -53,14 +53,14 @@ async def test_fifty_nodes_that_join_one_seed_at_once_converge() -> None:
         assert all(len(peer.introduced) == 49 for peer in mesh.peers)
 
 
-async def test_an_exchange_goes_on_though_a_join_breaks_off_meanwhile() -> None:
+async def test_exchange_survives_a_concurrent_failed_join() -> None:
     async with Mesh() as mesh:
         seed = await mesh.start("a")
         service = (await mesh.start("b", seed)).membership
         before = set(service._asking)
         service._ask(seed.node_id, service._swim.offer())
         (asked,) = service._asking - before
-        mesh_id, service.mesh_id = service.mesh_id, None  # as a join that fails leaves it
+        mesh_id, service.mesh_id = service.mesh_id, None  # the state after a failed join
         await asked
         service.mesh_id = mesh_id
 
@@ -114,7 +114,7 @@ async def test_a_node_may_return_with_its_identity_at_a_new_address() -> None:
         assert after.membership.me.incarnation == after.membership.record("b" * 32).started  # type: ignore[union-attr]
 
 
-async def test_a_copied_identity_is_refused_and_told_who_holds_it() -> None:
+async def test_duplicate_identity_error_names_the_holder() -> None:
     async with Mesh() as mesh:
         seed = await mesh.start("a")
         original = await mesh.start("original", seed, node_id="b" * 32)
@@ -140,7 +140,7 @@ async def test_two_meshes_never_merge_by_a_wrong_seed() -> None:
         assert ours.states() == {"a": "alive"}
 
 
-async def test_a_seed_refuses_who_belongs_to_another_mesh_whatever_that_one_checks_itself() -> None:
+async def test_seed_rejects_a_node_from_another_mesh() -> None:
     async with Mesh() as mesh:
         seed = await mesh.start("a", mesh_id="1" * 32)
         request = Plain().seal(encode(JoinRequest(b"n" * 16, "x" * 32, "x", "2" * 32, bytes(1000))), None)
@@ -154,7 +154,7 @@ async def test_a_seed_refuses_who_belongs_to_another_mesh_whatever_that_one_chec
         assert "1" * 32 in refusal.reason
 
 
-async def test_a_state_exchange_is_refused_to_another_mesh_and_to_who_pretends_to_be_another() -> None:
+async def test_state_exchange_rejects_other_meshes_and_impersonation() -> None:
     async with Mesh() as mesh:
         seed = await mesh.start("a", mesh_id="1" * 32)
         other = await mesh.start("b", mesh_id="2" * 32)
@@ -181,7 +181,7 @@ async def test_datagrams_of_another_mesh_are_ignored_and_counted() -> None:
 
 
 @pytest.mark.parametrize("ahead_s", [30, -30])
-async def test_a_joiner_whose_clock_differs_from_its_seeds_joins_and_talks_by_datagrams_at_once(ahead_s: int) -> None:
+async def test_node_with_clock_skew_joins_and_gossips_immediately(ahead_s: int) -> None:
     ring = KeyRing(KeyFile((make_key(),)))
     began = now_ms()
 
@@ -237,7 +237,7 @@ async def test_a_whole_mesh_that_restarts_at_once_finds_itself_again() -> None:
         await until(mesh.converged)
 
 
-async def test_a_node_whose_coordination_channel_is_blocked_is_told_so_at_the_join() -> None:
+async def test_join_reports_a_blocked_coordination_channel() -> None:
     async with Mesh() as mesh:
         seed = await mesh.start("a")
         mesh.tcp_blocked = True
@@ -245,17 +245,17 @@ async def test_a_node_whose_coordination_channel_is_blocked_is_told_so_at_the_jo
             await mesh.start("b", seed, timeout_s=1.5)
 
 
-async def test_an_address_that_a_member_tells_others_and_that_leads_elsewhere_is_named() -> None:
+async def test_join_reports_an_unreachable_advertised_address() -> None:
     async with Mesh() as mesh:
         seed = await mesh.start("a", advertise="127.0.0.9")
         port = seed.address.rpartition(":")[2]
         mesh.tcp_blocked = True
-        with pytest.raises(JoinError, match=rf"it answers, but not at 127\.0\.0\.9:{port}, .* --advertise HOST"):
+        with pytest.raises(JoinError, match=rf"not at its advertised address 127\.0\.0\.9:{port}; .* --advertise HOST"):
             await mesh.start("b", f"127.0.0.1:{port}", timeout_s=1.5)
 
 
 @pytest.mark.parametrize("transport", ["udp", "tcp"])
-async def test_a_seed_that_can_not_be_reached_from_where_the_node_listens_is_refused_at_once(transport: Any) -> None:
+async def test_seed_unreachable_from_the_bind_address_is_rejected(transport: Any) -> None:
     with open_socket("127.0.0.1", 0, transport=transport) as bound:
         carrier = (Datagrams if transport == "udp" else Streams)(bound, lambda *_: None)
         assert await carrier.resolve("127.0.0.1:7700") == [("127.0.0.1", 7700)]
@@ -299,7 +299,7 @@ async def test_tags_programs_and_load_reach_the_others() -> None:
         assert third.changes[-1].member == third.membership.me
 
 
-async def test_who_joins_says_its_slots_in_its_record_too_which_reaches_all() -> None:
+async def test_joiner_advertises_its_slots_in_its_record() -> None:
     async with Mesh() as mesh:
         seed = await mesh.start("a")
         joiner = await mesh.start("b", join=False)
@@ -350,14 +350,14 @@ async def test_the_answer_to_a_join_is_not_longer_than_the_request() -> None:
         assert len(answer) <= len(request)
 
 
-def test_a_port_that_is_taken_is_said() -> None:
+def test_bind_errors_are_reported() -> None:
     with open_socket("127.0.0.1", 0) as taken, pytest.raises(AddressInUse, match="taken by another process"):
         open_socket("127.0.0.1", taken.getsockname()[1])
     with pytest.raises(ConfigError, match="name an address of this machine"):
         open_socket("no-such-host.invalid", 0)
 
 
-async def test_every_change_is_told_in_order() -> None:
+async def test_changes_are_published_in_order() -> None:
     async with Mesh() as mesh:
         seed = await mesh.start("a")
         other = await mesh.start("b", seed)
