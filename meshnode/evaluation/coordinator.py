@@ -104,13 +104,13 @@ async def evaluate(
 
     examples: a list, an iterator or an asynchronous iterator of mappings, or the path of a data file.
     metric, state, tags, keep_results: see `Settings`. options: see `EvaluationOptions`.
-    local: runs a task on this process's own workers. Without it, this node is asked over the mesh.
-    on_row: called with each row, in input order. on_progress: called with a snapshot now and then. Both are called on
+    local: runs a task on this process's own workers. By default, this node is called over the mesh.
+    on_row: called with each row, in input order. on_progress: called with periodic snapshots. Both are called on
         the event loop and must not block.
-    runs: a store of runs, or its URL (see `storage.open_runs`), that keeps this evaluation as a new run.
-    run: the id of a run to resume there, or a journal made by hand. What a run has finished is not evaluated again.
+    runs: a run store or its URL (see `store.open_runs`), in which to save this evaluation.
+    run: the id of a run to resume there, or a custom journal. Finished examples are not repeated.
 
-    If this is cancelled, so is what is in flight; `Evaluation` keeps what was done.
+    Cancellation also cancels tasks in flight; use `Evaluation` to get partial results.
 
     Raises InvalidInput (a bad or an empty data set), Unreachable (no node to run it on), UnknownMethod (no such program
     or metric), AppError (the program can't be built), BudgetUsedUp, and what `examples`, `on_row` or the journal raise.

@@ -71,7 +71,7 @@ def test_a_state_is_read_as_notepad_saves_it(tmp_path: Path, monkeypatch: pytest
         (tmp_path / "state.json").write_text('{"instructions": "kürzer"}\r\n', encoding=encoding)
         assert read_object(FILE.convert("~/state.json", None, None), "", ConfigError) == {"instructions": "kürzer"}
     for wrong, told in (
-        ('{"a": NaN}', "NaN is no JSON"),
+        ('{"a": NaN}', "NaN is not valid JSON"),
         ('{"a": 1, "a": 2}', "'a' stands twice"),
         ("{", "must hold one"),
     ):
@@ -122,6 +122,6 @@ async def test_text_that_looks_like_the_prediction_is_told_apart(meshnode: Comma
     )
     (tmp_path / "data.csv").write_text("text,spam\na,True\n")
     asked = ("eval", "spam", "data.csv", "--metric", "same", "--app", "own:app")
-    assert "make them alike: --map spam:bool=spam" in (await meshnode.run(*asked)).err
+    assert "convert the column: --map spam:bool=spam" in (await meshnode.run(*asked)).err
     mended = await meshnode.run(*asked, "--map", "spam:bool=spam")
     assert "score     100.00" in mended.out

@@ -318,7 +318,7 @@ async def test_example_lost_with_many_nodes_ends_the_evaluation_and_is_never_sco
     for node in nodes:
         node.answer = lost
     evaluation = Evaluation(as_mesh(mesh), "qa", examples(1), Settings(limits=Limits(max_losses=4, tick_s=0.001)))
-    with pytest.raises(WorkerCrashed, match="example 0 was lost with 4 nodes, the last time by: the link was cut"):
+    with pytest.raises(WorkerCrashed, match="example 0 was lost with 4 nodes, most recently: the link was cut"):
         await evaluation.run()
     assert evaluation.result().examples == 0
 

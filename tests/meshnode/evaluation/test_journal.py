@@ -110,7 +110,7 @@ async def test_resuming_with_other_data_or_another_metric_is_refused(runs: Runs)
     mesh, _ = mesh_of(1, answer)
     await evaluate(as_mesh(mesh), "qa", examples(5), run=start_run(runs, "qa", metric="exact", run_id="mine"))
     other = [{"n": n + 1, "answer": ""} for n in range(5)]
-    with pytest.raises(InvalidInput, match="example 0 is not what this run evaluated"):
+    with pytest.raises(InvalidInput, match="example 0 differs from the one this run evaluated"):
         await evaluate(as_mesh(mesh), "qa", other, run=resume_run(runs, "mine", "qa", metric="exact"))
     left = runs.load_run("mine")
     assert (left.state, left.summary["examples"]) == ("done", 5), "what was refused changes nothing"

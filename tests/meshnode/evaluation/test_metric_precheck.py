@@ -16,13 +16,13 @@ from meshnode.evaluation.metric_precheck import kind_apart, misfit
         ("exact", {"Question": "a", "Answer": "b"}, "is it 'Answer'? --map answer=Answer"),
         ("f1", {"question": "a", "answers": {"text": ["b"]}}, "is it 'answers'? --map answer=answers.text"),
         ("exact", {"Frage": "a", "Antwort": "b"}, "is it 'Antwort'? --map answer=Antwort"),
-        ("exact", {"a": 1, "b": 2}, "there is a, b; name the one: --map answer=COLUMN"),
+        ("exact", {"a": 1, "b": 2}, "the columns are a, b; choose one: --map answer=COLUMN"),
         ("exact", {"answer": {"text": "b"}}, "--map answer=answer.text"),
         ("exact", {"answer": ""}, "all answers are empty"),
-        ("exact", {"answer": "2 + 2 = 4 #### 4"}, "take number"),
-        ("exact", {"answer": "word " * 30}, "answers of 30 words are hardly ever met by exact; take f1"),
-        ("number", {"answer": "Paris"}, "'Paris' holds none; take exact"),
-        ("choice", {"answer": "Paris"}, "'Paris' is none; take exact"),
+        ("exact", {"answer": "2 + 2 = 4 #### 4"}, "use number"),
+        ("exact", {"answer": "word " * 30}, "answers of 30 words rarely match with exact; use f1"),
+        ("number", {"answer": "Paris"}, "'Paris' contains none; use exact"),
+        ("choice", {"answer": "Paris"}, "'Paris' is not one; use exact"),
     ],
 )
 def test_what_does_not_fit_is_told_with_what_does(metric: str, example: dict[str, Any], told: str) -> None:

@@ -174,7 +174,7 @@ def test_choice(right: Any, given: Any, same: bool) -> None:
 def test_an_answer_of_another_kind_is_said_so() -> None:
     with pytest.raises(LookupError, match="holds no number"):
         number(*pair("Paris", "3"))
-    with pytest.raises(LookupError, match="is no letter of a choice"):
+    with pytest.raises(LookupError, match="is not a multiple-choice letter"):
         choice(*pair("Paris", "B"))
 
 
@@ -228,7 +228,7 @@ def test_own_metric_wins_and_unknown_one_is_refused_with_the_list() -> None:
 
     assert find("exact", {"exact": own}) is own
     assert find("exact") is exact
-    with pytest.raises(UnknownMethod, match="'beauty'; there is: contains, exact, f1, semantic, taste"):
+    with pytest.raises(UnknownMethod, match="'beauty'; available: contains, exact, f1, semantic, taste"):
         find("beauty", {"taste": own})
 
 
@@ -243,6 +243,6 @@ def test_fields_are_read_both_ways() -> None:
     fields = Fields(answer=1, items=2)
     assert fields.answer == fields["answer"] == 1
     assert fields["items"] == 2
-    with pytest.raises(AttributeError, match="no field 'question'; there is: answer, items"):
+    with pytest.raises(AttributeError, match="no field 'question'; available: answer, items"):
         _ = fields.question
     assert not hasattr(fields, "__deepcopy__")

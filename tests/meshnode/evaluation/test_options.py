@@ -8,7 +8,7 @@ from tests.e2e.app import app, reverse
 DATA = [{"text": text, "answer": text[::-1]} for text in ("abc", "de", "f")]
 
 WRONG = [
-    ((reverse, DATA), {}, "the program is a function; give its name in the app, a text such as 'qa'"),
+    ((reverse, DATA), {}, "the program is a function; give its name in the app, a string such as 'qa'"),
     ((None, DATA), {}, "the program is a NoneType; give its name"),
     (("reverse", DATA), {"metric": None}, "the metric is a NoneType; give the name of one, such as 'exact', or a func"),
     (("reverse", None), {}, "the examples are a NoneType; give a list of dicts, or the path of a data file"),
@@ -33,8 +33,8 @@ def test_a_mesh_says_what_to_give(mesh, given, options, said):
 
 BOTH = [
     ({"distributed": "yes"}, "distributed is 'yes'; give True, False or 'auto', or leave it out"),
-    ({"tags": ["a"]}, "tags is ['a']; give texts by name"),
-    ({"tags": {"gpu": 1}}, "tags is {'gpu': 1}; give texts by name"),
+    ({"tags": ["a"]}, "tags is ['a']; give a dict of strings"),
+    ({"tags": {"gpu": 1}}, "tags is {'gpu': 1}; give a dict of strings"),
     ({"task_timeout_s": "3"}, "task_timeout_s is '3'; give a number of seconds above 0"),
     ({"task_timeout_s": 0}, "task_timeout_s is 0; give"),
     ({"keep": "no"}, "keep is 'no'; give True or False"),
@@ -44,20 +44,20 @@ BOTH = [
 ]
 TO_EVALUATE = [
     ({"run": 5}, "run is 5; give the id of a run"),
-    ({"total": "many"}, "total is 'many'; give a whole number"),
+    ({"total": "many"}, "total is 'many'; give an integer"),
     ({"retry_timeouts": "no"}, "retry_timeouts is 'no'; give True or False"),
     ({"state": 5}, "the state is a int; give a dict, its JSON as bytes, the path"),
 ]
 TO_OPTIMIZE = [
     ({"base": 5}, "the state is a int; give a dict"),
-    ({"base": {"demos": object()}}, "base: a state holds what JSON can"),
-    ({"max_demos": None}, "max_demos is None; give a whole number"),
-    ({"budget": 1.5}, "budget is 1.5; give a whole number"),
+    ({"base": {"demos": object()}}, "base: a state must be JSON-serializable"),
+    ({"max_demos": None}, "max_demos is None; give an integer"),
+    ({"budget": 1.5}, "budget is 1.5; give an integer"),
     ({"rate": "fast"}, "rate is 'fast'; give a number"),
-    ({"instructions": [5]}, "instructions is [5]; give a list of texts"),
-    ({"variables": 5}, "variables: 5 is no name; give names"),
-    ({"variables": [["a"]]}, "variables: ['a'] is no name; give names"),
-    ({"variables": {"style": 5}}, "variable 'style': 5 is no list; give the values to try: [5, …]"),
+    ({"instructions": [5]}, "instructions is [5]; give a list of strings"),
+    ({"variables": 5}, "variables: 5 is not a name; give names"),
+    ({"variables": [["a"]]}, "variables: ['a'] is not a name; give names"),
+    ({"variables": {"style": 5}}, "variable 'style': 5 is not a list; give the values to try: [5, …]"),
 ]
 
 
@@ -100,7 +100,10 @@ def test_a_state_is_taken_in_whatever_form_it_is_there(mesh, tmp_path):
     (tmp_path / "state.json").write_text('{"variables": {}}')
     for state in ({"variables": {}}, b'{"variables": {}}', tmp_path / "state.json", str(tmp_path / "state.json")):
         assert mesh.evaluate("reverse", DATA, state=state).failed == 0
-    for state, said in ((tmp_path / "none.json", "none.json: No such file"), ({"a": object()}, "holds what JSON can")):
+    for state, said in (
+        (tmp_path / "none.json", "none.json: No such file"),
+        ({"a": object()}, "must be JSON-serializable"),
+    ):
         with pytest.raises(meshnode.InvalidInput, match=said):
             mesh.evaluate("reverse", DATA, state=state)
 

@@ -383,7 +383,7 @@ async def test_an_evaluation_ends_with_its_budget_and_goes_on_with_another(tmp_p
             done = len(stub.asked)
             assert 0 < done < 40
             assert len(node.models.limits.ledger) == 0
-            with pytest.raises(InvalidInput, match="dollars above 0, got nan"):
+            with pytest.raises(InvalidInput, match="amount above 0 and below a million, got nan"):
                 await node.evaluate("waits", rows, metric="exact", runs=runs, budget=float("nan"))
             assert [one.state for one in newest(runs=runs)] == ["failed"], "of the refused one nothing is kept"
             result = await node.evaluate("waits", rows, metric="exact", run=run, runs=runs, budget=1000.0)

@@ -116,7 +116,7 @@ async def test_what_no_candidate_can_change_ends_it_after_the_program_as_it_is()
             await super().answer(task)
             return TaskReply(error=TaskError("LMAuthError", "the key is refused"))
 
-    with pytest.raises(MeshError, match=r"no candidate could change why: LMAuthError: the key is refused; mend that"):
+    with pytest.raises(MeshError, match=r"no candidate can change: LMAuthError: the key is refused; fix it"):
         await improve(program := Locked())
     assert len(program.runs) == 30, "each example, for the program as it is"
     result = await improve(Locked(), variables=domains({"model": ["a", "b"]}, []))
@@ -194,6 +194,6 @@ async def test_a_run_cut_off_anywhere_goes_on_and_runs_nothing_twice(strategy: s
     assert scores == {trial.number: trial.score for trial in whole.trials if trial.is_scored}
     assert len(store.load_history(run.run_id, "score")) == len(scores), "no score is told twice"
     assert load_trials(store, run.run_id) == whole.trials
-    with pytest.raises(InvalidInput, match="has seed 0, not 5; resume it as it was"):
+    with pytest.raises(InvalidInput, match="has seed 0, not 5; resume it with its original settings"):
         await improve(Program(), **options, seed=5, runs=store, run=run.run_id)
     store.close()

@@ -38,7 +38,7 @@ def test_columnar_files_give_their_rows(tmp_path: Path, write: Callable[[Path], 
     write(tmp_path / "data")
     assert list(read_examples(tmp_path / "data")) == ROWS
     (tmp_path / "cut").write_bytes((tmp_path / "data").read_bytes()[:300])
-    with pytest.raises(InvalidInput, match="cut: a damaged file of"):
+    with pytest.raises(InvalidInput, match="cut: damaged .+ file"):
         list(read_examples(tmp_path / "cut"))
 
 
@@ -58,15 +58,15 @@ def test_a_data_set_of_hugging_face_is_taken_and_a_dict_of_them_refused() -> Non
 
     data = Dataset.from_list(ROWS[:3])
     assert list(rows_of(data)) == ROWS[:3]
-    with pytest.raises(InvalidInput, match="a DatasetDict with 'test' is no list of examples; give one of them"):
+    with pytest.raises(InvalidInput, match="a DatasetDict with 'test' is not a list of examples; give one of them"):
         rows_of(DatasetDict(test=data))
 
 
 @pytest.mark.parametrize(
     ("table", "told"),
     [
-        ({"question": ["a"], "answer": ["b"]}, "a dict with 'question', 'answer' is no list of examples"),
-        (pandas.DataFrame([[1, 2]], columns=["a", "a"]), "two columns of one name"),
+        ({"question": ["a"], "answer": ["b"]}, "a dict with 'question', 'answer' is not a list of examples"),
+        (pandas.DataFrame([[1, 2]], columns=["a", "a"]), "two columns with the same name"),
         (pandas.Series([1, 2]), "a Series is one column"),
     ],
 )

@@ -123,10 +123,10 @@ def test_legacy_code_pages_are_read_with_a_warning(tmp_path: Path, page: str, qu
     [
         ("cp1252.jsonl", LINES.encode("cp1252", "replace"), "line 1: it is not UTF-8; .*: iconv -f WINDOWS-1252"),
         ("stray.csv", table().encode() * 3 + b"\xeb,x\r\n", "line 10: it is not UTF-8"),
-        ("nan.jsonl", '{"answer": "A", "weight": NaN}', "NaN is no JSON; write null"),
-        ("twice.jsonl", '{"question": "a", "question": "b"}', "'question' stands twice in one object"),
+        ("nan.jsonl", '{"answer": "A", "weight": NaN}', "NaN is not valid JSON; write null"),
+        ("twice.jsonl", '{"question": "a", "question": "b"}', "'question' appears twice in one object"),
         ("twice.csv", "question,question\na,b\n", "two columns are called 'question'"),
-        ("comment.jsonl", '// all questions\n{"question": "a"}', "a comment; JSON has none"),
+        ("comment.jsonl", '// all questions\n{"question": "a"}', "a comment, which JSON does not allow"),
         ("fence.jsonl", '```json\n{"question": "a"}\n```', "a code fence"),
         ("comma.jsonl", '{"question": "a"}\n{"question": "b",}\n', "line 2: JSON is malformed: expecting prop"),
         ("python.jsonl", "{'question': 'a'}", "Python's quotes; write it with json.dumps"),
@@ -140,8 +140,8 @@ def test_legacy_code_pages_are_read_with_a_warning(tmp_path: Path, page: str, qu
         ("split.json", '{"columns": ["a"], "index": [0], "data": [["x"]]}', 'orient="records", lines=True'),
         ("lists.json", '{"question": ["a", "b"], "answer": ["A", "B"]}', "columns of a table"),
         ("splits.json", json.dumps({"train": ROWS, "test": ROWS}), "under 'train' and 'test'; take one list: jq"),
-        ("names.json", json.dumps({"q1": ROWS[0], "q2": ROWS[1]}), r"under names of their own; .*jq -c '\.\[\]'"),
-        ("both.csv", "a,b;c\nd,e;f\n", "commas and semicolons split its rows equally well; tell which: make sep=;"),
+        ("names.json", json.dumps({"q1": ROWS[0], "q2": ROWS[1]}), r"keyed by name; .*jq -c '\.\[\]'"),
+        ("both.csv", "a,b;c\nd,e;f\n", "commas and semicolons split its rows equally well; add a first line such as sep=;"),
         ("quotes.csv", 'question,answer\n"Go", he said,x\n', "line 2: 3 cells, but 2 columns: question, answer"),
         ("open.csv", 'question,answer\n"Go,x\nb,c\n', "a quote within a cell is written twice"),
         ("break.csv", "question,answer\na,b\nc\nd,e\nf,g\n", "line 3: 1 cells, but 2 columns"),
@@ -149,7 +149,7 @@ def test_legacy_code_pages_are_read_with_a_warning(tmp_path: Path, page: str, qu
         ("list.yaml", "- question: a\n  answer: b\n", "YAML; convert it: python -c .* > list.json"),
         ("book.xls", b"\xd0\xcf\x11\xe0" + bytes(99), r"old Excel workbook; convert it: .*read_excel.*'book.csv'"),
         ("data.zst", b"(\xb5/\xfd" + bytes(99), "compressed with zstd; convert it: zstd -d"),
-        ("cut.jsonl.gz", gzip.compress(LINES.encode())[:-12], ": damaged, or not whole"),
+        ("cut.jsonl.gz", gzip.compress(LINES.encode())[:-12], ": damaged or truncated"),
         ("header.csv", "question,answer\n", "there is no example in it"),
         ("empty.csv", "", "there is no example in it"),
     ],
@@ -222,5 +222,5 @@ def test_files_and_patterns_are_read_in_order_under_one_mapping(tmp_path: Path) 
     wanted = [{"id": 8, "question": "y", "answer": 2}, {"id": "7", "question": "x", "answer": "1"}]
     assert list(examples) == list(examples) == [*wanted, {"question": "z", "answer": 3}]
     assert examples.can_be_read_again
-    with pytest.raises(InvalidInput, match="no file fits this pattern"):
+    with pytest.raises(InvalidInput, match="no file matches this pattern"):
         read_examples(tmp_path / "*.parquet")

@@ -62,7 +62,7 @@ def test_id_may_be_chosen_once(runs: Runs) -> None:
 
 @pytest.mark.parametrize("run_id", ["../x", "a/b", ".hidden", "a" * 65, "a b", "é", "a\n"])
 def test_id_that_is_no_name_is_refused(runs: Runs, run_id: str) -> None:
-    with pytest.raises(InvalidInput, match="is no id of a run"):
+    with pytest.raises(InvalidInput, match="is not a valid run id"):
         runs.create_run("qa", run_id=run_id)
     assert runs.list_runs() == []
 

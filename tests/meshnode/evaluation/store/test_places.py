@@ -70,8 +70,8 @@ def test_a_store_that_is_opened_again_and_again_has_one_engine(tmp_path: Path, m
     [
         ("runs.db", "write sqlite:///FILE"),
         ("", "write sqlite:///FILE"),
-        ("mysql://host/db", "can't be kept in 'mysql'"),
-        ("nonsense://x", "can't be kept in 'nonsense'; use sqlite, postgresql or file"),
+        ("mysql://host/db", "can't be stored in 'mysql'"),
+        ("nonsense://x", "can't be stored in 'nonsense'; use sqlite, postgresql or file"),
     ],
 )
 def test_url_that_names_no_store_is_refused(url: str, message: str) -> None:
@@ -127,7 +127,7 @@ def test_tables_grow_step_by_step_and_keep_what_is_there(tmp_path: Path) -> None
     newer = SqlRuns(url, migrations=[*MIGRATIONS, [ddl("ALTER TABLE meshnode_runs ADD COLUMN note TEXT")]])
     assert newer.load_finished(run) == [row(0)]
     newer.close()
-    with pytest.raises(StorageError, match="its tables are of version 3, this meshnode knows 2; upgrade it"):
+    with pytest.raises(StorageError, match="its schema is version 3, but this meshnode supports 2; upgrade it"):
         SqlRuns(url)
 
 

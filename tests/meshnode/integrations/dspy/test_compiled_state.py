@@ -49,5 +49,5 @@ def test_instructions_are_tried_with_a_program_of_one_predictor(mesh: meshnode.B
     assert (tried.candidate.state, tried.error) == ({"instructions": "Say it."}, "")
     program = mesh.remote("qa", tried.candidate.state)
     assert program.predict.signature.instructions == "Say it."
-    with pytest.raises(meshnode.InvalidInput, match="for a program of one predictor; this one has query, reply"):
+    with pytest.raises(meshnode.InvalidInput, match="need a program with one predictor; this one has query, reply"):
         mesh.remote("two_steps", tried.candidate.state)

@@ -178,7 +178,7 @@ async def test_a_full_redis_says_so_and_goes_on_when_it_has_room(own_redis: Redi
     await variables.register("text", str, "")
     async with client.Redis.from_url(own_redis.url) as server:
         await server.config_set("maxmemory", "1mb")
-        with pytest.raises(meshnode.Overloaded, match=r"is full \(maxmemory\): give it more.*nothing was written"):
+        with pytest.raises(meshnode.Overloaded, match=r"is full \(maxmemory\): raise the limit.*nothing was written"):
             await variables.set("text", "x" * 1000)
         assert await variables.get("text", consistency="linearizable") == ""
         await server.config_set("maxmemory", "0")
@@ -196,7 +196,7 @@ async def test_a_replica_is_refused_until_it_is_the_primary(
     async with client.Redis.from_url(own_redis.url) as server:
         await server.config_set("repl-diskless-sync-delay", 0)
     replica = RedisServer(folder, "--replicaof", "127.0.0.1", str(own_redis.port)).start()
-    says = "it is a replica, which can't be written; name the primary"
+    says = "it is a replica and read-only; use the primary's address"
     try:
         former = await connect(own_redis.url)
         await former.register("n", int, 0)
@@ -240,7 +240,7 @@ async def test_keys_that_hold_something_else_are_left_as_they_are(redis_server: 
     prefix = secrets.token_hex(4)
     async with client.Redis.from_url(redis_server.url) as server:
         await server.set(f"{{{prefix}}}:state", "mine")
-        with pytest.raises(meshnode.ConfigError, match=r"hold something else; choose others by \?prefix=NAME"):
+        with pytest.raises(meshnode.ConfigError, match=r"hold other data; choose different keys with \?prefix=NAME"):
             async with meshnode.variables_at(f"{redis_server.url}?prefix={prefix}"):
                 pass
         assert await server.get(f"{{{prefix}}}:state") == b"mine"

@@ -77,9 +77,9 @@ async def test_variables_live_behind_tls(address: str, certificate: tuple[Path, 
     ("url", "said"),
     [
         ("rediss://{0}/0", r"certificate is not trusted \(.*ssl_ca_certs"),
-        ("rediss://localhost:{1}/0?ssl_ca_certs={2}", "use a name that stands in it"),
+        ("rediss://localhost:{1}/0?ssl_ca_certs={2}", "use a host name listed in the certificate"),
         ("rediss://{0}/0?ssl_ca_certs=/missing.pem", "No such file"),
-        ("redis://{0}/0", "if it speaks TLS, write rediss://"),
+        ("redis://{0}/0", "if it uses TLS, write rediss://"),
     ],
 )
 async def test_what_is_wrong_with_tls_is_told(
