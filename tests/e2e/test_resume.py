@@ -99,7 +99,7 @@ def test_an_evaluation_in_this_process_is_kept_and_resumed_too(
     assert run["standing"] == "interrupted"
     listed = cluster.meshnode("runs", "list")
     assert " interrupted " in listed.stdout
-    assert f"give the same command again, with --resume {run['run_id']}" in listed.stderr
+    assert f"run the same command again, with --resume {run['run_id']}" in listed.stderr
     before = model.asked
     store = open_runs(cluster.environment["MESHNODE_RUNS"])
     finished = len(store.load_finished(run["run_id"], limit=1000))

@@ -109,8 +109,8 @@ async def test_ctrl_c_keeps_what_is_done_and_says_how_to_go_on(meshnode: Command
 @pytest.mark.parametrize(
     ("arguments", "code", "said"),
     [
-        (("--strategy", "best"), 1, "there is no strategy 'best'; there is: beam, bootstrap, genetic, random"),
-        (("--vary", "cold"), 1, "there is no variable 'cold'; there is: warmth"),
+        (("--strategy", "best"), 1, "there is no strategy 'best'; available: beam, bootstrap, genetic, random"),
+        (("--vary", "cold"), 1, "there is no variable 'cold'; available: warmth"),
         (("--option", "width"), 2, "'width' is not K=V"),
         (("--base", "none.json"), 2, "none.json: No such file"),
     ],

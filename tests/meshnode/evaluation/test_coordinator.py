@@ -93,7 +93,7 @@ async def test_metric_that_raises_is_one_failed_row_with_traceback() -> None:
 
 async def test_unknown_metric_and_unbuildable_program_end_the_evaluation() -> None:
     mesh, nodes = mesh_of(2, double)
-    with pytest.raises(UnknownMethod, match="no metric 'beauty'; there is: contains, exact, f1, semantic"):
+    with pytest.raises(UnknownMethod, match="no metric 'beauty'; available: contains, exact, f1, semantic"):
         await evaluate(as_mesh(mesh), "qa", examples(3), metric="beauty")
 
     async def unbuildable(task: RunTask) -> TaskReply:

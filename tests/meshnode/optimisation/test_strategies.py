@@ -118,12 +118,12 @@ def test_variables_are_named_or_given_their_values() -> None:
     assert domains({"x": [1, 2], "y": Range(0, 3)}, []) == {"x": OneOf((1, 2)), "y": Range(0, 3)}
     with pytest.raises(InvalidInput, match="variable 'free' has no choices and no bounds"):
         domains(["free"], described)
-    with pytest.raises(InvalidInput, match="no variable 'other'; there is: free, style, warmth"):
+    with pytest.raises(InvalidInput, match="no variable 'other'; available: free, style, warmth"):
         domains(["other"], described)
 
 
 def test_an_unknown_strategy_or_option_is_refused() -> None:
-    with pytest.raises(InvalidInput, match="no strategy 'best'; there is: beam, bootstrap, genetic, random"):
+    with pytest.raises(InvalidInput, match="no strategy 'best'; available: beam, bootstrap, genetic, random"):
         registry.make("best", SPACE, random.Random(0), {})
     with pytest.raises(InvalidInput, match=r"strategy 'beam': .*unexpected keyword argument 'size'"):
         registry.make("beam", SPACE, random.Random(0), {"size": 3})

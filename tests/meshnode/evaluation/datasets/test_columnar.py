@@ -38,7 +38,7 @@ def test_columnar_files_give_their_rows(tmp_path: Path, write: Callable[[Path], 
     write(tmp_path / "data")
     assert list(read_examples(tmp_path / "data")) == ROWS
     (tmp_path / "cut").write_bytes((tmp_path / "data").read_bytes()[:300])
-    with pytest.raises(InvalidInput, match="cut: damaged .+ file"):
+    with pytest.raises(InvalidInput, match=r"cut: damaged .+ file"):
         list(read_examples(tmp_path / "cut"))
 
 

@@ -141,7 +141,7 @@ def test_legacy_code_pages_are_read_with_a_warning(tmp_path: Path, page: str, qu
         ("lists.json", '{"question": ["a", "b"], "answer": ["A", "B"]}', "columns of a table"),
         ("splits.json", json.dumps({"train": ROWS, "test": ROWS}), "under 'train' and 'test'; take one list: jq"),
         ("names.json", json.dumps({"q1": ROWS[0], "q2": ROWS[1]}), r"keyed by name; .*jq -c '\.\[\]'"),
-        ("both.csv", "a,b;c\nd,e;f\n", "commas and semicolons split its rows equally well; add a first line such as sep=;"),
+        ("both.csv", "a,b;c\nd,e;f\n", "commas and semicolons split its rows equally well; add a first line .* sep=;"),
         ("quotes.csv", 'question,answer\n"Go", he said,x\n', "line 2: 3 cells, but 2 columns: question, answer"),
         ("open.csv", 'question,answer\n"Go,x\nb,c\n', "a quote within a cell is written twice"),
         ("break.csv", "question,answer\na,b\nc\nd,e\nf,g\n", "line 3: 1 cells, but 2 columns"),

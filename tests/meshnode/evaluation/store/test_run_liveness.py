@@ -31,7 +31,7 @@ def test_a_killed_process_leaves_an_interrupted_run(tmp_path, runs):
     other.communicate()
     found = runs.load_run(begun.run_id)
     assert standing(found) == "interrupted"
-    assert how_to_go_on(found) == f"give the same command again, with --resume {begun.run_id}"
+    assert how_to_go_on(found) == f"run the same command again, with --resume {begun.run_id}"
 
 
 @pytest.mark.parametrize(

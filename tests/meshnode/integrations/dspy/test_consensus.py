@@ -147,7 +147,7 @@ def test_demos_are_for_all_predictors_or_for_each_its_own_and_never_for_another(
     parts = {"query": {"question": "q", "query": "x"}, REPLY: {"question": "q", "query": "x", "answer": "a"}}
     on_a_worker.show(program, [{"question": "p", "answer": "b"}, parts], {})
     assert shown(program)["query"] == [{"augmented": True, **parts["query"]}, {"question": "p", "answer": "b"}]
-    with pytest.raises(meshnode.InvalidInput, match="has not: other"):
+    with pytest.raises(meshnode.InvalidInput, match="unknown predictors: other"):
         on_a_worker.show(program, [{"other": {"a": "b"}}], {})
     with pytest.raises(meshnode.InvalidInput, match=BOOTSTRAP):
         on_a_worker.take(json.dumps({BOOTSTRAP: {"metric": 1}}).encode())

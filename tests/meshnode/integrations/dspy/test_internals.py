@@ -63,7 +63,7 @@ def test_programs_run_without_the_names_that_dspy_keeps_to_itself() -> None:
 def test_a_missing_name_is_told_with_both_versions() -> None:
     gone = Feature("what nobody has", ("dspy:Predict.gone",))
     with pytest.raises(
-        Missing, match=r"^what nobody has needs dspy\.Predict\.gone, which DSPy 3\S+ has not; meshnode \d"
+        Missing, match=r"^what nobody has needs dspy\.Predict\.gone, which DSPy 3\S+ lacks; meshnode \d"
     ):
         use(gone)
     assert len(use(SHARED_CACHE)) == len(SHARED_CACHE.names)

@@ -125,7 +125,7 @@ def test_what_can_not_travel_back_is_marked_and_named_and_never_a_reason_to_run_
         prediction.lock.acquire()
     assert model.total - before == 1
     assert ran_on_the_mesh() == 1
-    assert any("lock: a lock (prediction.lock) can't travel" in said for said in mesh._linked()._said)
+    assert any("lock: a lock (prediction.lock) is not serializable" in said for said in mesh._linked()._said)
 
 
 def test_a_program_with_tools_is_never_sent_a_second_time_for_being_late(mesh: meshnode.BlockingMesh) -> None:

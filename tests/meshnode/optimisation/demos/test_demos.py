@@ -185,7 +185,7 @@ async def test_a_mesh_too_small_to_outvote_a_liar_says_so(nodes: Nodes) -> None:
     (one,) = await start(nodes, 1)
     chosen = await one.demos.select("colour", examples(12), k=2, deadline_s=10)
     assert chosen.decided == "local"
-    assert chosen.reason == "1 validators answered, 4 are needed to outvote a liar"
+    assert chosen.reason == "1 validators answered, 4 are needed to outvote a faulty one"
     assert len(chosen.demos) == 2
     with pytest.raises(meshnode.InvalidInput, match="empty"):
         await one.demos.select("colour", [], k=2)
