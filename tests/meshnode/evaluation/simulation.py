@@ -1,7 +1,7 @@
-"""The production plan under a virtual clock, on nodes that die, pause, refuse, answer late or twice.
+"""Runs the production plan under a virtual clock, on nodes that die, pause, reject, or reply late or twice.
 
-The simulation performs effects as the performer does. It keeps its own book of what happened, so that a test can
-compare: which examples were really run, which outcome each was given, and which nodes were to blame.
+Effects are performed as in the executor. An independent record shows which examples ran, their outcomes, and which
+nodes were at fault.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from meshnode.evaluation.scheduler.effects import Cancel, Count, Effect, Fail, S
 from meshnode.evaluation.scheduler.plan import Failure, Limits, Plan
 from tests.simulation.network import Clock
 
-TIMEOUT_S = 60.0  # the coordinator's own, for a call nobody answers
+TIMEOUT_S = 60.0  # the coordinator's request timeout
 
 
 @dataclass
@@ -35,7 +35,7 @@ class Worker:
 
 @dataclass
 class Faults:
-    """Chances per call, and per second and node."""
+    """Fault probabilities, per call or per node-second."""
 
     death: float = 0.0  # per second; comes back after a while
     pause: float = 0.0  # per second; for up to `pause_s`

@@ -1,4 +1,4 @@
-"""What a node tells of the evaluations that it runs."""
+"""A node's status reports for its evaluations."""
 
 import pytest
 
@@ -27,7 +27,7 @@ async def test_an_evaluation_that_was_refused_is_not_shown_and_one_that_ran_is()
         assert [(one["program"], one["state"]) for one in node.progress()] == [("echo", "done")]
 
 
-def test_one_that_fails_on_its_way_is_shown_with_the_reason():
+def test_failed_evaluation_is_shown_with_its_reason():
     under_way = UnderWay()
     some = Progress(done=3, total=9, score=0.0, failed=0, retries=0, rate=1.0, seconds=3.0, seconds_left=6.0, nodes={})
 

@@ -1,4 +1,4 @@
-"""An evaluation is kept without being asked for, and never fails or waits for that."""
+"""Autosave stores evaluations without failing or delaying them."""
 
 import pytest
 
@@ -16,7 +16,7 @@ async def evaluate(**options):
         return await node.evaluate("reverse", DATA, **options)
 
 
-async def test_rows_can_be_looked_at_afterwards_unless_told_otherwise(tmp_path, monkeypatch):
+async def test_rows_are_saved_by_default(tmp_path, monkeypatch):
     monkeypatch.setenv("MESHNODE_RUNS", f"sqlite:///{tmp_path}/runs.db")
     result = await evaluate()
     with load(result.run) as run:
@@ -29,7 +29,7 @@ async def test_rows_can_be_looked_at_afterwards_unless_told_otherwise(tmp_path, 
 
 
 @pytest.mark.parametrize("kept", ["by itself", "on purpose"])
-async def test_what_was_mistyped_leaves_no_empty_run_behind(tmp_path, monkeypatch, kept):
+async def test_invalid_request_leaves_no_empty_run(tmp_path, monkeypatch, kept):
     monkeypatch.setenv("MESHNODE_RUNS", url := f"sqlite:///{tmp_path}/runs.db")
     options = {"runs": url} if kept == "on purpose" else {}
     good = await evaluate(**options)
@@ -43,7 +43,7 @@ async def test_what_was_mistyped_leaves_no_empty_run_behind(tmp_path, monkeypatc
     assert [run.run_id for run in newest()] == [good.run]
 
 
-async def test_a_store_that_can_not_be_opened_or_written_costs_no_row(tmp_path, monkeypatch):
+async def test_store_failure_loses_no_result_rows(tmp_path, monkeypatch):
     (tmp_path / "file").write_text("in the way")
     monkeypatch.setenv("MESHNODE_RUNS", f"file://{tmp_path}/file/runs")
     result = await evaluate()

@@ -1,4 +1,4 @@
-"""What an evaluation says that it has cost."""
+"""Cost reporting for evaluations."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from meshnode.models.limits.spend_records import Sum
 
 
 async def told(*sums: Sum) -> dict[str, Any]:
-    """What scripts get of it."""
+    """The machine-readable cost report."""
 
     async def request(_: str, question: Any, *, timeout_s: float) -> Any:
         del timeout_s
@@ -28,13 +28,13 @@ async def told(*sums: Sum) -> dict[str, Any]:
     return found
 
 
-async def test_a_price_that_nobody_knows_is_not_nothing() -> None:
+async def test_unknown_price_is_not_reported_as_zero() -> None:
     spent = await told(Sum("r1", calls=12, prompt=80, completion=20, money=0, unpriced=12))
     assert spent == {"usd": 0, "calls": 12, "prompt_tokens": 80, "completion_tokens": 20, "unpriced_calls": 12}
     assert spent_in_words(spent) == "the price is not known, 12 calls, 100 tokens"
 
 
-async def test_what_is_known_of_it_is_told() -> None:
+async def test_known_costs_are_reported() -> None:
     spent = await told(Sum("r1", 2, 80, 20, 500_000_000, 0), Sum("r1", 3, 0, 0, 0, 3))
     assert spent_in_words(spent) == "0.50 USD and 3 calls without a known price, 5 calls, 100 tokens"
     free = {"usd": 0.0, "calls": 1, "prompt_tokens": 1, "completion_tokens": 1}  # as earlier releases kept it

@@ -1,4 +1,4 @@
-"""Two runs beside each other: paired by example, with an honest interval."""
+"""Run comparison: pairing by example, and confidence intervals."""
 
 import random
 
@@ -13,7 +13,7 @@ def scored(scores, digests=None):
     ]
 
 
-def test_examples_are_paired_by_what_went_in_whatever_their_order():
+def test_examples_are_paired_by_content_in_any_order():
     found = compare(scored([1.0, 0.0, 0.5], [b"a", b"b", b"c"]), scored([1.0, 1.0, 0.0, 1.0], [b"c", b"x", b"a", b"b"]))
     assert (found.pairs, found.only_first, found.only_second) == (3, 0, 1)
     assert [(one.first, one.second, one.before, one.after) for one in found.changed] == [
@@ -29,7 +29,7 @@ def test_the_same_example_twice_is_paired_twice():
     assert (found.pairs, found.changed, found.beyond_chance) == (2, [], False)
 
 
-def test_interval_holds_the_true_difference_as_often_as_it_says():
+def test_interval_has_its_nominal_coverage():
     """Two programs of 60 % and 66 %: of 50 data sets, nearly all intervals hold 6 points."""
     trials = 50
     for count in (80, 800):

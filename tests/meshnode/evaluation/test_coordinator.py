@@ -58,7 +58,7 @@ async def test_metric_at_the_caller_gives_the_same_as_by_name() -> None:
     assert threading.main_thread() not in threads
 
 
-async def test_asynchronous_metric_is_refused_by_its_rows() -> None:
+async def test_async_metric_fails_each_row() -> None:
     async def metric(example: Any, prediction: Any) -> float:
         return 1.0
 
@@ -192,7 +192,7 @@ async def test_json_lines_file_is_evaluated(tmp_path: Path) -> None:
     assert rows(from_file) == rows(from_list)
 
 
-async def test_bad_line_in_mid_file_ends_the_evaluation_with_its_place(tmp_path: Path) -> None:
+async def test_bad_line_aborts_the_evaluation_with_its_line_number(tmp_path: Path) -> None:
     file = tmp_path / "dev.jsonl"
     file.write_text('{"n": 1, "answer": ""}\n{"n": oops}\n')
     mesh, _ = mesh_of(1, double)
@@ -204,7 +204,7 @@ async def test_bad_line_in_mid_file_ends_the_evaluation_with_its_place(tmp_path:
     ("bad", "message"),
     [([], "data set is empty"), ([3], "example 0 is a int"), ([{"n": object()}], r"example 0\.n: a object")],
 )
-async def test_bad_examples_are_refused_by_their_place(bad: list[Any], message: str) -> None:
+async def test_bad_examples_are_rejected_with_their_index(bad: list[Any], message: str) -> None:
     mesh, _ = mesh_of(1, double)
     with pytest.raises(InvalidInput, match=message):
         await evaluate(as_mesh(mesh), "qa", bad)
@@ -275,7 +275,7 @@ def test_metric_that_ends_after_its_evaluation_and_loop_are_gone_harms_nothing(
     assert not caplog.records
 
 
-async def test_progress_is_told_to_the_end() -> None:
+async def test_progress_is_reported_until_the_end() -> None:
     told: list[Progress] = []
     mesh, _ = mesh_of(2, double, delay_s=0.002)
     result = await evaluate(as_mesh(mesh), "qa", examples(300), on_progress=told.append)
@@ -287,7 +287,7 @@ async def test_progress_is_told_to_the_end() -> None:
     assert last.rate > 0
 
 
-async def test_what_a_callback_raises_ends_the_evaluation() -> None:
+async def test_callback_exception_aborts_the_evaluation() -> None:
     def full(row: Row) -> None:
         raise OSError("disk full")
 
@@ -296,9 +296,9 @@ async def test_what_a_callback_raises_ends_the_evaluation() -> None:
         await evaluate(as_mesh(mesh), "qa", examples(3), on_row=full)
 
 
-async def test_node_that_lacks_what_others_have_changes_no_score_and_is_named() -> None:
+async def test_misconfigured_node_is_reported_and_does_not_affect_the_score() -> None:
     class LMUnsupportedModelError(Exception):
-        """As DSPy raises it: to the node only its name says anything."""
+        """Mimics DSPy's exception; the node classifies it by name."""
 
     def without_the_model(_: dict[str, Any]) -> Any:
         raise LMUnsupportedModelError("model 'tiny' not found")
@@ -315,7 +315,7 @@ async def test_node_that_lacks_what_others_have_changes_no_score_and_is_named() 
     assert said.endswith("LMUnsupportedModelError: model 'tiny' not found")
 
 
-async def test_what_no_node_has_is_each_rows_own_failure_and_asked_for_once() -> None:
+async def test_failure_on_all_nodes_fails_each_row_without_retries() -> None:
     class LMAuthError(Exception):
         """As above."""
 

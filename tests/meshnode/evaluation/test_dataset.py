@@ -1,4 +1,4 @@
-"""JSON lines as people write them: each fault named by file, line and what is wrong."""
+"""Hand-written JSON Lines: each error names the file, line and cause."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ class Example:
         return {"n": 1}
 
 
-def test_example_of_dspy_is_taken_by_its_fields() -> None:
+def test_dspy_example_is_read_by_its_fields() -> None:
     assert as_mapping(Example(), 0) == {"n": 1}
     with pytest.raises(InvalidInput, match="example 7 is a list"):
         as_mapping([1], 7)

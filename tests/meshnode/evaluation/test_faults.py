@@ -1,4 +1,4 @@
-"""Nodes that die, join, refuse, hang or lack the program: what is retried where, and what is told."""
+"""Retries and error reporting when nodes die, join, reject tasks, hang or lack the program."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from meshnode.evaluation.single_call import run_program
 from tests.meshnode.evaluation.mesh import MeshStandIn, Node, as_mesh, client, double, examples, mesh_of, until
 
 
-async def test_killed_node_costs_no_example() -> None:
+async def test_killed_node_loses_no_example() -> None:
     mesh, nodes = mesh_of(3, double, delay_s=0.002)
     work = asyncio.ensure_future(evaluate(as_mesh(mesh), "qa", examples(300)))
     await until(lambda: sum(nodes[1].seen.values()) > 20)
@@ -113,7 +113,7 @@ async def test_peers_that_come_back_finish_what_this_process_can_not_do() -> Non
     assert result.nodes == {"n0": 120}
 
 
-async def test_peer_that_is_heard_of_a_moment_later_does_it() -> None:
+async def test_peer_discovered_shortly_after_the_start_is_used() -> None:
     mesh = MeshStandIn(client())
     work = asyncio.ensure_future(evaluate(as_mesh(mesh), "qa", examples(10)))
     await until(lambda: mesh.own.seen)
@@ -141,7 +141,7 @@ async def test_distributed_without_peers_says_so() -> None:
         await evaluate(as_mesh(mesh), "qa", examples(1), distributed=False)
 
 
-async def test_a_wrong_name_at_the_only_node_is_no_lack_of_others() -> None:
+async def test_unknown_program_on_a_single_node_is_not_reported_as_missing_peers() -> None:
     with pytest.raises(UnknownMethod) as refused:
         await evaluate(as_mesh(MeshStandIn(Node("only", {"qa": double}, 2))), "qb", examples(1))
     assert str(refused.value) == "only has no program 'qb'"
@@ -177,7 +177,8 @@ async def test_program_that_kills_its_workers_is_one_failed_row() -> None:
             if unpack(task.example)["n"] == 5:
                 raise WorkerCrashed("the worker died of signal 9")
             if unpack(task.example)["n"] == 6:
-                raise MeshTimeout("the task ran longer than 1 s")  # told by the node, long before the call's own end
+                # reported by the node, well before the request timeout
+                raise MeshTimeout("the task ran longer than 1 s")
             return await node.run(task)
 
         return answer
@@ -194,7 +195,7 @@ async def test_program_that_kills_its_workers_is_one_failed_row() -> None:
     assert result.failed == 2 + sum(n % 7 == 3 for n in range(20))
 
 
-async def test_an_example_out_of_time_is_tried_once_unless_the_caller_wants_more() -> None:
+async def test_timed_out_example_is_retried_only_on_request() -> None:
     mesh, nodes = mesh_of(3, double)
 
     async def late(task: RunTask) -> TaskReply:
@@ -214,7 +215,7 @@ async def test_an_example_out_of_time_is_tried_once_unless_the_caller_wants_more
     assert sum(node.seen[1] for node in nodes) == 1
 
 
-async def test_a_result_tells_when_nodes_run_different_versions_of_the_app() -> None:
+async def test_result_reports_mixed_app_versions() -> None:
     mesh, nodes = mesh_of(2, double)
 
     def of_version(node: Node, version: str) -> Any:
@@ -256,7 +257,7 @@ async def test_worker_that_returns_no_score_is_a_failed_row_not_a_zero() -> None
     assert result.results[0].error.message == "the worker returned no score"
 
 
-async def test_member_that_is_forgotten_without_a_word_loses_its_calls() -> None:
+async def test_calls_of_a_silently_removed_member_are_reassigned() -> None:
     mesh, nodes = mesh_of(2, double)
 
     async def hang(task: RunTask) -> TaskReply:
@@ -271,7 +272,7 @@ async def test_member_that_is_forgotten_without_a_word_loses_its_calls() -> None
     assert (await work).nodes == {"n1": 30}
 
 
-async def test_input_that_nobody_takes_is_a_failed_row_at_once() -> None:
+async def test_rejected_input_fails_its_row_immediately() -> None:
     mesh, nodes = mesh_of(2, double)
 
     async def refuse(task: RunTask) -> TaskReply:
@@ -285,7 +286,7 @@ async def test_input_that_nobody_takes_is_a_failed_row_at_once() -> None:
     assert sum(node.seen[0] for node in nodes) == 1
 
 
-async def test_refusal_never_becomes_a_row_and_all_is_done() -> None:
+async def test_overload_never_fails_a_row() -> None:
     mesh, nodes = mesh_of(2, double, delay_s=0.001)
     nodes[0].queue = -2  # says 4 slots, takes 2
     result = await evaluate(as_mesh(mesh), "qa", examples(100))
@@ -323,7 +324,7 @@ async def test_example_lost_with_many_nodes_ends_the_evaluation_and_is_never_sco
     assert evaluation.result().examples == 0
 
 
-async def test_two_nodes_of_one_name_are_told_apart() -> None:
+async def test_nodes_with_the_same_name_are_distinguished() -> None:
     mesh, nodes = mesh_of(2, double, delay_s=0.002)
     twin = nodes[1].member()
     nodes[1].member = lambda: msgspec.structs.replace(twin, name="n0")  # type: ignore[method-assign]

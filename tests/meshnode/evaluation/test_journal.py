@@ -101,7 +101,7 @@ async def test_finished_run_resumed_again_runs_nothing(runs: Runs) -> None:
     assert not nodes[0].seen
 
 
-def test_a_run_whose_names_utf8_can_not_carry_is_resumed(runs: Runs) -> None:
+def test_run_with_lone_surrogates_in_its_names_is_resumed(runs: Runs) -> None:
     begun = start_run(runs, "half \ud83d", metric="\ud83d", run_id="mine")
     assert resume_run(runs, "mine", "half \ud83d", metric="\ud83d").run_id == begun.run_id
 
@@ -131,7 +131,7 @@ async def test_resuming_with_other_data_or_another_metric_is_refused(runs: Runs)
 
 
 class Disk:
-    """Stands before a store's `add_finished`: waits to be told, and may be full."""
+    """Wraps a store's `add_finished` to block until released, or to simulate a full disk."""
 
     def __init__(self, runs: Runs, monkeypatch: pytest.MonkeyPatch) -> None:
         self._write = runs.add_finished
@@ -148,7 +148,7 @@ class Disk:
         self._write(run_id, rows)
 
 
-async def test_row_is_told_only_once_it_is_durable_and_a_slow_disk_makes_larger_groups(
+async def test_rows_are_reported_only_when_durable_and_a_slow_disk_enlarges_batches(
     runs: Runs, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     disk = Disk(runs, monkeypatch)
@@ -242,10 +242,10 @@ COORDINATOR = textwrap.dedent(
 
 
 @pytest.mark.parametrize("kind", ["sqlite", "files"])
-def test_killed_coordinator_is_resumed_and_nothing_finished_is_asked_again(kind: str, tmp_path: Path) -> None:
+def test_killed_coordinator_resumes_without_repeating_finished_examples(kind: str, tmp_path: Path) -> None:
     url = f"sqlite:///{tmp_path}/r.db" if kind == "sqlite" else f"file://{tmp_path}/r"
     asked = tmp_path / "asked"
-    ended: list[tuple[set[int], Counter[int]]] = []  # what each killed coordinator had told, and all that was asked
+    ended: list[tuple[set[int], Counter[int]]] = []  # rows reported by each killed coordinator, and all requests
     for kill_after in (50, 150, None):
         command = [sys.executable, "-c", COORDINATOR, url, "mine", str(asked), "400", "300" if kill_after else "400"]
         coordinator = subprocess.Popen(command, stdout=subprocess.PIPE, text=True, cwd=ROOT)
@@ -265,7 +265,7 @@ def test_killed_coordinator_is_resumed_and_nothing_finished_is_asked_again(kind:
     for told, asked_then in ended[:-1]:
         assert 50 <= len(told) < 400, "it was killed in mid-run"
         assert all(requests[n] == asked_then[n] for n in told), "what was told is never asked again"
-    # What was under way, or answered and not yet committed, is asked again: how much that is, is up to the disk.
+    # In-flight and uncommitted examples are repeated; how many depends on disk speed.
     assert sum(requests.values()) < 3 * 300
 
 
@@ -284,9 +284,7 @@ async def test_evaluation_opens_starts_and_resumes_runs_by_url_and_id(tmp_path: 
         await evaluate(as_mesh(mesh), "qa", examples(5), runs=url, run="yours")
 
 
-async def test_resumed_run_is_looked_for_where_runs_are_kept_by_default(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_resume_uses_the_default_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("MESHNODE_RUNS", raising=False)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     mesh, _ = mesh_of(1, answer)
@@ -320,7 +318,7 @@ async def test_rows_of_nodes_long_gone_keep_their_name(runs: Runs) -> None:
     assert result.nodes == {"client": 4, "n0": 2}
 
 
-async def test_a_row_is_kept_with_what_went_in_and_how_long_it_took(runs: Runs) -> None:
+async def test_stored_row_includes_its_inputs_and_duration(runs: Runs) -> None:
     mesh, _ = mesh_of(2, answer)
     result = await evaluate(mesh, "qa", examples(5), metric="exact", runs=runs)
     assert result.run is not None
@@ -332,7 +330,7 @@ async def test_a_row_is_kept_with_what_went_in_and_how_long_it_took(runs: Runs) 
     assert all(time.time() - 60 < row.at <= time.time() for row in kept)
 
 
-def test_a_row_of_the_first_release_is_read_with_what_it_has() -> None:
+def test_row_from_the_first_release_is_readable() -> None:
     # [prediction, node, error], as that release packed it.
     outcome = msgspec.msgpack.encode([pack({"answer": "x"}), "node-1", ["ValueError", "no", "…"]])
     kept = to_kept(Finished(3, b"d", 0.5, True, outcome))
@@ -341,7 +339,7 @@ def test_a_row_of_the_first_release_is_read_with_what_it_has() -> None:
     assert kept.example is None
 
 
-async def test_a_run_that_was_asked_for_says_who_began_it(tmp_path: Path) -> None:
+async def test_explicitly_saved_run_records_its_owner(tmp_path: Path) -> None:
     mesh, _ = mesh_of(1, answer)
     url = f"sqlite:///{tmp_path}/r.db"
     result = await evaluate(as_mesh(mesh), "qa", examples(2), runs=url)

@@ -1,4 +1,4 @@
-"""A metric that can't fit the data is told before anything runs."""
+"""A metric that does not suit the data is reported before the run."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from meshnode.evaluation.metric_precheck import kind_apart, misfit
         ("choice", {"answer": "Paris"}, "'Paris' is not one; use exact"),
     ],
 )
-def test_what_does_not_fit_is_told_with_what_does(metric: str, example: dict[str, Any], told: str) -> None:
+def test_mismatch_is_reported_with_a_suggestion(metric: str, example: dict[str, Any], told: str) -> None:
     found = misfit(metric, iter([example]))
     assert found is not None
     for part in told.split(".*"):
@@ -43,12 +43,12 @@ def test_what_does_not_fit_is_told_with_what_does(metric: str, example: dict[str
         ("f1", "x " * 30),
     ],
 )
-def test_nothing_is_said_of_what_fits(metric: str, answer: Any) -> None:
+def test_suitable_metric_gives_no_warning(metric: str, answer: Any) -> None:
     assert misfit(metric, [{"answer": answer}]) is None
     assert misfit(metric, []) is None
 
 
-def test_some_empty_answers_are_told() -> None:
+def test_partly_empty_answers_are_reported() -> None:
     found = misfit("exact", [{"answer": "Lima"}, {"answer": ""}, {"answer": "Rome"}])
     assert found is not None
     assert "1 of the first 3 answers are empty" in found
@@ -58,6 +58,6 @@ def test_some_empty_answers_are_told() -> None:
     ("wanted", "came", "kind"),
     [("True", True, "bool"), ("7", 7, "number"), ("[1]", [1], "json"), ("True", False, None), ("a", "a", None)],
 )
-def test_a_right_answer_of_another_kind_is_told_with_what_makes_it_alike(wanted, came, kind):
+def test_type_mismatch_suggests_a_conversion(wanted, came, kind):
     told = kind_apart({"spam": wanted}, {"reasoning": "so", "spam": came})
     assert told is None if kind is None else f"--map spam:{kind}=spam" in told

@@ -171,7 +171,7 @@ def test_choice(right: Any, given: Any, same: bool) -> None:
     assert choice({**example, "options": {"text": options, "label": ["A", "B", "C"]}}, prediction) is same
 
 
-def test_an_answer_of_another_kind_is_said_so() -> None:
+def test_wrong_answer_type_is_reported() -> None:
     with pytest.raises(LookupError, match="holds no number"):
         number(*pair("Paris", "3"))
     with pytest.raises(LookupError, match="is not a multiple-choice letter"):
@@ -204,7 +204,7 @@ def test_metrics_are_symmetric_bounded_and_full_on_equals(one: str, other: str) 
 
 
 @pytest.mark.parametrize("metric", METRICS.values(), ids=METRICS)
-def test_lacking_answer_is_named(metric: Any) -> None:
+def test_missing_answer_is_reported(metric: Any) -> None:
     with pytest.raises(LookupError, match="the prediction has no 'answer' to compare; it has text"):
         metric(Fields(answer="x"), Fields(text="x"))
     with pytest.raises(LookupError, match="the example has no 'answer'"):

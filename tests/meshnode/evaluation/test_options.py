@@ -1,4 +1,4 @@
-"""Wrong things given to `evaluate` and `optimize` are refused on one line, which says what to give instead."""
+"""Invalid arguments to `evaluate` and `optimize` give a one-line error with advice."""
 
 import pytest
 
@@ -23,7 +23,7 @@ def mesh():
 
 
 @pytest.mark.parametrize(("given", "options", "said"), WRONG)
-def test_a_mesh_says_what_to_give(mesh, given, options, said):
+def test_client_rejects_invalid_arguments_with_advice(mesh, given, options, said):
     for ask in (mesh.evaluate, mesh.optimize):
         with pytest.raises(meshnode.InvalidInput) as refused:
             ask(*given, **options)
@@ -68,26 +68,26 @@ TO_OPTIMIZE = [
         *(("optimize", *case) for case in [*BOTH, *TO_OPTIMIZE]),
     ],
 )
-def test_an_option_that_is_of_no_use_is_refused_at_once(mesh, ask, options, said):
+def test_invalid_option_is_rejected_immediately(mesh, ask, options, said):
     with pytest.raises(meshnode.InvalidInput) as refused:
         getattr(mesh, ask)("reverse", DATA, **options)
     assert str(refused.value).startswith(said)
     assert "\n" not in str(refused.value)
 
 
-def test_what_means_the_usual_may_be_given(mesh):
+def test_default_values_may_be_passed_explicitly(mesh):
     usual = {"distributed": "auto", "tags": None, "run": None, "runs": None, "total": None, "on_row": None}
     assert mesh.evaluate("reverse", DATA, keep=0, task_timeout_s=60, **usual).score == 100
 
 
 @pytest.mark.parametrize("inputs", ["README.md", 5, None, [{"text": "abc"}]])
-def test_one_run_takes_its_inputs_by_name_and_reads_no_file_for_them(mesh, inputs):
+def test_run_takes_named_inputs_and_never_reads_a_file(mesh, inputs):
     with pytest.raises(meshnode.InvalidInput, match=r"^the inputs of 'reverse' are a \w+; give them by name: {'quest"):
         mesh.ecosystems.call("reverse", inputs)
     assert mesh.ecosystems.call("reverse", {"text": "abc"}) == {"answer": "cba"}
 
 
-def test_one_run_says_the_same_of_its_program_and_its_time(mesh):
+def test_run_validates_its_program_and_timeout(mesh):
     with pytest.raises(meshnode.InvalidInput, match="the program is a function; give its name in the app"):
         mesh.ecosystems.call(reverse, {"text": "abc"})
     with pytest.raises(meshnode.InvalidInput, match="timeout_s is '3'; give a number of seconds"):
@@ -96,7 +96,7 @@ def test_one_run_says_the_same_of_its_program_and_its_time(mesh):
         mesh.run_pipeline("reverse", {"text": "abc"})
 
 
-def test_a_state_is_taken_in_whatever_form_it_is_there(mesh, tmp_path):
+def test_state_is_accepted_in_every_supported_format(mesh, tmp_path):
     (tmp_path / "state.json").write_text('{"variables": {}}')
     for state in ({"variables": {}}, b'{"variables": {}}', tmp_path / "state.json", str(tmp_path / "state.json")):
         assert mesh.evaluate("reverse", DATA, state=state).failed == 0
@@ -108,7 +108,7 @@ def test_a_state_is_taken_in_whatever_form_it_is_there(mesh, tmp_path):
             mesh.evaluate("reverse", DATA, state=state)
 
 
-async def test_a_node_says_the_same():
+async def test_node_validates_arguments_like_the_client():
     async with meshnode.Node(meshnode.Config(port=0, http=False), app=app) as node:
         for given, options, said in WRONG:
             for ask in (node.evaluate, node.optimize):

@@ -1,4 +1,4 @@
-"""What an evaluation hands over: `eval --json` to the letter, scores as DSPy rounds them, honest progress."""
+"""Evaluation results: the `eval --json` format, DSPy-compatible rounding, and progress."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from meshnode.evaluation.row_aggregator import Tally
 from meshnode.evaluation.scheduler.messages import TaskError
 
 
-def test_json_is_what_the_public_surface_says() -> None:
+def test_json_matches_the_public_format() -> None:
     result = EvaluationResult(
         score=50.0,
         examples=2,
@@ -82,7 +82,7 @@ def test_any_order_of_arrival_gives_the_same_rows_and_the_same_last_digit(
     assert result.score == percent(total, len(scores))
 
 
-def test_counting_twice_is_a_broken_promise() -> None:
+def test_counting_a_row_twice_is_an_error() -> None:
     tally = Tally(keep=False, on_row=None, now=0.0)
     tally.accept(Row(0, 1.0))
     tally.accept(Row(2, 1.0))

@@ -1,4 +1,4 @@
-"""Who gets how much work: nodes get it by their speed, however far they are and however many."""
+"""Load balancing: nodes get work by speed, regardless of distance or count."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ from meshnode.evaluation.scheduler.node_capacity import Capacity
 from meshnode.evaluation.scheduler.plan import Failure, Limits, Plan
 from tests.simulation.network import Clock
 
-PLACES = 8  # in a node's line, or as many as it has slots
+PLACES = 8  # queue length, unless the node has more slots
 
 
 @dataclass
 class Host:
-    """A node that runs `slots` tasks at once, lets others wait and refuses the rest. `way_s`: to it, and back."""
+    """A node with `slots` concurrent tasks and a bounded queue. `way_s` is its network latency."""
 
     name: str
     slots: int
     service_s: float
     way_s: float
     running: int = 0
-    line: deque[tuple[int, int]] = field(default_factory=deque)  # calls, each with the place at which it came
+    line: deque[tuple[int, int]] = field(default_factory=deque)  # calls with their queue position on arrival
 
     @property
     def speed(self) -> float:
@@ -49,7 +49,7 @@ class Fair:
         self._added = self._done = 0
 
     def run(self) -> float:
-        """How many seconds it takes."""
+        """The duration in seconds."""
         for host in self.hosts.values():
             self._perform(self.plan.see(host.name, host.slots))
         self._tick()
@@ -58,12 +58,12 @@ class Fair:
 
     @property
     def ideal_s(self) -> float:
-        """What it would take if all slots were always busy."""
+        """The duration if all slots were always busy."""
         return self.total / sum(host.speed for host in self.hosts.values())
 
     @property
     def unfair(self) -> float:
-        """Which part of all examples ran elsewhere than the hosts' speeds would have it."""
+        """The fraction of examples that deviate from a split proportional to speed."""
         fair = {host.name: host.speed * self.ideal_s for host in self.hosts.values()}
         return sum(abs(self.shares[name] - share) for name, share in fair.items()) / 2 / self.total
 
@@ -145,7 +145,7 @@ def test_nodes_get_work_by_their_speed(seed: int) -> None:
     assert took_s < 1.3 * fair.ideal_s
 
 
-def test_a_task_that_was_to_wait_but_found_a_free_slot_lets_more_be_under_way() -> None:
+def test_prefetch_grows_when_a_queued_task_finds_a_free_slot() -> None:
     node = Capacity("far")
     node.see(2, 0, ready=True)
     assert node.full == 3

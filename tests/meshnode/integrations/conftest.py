@@ -1,4 +1,4 @@
-"""Integrations are extras: without the library their tests are not looked at."""
+"""Skips an integration's tests when its library is not installed."""
 
 from __future__ import annotations
 

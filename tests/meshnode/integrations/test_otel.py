@@ -1,4 +1,4 @@
-"""OpenTelemetry: what a collector gets of a node, over real HTTP."""
+"""OpenTelemetry span export to a collector over real HTTP."""
 
 from __future__ import annotations
 
@@ -102,7 +102,7 @@ def test_a_call_to_a_model_keeps_the_names_and_types_of_the_conventions() -> Non
     }
 
 
-async def test_a_collector_that_is_away_does_not_disturb_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_collector_outage_does_not_affect_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
     from meshnode.integrations import otel
 
     monkeypatch.setattr(otel, "TIMEOUT_S", 0.5)
@@ -123,7 +123,7 @@ async def test_a_collector_that_is_away_does_not_disturb_the_node(monkeypatch: p
         ("https://other.example/api/traces", "https://other.example/api/traces"),
     ],
 )
-def test_a_collector_is_named_as_people_have_its_address(given: str, url: str) -> None:
+def test_common_collector_address_forms_are_accepted(given: str, url: str) -> None:
     from meshnode.integrations.otel import traces_url
 
     assert traces_url(given) == url

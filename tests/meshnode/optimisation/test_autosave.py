@@ -1,4 +1,4 @@
-"""An optimisation is kept without being asked for, and never fails for that."""
+"""Autosave stores optimisations without ever failing them."""
 
 import pytest
 
@@ -26,7 +26,7 @@ def url(tmp_path, monkeypatch):
     return url
 
 
-async def test_it_can_be_looked_at_afterwards_and_gone_on_with_unless_told_otherwise(url):
+async def test_run_is_saved_and_resumable_by_default(url):
     named = []
     result = await optimize(on_run=named.append)
     assert named == [result.run]
@@ -46,7 +46,7 @@ async def test_it_can_be_looked_at_afterwards_and_gone_on_with_unless_told_other
 
 
 @pytest.mark.parametrize("kept", ["by itself", "on purpose"])
-async def test_what_was_mistyped_leaves_no_empty_run_behind(url, kept):
+async def test_invalid_request_leaves_no_empty_run(url, kept):
     options = {"runs": url} if kept == "on purpose" else {}
     with pytest.raises(meshnode.UnknownMethod, match="no program 'revrese'"):
         await optimize("revrese", **options)
@@ -55,7 +55,7 @@ async def test_what_was_mistyped_leaves_no_empty_run_behind(url, kept):
     assert newest() == []
 
 
-async def test_a_store_that_can_not_be_opened_or_written_ends_only_the_keeping(tmp_path, monkeypatch):
+async def test_store_failure_only_affects_autosave(tmp_path, monkeypatch):
     (tmp_path / "file").write_text("in the way")
     monkeypatch.setenv("MESHNODE_RUNS", f"file://{tmp_path}/file/runs")
     result = await optimize()
@@ -71,13 +71,13 @@ async def test_a_store_that_can_not_be_opened_or_written_ends_only_the_keeping(t
     assert "disk full" in result.save_error
 
 
-async def test_settings_that_no_store_takes_end_only_the_keeping(url, monkeypatch):
+async def test_unserializable_settings_only_affect_autosave(url, monkeypatch):
     monkeypatch.setitem(registry._known, "odd", lambda space, rng, choose: RandomSearch(space, rng))
     result = await optimize(strategy="odd", options={"choose": min})
     assert result.score == 100.0
 
 
-async def test_a_run_that_was_asked_for_says_who_began_it(url):
+async def test_explicitly_saved_run_records_its_owner(url):
     result = await optimize(runs=url)
     with load(result.run) as run:
         assert "@" in run.settings["by"]

@@ -1,4 +1,4 @@
-"""What `--vary` and `variables=` may say: values are the variable's own, or refused before a run begins."""
+"""Values for `--vary` and `variables=` are validated against the variable before the run."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_values_are_typed_by_their_variable(name: str, given: Any, domain: Any) 
     assert domains({name: given}, DESCRIBED) == {name: domain}
 
 
-def test_names_alone_may_be_one_or_none() -> None:
+def test_a_single_name_or_no_names_are_accepted() -> None:
     assert domains("style", DESCRIBED) == domains(["style"], DESCRIBED) == {"style": OneOf(("plain", "rich"))}
     assert domains(None, DESCRIBED) == {}
 
@@ -53,7 +53,7 @@ def test_names_alone_may_be_one_or_none() -> None:
         ("cold", None, "there is no variable 'cold'; there is: prompt, style, temperature, verbose"),
     ],
 )
-def test_what_a_variable_can_not_be_is_refused(name: str, given: Any, told: str) -> None:
+def test_invalid_variable_values_are_rejected(name: str, given: Any, told: str) -> None:
     with pytest.raises(InvalidInput) as refused:
         domains({name: given}, DESCRIBED)
     assert told in str(refused.value)

@@ -36,7 +36,7 @@ async def test_a_better_state_is_found(strategy: str) -> None:
     assert [trial.number for trial in result.trials] == list(range(12))
 
 
-async def test_what_is_shown_is_never_scored() -> None:
+async def test_demo_examples_are_never_scored() -> None:
     program = Program()
     result = await improve(program)
     shown = {demo["n"] for trial in result.trials for demo in trial.candidate.state.get("demos", ())}
@@ -56,7 +56,7 @@ async def test_variables_are_varied_without_demos() -> None:
     assert result.state["demos"] == demos
 
 
-async def test_a_single_instruction_is_one_and_not_its_letters() -> None:
+async def test_single_instruction_is_not_split_into_characters() -> None:
     result = await improve(Program(), instructions="Be brief.", max_demos=0, tags=None)
     assert {trial.candidate.state.get("instructions") for trial in result.trials} == {None, "Be brief."}
 
@@ -83,7 +83,7 @@ async def test_equal_states_are_run_once() -> None:
     assert result.evaluated == sum(program.runs.values()) == 3 * 60, "the base, and each value once"
 
 
-async def test_a_state_no_program_can_be_built_from_is_no_score_and_no_end() -> None:
+async def test_unbuildable_state_fails_only_its_trial() -> None:
     class Picky(Program):
         async def answer(self, task: RunTask) -> TaskReply:
             if b'"skew":13' in (task.state or b""):
@@ -96,7 +96,7 @@ async def test_a_state_no_program_can_be_built_from_is_no_score_and_no_end() -> 
     assert len(result.trials) == 8
 
 
-async def test_a_program_that_takes_no_state_ends_it_at_the_first_candidate() -> None:
+async def test_stateless_program_aborts_at_the_first_candidate() -> None:
     class Stateless(Program):
         async def answer(self, task: RunTask) -> TaskReply:
             if task.state:
@@ -110,7 +110,7 @@ async def test_a_program_that_takes_no_state_ends_it_at_the_first_candidate() ->
     assert len(result.trials) == 12, "a candidate without demos may do well"
 
 
-async def test_what_no_candidate_can_change_ends_it_after_the_program_as_it_is() -> None:
+async def test_setup_error_aborts_after_the_base_trial() -> None:
     class Locked(Program):
         async def answer(self, task: RunTask) -> TaskReply:
             await super().answer(task)
@@ -134,7 +134,7 @@ async def test_it_is_refused_when_nothing_varies_or_an_option_is_unknown() -> No
         await optimize(as_mesh(mesh_with(Program())), "other", examples(), distributed=True)
 
 
-async def test_a_pace_is_never_exceeded_in_any_window() -> None:
+async def test_rate_limit_is_never_exceeded_in_any_window() -> None:
     pace = Pace(200)
     loop = asyncio.get_running_loop()
     at: list[float] = []
@@ -153,12 +153,12 @@ async def test_a_pace_is_never_exceeded_in_any_window() -> None:
 
 
 @pytest.mark.parametrize("strategy", ["random", "bootstrap", "genetic"])
-async def test_a_run_cut_off_anywhere_goes_on_and_runs_nothing_twice(strategy: str, tmp_path: Path) -> None:
+async def test_interrupted_run_resumes_without_repeating_work(strategy: str, tmp_path: Path) -> None:
     options: dict[str, Any] = {"strategy": strategy, "budget": 10, "parallel": 2, "checkpoint_every": 3}
     whole = await improve(Program(), **options)
 
     class Cut(Program):
-        """Stops answering after so many runs, as if the asker were gone then."""
+        """Stops responding after a number of runs, to simulate an interruption."""
 
         async def answer(self, task: RunTask) -> TaskReply:
             assert named, "the run has a name before anything is run"

@@ -1,4 +1,4 @@
-"""Which setting went with high scores."""
+"""Parameter importance estimates."""
 
 import random
 
@@ -10,7 +10,7 @@ def trial(number, score, **variables):
     return Trial(number=number, candidate=Candidate({"variables": variables}), score=score, examples=10)
 
 
-def test_the_setting_that_made_the_scores_comes_first():
+def test_most_influential_setting_comes_first():
     draw = random.Random(2)
     trials = []
     for number in range(40):
@@ -23,7 +23,7 @@ def test_the_setting_that_made_the_scores_comes_first():
     assert second["share"] < 0.4
 
 
-def test_what_never_varied_or_always_did_is_left_out():
+def test_constant_and_always_unique_settings_are_omitted():
     trials = [trial(number, float(number), same=1, text=f"t{number}") for number in range(10)]
     assert importance_of(trials) == []
     assert importance_of(trials[:3]) == []

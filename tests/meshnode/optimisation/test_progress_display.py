@@ -31,7 +31,7 @@ class Terminal(io.StringIO):
         return True
 
 
-def test_one_line_tells_all() -> None:
+def test_progress_line_includes_all_fields() -> None:
     assert describe(progress(10)) == "10/40  score 61.25  2 failed  8.0/s  4 s left  <a> 7, b 3"
     assert describe(progress(10, total=None, failed=0, seconds_left=None, nodes={})) == "10  score 61.25  8.0/s"
     many = {f"n{number}": 9 - number for number in range(9)}
@@ -39,7 +39,7 @@ def test_one_line_tells_all() -> None:
     assert describe(optimising(4)) == "4/20  score 80.00  trial 3  base 50.50  120 runs  9 s"
 
 
-def test_a_terminals_line_is_written_over_and_ended_with_the_last() -> None:
+def test_terminal_line_is_overwritten_until_the_end() -> None:
     terminal = Terminal()
     show = meshnode.show_progress("qa", to=terminal)
     for done in (10, 40):
@@ -85,7 +85,7 @@ def test_a_notebooks_cell_is_drawn_once_and_then_updated(monkeypatch: pytest.Mon
     )
 
 
-async def test_it_is_what_evaluate_takes() -> None:
+async def test_display_works_as_an_evaluate_callback() -> None:
     from meshnode.evaluation.coordinator import evaluate
 
     file = io.StringIO()

@@ -1,4 +1,4 @@
-"""Programs that take demos, and such that only read variables, on a real node."""
+"""Detection of programs that accept no state, on a real node."""
 
 import os
 
@@ -64,7 +64,7 @@ async def test_a_program_that_only_reads_variables_is_given_nothing_else(node, m
     assert {trial.error for trial in result.trials} == {""}
 
 
-async def test_it_is_found_out_without_a_run(node, ran):
+async def test_precheck_does_not_run_the_program(node, ran):
     options = {"distributed": "auto", "tags": {}, "timeout_s": 10.0}
     assert [await takes_state(node.mesh, name, **options) for name in ("styled", "shown", "loaded")] == [
         False,
@@ -76,7 +76,7 @@ async def test_it_is_found_out_without_a_run(node, ran):
     assert len(ran.read_text().splitlines()) == len(DATA), "a run would have been seen"
 
 
-async def test_what_takes_demos_still_gets_them(node):
+async def test_stateful_program_still_gets_demos(node):
     result = await node.optimize("shown", DATA, variables=["style"], budget=8)
     assert result.score == 100.0
     assert result.state["demos"]

@@ -78,7 +78,7 @@ def test_the_same_seed_proposes_the_same(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["beam", "genetic"])
-def test_what_scores_well_is_built_upon(name: str) -> None:
+def test_strategies_build_on_high_scoring_states(name: str) -> None:
     wins = 0
     for seed in range(10):
         trials = play(name, seed, rounds=8)
@@ -89,7 +89,7 @@ def test_what_scores_well_is_built_upon(name: str) -> None:
     assert wins >= 8
 
 
-def test_a_teacher_is_asked_other_examples_than_it_is_shown_and_its_predictions_become_demos() -> None:
+def test_teacher_runs_on_unseen_examples_and_its_predictions_become_demos() -> None:
     trials = play("bootstrap", 0)
     teacher = trials[1].candidate
     asked = {digest(SPACE.demos[place]) for place in teacher.collect}
@@ -100,7 +100,7 @@ def test_a_teacher_is_asked_other_examples_than_it_is_shown_and_its_predictions_
     assert all(demo["why"] == "so" for demo in later)
 
 
-def test_of_equal_scores_the_smaller_state_is_best_and_a_teacher_never() -> None:
+def test_ties_go_to_the_smaller_state_and_never_to_a_teacher() -> None:
     def trial(number: int, score: float, demos: int, *collect: int) -> Trial:
         state = {"demos": [{"n": n} for n in range(demos)]}
         return Trial(number=number, candidate=Candidate(state, collect=collect), score=score, examples=1)
@@ -129,9 +129,7 @@ def test_an_unknown_strategy_or_option_is_refused() -> None:
         registry.make("beam", SPACE, random.Random(0), {"size": 3})
 
 
-def test_a_third_party_registers_one_by_call_and_by_entry_point(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_strategies_register_by_call_and_by_entry_point(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(registry, "_known", dict(registry._known))
     registry.register("same", registry._known["random"])
     with pytest.raises(AppError, match="a strategy 'same' already"):

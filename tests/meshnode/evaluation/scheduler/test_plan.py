@@ -1,4 +1,4 @@
-"""The plan as a pure core: every example exactly once, whatever the mesh does; and what each failure costs whom."""
+"""The scheduler plan: exactly-once counting under any fault, and the handling of each failure type."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def sends(effects: list[Effect]) -> list[Send]:
     return [effect for effect in effects if isinstance(effect, Send)]
 
 
-# -- the whole, under seeded faults -----------------------------------------------------------------------------------
+# -- full runs under seeded faults --
 
 
 @settings(max_examples=40, deadline=None)
@@ -111,7 +111,7 @@ def test_hedges_stay_within_their_share_while_work_waits() -> None:
     assert 0 < max(shares[100:]) <= limits.hedge_share
 
 
-def test_refusals_teach_the_window_what_the_node_takes() -> None:
+def test_overload_responses_shrink_the_window_to_node_capacity() -> None:
     workers = [Worker("boaster", 16, 3, 0.05), Worker("honest", 4, 6, 0.05)]
     simulation = Simulation(5, workers, 2000, Faults())
     simulation.run()
@@ -121,10 +121,10 @@ def test_refusals_teach_the_window_what_the_node_takes() -> None:
     assert by_node["boaster"] > 300, "it still does what it can"
 
 
-# -- what each failure costs whom -------------------------------------------------------------------------------------
+# -- failure handling --
 
 
-def test_failed_example_goes_to_another_node_and_the_failed_node_rests() -> None:
+def test_failed_example_moves_to_another_node_and_the_node_backs_off() -> None:
     plan = plan_of(("a", 4), ("b", 4))
     first = sends(plan.add(0))[0]
     (second,) = sends(plan.failed(first.call, Failure.UNREACHED, DOWN))
@@ -133,7 +133,7 @@ def test_failed_example_goes_to_another_node_and_the_failed_node_rests() -> None
     assert {send.node for index in range(1, 4) for send in sends(plan.add(index))} == {second.node}
 
 
-def test_node_is_probed_with_one_task_after_its_rest_and_rests_twice_as_long_when_that_fails() -> None:
+def test_node_is_probed_after_backoff_and_a_failed_probe_doubles_it() -> None:
     plan = plan_of(("a", 8), hedge_factor=0.0)
 
     def ticks_until_sent() -> tuple[int, list[Send]]:
@@ -161,7 +161,7 @@ def test_node_is_probed_with_one_task_after_its_rest_and_rests_twice_as_long_whe
     assert ticks_until_sent()[0] == 5, "and forgives the failures before it"
 
 
-def test_example_that_fails_for_want_of_something_at_its_node_goes_elsewhere_and_the_node_rests() -> None:
+def test_host_specific_failure_is_retried_elsewhere_with_backoff() -> None:
     plan = plan_of(("a", 4), ("b", 4))
     first = sends(plan.add(0))[0]
     (second,) = sends(plan.troubled(first.call))
@@ -170,7 +170,7 @@ def test_example_that_fails_for_want_of_something_at_its_node_goes_elsewhere_and
     assert Count(second.call, 0, second.node) in plan.answered(second.call, 0.1)
 
 
-def test_what_fails_at_all_nodes_is_an_outcome_and_fails_once_from_then_on() -> None:
+def test_failure_on_all_nodes_is_final_and_no_longer_retried() -> None:
     plan = plan_of(("a", 1), ("b", 1))
     first, second = sends(plan.add(0) + plan.add(1))
     assert plan.troubled(first.call) == []
@@ -184,7 +184,7 @@ def test_what_fails_at_all_nodes_is_an_outcome_and_fails_once_from_then_on() -> 
     assert plan.retries == 0
 
 
-def test_what_fails_at_a_node_known_for_good_answers_is_the_examples_own() -> None:
+def test_failure_on_a_proven_node_is_attributed_to_the_example() -> None:
     plan = plan_of(("a", 1), ("b", 1))
     for index in range(2):
         (send,) = sends(plan.add(index))
@@ -195,7 +195,7 @@ def test_what_fails_at_a_node_known_for_good_answers_is_the_examples_own() -> No
     assert len(sends(plan.add(3) + plan.add(4))) == 2, "neither node rests for it"
 
 
-def test_nodes_that_ask_the_same_place_are_not_tried_one_after_the_other() -> None:
+def test_nodes_sharing_an_endpoint_are_not_tried_in_turn() -> None:
     plan = plan_of(("a", 1), ("b", 1), ("c", 1))
     first, second = sends(plan.add(0) + plan.add(1))
     (third,) = sends(plan.troubled(first.call, place="one key"))
@@ -233,7 +233,7 @@ def test_example_waits_for_the_one_node_that_can_do_it() -> None:
     assert Count(send.call, 1, "good") in plan.answered(send.call, 0.1)
 
 
-def test_refusal_costs_the_example_nothing_and_is_not_sent_again_before_its_time() -> None:
+def test_overload_is_not_counted_as_an_attempt_and_retry_after_is_honoured() -> None:
     plan = plan_of(("a", 1), max_attempts=1)
     call = sends(plan.add(0))[0].call
     for _ in range(20):
@@ -267,7 +267,7 @@ def test_losses_with_nodes_are_not_held_against_the_example() -> None:
     assert plan.waiting + plan.in_flight == 1
 
 
-def test_lost_node_gives_back_all_it_held_oldest_first() -> None:
+def test_tasks_of_a_lost_node_are_requeued_oldest_first() -> None:
     plan = plan_of(("a", 4))
     for index in range(8):
         plan.add(index)
@@ -279,7 +279,7 @@ def test_lost_node_gives_back_all_it_held_oldest_first() -> None:
     assert [send.index for send in sends(plan.see("c", 6))] == [0, 1, 2, 3, 4, 5]
 
 
-def test_tasks_are_queued_at_a_node_only_while_enough_waits_to_fill_all_slots_anew() -> None:
+def test_tasks_are_prefetched_only_while_the_queue_can_refill_all_slots() -> None:
     plan = plan_of(("a", 4), ("b", 4))
     for index in range(16):
         plan.add(index)
@@ -342,7 +342,7 @@ def test_example_waits_again_only_when_both_its_calls_failed() -> None:
     assert plan.waiting == 1
 
 
-def test_node_without_the_program_is_not_asked_again_and_all_such_end_it() -> None:
+def test_nodes_without_the_program_are_excluded_until_none_remain() -> None:
     plan = plan_of(("a", 4), ("b", 4))
     unknown = UnknownMethod("no program")
     (send,) = sends(plan.add(0))
@@ -352,7 +352,7 @@ def test_node_without_the_program_is_not_asked_again_and_all_such_end_it() -> No
     assert plan.tick() == [Starved(unknown, hopeless=True)]
 
 
-def test_starving_is_told_after_patience_and_again_after_as_long() -> None:
+def test_starvation_is_reported_once_per_timeout() -> None:
     plan = plan_of(patience_ticks=3)
     plan.add(0)
     told = [bool(plan.tick()) for _ in range(6)]
@@ -401,13 +401,13 @@ def test_two_choices_prefer_the_faster_and_the_less_loaded() -> None:
     assert choose([], rng) is None
 
 
-# -- any order of stimuli ---------------------------------------------------------------------------------------------
+# -- arbitrary event order --
 
 NODES = ("a", "b", "c")
 
 
 class AnyOrder(RuleBasedStateMachine):
-    """Every stimulus at any time, also those that make no sense any more; at the end the mesh heals and must finish."""
+    """Applies arbitrary events, including stale ones. The mesh then heals and the plan must finish."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -486,7 +486,7 @@ class AnyOrder(RuleBasedStateMachine):
 
     def teardown(self) -> None:
         self.see("a", 4, True)
-        self.tick(600)  # longer than any node rests
+        self.tick(600)  # longer than the maximum backoff
         while self.live:
             call = min(self.live)
             self.live.discard(call)

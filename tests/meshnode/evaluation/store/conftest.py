@@ -1,4 +1,4 @@
-"""Each store of runs that can be reached from here, freshly made."""
+"""Fixtures for each available run store backend."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ Open = Callable[[], Runs]
 
 @pytest.fixture(params=["sqlite", "files", "postgres"])
 def reopen(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Open]:
-    """Opens the same store anew, as another process would; all that were opened are closed at the end."""
+    """A factory that reopens the same store, as another process would. Closes all of them on teardown."""
     if request.param == "postgres":
         url = request.getfixturevalue("postgres")
     else:

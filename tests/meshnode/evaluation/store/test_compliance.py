@@ -1,4 +1,4 @@
-"""What every store of runs must do; the same tests for SQLite, files and PostgreSQL."""
+"""The run store contract, tested on SQLite, files and PostgreSQL."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ def row(index: int, outcome: bytes = b"\x00packed\xff") -> Finished:
     return Finished(index, b"digest%d" % index, index / 8, index % 2 == 1, outcome)
 
 
-def test_run_is_found_again_as_it_was_made(runs: Runs, reopen: Open) -> None:
+def test_created_run_round_trips(runs: Runs, reopen: Open) -> None:
     made = runs.create_run("qa", kind="optimisation", settings={"metric": "f1", "n": [1, None, {"é": 0.5}]})
     assert made.state == "running"
     runs.close()
     assert reopen().load_run(made.run_id) == made
 
 
-def test_names_that_utf8_can_not_carry_are_written_out(runs: Runs, reopen: Open) -> None:
+def test_names_with_lone_surrogates_are_escaped(runs: Runs, reopen: Open) -> None:
     run = runs.create_run("half \ud83d", settings={"metric": "\ud83d"})
     assert (run.program, run.settings) == ("half \\ud83d", {"metric": "\\ud83d"})
     assert reopen().load_run(run.run_id) == run
@@ -61,13 +61,13 @@ def test_id_may_be_chosen_once(runs: Runs) -> None:
 
 
 @pytest.mark.parametrize("run_id", ["../x", "a/b", ".hidden", "a" * 65, "a b", "é", "a\n"])
-def test_id_that_is_no_name_is_refused(runs: Runs, run_id: str) -> None:
+def test_invalid_run_id_is_rejected(runs: Runs, run_id: str) -> None:
     with pytest.raises(InvalidInput, match="is not a valid run id"):
         runs.create_run("qa", run_id=run_id)
     assert runs.list_runs() == []
 
 
-def test_unknown_run_is_refused_by_every_method_with_those_there_are(runs: Runs) -> None:
+def test_every_method_rejects_an_unknown_run_and_lists_known_ones(runs: Runs) -> None:
     runs.create_run("qa", run_id="there")
     calls: list[Any] = [
         lambda: runs.load_run("missing"),
@@ -191,7 +191,7 @@ WRITER = textwrap.dedent(
 
 
 @pytest.mark.parametrize("kind", ["sqlite", "files"])
-def test_what_was_said_to_be_kept_survives_sigkill(kind: str, tmp_path: Path) -> None:
+def test_acknowledged_writes_survive_sigkill(kind: str, tmp_path: Path) -> None:
     url = f"sqlite:///{tmp_path}/runs.db" if kind == "sqlite" else f"file://{tmp_path}/runs"
     runs = open_runs(url)
     run = runs.create_run("qa").run_id
@@ -224,7 +224,7 @@ def test_scores_are_read_without_outcomes_and_rows_by_their_index(runs: Runs, re
     assert again.load_rows(run, []) == []
 
 
-def test_deleted_run_is_gone_with_all_it_held_and_its_neighbour_is_not(runs: Runs, reopen: Open) -> None:
+def test_deleting_a_run_removes_only_its_data(runs: Runs, reopen: Open) -> None:
     gone, stays = runs.create_run("qa").run_id, runs.create_run("qa").run_id
     for run in (gone, stays):
         runs.add_finished(run, [row(0, b"x" * 5000)])

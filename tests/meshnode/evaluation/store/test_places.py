@@ -1,4 +1,4 @@
-"""Which store a URL means, how tables grow, and what damage looks like."""
+"""Store URLs, schema migrations and corruption handling."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def test_memory_keeps_a_run_as_long_as_it_is_open(url: str) -> None:
     other.close()
 
 
-def test_a_store_that_is_opened_again_and_again_has_one_engine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reopened_store_reuses_its_engine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     url = f"sqlite:///{tmp_path}/runs.db"
     stores = [SqlRuns(url) for _ in range(3)]
     stores[0].close()
@@ -88,7 +88,7 @@ def test_missing_driver_says_what_to_install(monkeypatch: pytest.MonkeyPatch) ->
 def test_missing_libpq_says_what_to_install() -> None:
     pytest.importorskip("psycopg")
     code = "from meshnode.evaluation.store import open_runs; open_runs('postgresql://nobody@127.0.0.1:1/none')"
-    # The implementation that is compiled on the spot, which nobody has here, fails as one without its library does.
+    # The locally compiled implementation is not installed, so it fails like a missing libpq.
     environment = os.environ | {"PSYCOPG_IMPL": "c"}
     done = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, text=True, check=False)
     assert "ConfigError" in done.stderr
@@ -104,7 +104,7 @@ def test_password_never_appears_in_an_error() -> None:
     assert "\n" not in str(caught.value)
 
 
-def test_file_that_is_no_database_is_a_one_line_error(tmp_path: Path) -> None:
+def test_invalid_database_file_gives_a_one_line_error(tmp_path: Path) -> None:
     file = tmp_path / "runs.db"
     file.write_text("not a database, but long enough to look at" * 50)
     with pytest.raises(StorageError, match=r"runs\.db: file is not a database"):
@@ -115,7 +115,7 @@ def test_file_that_is_no_database_is_a_one_line_error(tmp_path: Path) -> None:
         open_runs(f"file://{file}")
 
 
-def test_tables_grow_step_by_step_and_keep_what_is_there(tmp_path: Path) -> None:
+def test_migrations_preserve_existing_data(tmp_path: Path) -> None:
     url = f"sqlite:///{tmp_path}/runs.db"
     old = SqlRuns(url, migrations=MIGRATIONS[:1])
     run = old.create_run("qa").run_id
@@ -131,7 +131,7 @@ def test_tables_grow_step_by_step_and_keep_what_is_there(tmp_path: Path) -> None
         SqlRuns(url)
 
 
-def test_failed_step_changes_nothing(tmp_path: Path) -> None:
+def test_failed_migration_changes_nothing(tmp_path: Path) -> None:
     url = f"sqlite:///{tmp_path}/runs.db"
     SqlRuns(url).close()
     broken = [ddl("CREATE TABLE half (x INTEGER)"), ddl("ALTER TABLE nowhere ADD COLUMN x INTEGER")]
@@ -145,7 +145,7 @@ def test_failed_step_changes_nothing(tmp_path: Path) -> None:
     assert version == (len(MIGRATIONS),)
 
 
-def test_many_may_open_a_new_database_at_once(tmp_path: Path) -> None:
+def test_new_database_can_be_opened_concurrently(tmp_path: Path) -> None:
     failures: list[BaseException] = []
 
     def work() -> None:
@@ -187,7 +187,7 @@ def test_first_of_two_lines_for_one_example_stays(tmp_path: Path) -> None:
     assert FileRuns(tmp_path).load_finished(run) == [row(0)]
 
 
-def test_damage_further_up_is_an_error_that_names_file_and_place(tmp_path: Path) -> None:
+def test_corruption_before_the_last_line_reports_file_and_offset(tmp_path: Path) -> None:
     runs = FileRuns(tmp_path)
     run = runs.create_run("qa").run_id
     runs.add_finished(run, [row(0), row(1)])
@@ -201,7 +201,7 @@ def test_damage_further_up_is_an_error_that_names_file_and_place(tmp_path: Path)
         runs.load_run(run)
 
 
-def test_half_made_run_is_not_there(tmp_path: Path) -> None:
+def test_partially_created_run_is_invisible(tmp_path: Path) -> None:
     runs = FileRuns(tmp_path)
     (tmp_path / "half").mkdir()
     assert runs.list_runs() == []
@@ -209,10 +209,10 @@ def test_half_made_run_is_not_there(tmp_path: Path) -> None:
         runs.load_run("half")
 
 
-def test_opening_waits_for_who_is_about_to_change_a_new_database(
+def test_opening_waits_for_a_concurrent_writer_on_a_new_database(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """SQLite gives up at once, whatever its timeout: one of many that opened a new database failed now and then."""
+    """SQLite ignores its busy timeout here, which made concurrent opens flaky."""
     waited, opened = threading.Event(), threading.Event()
 
     def sleep(_seconds: float) -> None:

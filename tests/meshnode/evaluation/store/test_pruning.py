@@ -1,4 +1,4 @@
-"""What is kept has bounds, and nobody's own run goes by itself."""
+"""Retention limits, which never delete explicitly saved runs automatically."""
 
 import time
 
@@ -28,7 +28,7 @@ def names(runs):
     return sorted(run.run_id for run in runs.list_runs())
 
 
-def test_the_oldest_go_until_the_rest_fits(runs, tmp_path):
+def test_oldest_runs_are_deleted_until_the_rest_fit(runs, tmp_path):
     for number in range(5):
         keep(runs, tmp_path, f"run-{number}", days=number)
     each = runs.size("run-0")
@@ -41,14 +41,14 @@ def test_the_oldest_go_until_the_rest_fits(runs, tmp_path):
     assert names(runs) == ["run-0"]
 
 
-def test_what_runs_stays_unless_it_was_killed_long_ago(runs, tmp_path):
+def test_active_runs_are_kept_unless_long_dead(runs, tmp_path):
     keep(runs, tmp_path, "alive", days=0.5, state="running")
     keep(runs, tmp_path, "killed", days=3, state="running")
     pruning.prune(runs, older_than_s=0)
     assert names(runs) == ["alive"]
 
 
-def test_only_what_nobody_asked_to_keep_goes_by_itself(runs, tmp_path, monkeypatch):
+def test_only_autosaved_runs_are_pruned_automatically(runs, tmp_path, monkeypatch):
     keep(runs, tmp_path, "asked", days=400)
     keep(runs, tmp_path, "unasked", days=400, unasked=True)
     keep(runs, tmp_path, "recent", days=1, unasked=True)
@@ -59,7 +59,7 @@ def test_only_what_nobody_asked_to_keep_goes_by_itself(runs, tmp_path, monkeypat
     assert names(runs) == ["asked"]
 
 
-def test_a_database_gives_the_room_back(tmp_path):
+def test_database_reclaims_disk_space(tmp_path):
     store = open_runs(f"sqlite:///{tmp_path}/runs.db")
     run = store.create_run("qa").run_id
     store.add_finished(run, [Finished(index, b"d", 1.0, False, b"x" * 100_000) for index in range(20)])
@@ -83,7 +83,7 @@ def test_runs_that_fit_all_together_are_not_measured_one_by_one(tmp_path, monkey
 
 
 def test_runs_that_stay_are_not_even_loaded(tmp_path, monkeypatch):
-    """Else what an evaluation takes, in time and memory, would grow with every one before it."""
+    """Otherwise each evaluation's time and memory would grow with the number of stored runs."""
     store = open_runs(f"sqlite:///{tmp_path}/runs.db")
     for _ in range(3):
         store.end_run(store.create_run("qa", settings={pruning.UNASKED: True}).run_id, "done")

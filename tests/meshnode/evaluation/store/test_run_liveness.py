@@ -1,4 +1,4 @@
-"""A run that nobody ended: it still runs, it was interrupted, or nothing was heard of it for a while."""
+"""The status of unfinished runs: running, interrupted or silent."""
 
 import subprocess
 import sys
@@ -14,7 +14,7 @@ from tests.waiting import wait_until
 
 
 def elsewhere(silent_s):
-    """The summary of a run that another machine has under way."""
+    """Return the summary of a run owned by another machine."""
     return {WHO: {**run_by_us()[WHO], "place": "another", "at": time.time() - silent_s}}
 
 
@@ -44,13 +44,13 @@ def test_a_killed_process_leaves_an_interrupted_run(tmp_path, runs):
         (200_000, "silent for 2 days"),
     ],
 )
-def test_of_a_run_on_another_machine_only_its_silence_is_told(runs, silent_s, told):
+def test_remote_run_reports_only_its_heartbeat_age(runs, silent_s, told):
     begun = runs.create_run("qa")
     runs.end_run(begun.run_id, "running", elsewhere(silent_s))
     assert standing(runs.load_run(begun.run_id)) == told
 
 
-def test_a_run_that_an_earlier_release_began_is_not_said_to_run(runs):
+def test_run_from_an_earlier_release_is_not_reported_as_running(runs):
     begun = runs.create_run("qa")
     runs.end_run(begun.run_id, "running")
     assert standing(runs.load_run(begun.run_id)) == "not ended"
@@ -58,7 +58,7 @@ def test_a_run_that_an_earlier_release_began_is_not_said_to_run(runs):
     assert standing(runs.load_run(begun.run_id)) == "stopped"
 
 
-def test_a_run_gives_signs_of_life_until_it_ends_or_another_goes_on_with_it(runs, monkeypatch):
+def test_heartbeat_continues_until_the_run_ends_or_is_taken_over(runs, monkeypatch):
     monkeypatch.setattr(module, "EVERY_S", 0.01)
     begun = runs.create_run("qa")
 
@@ -76,7 +76,7 @@ def test_a_run_gives_signs_of_life_until_it_ends_or_another_goes_on_with_it(runs
     signs.end()
 
 
-def test_a_run_that_goes_on_for_days_is_not_taken_for_dead():
+def test_long_running_run_is_not_presumed_dead():
     begun = msgspec.structs.replace(_run(), created=time.time() - 3 * 86400)
     assert may_go_on(begun)
     assert not may_go_on(msgspec.structs.replace(begun, summary=elsewhere(7200)))

@@ -1,4 +1,4 @@
-"""Runs live on while their database's server closes connections, or their file lies where others have it open, too."""
+"""Run stores survive dropped database connections and work on shared filesystems."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ MOUNTS = """\
 
 @pytest.fixture
 def folders(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, Path]:
-    """Folders that the system takes for these file systems."""
+    """Directories that appear to be on these filesystems."""
     places = {"nfs": tmp_path / "nfs", "local": tmp_path / "nfs" / "local disk", "sshfs": tmp_path / "sshfs"}
     for place in places.values():
         place.mkdir(exist_ok=True)
@@ -37,7 +37,7 @@ def folders(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, Path]:
 
 
 @pytest.mark.parametrize(("place", "mode"), [("nfs", "delete"), ("sshfs", "delete"), ("local", "wal"), ("here", "wal")])
-def test_a_file_on_a_network_has_a_journal_that_works_there(folders: dict[str, Path], place: str, mode: str) -> None:
+def test_network_filesystem_uses_a_rollback_journal(folders: dict[str, Path], place: str, mode: str) -> None:
     file = folders[place] / "runs.db"
     if mode == "delete":  # as it was made before
         with contextlib.closing(sqlite3.connect(file)) as connection:
@@ -65,7 +65,7 @@ def test_a_file_on_a_network_has_a_journal_that_works_there(folders: dict[str, P
 
 @pytest.fixture
 def server(postgres: str) -> Iterator[tuple[SqlRuns, Callable[[], None]]]:
-    """A store, and the way to close its connections from the server's side."""
+    """A store, and a function that closes its connections on the server."""
     runs = SqlRuns(f"{postgres}&application_name={postgres[-17:]}")
     other = sa.create_engine(sql_engines.make_engine(postgres).url, isolation_level="AUTOCOMMIT")
 
@@ -79,7 +79,7 @@ def server(postgres: str) -> Iterator[tuple[SqlRuns, Callable[[], None]]]:
     other.dispose()
 
 
-def test_a_connection_that_the_server_closed_costs_nothing(server: tuple[SqlRuns, Callable[[], None]]) -> None:
+def test_closed_connection_is_reopened_transparently(server: tuple[SqlRuns, Callable[[], None]]) -> None:
     runs, close = server
     run = runs.create_run("qa").run_id
     close()
@@ -89,9 +89,7 @@ def test_a_connection_that_the_server_closed_costs_nothing(server: tuple[SqlRuns
 
 
 @pytest.mark.parametrize("moment", ["before_cursor_execute", "commit"])
-def test_what_a_closed_connection_left_open_happens_once(
-    server: tuple[SqlRuns, Callable[[], None]], moment: str
-) -> None:
+def test_interrupted_write_is_applied_once(server: tuple[SqlRuns, Callable[[], None]], moment: str) -> None:
     runs, close = server
     closed = 0
 
@@ -118,7 +116,7 @@ def test_what_a_closed_connection_left_open_happens_once(
     assert runs.list_runs() == []
 
 
-def test_an_answer_that_was_lost_after_the_commit_is_not_written_twice(
+def test_lost_commit_response_does_not_duplicate_the_write(
     server: tuple[SqlRuns, Callable[[], None]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     runs, close = server
@@ -144,7 +142,7 @@ def test_an_answer_that_was_lost_after_the_commit_is_not_written_twice(
     assert runs.list_runs() == []
 
 
-def test_a_server_that_stays_away_is_told_once_patience_ends(
+def test_server_outage_is_reported_after_the_retry_timeout(
     server: tuple[SqlRuns, Callable[[], None]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     runs, close = server
@@ -157,7 +155,7 @@ def test_a_server_that_stays_away_is_told_once_patience_ends(
         runs.list_runs()
 
 
-def test_nothing_is_prepared_on_a_connection_that_a_pooler_may_change(
+def test_prepared_statements_are_disabled_for_poolers(
     server: tuple[SqlRuns, Callable[[], None]],
 ) -> None:
     runs, _ = server

@@ -1,4 +1,4 @@
-"""What the nodes of the DSPy tests run; callers build the same programs by the same builders."""
+"""The app for the DSPy tests, shared by nodes and callers."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from meshnode.state.variable_declarations import variables_here
 from tests.meshnode.integrations.dspy.drawn import Drawn
 
 app = meshnode.App()
-PROBE = os.environ.get("DSPY_TEST_PROBE", "")  # a directory; what a program writes there tells where it ran
+PROBE = os.environ.get("DSPY_TEST_PROBE", "")  # a directory in which programs record where they ran
 
 
 class Label(enum.Enum):
@@ -53,7 +53,7 @@ class TwoSteps(dspy.Module):
 
 
 class Typed(dspy.Module):
-    """Sends back what it is given, and what it made of it: typed values there and back."""
+    """Returns its inputs and derived values, to test typed round trips."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -67,7 +67,7 @@ class Typed(dspy.Module):
 
 
 class Raising(dspy.Module):
-    """Raises what it is told to, after one step that leaves a trace."""
+    """Raises the requested exception after one traced step."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -99,7 +99,7 @@ class Strange(Exception):
 
 
 class SideBySide(dspy.Module):
-    """Asks its predictor in threads of DSPy's."""
+    """Calls its predictor from DSPy's threads."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -188,7 +188,7 @@ app.program("acting")(Acting)
 
 @app.program("telling")
 class Telling(dspy.Module):
-    """Tells what is registered in the session of whoever calls it."""
+    """Returns the variables of the caller's session."""
 
     def forward(self, name: str) -> Any:
         return dspy.Prediction(value=variables_here.get().get(name))
@@ -209,7 +209,7 @@ def how(program: Any) -> str:
 
 @app.program("read_outside")
 class ReadOutside(dspy.Module):
-    """Whose attribute is read by a function outside of its class."""
+    """A program whose attribute is read by a function outside its class."""
 
     def forward(self) -> Any:
         return dspy.Prediction(mode=how(self))
@@ -246,5 +246,5 @@ def said_something(example: Any, prediction: Any, trace: Any = None) -> bool:
 
 @app.metric("judged")
 def judged(example: Any, prediction: Any, trace: Any = None) -> bool:
-    """Asks the app's model itself."""
+    """A metric that calls the app's model."""
     return bool(dspy.Predict("question -> answer")(question=example.question).answer == prediction.answer)

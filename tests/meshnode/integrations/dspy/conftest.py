@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-# Before DSPy is imported by anyone: its cache belongs to this run, and it asks no address for prices.
+# Must precede any DSPy import: isolates its cache and prevents price downloads.
 os.environ["DSPY_CACHEDIR"] = _cache = tempfile.mkdtemp(prefix="dspy-cache-")
 os.environ["LITELLM_LOCAL_MODEL_COST_MAP"] = "true"
 
@@ -27,14 +27,13 @@ from tests.meshnode.integrations.dspy.model import Model
 from tests.ports import HOST, free_base
 from tests.waiting import wait_until
 
-# On a busy machine a call is late, or no node heard of for a while, without anything being wrong: neither is a reason
-# to ask the model twice, whose questions are counted, or to run here.
+# A busy machine must not trigger hedging or local fallback, because tests count model requests.
 (Forwards.__init__.__kwdefaults__ or {})["limits"] = dataclasses.replace(LIMITS, hedge_factor=0.0, patience_ticks=6000)
 
 APP = "tests.meshnode.integrations.dspy.app:app"
 
 _THOUGHT = dspy.ChainOfThought("a -> b").predict.signature.output_fields["reasoning"]
-#: As what ChainOfThought asks a model for its thoughts, however they are called in what it returns.
+#: The prompt field for ChainOfThought's reasoning, which may differ from the output field.
 THOUGHTS = "reasoning" if _THOUGHT.annotation is str else "plan"
 
 
@@ -57,12 +56,12 @@ def nodes(model: Model, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cl
     cluster.environment |= {
         "LM_BASE": model.base,
         "DSPY_TEST_PROBE": str(folder),
-        "MESHNODE_LM_CACHE_TIMEOUT_S": "30",  # a busy machine makes no misses
+        "MESHNODE_LM_CACHE_TIMEOUT_S": "30",  # prevents cache timeouts on a busy machine
     }
     try:
         seed = f"{HOST}:{free_base()}"
         launch_node(cluster, "node-1", port=seed.rpartition(":")[2], more=("--model", f"small={model.base}"))
-        launch_node(cluster, "node-2", seed)  # it asks until the first one, which imports as much, is there
+        launch_node(cluster, "node-2", seed)  # retries until the first node is up
         cluster.collect()
         yield cluster
     finally:
@@ -70,14 +69,14 @@ def nodes(model: Model, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cl
 
 
 def launch_node(cluster: Cluster, name: str, *seeds: str, port: str = "0", more: tuple[str, ...] = ()) -> None:
-    """A node that shares a cache, and whose workers have one on disk that nobody else has."""
+    """A node that shares a cache, with a private disk cache for its workers."""
     cluster.environment["DSPY_CACHEDIR"] = str(cluster.folder / f"cache-{name}")
     settings = ("--workers", "1", "--lm-cache", "1MiB", "--join-timeout", "120", "--port", port)
     cluster.launch(name, *seeds, app=APP, arguments=(*settings, *more))
 
 
 def told_by(node: RunningNode, component: str) -> dict[str, Any]:
-    """What a node says of one of its parts."""
+    """Return a node's status for one component."""
     with urllib.request.urlopen(f"http://{node.http}/health") as answer:
         health = json.load(answer)
     found: dict[str, Any] = health["components"][component]
@@ -85,7 +84,7 @@ def told_by(node: RunningNode, component: str) -> dict[str, Any]:
 
 
 def all_at_work(nodes: Cluster, mesh: meshnode.BlockingMesh) -> bool:
-    """Whether every node has its worker, by its own word, and the caller has heard so."""
+    """Return whether every node reports a worker and the caller has seen it."""
     ready = all(told_by(node, "workers")["slots"] for node in nodes.nodes)
     return ready and sum(member.state == "alive" and member.slots > 0 for member in mesh.members()) == len(nodes.nodes)
 

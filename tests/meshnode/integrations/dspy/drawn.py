@@ -1,4 +1,4 @@
-"""A program that does what its input says: whatever users' programs do, in any order, as a test draws it."""
+"""A program driven by its input, so that tests can generate arbitrary sequences of behaviours."""
 
 from __future__ import annotations
 
@@ -136,7 +136,7 @@ class Drawn(dspy.Module):
         ]
 
     def _act(self, what: str, number: int, log: str) -> Any:
-        """Do something outside that must be done once."""
+        """Perform a side effect that must happen only once."""
         with open(log, "a") as file:
             file.write(f"{what} {number} {self.search(what)}\n")
 

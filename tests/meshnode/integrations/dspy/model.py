@@ -1,4 +1,4 @@
-"""A deterministic model behind OpenAI's interface: any prompt, the same answer each time, nothing else but a count."""
+"""A deterministic OpenAI-compatible model that counts its requests."""
 
 from __future__ import annotations
 

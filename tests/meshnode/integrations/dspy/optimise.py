@@ -1,6 +1,6 @@
-"""A client that compiles a program in a session, as a process of its own, so that it can be killed; and then another.
+"""Runs two successive clients that compile a program in a session, so that the first can be killed.
 
-Both are forked from one that has imported what they need, for that takes longer than what they do.
+Both are forked from one parent, because imports take longer than the work.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ def compile_and_print(seed: str, store: str) -> None:
 
 
 def main(seed: str, store: str) -> None:
-    """Tell the pid of the first client, wait for its end, and run a second."""
+    """Print the first client's pid, wait for it to exit, then run a second."""
     child = os.fork()
     if not child:
         sys.stdout = open(os.devnull, "w")  # noqa: SIM115 - until it is killed

@@ -1,4 +1,4 @@
-"""What one node has paid a model for is a hit on all nodes and at the caller; the model's own count shows it."""
+"""A response cached by one node is a hit everywhere, as the model's request count shows."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ pytestmark = [pytest.mark.xdist_group("dspy"), pytest.mark.filterwarnings("ignor
 
 @pytest.fixture
 def own_cache(tmp_path: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """A cache of this process' own that knows nothing yet."""
+    """An empty local cache."""
     made = Cache(enable_disk_cache=True, enable_memory_cache=True, disk_cache_dir=str(tmp_path))
     monkeypatch.setattr(dspy, "cache", made)
     yield
@@ -106,7 +106,7 @@ def test_only_what_is_cached_is_shared(mesh: meshnode.BlockingMesh, model: Model
     assert set(shared.statistics().values()) == {0}
 
 
-def test_it_is_off_unless_it_is_turned_on(
+def test_sharing_is_off_by_default(
     mesh: meshnode.BlockingMesh, in_memory: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv(SOCKET_VARIABLE, raising=False)
@@ -128,13 +128,13 @@ def test_it_is_off_unless_it_is_turned_on(
     assert dspy.cache.own is before
 
 
-# What crosses.
+# Serialization.
 
 REQUEST = {"_fn_identifier": "dspy.clients.lm.litellm_completion", "model": "openai/tiny", "messages": []}
 
 
 class Dictionary:
-    """A mesh that holds what it is given."""
+    """An in-memory stand-in for the mesh cache."""
 
     def __init__(self) -> None:
         self.values: dict[bytes, bytes] = {}
@@ -162,9 +162,7 @@ def a_loop() -> Iterator[None]:
 
 @pytest.mark.usefixtures("a_loop")
 @pytest.mark.parametrize(("engine", "number"), [("auto", 2), ("litellm", 1)])
-def test_answers_of_both_of_dspys_engines_arrive_as_they_were(
-    model: Model, in_memory: None, engine: str, number: int
-) -> None:
+def test_responses_of_both_dspy_engines_round_trip(model: Model, in_memory: None, engine: str, number: int) -> None:
     program = dspy.Predict("question -> answer", n=number)
     asked = Dictionary()
     own = dspy.cache
@@ -229,7 +227,7 @@ def test_a_hostile_value_is_a_miss_and_leaves_nothing(in_memory: None, what: str
     assert shared.get(REQUEST) == good(), "paid for again, it is whole again"
 
 
-def test_embeddings_travel_and_what_has_no_shape_stays(in_memory: None) -> None:
+def test_embeddings_are_shared_and_unsupported_values_stay_local(in_memory: None) -> None:
     rows = [[0.1, -2.5e-300], [1.0, 3.0]]
     assert decode(encode(rows, "embeddings"), "embeddings") == rows
     asked = Dictionary()

@@ -1,4 +1,4 @@
-"""What asks `mesh/NAME` is known by its program and its run, in whatever thread or task it asks."""
+"""Requests to `mesh/NAME` are attributed to their program and run, from any thread or task."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ REACH = Reach("http://127.0.0.1:1/v1", "key")
 
 
 def whose() -> dict[str, str]:
-    """What a call would say that is made here."""
+    """Return the attribution for a request made in this context."""
     return dict(parse_qsl(_key(REACH).partition("/")[2]))
 
 
 class Asks(dspy.Module):
-    """Asks a model in whatever way."""
+    """Calls a model in a configurable way."""
 
     def __init__(self, way: Callable[[], Any]) -> None:
         super().__init__()
@@ -62,12 +62,12 @@ def as_a_worker_does(names: tuple[str, str, str], work: Callable[[], Any]) -> An
 
 
 @pytest.mark.parametrize("way", [whose, in_threads_of_dspy, in_a_thread, in_a_task])
-def test_a_program_is_known_wherever_it_asks(way: Callable[[], Any]) -> None:
+def test_program_is_attributed_from_any_thread_or_task(way: Callable[[], Any]) -> None:
     assert as_a_worker_does(("qa", "r1", ""), Asks(way)) == {"program": "qa", "run": "r1"}
     assert whose() == {}, "it is over"
 
 
-def test_beside_another_program_dspys_threads_are_still_known_and_others_by_what_is_common() -> None:
+def test_concurrent_programs_attribute_dspy_threads_exactly_and_others_by_common_fields() -> None:
     def beside(way: Callable[[], Any]) -> Any:
         return as_a_worker_does(("other", "r1", ""), lambda: as_a_worker_does(("qa", "r1", ""), way))
 
@@ -75,6 +75,6 @@ def test_beside_another_program_dspys_threads_are_still_known_and_others_by_what
     assert beside(in_a_thread) == {"run": "r1"}
 
 
-def test_elsewhere_the_outermost_module_of_ones_own_is_the_program() -> None:
+def test_outside_workers_the_outermost_user_module_is_the_program() -> None:
     assert Asks(whose)() == {"program": "Asks"}
     assert Asks(in_threads_of_dspy)() == {"program": "Asks"}

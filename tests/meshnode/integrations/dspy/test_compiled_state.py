@@ -1,4 +1,4 @@
-"""What `mesh.optimize` finds is a program of DSPy's again, and a compiled program is a state."""
+"""Conversion between `mesh.optimize` states and compiled DSPy programs."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.meshnode.integrations.dspy.conftest import examples
 pytestmark = [pytest.mark.xdist_group("dspy"), pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 
 
-def test_a_found_state_becomes_a_program_and_that_a_state(mesh: meshnode.BlockingMesh, tmp_path: Path) -> None:
+def test_optimized_state_round_trips_through_a_program(mesh: meshnode.BlockingMesh, tmp_path: Path) -> None:
     found = mesh.optimize(
         "two_steps", examples("dev"), train=examples("train"), metric="same", budget=3, max_demos=4, keep=False
     )

@@ -33,7 +33,7 @@ TRAIN = [*examples("train"), *examples("dev")]
 
 @pytest.fixture(scope="module")
 def four(nodes: Cluster, shared_mesh: meshnode.BlockingMesh) -> Iterator[None]:
-    """Two more nodes: with fewer than four, one liar can't be outvoted."""
+    """Two more nodes, because tolerating one Byzantine validator takes four."""
     for name in ("node-3", "node-4"):
         launch_node(nodes, name, nodes.nodes[0].seed)
     more = nodes.collect()
@@ -91,7 +91,7 @@ def test_a_compiled_program_carries_the_demos_that_the_mesh_agreed_on(
 
 
 @pytest.mark.usefixtures("four")
-def test_a_node_killed_in_mid_evaluation_costs_no_score_though_it_held_a_part_of_the_cache(
+def test_killing_a_cache_node_mid_evaluation_does_not_change_the_score(
     mesh: meshnode.BlockingMesh, nodes: Cluster, model: Model, ran_on_the_mesh: Callable[[], int]
 ) -> None:
     assert sum(TAG in member.tags for member in mesh.members() if member.slots) == 4
@@ -142,7 +142,7 @@ def test_a_worker_bootstraps_what_dspys_own_optimizer_bootstraps(model: Model) -
     assert unlike == {BOOTSTRAPPED: None}
 
 
-def test_demos_are_for_all_predictors_or_for_each_its_own_and_never_for_another() -> None:
+def test_demos_apply_to_all_or_named_predictors_and_unknown_ones_are_rejected() -> None:
     program = app.programs["two_steps"]()
     parts = {"query": {"question": "q", "query": "x"}, REPLY: {"question": "q", "query": "x", "answer": "a"}}
     on_a_worker.show(program, [{"question": "p", "answer": "b"}, parts], {})
@@ -153,9 +153,7 @@ def test_demos_are_for_all_predictors_or_for_each_its_own_and_never_for_another(
         on_a_worker.take(json.dumps({BOOTSTRAP: {"metric": 1}}).encode())
 
 
-def test_where_no_node_can_choose_dspys_own_bootstrap_does_and_says_so(
-    mesh: meshnode.BlockingMesh, model: Model
-) -> None:
+def test_falls_back_to_local_bootstrap_with_a_reason(mesh: meshnode.BlockingMesh, model: Model) -> None:
     own = meshnode.App()
     own.program("unknown_to_the_nodes")(app.programs["two_steps"])
     own.metric("said_something")(said_something)
@@ -170,7 +168,7 @@ def test_where_no_node_can_choose_dspys_own_bootstrap_does_and_says_so(
     assert [demo["answer"] for demo in shown(compiled)[REPLY]]
 
 
-def test_what_can_not_be_compiled_says_why(mesh: meshnode.BlockingMesh) -> None:
+def test_compile_errors_explain_the_cause(mesh: meshnode.BlockingMesh) -> None:
     with pytest.raises(meshnode.InvalidInput, match=r"@app\.metric"):
         mesh.DemoConsensus(metric=lambda *_: True)
     with pytest.raises(meshnode.UnknownMethod, match="no metric 'other'"):

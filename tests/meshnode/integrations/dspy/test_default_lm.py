@@ -1,4 +1,4 @@
-"""Which model answers in an evaluation by names: the app's own, for programs and for metrics."""
+"""Programs and metrics called by name use the app's model."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.xdist_group("dspy"), pytest.mark.filterwarnings("ignor
 
 
 def an_app() -> meshnode.App:
-    """Whose model says "a" and whose metric has it judge that."""
+    """An app whose model answers "a" and also judges in its metric."""
     app = meshnode.App()
     app.program("qa")(lambda: dspy.Predict("question -> answer"))
     app.lm(lambda: DummyLM({"verdict": {"verdict": "right"}, "": {"answer": "a"}}))
@@ -29,18 +29,18 @@ def an_app() -> meshnode.App:
 
 
 @pytest.mark.parametrize("distributed", [False, True])
-def test_a_metric_by_name_asks_the_apps_model(shared_mesh: meshnode.BlockingMesh, distributed: bool) -> None:
+def test_named_metric_uses_the_app_model(shared_mesh: meshnode.BlockingMesh, distributed: bool) -> None:
     result = shared_mesh.evaluate("qa", examples("dev"), metric="judged", distributed=distributed)
     assert (result.score, result.failed) == (100.0, 0), result.results[0]
 
 
-def test_a_metric_by_name_asks_the_model_of_an_app_made_here() -> None:
+def test_named_metric_uses_the_model_of_an_in_process_app() -> None:
     with meshnode.connect(app=an_app()) as mesh:
         result = mesh.evaluate("qa", [{"question": "Why?", "answer": "a"}], metric="judged", keep=False)
     assert result.score == 100.0, result.results[0]
 
 
-def test_who_has_set_another_model_is_told_once_which_one_answers(caplog: pytest.LogCaptureFixture) -> None:
+def test_caller_with_a_different_model_is_warned_once(caplog: pytest.LogCaptureFixture) -> None:
     app = an_app()
     assert app.lm_builder is not None
     rows = [{"question": "Why?", "answer": "a"}]

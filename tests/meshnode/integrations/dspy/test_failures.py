@@ -1,4 +1,4 @@
-"""What a program raises arrives as what it was, and is sorted by what it means."""
+"""Program exceptions keep their type and are classified by meaning."""
 
 from __future__ import annotations
 
@@ -40,14 +40,14 @@ def arrived(error: Exception) -> Exception:
     ],
     ids=lambda error: type(error).__name__,
 )
-def test_exceptions_of_dspy_and_python_arrive_as_they_were(error: Exception) -> None:
+def test_dspy_and_builtin_exceptions_round_trip(error: Exception) -> None:
     got = arrived(error)
     assert type(got) is type(error)
     assert str(got) == str(error)
     assert vars(got) == vars(error)
 
 
-def test_what_can_not_be_made_again_is_told_by_name() -> None:
+def test_exception_that_cannot_be_rebuilt_is_reported_by_name() -> None:
     got = arrived(ExceptionGroup("two", [ValueError("one")]))
     assert type(got) is RemoteError
     assert got.code == "ExceptionGroup"
@@ -62,7 +62,7 @@ def test_exceptions_are_sorted_by_what_they_mean_and_not_by_their_base() -> None
     assert not is_trouble(dspy.ContextWindowExceededError(message="x"))
 
 
-def test_two_hosts_ask_the_same_only_with_one_model_endpoint_and_key(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fingerprint_depends_on_model_endpoint_and_key(monkeypatch: pytest.MonkeyPatch) -> None:
     def place(**options: Any) -> str:
         return place_of(
             dspy.LM(**{"model": "openai/tiny", "api_base": "http://models:80/v1", "api_key": "a", **options})
@@ -75,13 +75,13 @@ def test_two_hosts_ask_the_same_only_with_one_model_endpoint_and_key(monkeypatch
     assert place_of(dspy.LM("openai/tiny")) not in others
 
 
-def test_what_fails_wherever_it_is_asked_is_raised_after_one_request(
+def test_failure_shared_by_all_hosts_is_raised_after_one_request(
     mesh: meshnode.BlockingMesh, model: Model, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     program = mesh.remote("qa")
     with dspy.context(lm=a_model(model)):
         monkeypatch.setattr(model, "status", 401)
-        for _ in range(2):  # by now both nodes have said that they ask the same
+        for _ in range(2):  # both nodes have now reported the same endpoint
             with pytest.raises(dspy.LMAuthError):
                 program(question="to learn it")
         before = model.total

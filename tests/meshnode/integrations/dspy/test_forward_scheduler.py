@@ -1,4 +1,4 @@
-"""Which node a forward goes to, and what becomes of it when a node's workers are replaced or its time is up."""
+"""Node selection for forwards, including worker replacement and timeouts."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from meshnode.mesh import Member
 
 
 class Nodes:
-    """A mesh whose members are as the test says, and whose replies it gives."""
+    """A fake mesh whose members and replies the test controls."""
 
     def __init__(self, *names: str) -> None:
         self.me = Member(name="me", node_id="me", state="alive", address="", role="client")
@@ -45,7 +45,7 @@ async def begun(nodes: Nodes, forwards: Forwards) -> asyncio.Task[TaskReply]:
     return run
 
 
-async def test_a_node_without_slots_for_a_while_still_answers_what_it_has() -> None:
+async def test_node_temporarily_without_slots_finishes_its_calls() -> None:
     nodes = Nodes("a", "b")
     forwards = Forwards(nodes, "qa", timeout_s=3.0)  # type: ignore[arg-type]  # all of a mesh that it uses
     run = await begun(nodes, forwards)
@@ -69,7 +69,7 @@ async def test_a_dead_nodes_forwards_go_elsewhere() -> None:
         await run
 
 
-async def test_a_forward_out_of_time_is_tried_nowhere_else() -> None:
+async def test_timed_out_forward_is_not_retried() -> None:
     nodes = Nodes("a", "b")
     forwards = Forwards(nodes, "qa", timeout_s=3.0)  # type: ignore[arg-type]  # as above
     run = await begun(nodes, forwards)
@@ -79,7 +79,7 @@ async def test_a_forward_out_of_time_is_tried_nowhere_else() -> None:
     assert len(nodes.asked) == 1
 
 
-async def test_a_forward_that_nobody_waits_for_any_more_is_ended_and_leaves_its_slot() -> None:
+async def test_cancelled_forward_frees_its_slot() -> None:
     nodes = Nodes("a")
     forwards = Forwards(nodes, "qa", timeout_s=3.0)  # type: ignore[arg-type]  # as above
     runs = [await begun(nodes, forwards) for _ in range(7)]
@@ -98,7 +98,7 @@ async def test_a_forward_that_nobody_waits_for_any_more_is_ended_and_leaves_its_
     assert len(nodes.asked) == 6, "what was given up while it waited was never sent"
 
 
-async def test_silence_is_no_sign_that_a_forward_ran_so_it_is_given_back(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unanswered_forward_falls_back_to_the_caller(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(executor, "WAY_S", -5.5)  # with 2 * 3 s: whatever takes half a second less is silence
     nodes = Nodes("a", "b", "c", "d")
     forwards = Forwards(nodes, "qa", timeout_s=3.0)  # type: ignore[arg-type]  # as above

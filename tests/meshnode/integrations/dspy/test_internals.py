@@ -1,4 +1,4 @@
-"""A release of DSPy that renamed what it keeps to itself: programs run, and what needs a missing name says so."""
+"""If DSPy renames private APIs, programs still run and affected features report it."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import pytest
 import meshnode
 from meshnode.integrations.dspy.internals import FEATURES, SHARED_CACHE, Feature, Missing, use
 
-# In a process of its own, for DSPy is broken there: all names go, then meshnode is imported anew.
+# Runs in a subprocess, because it deletes DSPy's private names and reimports meshnode.
 NEXT_RELEASE = """
 import importlib, json, sys
 import dspy
@@ -51,7 +51,7 @@ print(json.dumps({"plain": program({"question": "?"}), "error": reply["error"], 
 """
 
 
-def test_programs_run_without_the_names_that_dspy_keeps_to_itself() -> None:
+def test_programs_run_without_private_dspy_apis() -> None:
     run = subprocess.run([sys.executable, "-c", NEXT_RELEASE], capture_output=True, text=True, timeout=120)
     assert run.returncode == 0, run.stderr
     told = json.loads(run.stdout.splitlines()[-1])
@@ -60,7 +60,7 @@ def test_programs_run_without_the_names_that_dspy_keeps_to_itself() -> None:
     assert told["said"].keys() == {feature.what for feature in FEATURES}
 
 
-def test_a_missing_name_is_told_with_both_versions() -> None:
+def test_missing_name_is_reported_with_both_versions() -> None:
     gone = Feature("what nobody has", ("dspy:Predict.gone",))
     with pytest.raises(
         Missing, match=r"^what nobody has needs dspy\.Predict\.gone, which DSPy 3\S+ lacks; meshnode \d"
@@ -72,7 +72,7 @@ def test_a_missing_name_is_told_with_both_versions() -> None:
 PUBLIC = {"dspy", "dspy.utils", "dspy.clients", "dspy.evaluate", "dspy.teleprompt"}
 
 
-def test_no_other_file_reaches_what_dspy_keeps_to_itself() -> None:
+def test_no_other_module_uses_private_dspy_apis() -> None:
     ours = Path(meshnode.__file__).parent
     text = "\n".join(path.read_text() for path in ours.rglob("*.py") if path.name != "internals.py")
     own = set(re.findall(r"def (_\w+)", text)) | set(

@@ -1,4 +1,4 @@
-"""Whatever a program does, the mesh does what plain DSPy does: answer, questions to the model, side effects, errors."""
+"""Remote runs match local DSPy in results, model requests, side effects and errors."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ call = st.tuples(
 
 
 def done_by(program: Any, calls: list[Any], log: Path, model: Model) -> Any:
-    """All that can be told of a program's calls from outside."""
+    """The externally observable behaviour of a program's calls."""
     log.write_text("")
     before = Counter(model.asked)
     outcomes = []
@@ -59,7 +59,7 @@ def done_by(program: Any, calls: list[Any], log: Path, model: Model) -> Any:
 
 
 @pytest.mark.parametrize("keeps", ["nothing", "caller"])
-def test_any_program_does_on_the_mesh_what_it_does_at_home(
+def test_any_program_behaves_the_same_remotely_and_locally(
     mesh: meshnode.BlockingMesh, model: Model, tmp_path: Path, keeps: str
 ) -> None:
     before = mesh.dspy_statistics()
@@ -73,7 +73,7 @@ def test_any_program_does_on_the_mesh_what_it_does_at_home(
     )
     @given(call, st.lists(call, max_size=2))
     def compare(first: Any, others: list[Any]) -> None:
-        calls = [("nothing", *first[1:]), *others]  # what is changed before the first call may keep all of them here
+        calls = [("nothing", *first[1:]), *others]  # a change before the first call may force all calls to run locally
         plain, remote = Drawn(), mesh.remote("drawn" if keeps == "nothing" else "drawn_keeping")
         expected = done_by(plain, calls, tmp_path / "log", model)
         assert done_by(remote, calls, tmp_path / "log", model) == expected
@@ -86,7 +86,7 @@ def test_any_program_does_on_the_mesh_what_it_does_at_home(
 
 
 @pytest.mark.parametrize("name", ["drawn", "drawn_keeping"])
-def test_what_calls_at_the_same_time_leave_adds_up(mesh: meshnode.BlockingMesh, name: str) -> None:
+def test_changes_from_concurrent_calls_accumulate(mesh: meshnode.BlockingMesh, name: str) -> None:
     program = mesh.remote(name)
     steps = [("remember", what) for what in ("number", "turns", "seen", "memory")]
     calls = [(program, {"steps": [*steps, ("wait", "0.01")], "log": ""})] * 24
@@ -94,7 +94,7 @@ def test_what_calls_at_the_same_time_leave_adds_up(mesh: meshnode.BlockingMesh, 
     assert (program.calls, len(program.turns), len(program.memory.notes), list(program.seen)) == (24, 24, 24, ["2"])
 
 
-def test_nothing_of_one_caller_reaches_the_next(mesh: meshnode.BlockingMesh, model: Model) -> None:
+def test_callers_are_isolated_from_each_other(mesh: meshnode.BlockingMesh, model: Model) -> None:
     mine, theirs = mesh.remote("drawn"), mesh.remote("drawn")
     steps = [("remember", "turns"), ("remember", "memory"), ("remember", "closure"), ("ask", "json")]
     assert mine(steps=steps, log="").found == theirs(steps=steps, log="").found
@@ -109,13 +109,13 @@ def test_an_optimizers_candidates_share_a_large_index(mesh: meshnode.BlockingMes
     assert (program.index[0], candidates[1].index[0]) == (0.0, 0.0)
 
 
-def test_what_a_worker_may_keep_is_there_for_all(mesh: meshnode.BlockingMesh) -> None:
+def test_worker_owned_attributes_are_shared_by_all_callers(mesh: meshnode.BlockingMesh) -> None:
     steps = [("remember", "number")]
     counts = [mesh.remote("drawn_sharing")(steps=steps, log="").found[2][0] for _ in range(6)]
     assert max(counts) >= 3, "two workers have counted six calls"
 
 
-def test_what_can_not_travel_back_is_marked_and_named_and_never_a_reason_to_run_again(
+def test_unserializable_result_becomes_a_stand_in_without_a_rerun(
     mesh: meshnode.BlockingMesh, model: Model, ran_on_the_mesh: Callable[[], int]
 ) -> None:
     before = model.total
@@ -128,19 +128,19 @@ def test_what_can_not_travel_back_is_marked_and_named_and_never_a_reason_to_run_
     assert any("lock: a lock (prediction.lock) is not serializable" in said for said in mesh._linked()._said)
 
 
-def test_a_program_with_tools_is_never_sent_a_second_time_for_being_late(mesh: meshnode.BlockingMesh) -> None:
+def test_program_with_tools_is_never_hedged(mesh: meshnode.BlockingMesh) -> None:
     assert mesh.remote("acting")(question="x").answer == "unknown"
     assert mesh._linked()._forwards["acting"]._limits is ONCE
 
 
-def test_a_run_that_is_over_is_not_run_again_for_how_it_ended(mesh: meshnode.BlockingMesh, model: Model) -> None:
+def test_finished_run_is_not_repeated_whatever_its_outcome(mesh: meshnode.BlockingMesh, model: Model) -> None:
     before, here = model.total, mesh.dspy_statistics().get("here", 0)
     with pytest.raises(meshnode.RemoteError, match="SystemExit: 3"):
         mesh.remote("raising")(question="exit")
     assert (model.total - before, mesh.dspy_statistics().get("here", 0)) == (1, here)
 
 
-def test_a_run_that_takes_too_long_is_late_once_and_costs_no_neighbour_its_own(
+def test_timeout_fails_one_call_without_affecting_others(
     mesh: meshnode.BlockingMesh, model: Model, tmp_path: Path, ran_on_the_mesh: Callable[[], int]
 ) -> None:
     before, program, log = Counter(model.asked), mesh.remote("drawn_in_time"), tmp_path / "log"
@@ -153,7 +153,7 @@ def test_a_run_that_takes_too_long_is_late_once_and_costs_no_neighbour_its_own(
     assert (Counter(model.asked) - before).total() == len(log.read_text().splitlines()) == ran_on_the_mesh() == 12
 
 
-def test_a_change_that_can_not_travel_is_told_once_and_counted(mesh: meshnode.BlockingMesh) -> None:
+def test_unserializable_change_is_logged_once_and_counted(mesh: meshnode.BlockingMesh) -> None:
     before = mesh.dspy_statistics().get("changed", 0)
     mesh._linked()._told.clear()
     said = len(mesh._linked()._said)
@@ -165,7 +165,7 @@ def test_a_change_that_can_not_travel_is_told_once_and_counted(mesh: meshnode.Bl
     assert len(mesh._linked()._said) == said + 1
 
 
-def test_what_a_function_outside_of_the_class_reads_counts_as_changed(mesh: meshnode.BlockingMesh) -> None:
+def test_attribute_read_by_an_external_function_counts_as_changed(mesh: meshnode.BlockingMesh) -> None:
     program = mesh.remote("read_outside")
     assert program().mode == "plain"
     program.mode = "fancy"

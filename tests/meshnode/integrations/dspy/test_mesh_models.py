@@ -19,12 +19,12 @@ pytestmark = [pytest.mark.xdist_group("dspy"), pytest.mark.filterwarnings("ignor
 
 @pytest.fixture(scope="module")
 def offered(nodes: Cluster, shared_mesh: meshnode.BlockingMesh) -> meshnode.BlockingMesh:
-    """The mesh, once it has heard of the model that node-1 offers."""
+    """The mesh, once node-1's model is known."""
     wait_until(lambda: shared_mesh._node.models.offers(), "an offer of a model")
     return shared_mesh
 
 
-def test_a_model_of_the_mesh_is_one_of_dspys(offered: meshnode.BlockingMesh, model: Model) -> None:
+def test_mesh_model_works_as_a_dspy_lm(offered: meshnode.BlockingMesh, model: Model) -> None:
     lm = offered.lm("small", temperature=0.5)
     assert isinstance(lm, dspy.LM)
     with dspy.context(lm=lm, track_usage=True):
@@ -38,13 +38,13 @@ def test_a_model_of_the_mesh_is_one_of_dspys(offered: meshnode.BlockingMesh, mod
     assert "api_base" not in json.dumps(lm.dump_state()), "where the mesh is reached is no part of a program"
 
 
-def test_another_mesh_that_was_closed_takes_no_model_along(offered: meshnode.BlockingMesh) -> None:
+def test_closing_another_mesh_keeps_the_provider_working(offered: meshnode.BlockingMesh) -> None:
     with meshnode.connect():  # a mesh of its own, in this process
         pass
     assert offered.lm("small", cache=False)("parse a document") != []
 
 
-def test_a_remote_program_takes_it_along(
+def test_remote_program_uses_the_callers_mesh_model(
     offered: meshnode.BlockingMesh, mesh: meshnode.BlockingMesh, ran_on_the_mesh: Callable[[], int]
 ) -> None:
     lm = dspy.LM("mesh/small", cache=False)
@@ -54,13 +54,13 @@ def test_a_remote_program_takes_it_along(
     assert ran_on_the_mesh() == 1
 
 
-def test_an_unknown_model_says_what_there_is(offered: meshnode.BlockingMesh) -> None:
+def test_unknown_model_error_lists_alternatives(offered: meshnode.BlockingMesh) -> None:
     with pytest.raises(dspy.utils.exceptions.LMError, match="did you mean 'small'"):
         offered.lm("smal")("Hi")
 
 
 @pytest.mark.filterwarnings("ignore:Items? .* on TypedDict class")  # LiteLLM's own, the first time it streams
-def test_litellm_asks_whole_and_streamed(offered: meshnode.BlockingMesh, nodes: Cluster) -> None:
+def test_litellm_works_with_and_without_streaming(offered: meshnode.BlockingMesh, nodes: Cluster) -> None:
     import litellm
 
     told = nodes.json("models", "env", "--node", "node-2")  # the model is at node-1

@@ -1,4 +1,4 @@
-"""A program asks for a model of the mesh where no mesh can be asked."""
+"""Requests to a mesh model when no gateway is available."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from meshnode.integrations.dspy_provider import offer_here
 from meshnode.models.gateway_address import BASE_VARIABLE
 
 
-def test_who_has_no_door_to_the_models_is_told_what_to_do(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_gateway_error_says_what_to_do(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv(BASE_VARIABLE, raising=False)
     offer_here()
     with pytest.raises(Exception, match="leave out --app, so that a running node evaluates the program"):
         dspy.LM("mesh/small", cache=False, num_retries=0)("hi")
 
 
-#: A model that is made before there is a mesh, and asked before, in and between two.
+#: Creates a model before connecting, then calls it before, during and between two connections.
 OUTLIVES = """
 import importlib.util
 import {}
@@ -42,7 +42,7 @@ if __name__ == "__main__":
 
 
 @pytest.mark.parametrize("order", [("dspy", "meshnode"), ("meshnode", "dspy")])
-def test_a_model_asks_the_mesh_that_is_open_and_says_so_if_none_is(order: tuple[str, str]) -> None:
+def test_model_uses_the_open_mesh_or_reports_that_there_is_none(order: tuple[str, str]) -> None:
     done = subprocess.run([sys.executable, "-c", OUTLIVES.format(*order)], capture_output=True, text=True, check=True)
     before, first, between, second = done.stdout.splitlines()
     assert "connect to a mesh first: meshnode.connect(" in before

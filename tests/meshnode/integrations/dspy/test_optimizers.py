@@ -19,7 +19,7 @@ Outcome = Any
 
 
 def both(mesh: meshnode.BlockingMesh, count: Count, run: Callable[[Any], Outcome], name: str = "qa") -> Outcome:
-    """What `run` makes of the remote program; it must make the same of the local one."""
+    """Return the result of `run` on the remote program, asserting that it matches the local one."""
     remote = mesh.remote(name)
     outcome = run(remote)
     on_the_mesh = count()
@@ -88,7 +88,7 @@ def test_callbacks_on_evaluations_see_them_and_their_programs_stay_on_the_mesh(
     assert ran_on_the_mesh() == 1
 
 
-def test_callbacks_on_what_happens_within_a_program_see_what_they_see_locally(mesh: meshnode.BlockingMesh) -> None:
+def test_inner_callbacks_see_the_same_events_as_locally(mesh: meshnode.BlockingMesh) -> None:
     seen: list[str] = []
 
     class Callback(dspy.utils.callback.BaseCallback):

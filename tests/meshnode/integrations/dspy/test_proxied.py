@@ -67,7 +67,7 @@ def test_a_predictor_made_in_the_run_is_in_the_trace_and_the_model_is_asked_once
     assert proxying.link.counts["here"] == here
 
 
-def test_errors_and_what_can_not_travel_are_as_without_it(proxying: Proxying) -> None:
+def test_errors_and_unserializable_values_behave_as_without_the_plugin(proxying: Proxying) -> None:
     class Own(Exception):
         pass
 
@@ -80,4 +80,4 @@ def test_errors_and_what_can_not_travel_are_as_without_it(proxying: Proxying) ->
     with pytest.raises(KeyError, match="1"):
         Raising()(value=1)
     with pytest.raises(Own):
-        Raising()(value=Own)  # a class does not travel
+        Raising()(value=Own)  # a class is not serializable

@@ -36,7 +36,7 @@ def steps(trace: list[Any]) -> list[tuple[Any, Any]]:
     return [(inputs, outputs.toDict()) for _, inputs, outputs in trace]
 
 
-def test_forward_runs_on_a_node_and_leaves_what_a_local_one_leaves(
+def test_remote_forward_has_the_same_effects_as_a_local_one(
     mesh: meshnode.BlockingMesh, ran_on_the_mesh: Count
 ) -> None:
     remote = mesh.remote("two_steps")
@@ -152,9 +152,7 @@ def test_sampling_settings_of_the_callers_model_reach_the_node(model: Model, mes
     assert remote["kwargs"] == local["kwargs"]
 
 
-def test_without_a_model_of_the_callers_the_nodes_use_the_apps(
-    mesh: meshnode.BlockingMesh, ran_on_the_mesh: Count
-) -> None:
+def test_nodes_default_to_the_app_model(mesh: meshnode.BlockingMesh, ran_on_the_mesh: Count) -> None:
     with dspy.context(lm=None):
         assert mesh.remote("qa")(question="parse braces").answer == "unknown"
     assert ran_on_the_mesh() == 1
@@ -180,7 +178,7 @@ async def test_awaited_program_is_awaited_on_the_node(mesh: meshnode.BlockingMes
     assert ran_on_the_mesh() == 1
 
 
-def test_typed_values_go_there_and_back(mesh: meshnode.BlockingMesh, ran_on_the_mesh: Count) -> None:
+def test_typed_values_round_trip(mesh: meshnode.BlockingMesh, ran_on_the_mesh: Count) -> None:
     fact = programs.Fact(text="braces", label=programs.Label.YES)
     picture = dspy.Image(url="https://example.org/a.png")
     history = dspy.History(messages=[{"question": "before", "kind": "mail"}])
@@ -232,7 +230,7 @@ def test_an_exception_of_the_apps_own_type_is_raised_with_it(
     assert ran_on_the_mesh() == 1
 
 
-def test_an_exception_whose_type_the_caller_has_not_is_told_by_name(mesh: meshnode.BlockingMesh) -> None:
+def test_unknown_exception_type_is_reported_by_name(mesh: meshnode.BlockingMesh) -> None:
     with pytest.raises(RemoteError, match="Hidden: mine") as got:
         mesh.remote("raising")(question="hidden")
     assert got.value.code == "Hidden"
@@ -260,7 +258,7 @@ def test_without_peers_it_runs_here(model: Model) -> None:
         assert len(dspy.settings.trace) == 1
 
 
-def test_what_can_not_travel_runs_here(mesh: meshnode.BlockingMesh) -> None:
+def test_unserializable_call_runs_locally(mesh: meshnode.BlockingMesh) -> None:
     def here() -> int:
         return mesh.dspy_statistics().get("here", 0)
 
@@ -285,7 +283,7 @@ async def test_a_streamed_program_runs_here_and_says_why(mesh: meshnode.Blocking
     assert any("response or status stream" in said for said in mesh._linked()._said)
 
 
-def test_a_nodes_model_out_of_reach_is_no_score_but_a_call_made_here(mesh: meshnode.BlockingMesh) -> None:
+def test_unreachable_model_on_nodes_falls_back_to_a_local_call(mesh: meshnode.BlockingMesh) -> None:
     before = mesh.dspy_statistics().get("here", 0)
     remote = mesh.remote("raising")
     with pytest.raises(dspy.utils.exceptions.LMTransportError, match="no route"):
@@ -304,9 +302,7 @@ def test_app_metric_scores_a_dspy_program_on_the_nodes(mesh: meshnode.BlockingMe
     assert compiled.score > 50.0
 
 
-def test_a_worker_killed_by_a_call_is_no_score_but_a_call_made_here(
-    mesh: meshnode.BlockingMesh, nodes: Cluster
-) -> None:
+def test_worker_crash_falls_back_to_a_local_call(mesh: meshnode.BlockingMesh, nodes: Cluster) -> None:
     before = mesh.dspy_statistics().get("here", 0)
     with pytest.raises(ValueError, match="not"):  # what the program raises here, where it does not kill its process
         mesh.remote("raising")(question="crash")
@@ -325,7 +321,7 @@ GARBAGE: dict[str, Any] = {
 
 
 @pytest.mark.parametrize("what", GARBAGE)
-def test_garbage_from_a_node_is_no_score_but_a_call_made_here(
+def test_malformed_reply_falls_back_to_a_local_call(
     mesh: meshnode.BlockingMesh, monkeypatch: pytest.MonkeyPatch, what: str
 ) -> None:
     async def garbage(self: Any, example: bytes, state: bytes) -> TaskReply:
@@ -338,9 +334,7 @@ def test_garbage_from_a_node_is_no_score_but_a_call_made_here(
     assert len(dspy.settings.trace) == 1
 
 
-def test_rows_of_an_evaluation_tell_the_steps_and_the_models_tokens(
-    mesh: meshnode.BlockingMesh, tmp_path: Path
-) -> None:
+def test_evaluation_rows_include_steps_and_token_usage(mesh: meshnode.BlockingMesh, tmp_path: Path) -> None:
     data = [{"question": "parse braces", "answer": "unknown"}]
     mesh.evaluate("two_steps", data, runs=f"sqlite:///{tmp_path}/runs.db")
     with load(runs=f"sqlite:///{tmp_path}/runs.db") as run:
@@ -353,14 +347,14 @@ def test_rows_of_an_evaluation_tell_the_steps_and_the_models_tokens(
 
 
 @pytest.mark.parametrize("program", ["qa", "two_steps"])
-def test_a_program_is_not_asked_about_nothing(mesh: meshnode.BlockingMesh, program: str) -> None:
+def test_example_without_program_inputs_fails(mesh: meshnode.BlockingMesh, program: str) -> None:
     (row,) = mesh.evaluate(program, [{"prompt": "parse braces", "answer": "json"}], keep=False).results
     assert row.error is not None
     assert row.error.message.startswith("the program takes question, and the example has prompt, answer; ")
     assert "--map question=COLUMN" in row.error.message
 
 
-def test_a_row_has_what_its_program_asked_in_threads_of_dspy(mesh: meshnode.BlockingMesh, tmp_path: Path) -> None:
+def test_row_includes_requests_made_from_dspy_threads(mesh: meshnode.BlockingMesh, tmp_path: Path) -> None:
     data = [{"question": "parse braces", "answer": "unknown"}, {"question": "send mail", "answer": "unknown"}]
     mesh.evaluate("side_by_side", data, runs=f"sqlite:///{tmp_path}/runs.db")
     with load(runs=f"sqlite:///{tmp_path}/runs.db") as run:

@@ -1,4 +1,4 @@
-"""What comes from the network is data: a hostile state or call is refused and changes nothing."""
+"""Network input is untrusted: a hostile state or call is rejected and changes nothing."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ def test_hostile_state_is_refused_and_changes_nothing(what: str) -> None:
     [b"", b"[]", b"null", b"\xff", b'{"x": 1}', b"[" * 100_000, b'{"predict": ' + b"[" * 5000, b" " * 3_000_000],
     ids=["empty", "list", "null", "no text", "strange name", "deep", "deeper", "megabytes"],
 )  # fmt: skip
-def test_state_that_is_none_is_refused(data: bytes) -> None:
+def test_malformed_state_is_rejected(data: bytes) -> None:
     with pytest.raises(InvalidInput):
         served().with_state(data)
 
@@ -125,7 +125,7 @@ def test_state_as_dspy_saves_it_is_read(tmp_path: Any) -> None:
 
 
 @pytest.mark.parametrize("build", [programs.qa, programs.bare, programs.two_steps, programs.typed, programs.several])
-def test_state_goes_there_and_back(build: Callable[[], Any]) -> None:
+def test_state_round_trips(build: Callable[[], Any]) -> None:
     module = build()
     for predictor in named_predictors(module).values():
         predictor.demos = [dspy.Example(fact=programs.Fact(text="a"), when=datetime.date(2026, 1, 2), pair=(1, 2))]
@@ -174,11 +174,11 @@ def test_hostile_call_is_refused(changes: dict[str, Any]) -> None:
         served()(call(**changes))
 
 
-def test_call_for_a_model_that_is_not_here_is_given_back() -> None:
+def test_call_for_an_unavailable_model_is_refused() -> None:
     assert "openai/dear" in served()(call(lm={**LM, "model": "openai/dear"}))[REPLY]["refused"]
 
 
-def test_model_out_of_reach_is_told_as_trouble() -> None:
+def test_unreachable_model_is_reported_as_host_specific() -> None:
     assert "LMTransportError" in served()(call(lm=LM))[REPLY]["trouble"]
 
 
@@ -196,7 +196,7 @@ def test_model_out_of_reach_is_told_as_trouble() -> None:
     ids=lambda value: type(value).__name__,
 )
 @pytest.mark.parametrize("as_json", [False, True])
-def test_values_go_there_and_back(value: Any, as_json: bool) -> None:
+def test_values_round_trip(value: Any, as_json: bool) -> None:
     classes = classes_of(programs.typed())
     plain = encode(value, classes, json=as_json)
     back = decode(json.loads(json.dumps(plain)) if as_json else plain, classes)
@@ -209,12 +209,12 @@ def test_values_go_there_and_back(value: Any, as_json: bool) -> None:
     [object(), print, dspy.Tool(print), programs.qa(), type("S", (str,), {})("x")],
     ids=["object", "function", "tool", "module", "subclass"],
 )
-def test_what_can_not_travel_is_told(value: Any) -> None:
+def test_unserializable_value_is_reported(value: Any) -> None:
     with pytest.raises(NotCarried):
         encode(value, classes_of(programs.typed()))
 
 
-def test_an_image_is_rebuilt_without_looking_at_its_address() -> None:
+def test_image_is_rebuilt_without_fetching_its_url() -> None:
     made = decode({TAG: "model", "class": "Image", "fields": {"url": "/etc/passwd"}}, codec.known_classes([]))
     assert made.url == "/etc/passwd"
 
@@ -260,6 +260,6 @@ def test_hostile_signature_in_a_trace_is_refused(what: str) -> None:
         signature_from_data(data)
 
 
-def test_a_signature_with_a_type_of_the_programs_own_is_not_carried() -> None:
+def test_signature_with_an_unknown_user_type_is_not_serializable() -> None:
     with pytest.raises(NotCarried, match="Fact"):
         signature_as_data(programs.Sorting)

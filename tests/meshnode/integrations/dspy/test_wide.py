@@ -1,4 +1,4 @@
-"""The mesh's own Evaluate, BootstrapFewShot and random search: wider than DSPy's, with the same outcome."""
+"""The parallel Evaluate, BootstrapFewShot and random search give the same results as DSPy's."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ Count = Callable[[], int]
 THREADS = 4  # of the optimizer that is killed
 
 
-def test_evaluate_is_dspys_with_the_meshs_slots(mesh: meshnode.BlockingMesh, ran_on_the_mesh: Count) -> None:
+def test_evaluate_matches_dspy_and_uses_the_mesh_slots(mesh: meshnode.BlockingMesh, ran_on_the_mesh: Count) -> None:
     program = mesh.remote("qa")
     program.predict.demos = examples("train")
     evaluate = mesh.Evaluate(devset=examples("dev"), metric=exact)
@@ -117,7 +117,7 @@ def test_random_search_finds_what_dspys_finds(mesh: meshnode.BlockingMesh, ran_o
     assert ran_on_the_mesh() > 0
 
 
-def test_a_session_asks_nothing_twice(mesh: meshnode.BlockingMesh, model: Model, tmp_path: Any) -> None:
+def test_session_repeats_no_request(mesh: meshnode.BlockingMesh, model: Model, tmp_path: Any) -> None:
     store = f"sqlite:///{tmp_path / 'runs.db'}"
     options: Any = {"metric": exact, "max_bootstrapped_demos": 2, "max_labeled_demos": 3, "num_candidate_programs": 1}
     data: Any = {"trainset": examples("train"), "valset": examples("dev")}
@@ -135,7 +135,7 @@ def test_a_session_asks_nothing_twice(mesh: meshnode.BlockingMesh, model: Model,
     assert state(compiled[0]) == state(compiled[1])
 
 
-def test_a_session_counts_equal_questions_apart(
+def test_session_stores_identical_calls_separately(
     mesh: meshnode.BlockingMesh, model: Model, ran_on_the_mesh: Count, tmp_path: Any
 ) -> None:
     store = f"sqlite:///{tmp_path / 'runs.db'}"
@@ -162,7 +162,7 @@ def test_a_session_replays_trace_and_usage(mesh: meshnode.BlockingMesh, tmp_path
 
 
 @pytest.mark.parametrize("awaited", [False, True])
-def test_a_session_keeps_what_ran_here_without_peers(model: Model, tmp_path: Any, awaited: bool) -> None:
+def test_session_stores_local_calls_without_peers(model: Model, tmp_path: Any, awaited: bool) -> None:
     store = f"sqlite:///{tmp_path / 'runs.db'}"
     alone = meshnode.BlockingMesh(meshnode.Config(port=0, role="client", http=False), app)
     with alone, dspy.context(lm=a_model(model), trace=[]):
@@ -191,7 +191,7 @@ def test_a_killed_optimizer_resumes_where_it_was(
     with clients:
         assert clients.stdout is not None
         try:
-            first = int(clients.stdout.readline())  # told as soon as it has imported what it needs
+            first = int(clients.stdout.readline())  # printed once its imports finish
             wait_until(lambda: model.total - before >= 12, "the optimizer's twelfth question")
             os.kill(first, signal.SIGKILL)
             wait_until(lambda: model.in_flight == 0, "the last answers")

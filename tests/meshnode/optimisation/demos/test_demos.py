@@ -37,7 +37,7 @@ DEADLINE_S = 120.0  # reached on failure only
 
 
 class Liar(Validator):
-    """Praises what is bad, and tells half of the validators that it votes for something else."""
+    """A Byzantine validator that inflates bad scores and equivocates in the vote."""
 
     async def score(self, merged: Sequence[Merged], k: int) -> tuple[int, ...]:
         return tuple(SCALE - score for score in await super().score(merged, k))
@@ -101,7 +101,7 @@ async def test_honest_nodes_agree_though_one_lies_and_the_proof_holds(nodes: Nod
         of_proof(msgspec.structs.replace(chosen.proof, round_id="another"))
     with pytest.raises(meshnode.InvalidInput, match="not its own"):
         of_proof(msgspec.structs.replace(chosen.proof, validators={"0" * 32: bytes(32)}))
-    # Two of four go silent: no majority is left, and the one asked chooses alone.
+    # With two of four silent there is no majority, so the initiator selects locally.
     for node in others[1:]:
         await nodes.crash(node.name)
     alone = await asyncio.wait_for(one.demos.select("colour", examples(12), k=2, deadline_s=8), 40)
@@ -138,7 +138,7 @@ def _check_what_was_told(
     assert all(describe(step) for step in told)
     assert one.demos.rounds()[-1] == last
     assert watching.demos.rounds()[-1].certificate == last.certificate
-    # Telemetry may lose some; not all of several validators' words about every phase.
+    # Telemetry may drop events, but not those of every validator for a phase.
     assert chosen.proof is not None
     assert {peer for peer, _ in seen} <= chosen.proof.validators.keys()
     assert {step.round_id for _, step in seen} == {chosen.round_id}
@@ -193,7 +193,7 @@ async def test_a_mesh_too_small_to_outvote_a_liar_says_so(nodes: Nodes) -> None:
         await one.demos.select("colour", examples(3), k=0)
 
 
-def test_what_was_signed_is_read_again_and_a_torn_line_is_not(tmp_path: Path) -> None:
+def test_signed_messages_are_recovered_and_a_torn_line_is_dropped(tmp_path: Path) -> None:
     path = tmp_path / "demos" / "round.signed"
     kept = Kept(path)
     kept.add(Persist(1, Phase.NOTARIZE, b"\xaa" * 32, b"voted for"))

@@ -1,4 +1,4 @@
-"""What a validator's own runs come to: by a stand-in for the mesh, whose workers do as a test says."""
+"""Candidate generation and scoring, on a fake mesh with scripted workers."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def right(example: Mapping[str, Any], _state: Mapping[str, Any]) -> Any:
     return {"answer": example["answer"], "why": "so"}, 1.0
 
 
-async def test_a_busy_worker_is_asked_again_and_is_no_bad_score() -> None:
+async def test_overloaded_worker_is_retried_without_lowering_the_score() -> None:
     workers = Workers(right, busy=2)
     one = bench(workers)
     merged = merge([Candidate(plain(0), b"[]", "n1")])
@@ -88,7 +88,7 @@ async def test_a_run_that_did_not_end_in_time_does_not_count_and_one_that_failed
     assert await one.scores(merged, 2, soon(0.5)) == (SCALE // 2,)
 
 
-async def test_a_demo_is_scored_beside_others_by_what_it_adds() -> None:
+async def test_demo_is_scored_by_its_marginal_contribution() -> None:
     def knows(_example: Mapping[str, Any], state: Mapping[str, Any]) -> Any:
         assert len(state["demos"]) == 3
         return {}, 0.5 + 0.5 * any(demo["text"] == "t0" for demo in state["demos"])
@@ -110,7 +110,7 @@ async def test_validators_of_one_program_come_to_the_same_scores() -> None:
     assert len(set(first)) > 1
 
 
-async def test_what_contradicts_the_training_set_scores_nothing_and_is_shown_to_no_program() -> None:
+async def test_demo_contradicting_the_training_set_scores_zero_and_is_never_shown() -> None:
     lie = b'{"answer":"a1","text":"t0"}'
     more = b'{"answer":"a2","text":"t2","why":"so"}'
     workers = Workers(right)
@@ -120,7 +120,7 @@ async def test_what_contradicts_the_training_set_scores_nothing_and_is_shown_to_
     assert all({"answer": "a1", "text": "t0"} not in state["demos"] for state in workers.states)
 
 
-async def test_runs_that_went_well_come_first_and_plain_examples_fill_up() -> None:
+async def test_successful_runs_come_before_bare_examples() -> None:
     def some(example: Mapping[str, Any], state: Mapping[str, Any]) -> Any:
         if BOOTSTRAP in state:
             return {}, 0.0  # a plain program does not know what that is
@@ -172,7 +172,7 @@ class Deaf(Workers):
         await asyncio.get_running_loop().create_future()
 
 
-async def test_a_vote_waits_for_no_peer_that_does_not_acknowledge_and_keeps_few_messages_for_it() -> None:
+async def test_vote_sends_do_not_block_and_are_bounded_per_peer() -> None:
     mesh = Deaf()
     task = Task("r1", "p", "exact", pack([{"text": "t"}]), 60.0)
     validator = Validator(mesh, task, lambda _: b"", Kept(None))  # type: ignore[arg-type] # a stand-in

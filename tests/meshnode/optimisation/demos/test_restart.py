@@ -1,4 +1,4 @@
-"""A validator that is killed in the middle of a round: it comes back, goes on, and contradicts nothing it signed."""
+"""A validator killed mid-round resumes without contradicting anything it signed."""
 
 from __future__ import annotations
 
@@ -43,13 +43,13 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
 
 
 def signed_in(data_dir: Path) -> Signed:
-    """What the node with this directory signed in the one round it took part in."""
+    """Return the messages that a node signed in its only round."""
     (path,) = (data_dir / "demos").glob("*.signed")
     return Kept(path).read()
 
 
 def check_consistent(ballots: list[Persist]) -> None:
-    """One thing an iteration and phase, and never both a dummy and a finalization."""
+    """At most one value per iteration and phase, and never both a dummy and a finalization."""
     by_place = {(ballot.iteration, ballot.phase): ballot.value_digest for ballot in ballots}
     assert len(by_place) == len(ballots)
     dummies = {iteration for iteration, phase in by_place if phase == Phase.DUMMY}
@@ -62,9 +62,7 @@ def launch(cluster: Cluster, number: int, *seeds: str, delay_s: float = 0.0) -> 
     cluster.launch(f"node-{number}", *seeds, app=APP, arguments=("--workers", "1", "--data-dir", data_dir))
 
 
-def test_a_validator_that_is_killed_after_it_committed_comes_back_and_shows_those_very_scores(
-    cluster: Cluster, tmp_path: Path
-) -> None:
+def test_restarted_validator_reveals_the_scores_it_committed_to(cluster: Cluster, tmp_path: Path) -> None:
     cluster.environment["MESHNODE_GOSSIP_PROFILE"] = "local"
     launch(cluster, 1, delay_s=SLOW_S)
     (first,) = cluster.collect()
@@ -115,15 +113,13 @@ class Dying(Validator):
     signed = asyncio.Event()
 
     async def say(self, peer: str, message: Message) -> None:
-        if isinstance(message, Status):  # says where it is, and is not signed
+        if isinstance(message, Status):  # an unsigned status message
             return
         Dying.signed.set()
         await asyncio.get_running_loop().create_future()
 
 
-async def test_a_validator_that_dies_between_signing_and_sending_goes_on_with_what_it_signed(
-    nodes: Nodes, tmp_path: Path
-) -> None:
+async def test_validator_killed_between_signing_and_sending_reuses_its_vote(nodes: Nodes, tmp_path: Path) -> None:
     Dying.signed.clear()
     one, _, mute, dying = await start(nodes, 4, tmp_path)
     mute.demos.make, dying.demos.make = Mute, Dying
@@ -156,7 +152,7 @@ def a_task(number: int, deadline_s: float = 60.0) -> Task:
     return Task(f"r{number:04}", "colour", "exact", pack([{"text": "x"}]), deadline_s)
 
 
-def test_an_interrupted_round_is_gone_on_with_for_the_time_it_has_left(tmp_path: Path) -> None:
+def test_interrupted_round_resumes_with_its_remaining_time(tmp_path: Path) -> None:
     journal = Journal(tmp_path)
     assert journal.unfinished() == []
     journal.begin(a_task(1))
@@ -171,7 +167,7 @@ def test_an_interrupted_round_is_gone_on_with_for_the_time_it_has_left(tmp_path:
     assert Journal(None).unfinished() == []
 
 
-def test_a_finalization_keeps_what_it_answered_and_one_that_an_earlier_version_kept_is_read(tmp_path: Path) -> None:
+def test_finalization_stores_its_certificate_and_the_old_format_is_readable(tmp_path: Path) -> None:
     digest = bytes(range(32))
     answered = Certificate(1, Phase.NOTARIZE, digest, (("a", bytes(64)), ("b", bytes(64))))
     signed = [Persist(1, Phase.NOTARIZE, digest, b"value"), Persist(1, Phase.FINALIZE, digest, certificate=answered)]
@@ -185,7 +181,7 @@ def test_a_finalization_keeps_what_it_answered_and_one_that_an_earlier_version_k
     assert [(one.value, one.certificate) for one in found] == [(b"value", None), (b"", answered), (b"", None)]
 
 
-def test_the_files_of_old_rounds_make_room_and_those_under_way_stay(tmp_path: Path) -> None:
+def test_old_round_files_are_pruned_and_active_ones_kept(tmp_path: Path) -> None:
     journal = Journal(tmp_path)
     for number in range(KEPT_ROUNDS + 5):
         journal.begin(a_task(number))

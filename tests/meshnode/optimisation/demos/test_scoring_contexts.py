@@ -30,13 +30,13 @@ def test_all_are_shown_about_equally_often_within_the_runs_given(
     assert max(Counter(example for example, _ in plan).values()) <= (MAX_SEEN + 1) * parts
 
 
-def test_the_seed_alone_decides() -> None:
+def test_contexts_depend_only_on_the_seed() -> None:
     first = list(contexts(20, 4, range(30), 500, "round"))
     assert first == list(contexts(20, 4, range(30), 500, "round"))
     assert first != list(contexts(20, 4, range(30), 500, "another"))
     assert len({places for _, places in first}) > 50, "ever other company"
 
 
-def test_nothing_to_show_is_no_run() -> None:
+def test_empty_input_yields_no_runs() -> None:
     assert list(contexts(0, 4, range(30), 500, "round")) == []
     assert list(contexts(4, 4, [], 500, "round")) == []

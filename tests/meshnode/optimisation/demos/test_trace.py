@@ -1,4 +1,4 @@
-"""The trace a candidate carries: what is no plain value, and what is too much."""
+"""Candidate traces: encoding of complex values, and size limits."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def test_steps_that_do_not_fit_are_left_out_from_the_end_and_counted(sizes: list
     assert bool(left_out) == (sum(sizes) + 100 > MAX_TRACE_BYTES)
 
 
-def test_what_a_submission_has_no_room_for_is_left_out_and_smaller_ones_stay() -> None:
+def test_oversized_candidates_are_dropped_from_a_submission() -> None:
     large = MAX_SUBMISSION_BYTES // 3
     candidates = [Candidate(b"x" * size, b"[]", "n") for size in (large, large, large, 10, large)]
     kept = _within(candidates)
