@@ -1,4 +1,4 @@
-"""Nodes of one mesh, and servers of Redis for all that keeps something there."""
+"""Fixtures for in-process nodes and a Redis server."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.redis_server import RedisServer, need_redis
 
 @pytest.fixture(scope="session")
 def redis_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RedisServer]:
-    """One for all tests that do it no harm; each takes a prefix of its own."""
+    """A server shared by non-destructive tests, each with its own prefix."""
     need_redis()
     server = RedisServer(tmp_path_factory.mktemp("redis"))
     try:

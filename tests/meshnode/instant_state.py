@@ -1,4 +1,4 @@
-"""A mesh's state without a mesh: the real machine, applied to at once."""
+"""An in-process state that applies commands directly to the real state machine."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ class InstantState:
         self.machine.apply(1, clients.encode(clients.Open()))
 
     async def reach(self, index: int, timeout_s: float = 10.0) -> None:
-        """What is written is applied."""
+        """Writes are already applied."""
 
     def follow(self) -> None:
-        """There is nobody to follow."""
+        """There is no replication to start."""
 
     async def synced(self, timeout_s: float = 10.0) -> None:
-        """It always is."""
+        """The state is always in sync."""
 
     async def barrier(self, consistency: Consistency, timeout_s: float = 10.0) -> None:
         """Every read is linearizable."""

@@ -15,16 +15,16 @@ PATIENCE_S = 80.0
 
 
 class NobodyLeads(NotYet):
-    """There is no leader at this moment: on a busy machine an election can come between."""
+    """There is currently no leader; an election can start at any time on a busy machine."""
 
 
 async def sees_voters(node: meshnode.Node, count: int) -> None:
-    """Wait until a node knows of so many."""
+    """Wait until a node knows of `count` voters."""
     await until(lambda: len(node.status()["voters"]) == count, f"{count} voters at {node.name}")
 
 
 async def crash(*nodes: meshnode.Node) -> None:
-    """End nodes without a goodbye: their sockets close, nothing is handed over."""
+    """Stop nodes without leaving the mesh or handing over leadership."""
     for node in nodes:
         node._left.set()  # it does not leave
     await asyncio.gather(*(node.stop() for node in nodes))
@@ -56,7 +56,7 @@ class Nodes:
         return node
 
     async def start_voters(self, count: int, folder: Path | None = None, **settings: Any) -> list[meshnode.Node]:
-        """So many nodes, all of them voters."""
+        """Start `count` nodes and wait until all are voters."""
         names = [f"n{number}" for number in range(1, count + 1)]
         dirs = {name: folder / name if folder is not None else None for name in names}
         await self.start(names[0], data_dir=dirs[names[0]], **settings)
@@ -67,14 +67,14 @@ class Nodes:
         return nodes
 
     def leader(self) -> meshnode.Node:
-        """Whoever leads, by its own word."""
+        """Return the node that considers itself the leader."""
         for node in self.running.values():
             if node.status()["leader"] == node.node_id:
                 return node
         raise NobodyLeads
 
     async def elected(self) -> meshnode.Node:
-        """Whoever leads, once somebody does."""
+        """Wait for a leader and return it."""
         leader: meshnode.Node = await until(self.leader, "a leader")
         return leader
 
@@ -84,17 +84,17 @@ class Nodes:
         return [node for node in self.running.values() if node is not leader]
 
     async def crash(self, name: str) -> None:
-        """End a node without a goodbye."""
+        """Stop a node without leaving the mesh."""
         await crash(self.running.pop(name))
 
     async def close(self) -> None:
-        """End all at once. Who leaves a mesh that has lost its majority waits in vain for it to let go."""
+        """Stop all nodes abruptly, because a graceful leave would time out once the quorum is lost."""
         await crash(*self.running.values())
 
 
 @contextlib.asynccontextmanager
 async def writing(write: Callable[[int], Awaitable[Any]]) -> AsyncIterator[list[int]]:
-    """Call `write(1)`, `write(2)`, … one after the other meanwhile; yields the numbers acknowledged so far."""
+    """Call `write(1)`, `write(2)`, … in the background. Yields the list of acknowledged numbers."""
     acknowledged: list[int] = []
 
     async def go_on() -> None:

@@ -1,4 +1,4 @@
-"""What a program did comes back with its result, where somebody keeps it."""
+"""Stored rows include a program's model usage and steps."""
 
 import meshnode
 from meshnode import account, usage
@@ -26,7 +26,7 @@ def search():
     return run
 
 
-@app.program("asks_the_mesh")  # as DSPy's programs are counted, which hear of no price
+@app.program("asks_the_mesh")  # like DSPy programs, it counts usage without a price
 def asks_the_mesh():
     def run(inputs, session=None):
         for model in ("mesh/small", "mesh/free", "mesh/gone"):
@@ -45,7 +45,7 @@ def search_later():
     return run
 
 
-async def test_a_kept_row_tells_models_and_steps_also_of_what_failed(tmp_path):
+async def test_stored_rows_have_usage_and_steps_even_on_failure(tmp_path):
     data = [{"text": "yes", "answer": "a"}, {"text": "no", "answer": "a"}]
     url = f"sqlite:///{tmp_path}/runs.db"
     async with meshnode.Node(meshnode.Config(port=0, http=False), app=app) as node:
@@ -65,7 +65,7 @@ async def test_a_kept_row_tells_models_and_steps_also_of_what_failed(tmp_path):
             assert [step.name for row in run.rows() for step in row.account.steps] == ["look up"]
 
 
-async def test_a_row_tells_what_models_of_the_mesh_cost_by_the_prices_there(tmp_path, monkeypatch):
+async def test_row_costs_use_configured_prices(tmp_path, monkeypatch):
     monkeypatch.setenv("MESHNODE_RUNS", url := f"sqlite:///{tmp_path}/runs.db")
     async with Stub(said("hello")) as server:
         free = {"base": server.base}
@@ -81,7 +81,7 @@ async def test_a_row_tells_what_models_of_the_mesh_cost_by_the_prices_there(tmp_
     ]
 
 
-def test_a_row_is_told_with_what_its_tokens_cost_by_the_list(tmp_path, monkeypatch):
+def test_row_costs_use_list_prices(tmp_path, monkeypatch):
     monkeypatch.setenv("MESHNODE_RUNS", f"file://{tmp_path}")
     told = Account([Use("openai/gpt-4o", 1, prompt_tokens=1_000_000), Use("mine", 1, prompt_tokens=5)])
     store = open_runs(f"file://{tmp_path}")
@@ -92,7 +92,7 @@ def test_a_row_is_told_with_what_its_tokens_cost_by_the_list(tmp_path, monkeypat
     assert unknown["cost_usd"] is None
 
 
-def test_an_account_has_bounds_and_costs_nothing_where_nobody_keeps_it():
+def test_an_account_is_bounded_and_optional():
     account.step("nobody hears this")
     keeping = Keeping()
     for number in range(MAX_STEPS + 5):

@@ -84,7 +84,7 @@ async def test_independent_steps_overlap_and_dependent_ones_do_not() -> None:
         ({"a": [], "b": ["a", "d"], "c": ["b"], "d": ["c"]}, "b -> c -> d -> b"),
     ],
 )
-async def test_a_cycle_is_refused_by_its_name(edges: dict[str, list[str]], cycle: str) -> None:
+async def test_a_cycle_is_rejected_and_listed(edges: dict[str, list[str]], cycle: str) -> None:
     pipeline = Pipeline("p", [Step(name=name, run="upper", after=tuple(after)) for name, after in edges.items()])
     with pytest.raises(InvalidInput, match="pipeline 'p' goes in a circle: ") as refused:
         pipeline.check()
@@ -93,11 +93,11 @@ async def test_a_cycle_is_refused_by_its_name(edges: dict[str, list[str]], cycle
     assert named[0] == named[-1]
     assert set(named) == set(wanted)
     assert len(named) == len(wanted)
-    with pytest.raises(InvalidInput, match="in a circle"):
+    with pytest.raises(InvalidInput, match="has a cycle"):
         await pipeline.run(mesh(), {})
 
 
-def test_what_is_no_graph_of_steps_is_refused() -> None:
+def test_invalid_graphs_are_rejected() -> None:
     with pytest.raises(InvalidInput, match="step 'a' comes after 'z', which is no step; there is: a"):
         Pipeline("p").step("a", "upper", after=["z"]).check()
     with pytest.raises(InvalidInput, match="pipeline 'p' has no steps"):
@@ -108,7 +108,7 @@ def test_what_is_no_graph_of_steps_is_refused() -> None:
         Pipeline("p").step("a", 3)  # type: ignore[arg-type]  # the mistake itself
 
 
-async def test_a_step_that_fails_ends_the_pipeline_and_tells_what_was_done() -> None:
+async def test_a_failed_step_stops_the_pipeline_and_reports_completed_steps() -> None:
     started: list[str] = []
     cancelled = asyncio.Event()
 
@@ -134,19 +134,19 @@ async def test_a_step_that_fails_ends_the_pipeline_and_tells_what_was_done() -> 
     assert started == []
 
 
-async def test_an_unknown_program_and_inputs_that_are_none_are_told_with_the_step() -> None:
+async def test_unknown_programs_and_invalid_inputs_name_the_step() -> None:
     with pytest.raises(StepFailed, match="step 'a' of pipeline 'p'") as failed:
         await Pipeline("p").step("a", "other").run(mesh(), {}, distributed=True)
     assert isinstance(failed.value.__cause__, UnknownMethod)
-    with pytest.raises(StepFailed, match="the pipeline's inputs are a str; give a dict, or say `inputs`"):
+    with pytest.raises(StepFailed, match="the pipeline's inputs are a str; pass a dict, or set `inputs`"):
         await Pipeline("p").step("a", "upper").run(mesh(), "abc")  # type: ignore[arg-type]
     said = Pipeline("p").step("a", upper, inputs=lambda results: {"text": results[""]})
     assert (await said.run(mesh(), "abc")).output == {"text": "ABC"}  # type: ignore[arg-type]
-    with pytest.raises(StepFailed, match="step 'a' gave a list; give a dict, or say `inputs`"):
+    with pytest.raises(StepFailed, match="step 'a' returned a list; return a dict, or set `inputs`"):
         await Pipeline("p").step("a", lambda inputs: [1]).step("b", "upper", after=["a"]).run(mesh(), {})
 
 
-async def test_each_step_and_the_whole_are_a_span() -> None:
+async def test_the_pipeline_and_each_step_have_a_span() -> None:
     spans: list[tuple[str, str, Mapping[str, str]]] = []
 
     @contextmanager

@@ -1,4 +1,4 @@
-"""One table of errors: every one of ours stands in it, docs/errors.md shows it, and what repeats calls goes by it."""
+"""The error table is complete, matches docs/errors.md, and drives retries."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ PAGE = ROOT / "docs" / "errors.md"
 
 
 def families():
-    """Every error of ours that may reach people, with its code; from the source, for to import it all takes seconds."""
+    """Return every public error class with its codes, parsed from source because importing takes seconds."""
     bases, codes = {}, {}
     for package in ("channels", "consensus", "meshnode"):
         for path in (ROOT / package).rglob("*.py"):
@@ -32,14 +32,14 @@ def families():
     return {name: codes[name] for name in found if not name.startswith("_")}
 
 
-def test_each_error_of_ours_has_its_row_and_no_row_is_of_none():
+def test_error_classes_and_table_rows_match():
     found = families()
     assert found.keys() - OURS.keys() == set()
     assert OURS.keys() - found.keys() == set()
     assert {name: known.code for name, known in OURS.items() if known.code and known.code not in found[name]} == {}
 
 
-def test_the_page_shows_the_table_as_it_is():
+def test_the_docs_match_the_table():
     rows = [line for line in PAGE.read_text().splitlines() if re.match(r"\| `[A-Z]", line)]
     assert rows == [
         f"| `{name}` | {known.happened} | {known.category}, {known.category.severity} | {known.category.helps} "
@@ -51,7 +51,7 @@ def test_the_page_shows_the_table_as_it_is():
         assert [one for one in names if f"`{one}`" not in text] == []
 
 
-def test_an_error_says_what_it_is_and_what_helps():
+def test_errors_have_category_severity_and_retry_advice():
     error = Overloaded("full")
     assert (error.category, error.severity, error.helps) == ("busy", "info", "later")
     assert InvalidInput("no").helps is Helps.NEVER
@@ -59,7 +59,7 @@ def test_an_error_says_what_it_is_and_what_helps():
     class OfAUser(Unreachable):
         code = "of_a_user"
 
-    assert OfAUser("gone").helps is Helps.ELSEWHERE  # as what it is derived from
+    assert OfAUser("gone").helps is Helps.ELSEWHERE  # inherited from its base class
 
 
 @pytest.mark.parametrize(
@@ -72,11 +72,11 @@ def test_an_error_says_what_it_is_and_what_helps():
         ("X", "program"),
     ],
 )
-def test_what_a_peer_raised_is_what_it_was_there(code, category):
+def test_a_remote_error_keeps_its_category(code, category):
     assert RemoteError("said", code=code).category == category
 
 
-def test_errors_of_others_are_known_by_their_names():
+def test_third_party_errors_are_classified_by_name():
     assert category_of(httpx.ConnectTimeout("…")).helps is Helps.ELSEWHERE
     assert category_of(ModuleNotFoundError("…")) is Category.ABSENT
     assert category_of(ValueError("…")) is Category.PROGRAM
@@ -85,7 +85,7 @@ def test_errors_of_others_are_known_by_their_names():
     assert not {400, 401, 403, 404, 413, 422, 501} & helped
 
 
-def test_a_record_of_an_error_says_what_helps():
+def test_error_logs_include_retry_advice():
     with structlog.testing.capture_logs([say_where]) as said:
         log = structlog.get_logger()
         try:

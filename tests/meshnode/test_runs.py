@@ -1,4 +1,4 @@
-"""Runs looked at afterwards: rows, tables and comparisons, from any store."""
+"""Reading stored runs: rows, tables and comparisons."""
 
 import csv
 import io
@@ -59,7 +59,7 @@ def test_rows_are_a_table_for_pandas_and_notebooks(url):
         assert "<b>" not in shown
 
 
-def test_what_looks_like_a_formula_stays_text_in_a_spreadsheet(url):
+def test_csv_export_escapes_formulas(url):
     with meshnode.runs.load(runs=url) as run:
         lines = list(csv.DictReader(io.StringIO("".join(map(CsvLines().line, run.rows())))))
     assert [line["input.question"] for line in lines] == ["x", "'=1+1", "c<b>", "boom", "né"]
@@ -77,14 +77,14 @@ async def test_two_runs_are_compared_example_by_example(url):
     store.close()
 
 
-def test_a_run_that_is_not_there_is_told_with_those_that_are(url, tmp_path):
+def test_an_unknown_run_lists_the_newest_runs(url, tmp_path):
     with pytest.raises(InvalidInput, match="there is no run 'missing'; the newest: "):
         meshnode.runs.load("missing", runs=url)
     with pytest.raises(InvalidInput, match="none yet"):
         meshnode.runs.load(runs=f"sqlite:///{tmp_path}/empty.db")
 
 
-async def test_an_exception_in_the_metric_is_told_from_one_in_the_program(tmp_path):
+async def test_metric_errors_are_distinguished_from_program_errors(tmp_path):
     def metric(example, prediction, trace=None):
         raise LookupError("no such label")
 
@@ -97,7 +97,7 @@ async def test_an_exception_in_the_metric_is_told_from_one_in_the_program(tmp_pa
     assert told[3] == "ValueError: no"
 
 
-def test_what_was_wanted_of_a_failed_row_stands_apart(url, capsys):
+def test_a_failed_row_shows_its_expected_output(url, capsys):
     (line,) = [line for line in shown(url, capsys, "--rows") if "boom" in line]
     assert line.split() == ["3", "0", "boom", "BOOM", "ValueError:", "no", "n0"]
     assert [line.split()[:4] for line in shown(url, capsys, "--failed") if "boom" in line] == [
@@ -107,7 +107,7 @@ def test_what_was_wanted_of_a_failed_row_stands_apart(url, capsys):
     assert split({"text": "x"}, None) == ({"text": "x"}, None, None)
 
 
-async def test_scores_by_different_metrics_are_not_held_against_each_other(url, capsys):
+async def test_scores_from_different_metrics_are_not_compared(url, capsys):
     mesh = MeshStandIn(client(), Node("n0", {"ask": shout}, 4))
     for program, metric in (("ask", "f1"), ("ask", "exact")):
         await evaluate(mesh, program, DATA, metric=metric, runs=url)

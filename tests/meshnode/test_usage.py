@@ -1,4 +1,4 @@
-"""What models were asked, added up over workers."""
+"""Aggregation of model usage across workers."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def test_requests_and_tokens_add_up() -> None:
     }
 
 
-def test_what_was_taken_is_told_once_and_adds_up_elsewhere() -> None:
+def test_take_reports_usage_exactly_once() -> None:
     worker, node = Tally(), Tally()
     for _ in range(3):
         worker.count("tiny", prompt_tokens=1)
@@ -38,7 +38,7 @@ def test_what_was_taken_is_told_once_and_adds_up_elsewhere() -> None:
     assert (one(node)["answered"], one(node)["prompt_tokens"]) == (3, 3)
 
 
-def test_failures_in_a_row_are_counted_over_reports_and_end_with_an_answer() -> None:
+def test_consecutive_failures_span_reports_and_reset_on_success() -> None:
     worker, node = Tally(), Tally()
     for _ in range(4):
         worker.count("tiny", error="refused")
@@ -53,7 +53,7 @@ def test_failures_in_a_row_are_counted_over_reports_and_end_with_an_answer() -> 
     assert (one(node)["failing"], one(node)["error"], one(node)["failed"]) == (0, "", 5)
 
 
-def test_names_without_end_are_one_model() -> None:
+def test_excess_model_names_share_one_bucket() -> None:
     tally = Tally()
     for number in range(MAX_MODELS + 10):
         tally.count(f"model-{number}")
@@ -61,7 +61,7 @@ def test_names_without_end_are_one_model() -> None:
     assert (len(models), models[OTHER]) == (MAX_MODELS + 1, 10)
 
 
-def test_a_model_that_fails_time_after_time_is_degraded_until_it_answers() -> None:
+def test_repeated_failures_degrade_health_until_a_success() -> None:
     tally = Tally()
     assert model_health(tally.describe())["status"] == "off"
     tally.count("tiny")

@@ -1,4 +1,4 @@
-"""A node with an app that was not written for one: it runs a loop while it is imported, and logs its own way."""
+"""Runs an app that uses an event loop at import time and configures its own logging."""
 
 from __future__ import annotations
 
@@ -47,7 +47,9 @@ async def answer(args, context):
 """
 
 
-async def test_an_app_with_ways_of_its_own_runs_and_leaves_the_log_whole(meshnode: CommandLine, tmp_path: Path) -> None:
+async def test_an_app_with_import_side_effects_runs_and_keeps_the_log_intact(
+    meshnode: CommandLine, tmp_path: Path
+) -> None:
     (tmp_path / "app.py").write_text(APP)
     (tmp_path / "dev.jsonl").write_text('{"answer": "xx"}\n')
     ready = tmp_path / "ready"

@@ -1,4 +1,4 @@
-"""`meshnode cluster`: its logs and hints, and each thing that can be in the way of a cluster, told in one line."""
+"""`meshnode cluster`: logs, hints and one-line startup errors."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.meshnode.cli.command import CommandLine
 from tests.ports import free_base
 
 
-async def test_a_cluster_says_what_to_do_next_and_shows_its_logs(meshnode: CommandLine) -> None:
+async def test_cluster_prints_next_steps_and_shows_logs(meshnode: CommandLine) -> None:
     base = free_base()
     try:
         up = await meshnode.run("cluster", "up", "-n", "1", "--port", str(base))
@@ -30,7 +30,7 @@ async def test_a_cluster_says_what_to_do_next_and_shows_its_logs(meshnode: Comma
     assert (await meshnode.run("cluster", "logs")).error == "no cluster is up, so there are no logs"
 
 
-async def test_a_port_that_is_taken_is_told(meshnode: CommandLine) -> None:
+async def test_a_port_conflict_is_reported(meshnode: CommandLine) -> None:
     base = free_base()
     with socket.create_server(("127.0.0.1", base + 5)):
         up = await meshnode.run("cluster", "up", "-n", "1", "--port", str(base))
@@ -39,7 +39,7 @@ async def test_a_port_that_is_taken_is_told(meshnode: CommandLine) -> None:
     assert (await meshnode.run("cluster", "down", "--json")).json["stopped"] == []
 
 
-async def test_a_name_that_a_node_started_by_hand_has_is_told(
+async def test_a_name_conflict_with_a_manual_node_is_reported(
     meshnode: CommandLine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("MESHNODE_RUNTIME_DIR", str(tmp_path / "run"))
@@ -51,7 +51,7 @@ async def test_a_name_that_a_node_started_by_hand_has_is_told(
 
 
 def says(folder: Path, line: str) -> str:
-    """A PATH with a docker command that only ever says this, on stderr."""
+    """Return a PATH with a fake docker command that fails with this message."""
     command = folder / "bin" / "docker"
     command.parent.mkdir()
     command.write_text(f"#!/bin/sh\necho '{line}' >&2\nexit 1\n")
@@ -80,7 +80,7 @@ async def test_without_docker_the_error_says_so(meshnode: CommandLine, tmp_path:
     )
 
 
-async def test_containers_keep_no_data_directory(meshnode: CommandLine) -> None:
+async def test_docker_rejects_data_dir(meshnode: CommandLine) -> None:
     outcome = await meshnode.run("cluster", "up", "--docker", "--data-dir", "kept")
     assert outcome.code == 2
     assert "--data-dir is for processes" in outcome.error

@@ -1,4 +1,4 @@
-"""Commands as processes, against a stand-in for the node: what they ask, what they print, how they exit."""
+"""Runs commands against a fake node and checks their requests, output and exit codes."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ async def test_members_as_json_is_the_list_and_nothing_else(meshnode: CommandLin
     assert [set(member) for member in outcome.json] == [set(MEMBER)] * 2
 
 
-async def test_members_for_people_are_a_table(meshnode: CommandLine, node: StandIn) -> None:
+async def test_members_prints_a_table(meshnode: CommandLine, node: StandIn) -> None:
     outcome = await meshnode.run("members", "--node", "node-a")
     assert outcome.code == 0
     rows = [line.split() for line in outcome.out.splitlines() if "127.0.0.1" in line]
@@ -50,9 +50,7 @@ async def test_members_for_people_are_a_table(meshnode: CommandLine, node: Stand
     ]
 
 
-async def test_with_two_nodes_of_a_mesh_here_either_is_asked_for_what_is_the_whole_meshs(
-    meshnode: CommandLine, node: StandIn
-) -> None:
+async def test_mesh_wide_commands_use_any_local_node(meshnode: CommandLine, node: StandIn) -> None:
     with registered({**node.ready, "name": "node-b", "node_id": "bb"}, TOKEN, "a key"):
         of_the_mesh = "advice, app list, models, models env, models limit, raft add node-b, reload --all, spend"
         for command in of_the_mesh.split(", "):
@@ -61,7 +59,7 @@ async def test_with_two_nodes_of_a_mesh_here_either_is_asked_for_what_is_the_who
             assert "2 nodes fit" in (await meshnode.run(*command.split())).error, command
 
 
-async def test_with_two_nodes_here_an_ecosystem_needs_no_node_to_be_named(
+async def test_calling_an_ecosystem_needs_no_node_flag(
     meshnode: CommandLine, node: StandIn, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def look() -> list[dict[str, str]]:
@@ -75,7 +73,7 @@ async def test_with_two_nodes_here_an_ecosystem_needs_no_node_to_be_named(
         assert "no ecosystem 'ecko' runs in this mesh; there is: echo; for a handler of that name, 2 nodes" in mistyped
 
 
-async def test_reload_says_what_each_node_has_loaded_and_fails_if_one_has_not(
+async def test_reload_reports_each_node_and_fails_if_any_failed(
     meshnode: CommandLine, node: StandIn, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     answers: dict[str, Reloaded | AppError] = {"aa": Reloaded("v1", ["qa"]), "bb": AppError("it has a typo")}
@@ -102,7 +100,7 @@ async def test_an_event_carries_json_or_text(meshnode: CommandLine, node: StandI
     assert node.events.sent == [("deploy", {"version": 2}), ("deploy", "v2")]
 
 
-async def test_a_query_prints_who_answered_and_fails_if_nobody_did(meshnode: CommandLine, node: StandIn) -> None:
+async def test_query_prints_responders_and_fails_without_any(meshnode: CommandLine, node: StandIn) -> None:
     answers = await meshnode.run("query", "echo", "[1]", "--timeout", "2", "--json")
     assert answers.json == [{"name": "node-a", "node_id": "aa", "answer": [[1], 2.0]}]
     shown = await meshnode.run("query", "echo")
@@ -112,7 +110,7 @@ async def test_a_query_prints_who_answered_and_fails_if_nobody_did(meshnode: Com
     assert (nobody.code, nobody.json) == (1, [])
 
 
-async def test_status_and_programs_print_what_the_node_tells(meshnode: CommandLine, node: StandIn) -> None:
+async def test_status_and_programs_print_the_node_response(meshnode: CommandLine, node: StandIn) -> None:
     status = await meshnode.run("status", "--json")
     assert status.json == node.status()
     assert "inference" in (await meshnode.run("status")).out
@@ -120,7 +118,7 @@ async def test_status_and_programs_print_what_the_node_tells(meshnode: CommandLi
     assert programs.json == [{"name": "qa", "nodes": ["node-a"]}]
 
 
-async def test_health_exits_1_when_a_component_is_not_well(meshnode: CommandLine, node: StandIn) -> None:
+async def test_health_exits_1_for_an_unhealthy_component(meshnode: CommandLine, node: StandIn) -> None:
     assert (await meshnode.run("health", "--json")).json["status"] == "ok"
     node.components["workers"] = {"status": "failed", "restarts": 5}
     outcome = await meshnode.run("health")
@@ -178,7 +176,7 @@ async def test_a_node_that_does_not_answer_is_named(meshnode: CommandLine) -> No
     )
 
 
-async def test_something_else_on_the_port_is_told_from_a_node(meshnode: CommandLine) -> None:
+async def test_a_non_http_server_is_reported_by_address(meshnode: CommandLine) -> None:
     async def rude(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readline()
         writer.write(b"220 mail.example ESMTP\r\n")
@@ -192,9 +190,7 @@ async def test_something_else_on_the_port_is_told_from_a_node(meshnode: CommandL
     assert address in outcome.error
 
 
-async def test_a_node_elsewhere_needs_its_token_to_be_changed(
-    meshnode: CommandLine, node: StandIn, tmp_path: Path
-) -> None:
+async def test_changing_a_remote_node_requires_its_token(meshnode: CommandLine, node: StandIn, tmp_path: Path) -> None:
     elsewhere = {"MESHNODE_RUNTIME_DIR": str(tmp_path / "other")}
     address = str(node.ready["http"])
     assert (await meshnode.run("members", "--node", address, "--json", **elsewhere)).code == 0
@@ -239,13 +235,13 @@ async def test_a_file_without_examples_is_refused(
     assert told in outcome.error
 
 
-async def test_an_evaluation_the_node_refuses_is_one_line(meshnode: CommandLine, node: StandIn, tmp_path: Path) -> None:
+async def test_a_rejected_evaluation_prints_one_line(meshnode: CommandLine, node: StandIn, tmp_path: Path) -> None:
     (tmp_path / "data.jsonl").write_text('{"a": 1}\n' * 100_000)
     outcome = await meshnode.run("eval", "unknown", "data.jsonl", "--metric", "exact")
     assert (outcome.code, outcome.error) == (1, "no node has a program 'unknown'")
 
 
-async def test_an_evaluation_without_a_node_says_how_to_do_it_here(meshnode: CommandLine, tmp_path: Path) -> None:
+async def test_eval_without_a_node_suggests_the_app_flag(meshnode: CommandLine, tmp_path: Path) -> None:
     (tmp_path / "data.jsonl").write_text('{"a": 1}\n')
     outcome = await meshnode.run("eval", "qa", "data.jsonl", "--metric", "exact")
     assert outcome.code == 1
@@ -264,7 +260,7 @@ async def test_ctrl_c_cancels_the_evaluation_at_the_node(meshnode: CommandLine, 
     assert (process.returncode, out, err.strip()) == (130, b"", b"")
 
 
-async def test_a_node_that_dies_in_mid_evaluation_is_told(meshnode: CommandLine, tmp_path: Path) -> None:
+async def test_a_node_crash_during_evaluation_is_reported(meshnode: CommandLine, tmp_path: Path) -> None:
     async def die(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
         writer.write(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n10\r\n" + b'{"progress":nul')
@@ -280,7 +276,7 @@ async def test_a_node_that_dies_in_mid_evaluation_is_told(meshnode: CommandLine,
     assert "hung up (in the middle of its answer)" in outcome.error
 
 
-async def test_config_shows_what_start_would_use_and_where_from(meshnode: CommandLine, tmp_path: Path) -> None:
+async def test_config_shows_effective_settings_and_sources(meshnode: CommandLine, tmp_path: Path) -> None:
     (tmp_path / "mesh.toml").write_text('port = 7800\nname = "from-file"\n')
     arguments = ("config", "--config", "mesh.toml", "--worker-threads", "3")
     outcome = await meshnode.run(
@@ -321,14 +317,14 @@ async def test_a_wrong_setting_is_one_line_and_exit_2(
     assert outcome.error.endswith(told)
 
 
-async def test_config_of_a_running_node_is_the_nodes(meshnode: CommandLine, node: StandIn) -> None:
+async def test_config_shows_the_settings_of_a_running_node(meshnode: CommandLine, node: StandIn) -> None:
     outcome = await meshnode.run("config", "--node", "node-a")
     rows = {row[0]: row[1:] for line in outcome.out.splitlines() if (row := line.split())}
     assert rows["name"] == ["node-a", "argument"]
     assert rows["bind"] == ["127.0.0.1", "default"]
 
 
-async def test_doctor_names_what_can_not_be_reached(meshnode: CommandLine) -> None:
+async def test_doctor_reports_unreachable_addresses(meshnode: CommandLine) -> None:
     port = free_base()
     outcome = await meshnode.run("doctor", "--seed", f"127.0.0.1:{port}", "--seed", "no-such-host.invalid:1", "--json")
     checks = {check["check"]: check for check in outcome.json["checks"]}

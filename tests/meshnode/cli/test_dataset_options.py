@@ -1,4 +1,4 @@
-"""The data files of a command: looked at before anything runs, under the names that the program knows."""
+"""Dataset validation and column mapping on the command line."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def qa():
 """
 
 
-def test_files_are_counted_and_a_misfit_is_told(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_examples_are_counted_and_a_metric_mismatch_warns(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "a.csv").write_text("prompt;gold\na;A\nb;B\n")
     (tmp_path / "b.jsonl").write_text('{"prompt": "c", "gold": "C"}\n')
     found = look_at([str(tmp_path / "*.*")], ["question=prompt", "answer=gold"], "exact")
@@ -39,20 +39,20 @@ def test_files_are_counted_and_a_misfit_is_told(tmp_path: Path, capsys: pytest.C
     assert [example["answer"] for example in found.examples] == ["A", "B", "C"]
     unfit = look_at([str(tmp_path / "a.csv")], [], "exact")
     with unfit.in_use():
-        assert capsys.readouterr().err == "", "a script is told with the result"
+        assert capsys.readouterr().err == "", "without a terminal the warning comes last"
     assert "is it 'gold'? --map answer=gold (unless the app has a metric 'exact' of its own)" in capsys.readouterr().err
     assert look_at([str(tmp_path / "a.csv")], [], "the app's own").misfit is None
 
 
 @pytest.mark.filterwarnings("default::meshnode.evaluation.datasets.DataWarning")
-def test_a_guessed_code_page_is_told_once(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_guessed_code_page_warns_once(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "excel.csv").write_bytes("question;answer\nGrößte Stadt?;Köln\n".encode("cp1252"))
     found = look_at([str(tmp_path / "excel.csv")], [], "exact")
     assert list(found.examples) == [{"question": "Größte Stadt?", "answer": "Köln"}]
     assert capsys.readouterr().err.count("is not UTF-8; it was read as Windows-1252") == 1
 
 
-def test_a_result_is_never_lost_to_its_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_result_is_printed_if_its_file_is_unwritable(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     out = tmp_path / "models" / "new" / "best.json"
     check_outputs({"--out": out})
     write_result(out, "{}\n")
@@ -83,7 +83,7 @@ def test_a_state_is_read_as_notepad_saves_it(tmp_path: Path, monkeypatch: pytest
         read_object(tmp_path / "state.json", "--state", InvalidInput)
 
 
-async def test_a_client_takes_the_key_of_the_mesh_that_a_node_here_is_in(
+async def test_a_client_uses_the_key_of_a_local_member(
     meshnode: CommandLine, node: StandIn, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     import asyncio
@@ -114,7 +114,7 @@ async def test_a_spreadsheet_is_evaluated_and_improved(meshnode: CommandLine, tm
     assert (result["score"], result["failed"]) == (66.67, 1)
 
 
-async def test_text_that_looks_like_the_prediction_is_told_apart(meshnode: CommandLine, tmp_path: Path) -> None:
+async def test_a_type_mismatch_suggests_a_column_mapping(meshnode: CommandLine, tmp_path: Path) -> None:
     (tmp_path / "own.py").write_text(
         "import meshnode\napp = meshnode.App()\n\n@app.program('spam')\ndef spam():\n"
         "    return lambda inputs: {'spam': True}\n\n@app.metric('same')\ndef same(example, prediction, trace=None):\n"

@@ -1,4 +1,4 @@
-"""What `meshnode demos select` says where nothing scored, and where there is no proof."""
+"""The messages of `meshnode demos select` for zero scores and a missing proof."""
 
 import json
 
@@ -20,7 +20,7 @@ ALONE = {
     ("column", "told", "not_told"),
     [("answer", "does 'qa' take its state", "warning"), ("gold", "is it 'gold'? --map answer=gold", "take its state")],
 )
-def test_data_without_answers_is_the_reason_that_is_told(tmp_path, monkeypatch, column, told, not_told):
+def test_zero_scores_report_the_likely_cause(tmp_path, monkeypatch, column, told, not_told):
     file = tmp_path / "dev.jsonl"
     file.write_text(json.dumps({"question": "abc", column: "ABC"}) + "\n")
     monkeypatch.setattr("meshnode.cli.demos.post_for_lines", lambda *_, **__: [{"result": ALONE}])
@@ -29,7 +29,7 @@ def test_data_without_answers_is_the_reason_that_is_told(tmp_path, monkeypatch, 
     assert not_told not in said
 
 
-def test_a_choice_without_a_proof_says_that_no_file_was_written_and_why(tmp_path, monkeypatch):
+def test_a_selection_without_proof_explains_the_missing_file(tmp_path, monkeypatch):
     data, out = tmp_path / "dev.jsonl", tmp_path / "proof.json"
     data.write_text('{"question": "abc", "answer": "ABC"}\n')
     monkeypatch.setattr("meshnode.cli.demos.post_for_lines", lambda *_, **__: [{"result": ALONE}])

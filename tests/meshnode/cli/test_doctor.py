@@ -1,4 +1,4 @@
-"""What the doctor finds at real nodes, and at one whose clock is wrong."""
+"""Runs `meshnode doctor` against real nodes and one with a skewed clock."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ async def running(**settings: Any) -> AsyncIterator[Node]:
 
 
 async def examine(meshnode: CommandLine, address: str, *more: str) -> tuple[int, dict[str, Any]]:
-    """The exit code, and the checks of the node by what they look at."""
+    """Return the exit code and the checks by name."""
     outcome = await meshnode.run("doctor", address, *more, "--json")
     checks = {one["check"].removeprefix(f"{address}: "): one for one in outcome.json["checks"]}
     assert all(bool(one["advice"]) != one["ok"] for one in checks.values()), "each problem, and no other, has advice"
@@ -37,7 +37,7 @@ async def examine(meshnode: CommandLine, address: str, *more: str) -> tuple[int,
 
 
 async def healthy(meshnode: CommandLine, address: str, *more: str) -> dict[str, Any]:
-    """The checks once they find nothing: a node that is held up may miss the doctor's patience."""
+    """Retry until all checks pass, because a stalled node may miss the probe's timeout."""
     async with asyncio.timeout(120):
         while True:
             code, checks = await examine(meshnode, address, *more)
@@ -58,10 +58,10 @@ async def test_a_healthy_node_passes_every_check(meshnode: CommandLine) -> None:
         writes = f"small calls and variables, TCP {port_of(address)}"
         assert set(checks) >= {"name", gossip, writes, "mesh key", "clock", "advertised address", *channels}
         assert "patient of mesh" in checks[gossip]["found"]
-        assert len(node.members()) == 1, "looking at a node leaves no trace in it"
+        assert len(node.members()) == 1, "a probe does not add a member"
 
 
-async def test_the_key_of_a_mesh_that_runs_here_need_not_be_named(meshnode: CommandLine, tmp_path: Path) -> None:
+async def test_the_key_of_a_local_mesh_is_found_automatically(meshnode: CommandLine, tmp_path: Path) -> None:
     key = tmp_path / "mesh.key"
     assert (await meshnode.run("keygen", "--out", str(key))).code == 0
     async with Node(Config(name="keyed", port=0, gossip_profile="local", key_file=key)) as node:
@@ -71,7 +71,7 @@ async def test_the_key_of_a_mesh_that_runs_here_need_not_be_named(meshnode: Comm
     assert checks["mesh key"]["found"] == by_name["mesh key"]["found"] == "accepted"
 
 
-async def test_a_key_is_accepted_missing_or_not_asked_for(meshnode: CommandLine, tmp_path: Path) -> None:
+async def test_correct_missing_wrong_and_unneeded_keys_are_diagnosed(meshnode: CommandLine, tmp_path: Path) -> None:
     key, other = tmp_path / "mesh.key", tmp_path / "other.key"
     for path in (key, other):
         assert (await meshnode.run("keygen", "--out", str(path))).code == 0
@@ -91,13 +91,13 @@ async def test_a_key_is_accepted_missing_or_not_asked_for(meshnode: CommandLine,
         assert (code, checks["mesh key"]["ok"]) == (1, False)
 
 
-async def test_a_node_that_gossips_over_tcp_is_told_from_one_that_is_silent(meshnode: CommandLine) -> None:
+async def test_tcp_gossip_is_detected(meshnode: CommandLine) -> None:
     async with running(gossip_transport="tcp") as node:
         checks = await healthy(meshnode, node.ready["gossip"])
         assert "--gossip-transport tcp" in checks[f"gossip, TCP {port_of(node.ready['gossip'])}"]["found"]
 
 
-async def test_an_advertised_address_that_leads_nowhere_is_found(meshnode: CommandLine) -> None:
+async def test_an_unreachable_advertised_address_is_reported(meshnode: CommandLine) -> None:
     async with running(advertise="127.0.0.2") as node:
         port = port_of(node.ready["gossip"])
         code, checks = await examine(meshnode, f"127.0.0.1:{port}")
@@ -106,7 +106,7 @@ async def test_an_advertised_address_that_leads_nowhere_is_found(meshnode: Comma
         assert "--advertise 127.0.0.1" in checks["advertised address"]["advice"]
 
 
-async def test_a_node_that_is_not_running_is_one_finding_for_people_and_all_checks_for_scripts(
+async def test_a_stopped_node_is_one_table_row_but_all_checks_in_json(
     meshnode: CommandLine,
 ) -> None:
     port = free_base()
@@ -123,7 +123,7 @@ async def test_a_node_that_is_not_running_is_one_finding_for_people_and_all_chec
     assert "no node listens" in told
 
 
-async def test_what_is_found_of_a_part_begins_with_its_status_for_scripts(meshnode: CommandLine) -> None:
+async def test_component_findings_in_json_start_with_the_status(meshnode: CommandLine) -> None:
     async with Node(Config(name="whole", port=0, gossip_profile="local")) as node:
         with node_registry.registered(node.ready, node.token):
             outcome = await meshnode.run("doctor", "--json")
@@ -159,7 +159,7 @@ async def test_a_closed_port_for_replicated_writes_is_a_hint_and_no_problem(mesh
 
 
 class LateClock(asyncio.DatagramProtocol):
-    """Answers who wants to join, two minutes behind."""
+    """Responds to join requests with a clock that is two minutes behind."""
 
     def connection_made(self, transport: Any) -> None:
         self.transport = transport
@@ -174,7 +174,7 @@ class LateClock(asyncio.DatagramProtocol):
         self.transport.sendto(Plain().seal(encode(answer), None), addr)
 
 
-async def test_a_clock_that_is_too_far_off_is_found(meshnode: CommandLine) -> None:
+async def test_clock_skew_is_reported(meshnode: CommandLine) -> None:
     transport, late = await asyncio.get_running_loop().create_datagram_endpoint(LateClock, ("127.0.0.1", 0))
     try:
         code, checks = await examine(meshnode, late.address)

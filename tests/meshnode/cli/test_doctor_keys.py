@@ -1,4 +1,4 @@
-"""What the doctor says where mesh keys differ: the key is named, and no address or firewall is blamed."""
+"""`meshnode doctor` attributes key mismatches to the key rather than the network."""
 
 from __future__ import annotations
 
@@ -26,21 +26,19 @@ async def files(meshnode: CommandLine, tmp_path: Path) -> AsyncIterator[tuple[Pa
 
 
 async def problems(meshnode: CommandLine, *arguments: str) -> dict[str, str]:
-    """What is wrong, with the advice."""
+    """Return the failed checks with their advice."""
     checks = (await meshnode.run("doctor", *arguments, "--json")).json["checks"]
     return {one["check"]: f"{one['found']}; {one['advice']}" for one in checks if not one["ok"]}
 
 
-async def test_a_key_that_a_node_here_does_not_have_is_named(meshnode: CommandLine, files: tuple[Path, Path]) -> None:
+async def test_a_key_unknown_to_a_local_node_is_reported(meshnode: CommandLine, files: tuple[Path, Path]) -> None:
     own, other = files
     told = (await problems(meshnode, "--mesh-key", str(other)))["keyed: mesh key"]
     assert all(load_keys(path).keys[0].key_id in told for path in files)
     assert f"name its own file, {own}" in told
 
 
-async def test_a_node_that_has_not_read_its_changed_file_is_told_to(
-    meshnode: CommandLine, files: tuple[Path, Path]
-) -> None:
+async def test_a_changed_key_file_suggests_a_reload(meshnode: CommandLine, files: tuple[Path, Path]) -> None:
     own, other = files
     own.write_bytes(other.read_bytes())
     found = await problems(meshnode)
@@ -61,4 +59,4 @@ def test_nodes_of_one_mesh_that_use_different_keys_are_named() -> None:
     ]
     (check,) = check_keys(nodes, None)
     assert (check.check, check.ok) == ("b: mesh key", False)
-    assert "it uses 2, and a, of the same mesh, 1" in check.found
+    assert "it uses 2, but a in the same mesh uses 1" in check.found

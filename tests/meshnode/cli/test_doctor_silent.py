@@ -1,4 +1,4 @@
-"""What the doctor and the advice say where nodes are silent, or too few to agree."""
+"""`doctor` and `advice` with unresponsive nodes or no quorum."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from tests.meshnode.server.standin import StandIn
 TROUBLE = "no leader: 1 of 3 voters is there; bring back beta, gamma"
 
 
-def test_silent_nodes_are_asked_at_once_and_named_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unresponsive_nodes_are_probed_concurrently_and_reported_once(monkeypatch: pytest.MonkeyPatch) -> None:
     nodes = [LocalNode(f"{name}:1", "token", name=name, pid=number) for number, name in enumerate("abc", 1)]
     together = threading.Barrier(len(nodes))
 
     def get(node: LocalNode, path: str, *, timeout_s: float) -> Any:
         assert path == "/health"
         assert timeout_s <= 5
-        together.wait(60)  # breaks if they are asked one after the other
+        together.wait(60)  # fails if the probes are sequential
         raise Unreachable(f"{node.http} gave no answer within 5 s; see its log")
 
     monkeypatch.setattr(node_registry, "running", lambda: nodes)
@@ -56,7 +56,7 @@ def test_a_model_that_waits_for_a_leader_is_not_blamed(monkeypatch: pytest.Monke
     assert free.ok
 
 
-def test_a_leader_that_is_lost_while_the_doctor_waits_counts_too(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_losing_the_leader_during_a_probe_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     parts = iter([{"status": "ok"}, {"status": "degraded", "problem": TROUBLE}])
 
     def get(_: LocalNode, path: str) -> Any:
@@ -71,11 +71,11 @@ def test_a_leader_that_is_lost_while_the_doctor_waits_counts_too(monkeypatch: py
     assert (found.ok, found.found) == (False, TROUBLE)
 
 
-async def test_doctor_health_and_advice_say_whom_to_bring_back(meshnode: CommandLine, node: StandIn) -> None:
+async def test_doctor_health_and_advice_name_the_missing_voters(meshnode: CommandLine, node: StandIn) -> None:
     node.components = {"consensus": {"status": "degraded", "term": 2, "problem": TROUBLE}}
     (row,) = [line for line in (await meshnode.run("doctor")).out.splitlines() if "consensus" in line]
     assert TROUBLE in row
     assert TROUBLE in (await meshnode.run("health")).out
     told = await meshnode.run("advice")
     assert TROUBLE in told.err
-    assert "all is well" not in told.err
+    assert "no changes are needed" not in told.err

@@ -1,4 +1,4 @@
-"""What becomes of an evaluation's rows on the command line."""
+"""The row output of `meshnode eval`."""
 
 import csv
 import json
@@ -19,7 +19,7 @@ def row(index, score=1.0, error=None):
     return {"index": index, "score": score, "prediction": {"answer": "=1+1"}, "error": failed}
 
 
-def test_rows_go_to_files_as_they_come_and_the_worst_are_remembered(tmp_path):
+def test_rows_are_written_and_the_worst_are_tracked(tmp_path):
     with Rows(DATA, out=tmp_path / "rows.csv", junit=tmp_path / "report.xml") as rows:
         for index, score in enumerate((1.0, 0.0, 0.0, 0.5, 0.9)):
             rows.take(row(index, score, "half \ud83d, and \x00 <b>" if index == 2 else None))
@@ -40,12 +40,12 @@ def test_rows_go_to_files_as_they_come_and_the_worst_are_remembered(tmp_path):
     assert cases[2][0].get("message") == "half \\ud83d, and \\x00 <b>"
 
 
-def test_a_file_that_says_not_what_to_write_is_refused_before_anything_runs(tmp_path):
+def test_an_unknown_output_extension_is_rejected_early(tmp_path):
     with pytest.raises(InvalidInput, match="end its name in"), Rows(None, out=tmp_path / "rows.xls"):
         pass
 
 
-def test_a_score_that_is_too_low_and_a_program_that_only_fails_have_exit_codes_of_their_own(tmp_path):
+def test_low_score_and_total_failure_have_distinct_exit_codes(tmp_path):
     data = tmp_path / "data.jsonl"
     data.write_text("".join(json.dumps({"text": text, "answer": "cba"}) + "\n" for text in ("abc", "abd")))
     bad = tmp_path / "bad.jsonl"
@@ -73,12 +73,10 @@ def test_a_score_that_is_too_low_and_a_program_that_only_fails_have_exit_codes_o
 
 
 @pytest.mark.parametrize("other", [("--out", "rows.csv"), ("--junit", "report.xml"), ("--resume", "last")])
-def test_what_does_not_go_with_repeat_is_refused_by_its_name(tmp_path, other):
+def test_repeat_rejects_incompatible_flags(tmp_path, other):
     data = tmp_path / "data.jsonl"
     data.write_text('{"text": "abc", "answer": "cba"}\n')
     command = ("eval", "reverse", str(data), "--metric", "exact", "--repeat", "2", *other)
     done = COMMANDS.run(*command, env=dict(os.environ), cwd=tmp_path, timeout_s=150)
     assert done.returncode == 2
-    assert done.stderr.startswith(
-        "error: Invalid value for --repeat: goes with data that can be read again, and without"
-    )
+    assert done.stderr.startswith("error: Invalid value for --repeat: needs data that can be read again, and excludes")

@@ -1,4 +1,4 @@
-"""What a newcomer types first, and what a node says that was likely meant to be another one."""
+"""A new user's first commands, and the hints for common mistakes."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.meshnode.server.standin import StandIn
 from tests.ports import free_base
 
 
-async def test_init_writes_what_works_as_it_is_and_overwrites_nothing(meshnode: CommandLine, tmp_path: Path) -> None:
+async def test_init_writes_a_working_app_and_overwrites_nothing(meshnode: CommandLine, tmp_path: Path) -> None:
     made = await meshnode.run("init")
     assert (made.code, "meshnode start --app app:app" in made.err) == (0, True)
     scored = await meshnode.run("eval", "sums", "dev.jsonl", "--metric", "exact", "--app", "app:app", "--json")
@@ -29,13 +29,13 @@ async def test_init_writes_what_works_as_it_is_and_overwrites_nothing(meshnode: 
         command = cli.get_command(click.Context(cli), name)
         assert program == "meshnode"
         assert command is not None
-        command.make_context(name, arguments)  # raises for what it does not take
+        command.make_context(name, arguments)  # raises for invalid arguments
     again = await meshnode.run("init")
     assert again.code == 1
     assert "holds app.py, dev.jsonl, README.md already; name a new folder" in again.error
 
 
-async def test_what_comes_next_can_be_pasted_whatever_the_folder_is_called(meshnode: CommandLine) -> None:
+async def test_init_quotes_the_folder_in_its_hint(meshnode: CommandLine) -> None:
     made = await meshnode.run("init", "my first app")
     assert "cd 'my first app' && meshnode start" in made.err
 
@@ -53,21 +53,19 @@ async def test_what_comes_next_can_be_pasted_whatever_the_folder_is_called(meshn
         ),
     ],
 )
-async def test_what_was_mistyped_is_told_with_what_was_likely_meant(
-    meshnode: CommandLine, node: StandIn, typed: tuple[str, ...], said: str
-) -> None:
+async def test_typos_get_a_suggestion(meshnode: CommandLine, node: StandIn, typed: tuple[str, ...], said: str) -> None:
     done = await meshnode.run(*typed)
     assert done.code == 2
     assert said in done.error
 
 
-async def test_the_address_of_a_page_is_no_seed(meshnode: CommandLine, node: StandIn) -> None:
+async def test_a_dashboard_address_is_rejected_as_a_seed(meshnode: CommandLine, node: StandIn) -> None:
     done = await meshnode.run("start", "--port", "0", "--seed", str(node.ready["http"]))
     assert done.code == 1
-    assert f"page; join it with --seed {node.ready['gossip']}" in done.error
+    assert f"dashboard; join it with --seed {node.ready['gossip']}" in done.error
 
 
-async def test_a_second_node_at_the_port_of_the_first_is_told_how_to_join_it(meshnode: CommandLine) -> None:
+async def test_a_port_conflict_suggests_joining_the_first_node(meshnode: CommandLine) -> None:
     base = free_base()
     async with Node(Config(name="first", port=base, gossip_profile="local")) as first:
         with registered(first.ready, first.token):
@@ -90,7 +88,7 @@ def member(name: str, node_id: str, address: str, state: MemberState = "alive") 
     return Member(name=name, node_id=node_id, state=state, address=address)
 
 
-def test_a_seed_that_was_forgotten_is_noticed() -> None:
+def test_a_forgotten_seed_warns() -> None:
     me, beside = member("b", "b", "127.0.0.1:2"), LocalNode("127.0.0.1:9", name="a", node_id="a", gossip="127.0.0.1:1")
     (told,) = doubts(me, "mine", [me], [beside])
     assert "a mesh of its own; to be in that of a" in told
@@ -101,13 +99,13 @@ def test_a_seed_that_was_forgotten_is_noticed() -> None:
     assert not list(doubts(me, "mine", [me], []))
 
 
-def test_a_name_that_another_node_has_is_noticed_but_for_one_that_was_just_killed() -> None:
+def test_a_duplicate_name_warns_unless_that_node_was_just_killed() -> None:
     me, twin = member("x", "1", "10.0.0.1:1"), member("x", "2", "10.0.0.2:1")
     assert [told for told in doubts(me, "m", [me, twin], []) if "called x, too, at 10.0.0.2:1" in told]
     assert not list(doubts(me, "m", [me, member("x", "3", "10.0.0.1:7")], []))
 
 
-async def test_the_doctor_names_twins_and_misses_no_client(meshnode: CommandLine, node: StandIn) -> None:
+async def test_doctor_reports_duplicate_names_and_ignores_dead_clients(meshnode: CommandLine, node: StandIn) -> None:
     me, _ = StandIn.members(node)
     gone = Member(name="notebook", node_id="cc", state="dead", address="127.0.0.1:1", role="client")
     node.members = lambda: [me, Member(name="node-a", node_id="dd", state="alive", address="127.0.0.1:2"), gone]  # type: ignore[method-assign]
@@ -116,7 +114,7 @@ async def test_the_doctor_names_twins_and_misses_no_client(meshnode: CommandLine
     assert not [name for name in checks if "notebook" in name]
 
 
-async def test_why_a_program_can_not_be_built_is_said_once(meshnode: CommandLine, tmp_path: Path) -> None:
+async def test_a_build_failure_is_reported_once(meshnode: CommandLine, tmp_path: Path) -> None:
     (tmp_path / "app.py").write_text(
         "import meshnode\napp = meshnode.App()\n\n@app.program('qa')\ndef qa():\n    raise OSError('no weights here')\n"
     )
@@ -126,7 +124,7 @@ async def test_why_a_program_can_not_be_built_is_said_once(meshnode: CommandLine
     assert "no weights here" in done.error
 
 
-async def test_whoever_waits_to_join_is_told_what_for(meshnode: CommandLine, tmp_path: Path) -> None:
+async def test_a_slow_join_reports_progress(meshnode: CommandLine, tmp_path: Path) -> None:
     (tmp_path / "dev.jsonl").write_text('{"question": "a", "answer": "A"}\n')
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as mute:
         mute.bind(("127.0.0.1", 0))

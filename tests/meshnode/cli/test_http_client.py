@@ -1,4 +1,4 @@
-"""What is said to who asks a node at a port where it speaks no HTTP."""
+"""Hints for connecting to a port that does not serve HTTP."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from meshnode.errors import Unreachable
 
 @pytest.fixture
 def gossip() -> Iterator[int]:
-    """A port that hangs up on who speaks HTTP."""
+    """A port that resets each connection."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
 
         def hang_up() -> None:
@@ -29,14 +29,14 @@ def gossip() -> Iterator[int]:
         thread.join()
 
 
-def test_the_gossip_address_of_a_node_here_leads_to_its_http_port(gossip: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_local_gossip_address_suggests_the_http_port(gossip: int, monkeypatch: pytest.MonkeyPatch) -> None:
     address = f"127.0.0.1:{gossip}"
     monkeypatch.setattr(http_client, "running", lambda: [LocalNode("127.0.0.1:7705", name="beta", gossip=address)])
     with pytest.raises(Unreachable, match=f"^{address} is beta's gossip address.*--node 127.0.0.1:7705$"):
         http_client.get(LocalNode(address), "/status")
 
 
-def test_of_a_node_elsewhere_the_usual_port_is_named(gossip: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_remote_gossip_address_suggests_the_default_http_port(gossip: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http_client, "running", list)
-    with pytest.raises(Unreachable, match=f"speaks no HTTP; .* mostly at 127.0.0.1:{gossip + 5}$"):
+    with pytest.raises(Unreachable, match=f"without an HTTP response; .* usually at 127.0.0.1:{gossip + 5}$"):
         http_client.get(LocalNode(f"127.0.0.1:{gossip}"), "/status")

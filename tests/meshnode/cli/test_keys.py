@@ -1,4 +1,4 @@
-"""What `meshnode keys` does to the nodes that run here."""
+"""`meshnode keys` reloads local nodes."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.meshnode.cli.command import CommandLine
 from tests.meshnode.server.standin import StandIn
 
 
-async def test_a_node_that_names_the_key_file_as_seen_from_its_own_folder_is_told_too(
+async def test_a_node_with_a_relative_key_path_is_reloaded(
     meshnode: CommandLine, node: StandIn, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert (await meshnode.run("keygen")).code == 0

@@ -1,4 +1,4 @@
-"""What is loaded decides how long a command takes: a look at the mesh brings none of the heavy packages."""
+"""Simple commands import no heavy packages, because imports dominate their run time."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.meshnode.cli.command import CommandLine
 from tests.meshnode.server.standin import StandIn
 
 HEAVY = {"asyncio", "cryptography", "httpx", "pydantic", "rich", "sqlalchemy", "starlette", "structlog", "zmq"}
-#: What a command that only asks a node needs neither.
+#: Further modules that an HTTP-only command does not need.
 BESIDE = {"msgspec", "secrets", "shutil", "subprocess"}
 
 
@@ -28,7 +28,7 @@ async def loaded_by(meshnode: CommandLine, *arguments: str) -> set[str]:
     return {line.rpartition("|")[2].strip() for line in told.decode().splitlines() if line.startswith("import time:")}
 
 
-async def test_importing_meshnode_loads_nothing_of_it_but_the_front_door(meshnode: CommandLine) -> None:
+async def test_importing_meshnode_loads_only_the_public_api(meshnode: CommandLine) -> None:
     loaded = await loaded_by(meshnode, "-c", "import meshnode")
     assert {name for name in loaded if name.startswith(("meshnode", "channels", "consensus"))} == {
         "meshnode",
@@ -46,7 +46,7 @@ async def test_a_node_loads_no_extra_or_database_library_at_startup(meshnode: Co
     assert loaded & {"chardet", "dspy", "numpy", "pyarrow", "redis", "sqlalchemy"} == set()
 
 
-async def test_a_look_at_the_mesh_loads_no_heavy_package(meshnode: CommandLine, node: StandIn) -> None:
+async def test_members_imports_no_heavy_package(meshnode: CommandLine, node: StandIn) -> None:
     loaded = await loaded_by(meshnode, "-m", "meshnode", "members")
     assert "meshnode.cli.http_client" in loaded
     assert loaded & HEAVY == {"rich"}

@@ -1,4 +1,4 @@
-"""What commands say while there is nothing to show."""
+"""Command output when there is nothing to show yet."""
 
 import io
 import os
@@ -14,7 +14,7 @@ from meshnode.cli.output import say_that_it_waits
 from meshnode.cli.vars import variables
 
 
-def test_where_nothing_is_there_yet_the_next_step_is_told(monkeypatch):
+def test_empty_results_suggest_the_next_step(monkeypatch):
     monkeypatch.setattr(http_client, "get", lambda *_, **__: [])
     monkeypatch.setattr("meshnode.cli.gossip.post", lambda *_, **__: {"answers": [], "asked": 1})
     assert "meshnode vars register NAME TYPE INITIAL" in CliRunner().invoke(variables, ["list"]).output
@@ -31,7 +31,7 @@ def test_a_command_that_waits_says_so_in_a_terminal(monkeypatch, is_terminal, to
     assert out.getvalue() == told
 
 
-def test_examples_that_are_to_be_typed_are_asked_for():
+def test_reading_examples_from_a_terminal_prompts():
     keyboard, terminal = os.openpty()
     os.write(keyboard, b'{"question": "a", "answer": "A"}\n\x04')
     typing = "from meshnode.cli.dataset_options import look_at; print([*look_at(['-'], [], 'exact').examples])"

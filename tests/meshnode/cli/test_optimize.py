@@ -1,4 +1,4 @@
-"""optimize, runs and tools as processes: in this process' own node, and what is refused with which exit code."""
+"""The `optimize`, `runs` and `tools` commands, including their errors and exit codes."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ async def test_it_optimises_in_this_process_and_the_run_can_be_shown(meshnode: C
     assert scored["score"] > 50.0
 
 
-async def test_ctrl_c_keeps_what_is_done_and_says_how_to_go_on(meshnode: CommandLine, tmp_path: Path) -> None:
+async def test_ctrl_c_saves_progress_and_prints_the_resume_command(meshnode: CommandLine, tmp_path: Path) -> None:
     (tmp_path / "own.py").write_text(APP)
     data = write(tmp_path / "slow.jsonl", seconds=0.05)
     store = f"sqlite:///{tmp_path}/runs.db"
@@ -88,11 +88,11 @@ async def test_ctrl_c_keeps_what_is_done_and_says_how_to_go_on(meshnode: Command
     process = await meshnode.start("optimize", "nearest", str(data), *options)
     async with asyncio.timeout(150):
         while not (await meshnode.run("runs", "list", "--runs", store, "--json")).json:  # noqa: ASYNC110 - elsewhere
-            await asyncio.sleep(0.2)  # asking takes what the process needs to begin
+            await asyncio.sleep(0.2)  # poll slowly to leave CPU for the process
     runs = open_runs(store)
     [run] = runs.list_runs()
     async with asyncio.timeout(150):
-        while not runs.load_history(run.run_id):  # noqa: ASYNC110 - what is waited for is in another process
+        while not runs.load_history(run.run_id):  # noqa: ASYNC110 - waits for another process
             await asyncio.sleep(0.02)
     process.send_signal(signal.SIGINT)
     _, said = await process.communicate()
@@ -115,7 +115,7 @@ async def test_ctrl_c_keeps_what_is_done_and_says_how_to_go_on(meshnode: Command
         (("--base", "none.json"), 2, "none.json: No such file"),
     ],
 )
-async def test_what_makes_no_sense_is_refused_on_one_line(
+async def test_invalid_options_are_rejected_in_one_line(
     meshnode: CommandLine, data: Path, arguments: tuple[str, ...], code: int, said: str
 ) -> None:
     common = ("--metric", "exact", "--app", "own:app", "--runs", f"sqlite:///{meshnode.directory}/runs.db")
@@ -130,7 +130,7 @@ async def test_without_a_node_it_says_what_to_do(meshnode: CommandLine, data: Pa
     assert outcome.error.endswith("or optimise in this process with --app MODULE:ATTR")
 
 
-async def test_no_runs_are_said_so(meshnode: CommandLine) -> None:
+async def test_an_empty_run_store_is_reported(meshnode: CommandLine) -> None:
     store = f"sqlite:///{meshnode.directory}/runs.db"
     outcome = await meshnode.run("runs", "list", "--runs", store)
     assert (outcome.code, outcome.out) == (0, "")
@@ -142,7 +142,7 @@ async def test_no_runs_are_said_so(meshnode: CommandLine) -> None:
     assert (await meshnode.run("runs", "list", "--runs", "mysql://x/y")).code == 2
 
 
-async def test_tools_are_listed_with_what_they_take(meshnode: CommandLine, node: StandIn) -> None:
+async def test_tools_are_listed_with_their_arguments(meshnode: CommandLine, node: StandIn) -> None:
     assert (await meshnode.run("tools", "--json")).json == node.tools()
     outcome = await meshnode.run("tools")
     assert "lookup" in outcome.out

@@ -3,7 +3,7 @@ from __future__ import annotations
 from meshnode.cli.plot import DOT, LINE, plot
 
 
-def test_dots_stand_where_the_values_are_and_the_line_follows_the_best() -> None:
+def test_dots_mark_values_and_the_line_follows_the_maximum() -> None:
     lines = plot([(0, 10), (5, 30), (10, 20)], width=11, height=3, unit=" s")
     assert lines == [
         f"30 ┤     {DOT}{LINE * 5}",
@@ -29,7 +29,7 @@ def test_scores_of_zero_lie_at_the_foot_of_the_axis() -> None:
     assert lines[4].count(DOT) == 2
 
 
-def test_every_value_finds_a_place_in_the_picture() -> None:
+def test_all_values_fit_in_the_plot() -> None:
     points = [(float(x), float((x * 37) % 101) / 7) for x in range(100)]
     lines = plot(points, width=30, height=8)
     assert len(lines) == 10

@@ -1,4 +1,4 @@
-"""What the command line says to who stopped a run that is kept."""
+"""The resume hint for an interrupted run."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from meshnode.cli.resume_hint import resuming, telling_how_to_resume
 from meshnode.errors import BudgetUsedUp, Unreachable
 
 
-def test_the_line_that_resumes_is_the_command_as_it_was_typed() -> None:
+def test_the_resume_command_keeps_the_original_arguments() -> None:
     assert resuming(["eval", "qa", "my data.jsonl", "--keep"], "r2") == (
         "meshnode eval qa 'my data.jsonl' --keep --resume r2"
     )
@@ -18,7 +18,7 @@ def test_the_line_that_resumes_is_the_command_as_it_was_typed() -> None:
     assert resuming(["eval", "qa", "--resume=r1", "d"], "r1") == "meshnode eval qa d --resume r1"
 
 
-def test_it_is_told_after_ctrl_c_and_when_the_node_is_gone(
+def test_the_hint_follows_ctrl_c_or_a_lost_node(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(sys, "argv", ["meshnode", "eval", "qa", "d"])
@@ -36,7 +36,7 @@ def test_it_is_told_after_ctrl_c_and_when_the_node_is_gone(
 
 
 @pytest.mark.parametrize("given", [["--budget", "0.10"], ["--budget=0.10"], ["--budget-usd", "0.10"]])
-def test_a_run_whose_own_budget_is_used_up_goes_on_with_more(monkeypatch: pytest.MonkeyPatch, given: list[str]) -> None:
+def test_an_exhausted_run_budget_suggests_a_larger_one(monkeypatch: pytest.MonkeyPatch, given: list[str]) -> None:
     monkeypatch.setattr(sys, "argv", ["meshnode", "eval", "qa", "d", *given, "--keep"])
     for account, line in (
         ("run r7", "meshnode eval qa d --keep --resume r7 --budget MORE"),

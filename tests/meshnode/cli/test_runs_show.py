@@ -1,4 +1,4 @@
-"""What `meshnode runs show` says of a run."""
+"""The output of `meshnode runs show`."""
 
 from meshnode.cli.runs import _print
 from meshnode.evaluation.store.runs import Run
@@ -13,7 +13,7 @@ RUN = Run(
 )
 
 
-def test_how_a_run_is_and_the_state_it_was_given_are_two_things(capsys):
+def test_run_status_and_program_state_have_separate_labels(capsys):
     _print(RUN, [], [], [], "")
     told = dict(line.split(maxsplit=1) for line in capsys.readouterr().out.replace("state given", "given").splitlines())
     assert (told["state"], told["given"]) == ("done", "4f45")

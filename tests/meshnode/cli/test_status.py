@@ -1,4 +1,4 @@
-"""How figures that nodes tell look to people."""
+"""Formatting of status values."""
 
 from click.testing import CliRunner
 
@@ -6,19 +6,19 @@ from meshnode.cli import status
 from meshnode.cli.status import _plain, details
 
 
-def test_what_is_nested_stands_there_without_brackets_and_what_is_empty_not_at_all():
+def test_nested_values_omit_brackets_and_empty_items():
     security = {"encrypted": True, "keys": ["d59c479f"], "revoked": [], "certificates": False}
     assert _plain(security) == "encrypted True, keys d59c479f"
     assert _plain({}) is None
 
 
-def test_a_components_seconds_have_as_many_digits_as_are_worth_reading():
+def test_durations_have_three_significant_digits():
     assert (
         details({"status": "ok", "slowest_sync_s": 0.02244404000157374, "open": 99}) == "slowest_sync_s=0.0224, open=99"
     )
 
 
-def test_clients_that_went_are_counted_and_nobody_is_busier_than_it_can_be(monkeypatch):
+def test_departed_clients_are_omitted_and_load_is_capped(monkeypatch):
     def member(name, role, state, busy=0):
         place = {"address": "127.0.0.1:1", "node_id": name, "tags": {}}
         return {"name": name, "role": role, "state": state, "slots": 8, "busy": busy, **place}
@@ -27,7 +27,7 @@ def test_clients_that_went_are_counted_and_nobody_is_busier_than_it_can_be(monke
     nodes = [member("a", "node", "alive", 9), member("b", "node", "dead", 3)]
     monkeypatch.setattr(status, "_get", lambda _node, _path: [*nodes, *clients])
     told = CliRunner().invoke(status.members, []).output
-    assert "left out: 2 clients" in told
+    assert "omitted 2 departed clients" in told
     assert not {"script", "notebook"} & set(told.split())
     loads = {line.split()[0]: line.split()[4] for line in told.splitlines() if "127.0.0.1" in line}
     assert loads == {"a": "8/8", "b": "-"}

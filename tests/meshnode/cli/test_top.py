@@ -1,4 +1,4 @@
-"""The mesh in a terminal, from sections as a node sends them."""
+"""Renders `meshnode top` from status sections."""
 
 from __future__ import annotations
 
@@ -28,6 +28,6 @@ def test_a_dead_node_has_no_tasks() -> None:
     assert tasks == {"alpha": "8/8", "gamma": "-"}
 
 
-def test_of_a_long_value_the_beginning_stands_there() -> None:
+def test_long_values_are_truncated() -> None:
     lines = drawn([], [{"name": "prompt", "value": "word " * 612, "type": "str", "version": 1}])
     assert sum("word" in line for line in lines) == 1

@@ -1,4 +1,4 @@
-"""What `meshnode vars` takes for a value, and what for an option."""
+"""`meshnode vars` distinguishes values from options."""
 
 from __future__ import annotations
 
@@ -34,13 +34,13 @@ async def test_a_value_may_begin_with_a_minus(meshnode: CommandLine, node: Stand
         (("set", "x"), "Missing argument 'VALUE'"),
     ],
 )
-async def test_a_wrong_option_is_refused_as_ever(meshnode: CommandLine, line: tuple[str, ...], told: str) -> None:
+async def test_invalid_options_are_still_rejected(meshnode: CommandLine, line: tuple[str, ...], told: str) -> None:
     refused = await meshnode.run("vars", *line)
     assert refused.code == 2
     assert re.search(told, refused.error)
 
 
-async def test_so_may_what_is_said_to_a_handler_or_to_all(meshnode: CommandLine, node: StandIn) -> None:
+async def test_call_event_and_query_accept_a_leading_minus(meshnode: CommandLine, node: StandIn) -> None:
     done = await meshnode.run("call", "echo", "-1", "--json")
     assert (done.code, done.json) == (0, -1)
     for line in (("event", "greeting", "-1"), ("query", "greeting", "-1", "--timeout", "0.1")):
@@ -48,7 +48,7 @@ async def test_so_may_what_is_said_to_a_handler_or_to_all(meshnode: CommandLine,
     assert node.called == [("aa", "echo", -1, None)]
 
 
-async def test_a_long_value_is_cut_for_people_and_whole_for_scripts(
+async def test_long_values_are_truncated_only_for_display(
     meshnode: CommandLine, node: StandIn, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     value = "word " * 612

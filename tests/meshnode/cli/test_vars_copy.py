@@ -1,4 +1,4 @@
-"""Variables are copied between a mesh and Redis, and what stays behind is told."""
+"""Copies variables between a mesh and Redis, and reports the skipped ones."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ async def test_all_kinds_of_variables_go_to_redis_and_back(
     assert await own.get("tries") == 9
 
 
-async def test_what_the_other_home_refuses_is_told_and_the_rest_is_copied(
+async def test_rejected_variables_are_reported_and_the_rest_copied(
     meshnode: CommandLine, mesh: Node, redis_server: RedisServer
 ) -> None:
     url = f"{redis_server.url}?prefix={secrets.token_hex(4)}"
@@ -80,7 +80,7 @@ async def test_what_the_other_home_refuses_is_told_and_the_rest_is_copied(
         (("--to", "missing.url"), "missing.url"),
     ],
 )
-async def test_a_home_that_is_none_is_named(
+async def test_an_invalid_backend_is_a_usage_error(
     meshnode: CommandLine, mesh: Node, arguments: tuple[str, ...], said: str
 ) -> None:
     refused = await meshnode.run("vars", "copy", *arguments)
@@ -88,7 +88,7 @@ async def test_a_home_that_is_none_is_named(
     assert said in refused.error
 
 
-async def test_a_home_that_is_away_is_told_in_one_line(meshnode: CommandLine, mesh: Node) -> None:
+async def test_an_unreachable_backend_prints_one_line(meshnode: CommandLine, mesh: Node) -> None:
     away = await meshnode.run("vars", "copy", "--to", f"redis://127.0.0.1:{free_base()}/0")
     assert away.code == 1
     assert "is it running, and is this its address?; nothing was read yet" in away.error

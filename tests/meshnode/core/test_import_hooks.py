@@ -1,4 +1,4 @@
-"""What is done once a package is imported."""
+"""Post-import hooks."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
     return "late_package"
 
 
-def test_it_is_done_after_the_first_import_and_at_once_after_that(package: str) -> None:
+def test_a_hook_runs_after_import_or_immediately_if_imported(package: str) -> None:
     finders = list(sys.meta_path)
     seen: list[bool] = []
     for _ in range(2):
@@ -34,7 +34,7 @@ def test_it_is_done_after_the_first_import_and_at_once_after_that(package: str) 
     assert sys.meta_path == finders
 
 
-def test_a_package_that_is_not_there_yet_may_come(package: str, tmp_path: Path) -> None:
+def test_a_hook_survives_a_failed_import(package: str, tmp_path: Path) -> None:
     seen: list[int] = []
     stop = when_imported("later_package", lambda: seen.append(1))
     with pytest.raises(ModuleNotFoundError):

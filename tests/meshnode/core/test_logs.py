@@ -1,4 +1,4 @@
-"""What the log says, and what it never says."""
+"""Log formats, context fields and redaction."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Terminal(io.StringIO):
 @pytest.fixture(autouse=True)
 def restored(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(logs, "_setup", None)
-    monkeypatch.setenv("_MESHNODE_LOG", "")  # it is as it was afterwards, whatever a test lets it be
+    monkeypatch.setenv("_MESHNODE_LOG", "")  # restored after each test
     root = logging.getLogger()
     handlers, level = list(root.handlers), root.level
     yield
@@ -57,7 +57,7 @@ def test_without_a_terminal_each_line_is_one_json_object() -> None:
     assert event["timestamp"].endswith("Z")
 
 
-def test_in_a_terminal_lines_are_for_people() -> None:
+def test_a_terminal_gets_readable_text() -> None:
     out = Terminal()
     configure_logs("info", stream=out)
     structlog.get_logger().warning("seed unreachable", seed="host-a:7700")
@@ -66,7 +66,7 @@ def test_in_a_terminal_lines_are_for_people() -> None:
     assert HIDDEN not in out.getvalue()
 
 
-def test_a_program_that_uses_structlog_as_it_is_keeps_its_own_lines(
+def test_default_structlog_output_of_the_program_is_unchanged(
     capsys: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture
 ) -> None:
     structlog.reset_defaults()
@@ -90,7 +90,7 @@ def test_lines_below_the_level_are_dropped() -> None:
     assert out.getvalue() == ""
 
 
-def test_the_standard_librarys_records_take_the_same_way() -> None:
+def test_standard_library_records_use_the_same_pipeline() -> None:
     out, _ = logged()
     logging.getLogger("asyncio").error("slow: %s", "Bearer abc.def-ghi")
     event = one(out)
@@ -145,8 +145,8 @@ def test_the_environments_secrets_are_hidden_wherever_they_turn_up(monkeypatch: 
     assert "none other" in event["exception"]
 
 
-async def test_a_record_says_node_term_channel_and_trace_where_there_are_such(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(logs, "_in_this_process", [])  # nodes that other tests crashed never said that they ended
+async def test_records_include_node_term_channel_and_trace(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(logs, "_in_this_process", [])  # nodes crashed by other tests never unregistered
     app = App()
 
     @app.handler("grumble")
@@ -172,7 +172,7 @@ async def test_a_record_says_node_term_channel_and_trace_where_there_are_such(mo
     assert {"node", "term", "channel", "trace"}.isdisjoint(outside)
 
 
-def test_what_a_record_says_itself_stays_and_a_span_is_named() -> None:
+def test_explicit_fields_override_context_fields() -> None:
     out, log = logged()
     spans = Spans("host-a")
     with logging_of(lambda operation: {"node": "host-a", "term": 3, "operation": operation}), spans.span("evaluate qa"):

@@ -64,12 +64,12 @@ def same(left: Any, right: Any) -> bool:
 
 
 @given(anything)
-def test_what_goes_in_comes_out(value: Any) -> None:
+def test_values_round_trip(value: Any) -> None:
     assert same(unpack(pack(value)), value)
 
 
 @given(st.binary(max_size=200))
-def test_bytes_of_any_kind_are_refused_or_a_value_that_travels_on(data: bytes) -> None:
+def test_arbitrary_bytes_are_rejected_or_reserializable(data: bytes) -> None:
     try:
         value = unpack(data)
     except InvalidInput:
@@ -89,7 +89,7 @@ def test_a_damaged_value_unpacks_or_is_refused(value: Any, data: st.DataObject) 
 
 @settings(max_examples=25)
 @given(anything)
-def test_a_cut_value_is_refused(value: Any) -> None:
+def test_a_truncated_value_is_rejected(value: Any) -> None:
     packed = pack(value)
     for end in range(len(packed)):
         with pytest.raises(InvalidInput):
@@ -119,7 +119,7 @@ class Level(enum.IntEnum):
 Point = namedtuple("Point", "x y")
 
 
-def test_subclasses_arrive_as_what_they_build_on() -> None:
+def test_subclasses_decode_as_their_base_type() -> None:
     value = {"c": Color.RED, "l": Level.HIGH, "o": OrderedDict(a=1), "p": Point(1, [2]), "b": bytearray(b"x")}
     expected = {"c": "red", "l": 9, "o": {"a": 1}, "p": (1, [2]), "b": b"x"}
     assert same(unpack(pack(value)), expected)
@@ -130,7 +130,7 @@ def test_dates_and_times_keep_their_kind() -> None:
         assert same(unpack(pack(value)), value)
 
 
-def test_nan_travels() -> None:
+def test_nan_round_trips() -> None:
     assert math.isnan(unpack(pack(math.nan)))
 
 
@@ -144,7 +144,7 @@ def test_an_array_keeps_type_shape_and_items(dtype: str) -> None:
     back[0, 0] = back[1, 2]  # writable
 
 
-def test_an_array_out_of_order_keeps_its_items() -> None:
+def test_a_non_contiguous_array_round_trips() -> None:
     array = numpy.asfortranarray(numpy.arange(12).reshape(3, 4))[::2]
     assert (unpack(pack(array)) == array).all()
 
@@ -184,7 +184,7 @@ def test_without_numpy_an_array_is_refused_with_advice(monkeypatch: pytest.Monke
         unpack(packed)
 
 
-def test_what_can_not_travel_is_named_by_its_path() -> None:
+def test_an_unsupported_value_is_named_by_its_path() -> None:
     with socket.socket() as link:
         with pytest.raises(InvalidInput, match=r"^args\.items\[3\]\.x: a socket can not travel; send "):
             pack({"items": [1, 2, 3, {"x": link}]}, name="args")
@@ -222,12 +222,12 @@ def test_a_value_that_contains_itself_is_refused() -> None:
         pack(loop)
 
 
-def test_many_values_side_by_side_are_not_deep() -> None:
+def test_wide_values_are_not_too_deep() -> None:
     wide = [{"a": [1]} for _ in range(1000)]
     assert unpack(pack(wide)) == wide
 
 
-def test_a_header_that_promises_too_much_reserves_nothing() -> None:
+def test_an_oversized_header_allocates_nothing() -> None:
     promise = b"\xdd\x00\x10\x00\x00"  # an array of a million items
     with pytest.raises(InvalidInput):
         unpack(promise * 200 + bytes(1_000_000))
@@ -251,9 +251,7 @@ PLAIN = [
 
 
 @pytest.mark.parametrize("value", PLAIN)
-def test_plain_values_of_any_shape_never_leave_c_and_look_the_same_on_the_wire(
-    value: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_native_values_take_the_fast_path_with_the_same_encoding(value: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     by_the_long_way = serialization._pack(value, 0)
     monkeypatch.delattr(serialization, "_pack")
     monkeypatch.delattr(serialization, "_unpack")
@@ -261,7 +259,7 @@ def test_plain_values_of_any_shape_never_leave_c_and_look_the_same_on_the_wire(
     assert unpack(by_the_long_way) == value
 
 
-def test_what_one_large_value_needed_is_not_kept(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_packer_buffers_are_released(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(serialization, "_packers", [])  # threads may have left several
     pack(["x" * (serialization._KEEP_BYTES + 1)])
     assert serialization._packers == []

@@ -1,4 +1,4 @@
-"""What a program is told of whoever asked for its run: the session, what is registered there, how deep it is."""
+"""Propagation of the caller's session, session variables and tool depth to programs."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def telling() -> meshnode.App:
     return app
 
 
-async def test_a_run_belongs_to_the_session_in_whose_block_it_was_asked_for(nodes: Nodes) -> None:
+async def test_a_run_belongs_to_the_enclosing_session(nodes: Nodes) -> None:
     await nodes.start("n1", app=telling(), workers=1)
     node = await nodes.start("n2", role="client")
 
@@ -45,7 +45,7 @@ async def test_a_run_belongs_to_the_session_in_whose_block_it_was_asked_for(node
     assert (await told())[0]["id"] == ""
 
 
-async def test_a_program_whose_tool_runs_the_program_again_comes_to_an_end(nodes: Nodes) -> None:
+async def test_tool_recursion_is_bounded(nodes: Nodes) -> None:
     app, asked, loop = meshnode.App(), [], asyncio.get_running_loop()
 
     @app.program("ask")

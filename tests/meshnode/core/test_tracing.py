@@ -1,4 +1,4 @@
-"""Spans: one trace over nodes, nothing lost of its shape, bounded in number, and nothing without a span."""
+"""Trace propagation, span structure, sampling and coverage."""
 
 from __future__ import annotations
 
@@ -74,14 +74,14 @@ async def test_siblings_awaited_in_turn_have_the_same_parent() -> None:
     ("error", "code"),
     [(InvalidInput("x"), "app_error"), (ValueError("x"), "ValueError"), (asyncio.CancelledError(), "cancelled")],
 )
-def test_an_error_is_told_by_its_code(error: BaseException, code: str) -> None:
+def test_a_span_records_the_error_code(error: BaseException, code: str) -> None:
     spans = Spans("a")
     with pytest.raises(type(error)), spans.span("work"):
         raise error
     assert [span.error for span in spans.ring] == [InvalidInput("x").code if code == "app_error" else code]
 
 
-def test_a_context_that_makes_no_sense_begins_a_new_trace() -> None:
+def test_a_malformed_context_starts_a_new_trace() -> None:
     spans = Spans("a")
     for header in ("", "00", "00-12-34-01", "x" * 500):
         span = spans.begin("work", {HEADER: header})
@@ -113,12 +113,12 @@ def test_the_ring_forgets_the_oldest() -> None:
     assert [span.name for span in spans.ring] == ["2", "3", "4"]
 
 
-def test_no_spans_cost_nothing_and_break_nothing() -> None:
+def test_within_works_with_tracing_disabled() -> None:
     with within(None, "work"):
         assert current() is None
 
 
-async def test_a_listener_hears_each_span_until_it_stops() -> None:
+async def test_a_listener_receives_spans_until_unsubscribed() -> None:
     spans, heard = Spans("a"), list[str]()
     stop = spans.listen(lambda span: heard.append(span.name))
     with spans.span("one"):
@@ -140,7 +140,7 @@ async def nodes() -> AsyncIterator[list[meshnode.Node]]:
 
 
 async def test_every_command_that_a_node_serves_has_a_span(nodes: list[meshnode.Node]) -> None:
-    """Each is asked with a body that makes no sense: that it is refused, too, must be seen."""
+    """Each command gets a malformed body; the rejection must be traced too."""
     dispatch, spans = nodes[0].dispatch, nodes[0].spans
     assert spans is not None
     commands = [name for name in dispatch._responders if not name.startswith(OBSERVING) and name not in UNSPANNED]
@@ -210,7 +210,7 @@ async def test_spans_switched_off_leave_no_trace() -> None:
         assert node.dispatch.spans is None
 
 
-def test_what_looks_at_the_mesh_is_not_traced() -> None:
+def test_monitoring_requests_are_not_traced() -> None:
     dispatch = Dispatch()
     dispatch.spans = Spans("a")
     assert dispatch._begin("mesh.observe.look") is None

@@ -1,4 +1,4 @@
-"""Types of users' own in values: found by their type, made again without running anything, or a stand-in."""
+"""Serialization of user-defined types, and placeholders for unknown ones."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def known(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     ],
     ids=["enum", "dataclass", "model", "registered"],
 )
-def test_objects_arrive_as_what_they_were(value: Any) -> None:
+def test_objects_keep_their_type(value: Any) -> None:
     packed = pack({"value": value})
     back = unpack(packed)["value"]
     assert back == value
@@ -87,18 +87,18 @@ def test_of_two_types_with_one_name_the_right_one_is_made(monkeypatch: pytest.Mo
     assert unpack(moved) is other.Color.RED, "a file has several names"
 
 
-def test_a_type_that_is_not_known_arrives_as_a_stand_in_that_travels_on() -> None:
+def test_an_unknown_type_becomes_a_forwardable_stand_in() -> None:
     packed = pack(Fact("x", [Color.RED]))
     there = unpack(packed)
     assert type(there) is StandIn
     assert (there.type, there.text) == ("Fact", "x")
-    assert "Fact from elsewhere" in repr(there)
-    with pytest.raises(AttributeError, match="no 'size' here"):
-        there.size  # noqa: B018 - to look is what is tried
+    assert "a remote Fact" in repr(there)
+    with pytest.raises(AttributeError, match="no attribute 'size'"):
+        there.size  # noqa: B018 - the access is the test
     assert pack(there) == packed
 
 
-def test_any_type_travels_once_it_is_registered() -> None:
+def test_registered_types_are_serializable() -> None:
     with pytest.raises(InvalidInput, match=r"value\.price: a Money can not travel; .*meshnode\.register"):
         pack({"price": Money(3)})
     meshnode.register(Money, lambda money: money.cents, Money)
@@ -109,9 +109,9 @@ def test_any_type_travels_once_it_is_registered() -> None:
 
 
 @pytest.mark.usefixtures("known")
-def test_what_fits_no_type_is_refused_and_what_can_not_travel_is_named() -> None:
+def test_mismatched_data_and_unsupported_fields_are_rejected() -> None:
     for value in (Fact("x"), Color.RED):
         with pytest.raises(InvalidInput):
             unpack(pack(value).replace(b"text", b"tent").replace(b"RED", b"BED"))
     with socket.socket() as link, pytest.raises(InvalidInput, match=r"^args\.fact\.text: a socket can not travel"):
-        pack({"fact": Fact(link)}, name="args")  # type: ignore[arg-type]  # it is what is tried
+        pack({"fact": Fact(link)}, name="args")  # type: ignore[arg-type]  # deliberately invalid

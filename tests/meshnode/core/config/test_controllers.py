@@ -1,4 +1,4 @@
-"""How far controllers may go, as a configuration says it."""
+"""The `[controllers]` configuration sections."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_sections_are_read_from_a_file_and_from_the_environment(
         ({"cache": {"max": "much"}}, "controllers.cache.max: \"64MiB\", at least 1, got 'much'"),
     ],
 )
-def test_what_is_wrong_is_named(section: dict[str, Any], rule: str) -> None:
+def test_errors_name_the_invalid_setting(section: dict[str, Any], rule: str) -> None:
     with pytest.raises(ConfigError) as caught:
         Config(controllers=section)
     assert rule in str(caught.value)
@@ -48,10 +48,10 @@ def test_what_is_wrong_is_named(section: dict[str, Any], rule: str) -> None:
         (Settings(), (1, 4)),
         (Settings(max=9), (1, 9)),
         (Settings(min=2), (2, 4)),
-        (Settings(min=6), (6, 6)),  # what a person says counts, not what the knob has by itself
+        (Settings(min=6), (6, 6)),  # a configured bound overrides the default
     ],
 )
-def test_bounds_that_are_not_given_are_the_knobs_own(settings: Settings, bounds: tuple[int, int]) -> None:
+def test_missing_bounds_use_the_parameter_defaults(settings: Settings, bounds: tuple[int, int]) -> None:
     knob = Knob(name="workers", kind="workers", fixed=1, read=lambda: 1, write=lambda _: None, most=4)
     assert knob.bounds(settings) == bounds
     assert [knob.within(value, settings) for value in (0, 100)] == list(bounds)

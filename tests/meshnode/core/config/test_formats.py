@@ -1,4 +1,4 @@
-"""Settings as people write them: in Notepad, in other formats' ways, in environment files that add quotes."""
+"""Settings with unusual encodings, syntax from other formats, and stray quotes."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def test_a_file_is_read_however_it_was_saved(tmp_path: Path, encoding: str) -> N
         (GOOD.encode("cp1252"), "mesh.toml, line 2: it is not UTF-8; save it as UTF-8, or: iconv -f WINDOWS-1252"),
     ],
 )
-def test_what_is_no_setting_is_refused_with_what_was_meant(tmp_path: Path, text: str | bytes, told: str) -> None:
+def test_invalid_settings_get_a_hint(tmp_path: Path, text: str | bytes, told: str) -> None:
     (tmp_path / "mesh.toml").write_bytes(text if isinstance(text, bytes) else text.encode())
     with pytest.raises(ConfigError) as refused:
         Config.load(tmp_path / "mesh.toml")
@@ -60,14 +60,14 @@ def test_tags_are_read_as_a_list_a_text_and_a_table(tmp_path: Path, tags: str) -
         ("tags = 3", "tags: input should be a table: {"),
     ],
 )
-def test_a_value_of_another_kind_is_refused_in_the_words_of_the_file(tmp_path: Path, text: str, told: str) -> None:
+def test_type_errors_use_toml_terms(tmp_path: Path, text: str, told: str) -> None:
     (tmp_path / "mesh.toml").write_text(text)
     with pytest.raises(ConfigError) as refused:
         Config.load(tmp_path / "mesh.toml")
     assert told in str(refused.value)
 
 
-def test_environment_files_leave_quotes_and_line_ends(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_quotes_and_line_endings_are_stripped_from_variables(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MESHNODE_NAME", '"a b"')
     monkeypatch.setenv("MESHNODE_DATA_DIR", f"{tmp_path}\r")
     monkeypatch.setenv("MESHNODE_TAGS", '{"zone": "eu"}\r')
@@ -78,7 +78,7 @@ def test_environment_files_leave_quotes_and_line_ends(tmp_path: Path, monkeypatc
     assert config.tags == {"zone": "eu"}
 
 
-def test_variables_of_our_own_containers_stop_no_node(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_container_variables_are_accepted(monkeypatch: pytest.MonkeyPatch) -> None:
     folder = Path(__file__).parents[4] / "docker"
     texts = [
         path.read_text() for path in (folder / "README.md", folder / "compose.yaml", folder / "up", folder / ".env")
@@ -103,19 +103,19 @@ def test_variables_of_our_own_containers_stop_no_node(monkeypatch: pytest.Monkey
         ("name", " a b ", "a b"),
     ],
 )
-def test_a_value_is_what_was_meant(name: str, written: Any, meant: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_values_are_normalized(name: str, written: Any, meant: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", "/home/anna")
     found = as_meant(name, written)
     assert str(found).replace("/home/anna", "HOME") == str(meant)
 
 
 @pytest.mark.parametrize("size", ["1,5GiB", "64.000.000", "64 MiB or so", "many"])
-def test_a_size_that_would_be_another_is_refused(size: str) -> None:
+def test_ambiguous_sizes_are_rejected(size: str) -> None:
     with pytest.raises(ValueError, match="64MiB"):
         as_meant("lm_cache", size)
 
 
-def test_settings_are_what_was_meant_wherever_they_come_from(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_settings_from_every_source_are_normalized(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
     (tmp_path / "mesh.toml").write_text(
         'data_dir = "~/mesh"\nkey_file = "$HOME/mesh.key"\nseeds = [" a:1 "]\n[tags]\ngpu = 1\n'

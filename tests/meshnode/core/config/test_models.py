@@ -1,4 +1,4 @@
-"""What a configuration says of models, where from, and what it may not say."""
+"""Model settings: sources, precedence and validation."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from meshnode.errors import ConfigError
 BASE = "http://127.0.0.1:8000/v1"
 
 
-def test_flags_stand_above_the_file_of_models_and_that_above_the_nodes_own(tmp_path: Path) -> None:
+def test_flags_override_the_models_file_which_overrides_the_config(tmp_path: Path) -> None:
     own, file = tmp_path / "meshnode.toml", tmp_path / "models.toml"
     own.write_text(f'[models.a]\nbase = "{BASE}"\nkey_file = "a.key"\n[models.b]\nbase = "{BASE}/b"\n')
     file.write_text(f'[models.b]\nbase = "{BASE}/file"\n[models.c]\nbase = "{BASE}/c"\n')
@@ -30,7 +30,7 @@ def test_flags_stand_above_the_file_of_models_and_that_above_the_nodes_own(tmp_p
     assert config.sources["models"] == f"{own}:1"
 
 
-def test_the_environment_can_name_them(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_models_can_come_from_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MESHNODE_MODEL_URLS", f"a={BASE}")
     monkeypatch.setenv("MESHNODE_MODELS", f'{{"b": {{"base": "{BASE}", "parallel": 4}}}}')
     assert {name: one.parallel for name, one in settings_of(Config()).items()} == {"a": 64, "b": 4}
@@ -56,13 +56,13 @@ def test_the_environment_can_name_them(monkeypatch: pytest.MonkeyPatch) -> None:
         (BASE, r"models\.a: this is a section"),
     ],
 )
-def test_what_is_wrong_is_named_with_its_place_and_without_secrets(section: object, match: str) -> None:
+def test_errors_name_the_setting_and_hide_secrets(section: object, match: str) -> None:
     with pytest.raises(ConfigError, match=match) as caught:
         Config(models={"a": section})
     assert "sk-" not in str(caught.value)
 
 
-def test_a_file_of_models_that_cannot_be_used(tmp_path: Path) -> None:
+def test_an_invalid_models_file_is_rejected(tmp_path: Path) -> None:
     file = tmp_path / "models.toml"
     for text, match in (("[models.a]\nbase = 7", r"models\.toml: models\.a"), ("port = 1", "port: this file holds")):
         file.write_text(text)
@@ -86,7 +86,7 @@ def test_a_file_of_models_that_cannot_be_used(tmp_path: Path) -> None:
         ("limits = 5", r"limits: these are sections"),
     ],
 )
-def test_limits_that_cannot_be_used(text: str, match: str, tmp_path: Path) -> None:
+def test_invalid_limits_are_rejected(text: str, match: str, tmp_path: Path) -> None:
     file = tmp_path / "models.toml"
     file.write_text(text)
     with pytest.raises(ConfigError, match=match):
@@ -95,7 +95,7 @@ def test_limits_that_cannot_be_used(text: str, match: str, tmp_path: Path) -> No
         load(file)
 
 
-def test_limits_of_users_stand_in_the_nodes_own_file_and_in_that_of_models(tmp_path: Path) -> None:
+def test_limits_come_from_the_config_and_the_models_file(tmp_path: Path) -> None:
     own, file = tmp_path / "meshnode.toml", tmp_path / "models.toml"
     own.write_text("[limits.user.a]\nparallel = 1\n[limits.program.b]\nbudget_usd = 2.5\nbudget_per = 'day'\n")
     file.write_text("[limits.user.a]\nparallel = 2\n")
@@ -105,7 +105,7 @@ def test_limits_of_users_stand_in_the_nodes_own_file_and_in_that_of_models(tmp_p
     }
 
 
-def test_a_name_for_several_models_may_stand_in_the_file_of_models(tmp_path: Path) -> None:
+def test_the_models_file_can_define_a_model_group(tmp_path: Path) -> None:
     file = tmp_path / "models.toml"
     small = f'[models.small]\nbase = "{BASE}"\nparallel = 3\n'
     file.write_text(small + '[models.best]\nany_of = ["small", "other"]\nsecond_usd = 0.01\n')

@@ -9,7 +9,7 @@ from meshnode.core.addresses import has_port, join_address, split_address
 from meshnode.core.config.sources import find_file
 
 
-def test_flags_stand_above_environment_above_file_above_defaults(
+def test_precedence_is_flags_then_environment_then_file_then_defaults(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = tmp_path / "mesh.toml"
@@ -41,15 +41,13 @@ def test_seeds_in_the_environment_are_split_at_commas(monkeypatch: pytest.Monkey
     assert Config.load().seeds == ("host-a:7700", "host-b:7700")
 
 
-def test_an_empty_variable_is_as_none(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_empty_variable_is_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MESHNODE_ADVERTISE", "")
     monkeypatch.setenv("MESHNODE_PORT", "")
     assert (Config().advertise, Config().port) == (None, 7700)
 
 
-def test_a_variable_with_file_behind_names_a_file_that_holds_the_value(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_file_suffix_reads_the_value_from_a_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     secret = tmp_path / "otlp"
     secret.write_text("http://user:pass@collector:4318\n")
     monkeypatch.setenv("MESHNODE_OTLP_FILE", str(secret))
@@ -66,9 +64,7 @@ def test_a_variable_with_file_behind_names_a_file_that_holds_the_value(
         Config()
 
 
-def test_the_file_is_the_one_given_else_the_environments_else_the_users(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_config_file_lookup_order(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     users = tmp_path / "meshnode" / "meshnode.toml"
     users.parent.mkdir()
     users.write_text("port = 1\n")
@@ -167,7 +163,7 @@ def test_a_host_alone_has_no_port(host: str) -> None:
     assert not has_port(host)
 
 
-def test_the_page_of_settings_names_every_one() -> None:
+def test_the_docs_list_every_setting() -> None:
     page = (Path(__file__).parents[4] / "docs" / "settings.md").read_text()
     assert [name for name in Config.model_fields if f"`{name}`" not in page] == []
 
@@ -175,7 +171,7 @@ def test_the_page_of_settings_names_every_one() -> None:
 @pytest.mark.parametrize(
     "url", ["redis://:correct-horse/x@host/0", "redis://:correct#horse@host/0", "memory:", "postgres://a:horse@b/c"]
 )
-def test_a_home_for_variables_that_is_none_is_refused_without_its_password(url: str) -> None:
+def test_an_invalid_backend_url_is_rejected_without_its_password(url: str) -> None:
     with pytest.raises(ConfigError, match="variables_url: ") as caught:
         Config(variables_url=url)
     assert "horse" not in str(caught.value)

@@ -15,7 +15,7 @@ from meshnode.core.config.state_url import read_url
         ("unix:///run/r.sock?db=3&password=x", "unix:///run/r.sock?db=3", "unix:///run/r.sock?db=3&password=x"),
     ],
 )
-def test_people_see_the_address_and_the_server_gets_the_rest(url: str, name: str, server: str) -> None:
+def test_the_display_name_omits_credentials(url: str, name: str, server: str) -> None:
     home = read_url(url)
     assert (home.name, home.server) == (name, server)
     assert server not in repr(home) or server == name.removesuffix(":6379/0")
@@ -35,7 +35,7 @@ def test_people_see_the_address_and_the_server_gets_the_rest(url: str, name: str
         "redis://h/a",
     ],
 )
-def test_what_is_no_home_is_refused_with_what_to_write(url: str) -> None:
+def test_an_invalid_url_is_rejected_with_an_example(url: str) -> None:
     with pytest.raises(ConfigError, match=r"write redis://|a prefix has"):
         read_url(url)
 

@@ -1,4 +1,4 @@
-"""The limit of descriptors: raised where that is allowed, told where it is not. Each in a process of its own."""
+"""Raising the open-file limit and warning near it, each tested in a subprocess."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_a_soft_limit_is_raised_at_the_start_and_when_it_was_lowered() -> None:
     assert told(hard=200) == ["degraded", "ok (200, 200)"]
 
 
-def test_near_a_hard_limit_a_person_is_told_once() -> None:
+def test_nearing_the_hard_limit_warns_once() -> None:
     first, *log, last = told(hard=64)
     assert (first, last) == ("degraded", "degraded (64, 64)")
     assert len(log) == 1

@@ -36,7 +36,7 @@ def ready(name: str = "a", port: int = 7705, pid: int | None = None) -> dict[str
     return {"name": name, "node_id": f"id-{name}-{port}", "pid": pid, "http": f"127.0.0.1:{port}", "gossip": "g:1"}
 
 
-def test_the_only_node_is_found_without_asking_for_it() -> None:
+def test_the_only_node_is_the_default() -> None:
     with registered(ready(), "secret"):
         assert find(None) == LocalNode("127.0.0.1:7705", "secret", "a", "id-a-7705", os.getpid(), "g:1")
 
@@ -61,7 +61,7 @@ def test_one_of_several_is_picked_by_name_id_or_address() -> None:
             find("c")
 
 
-def test_any_node_will_do_for_what_is_the_whole_meshs() -> None:
+def test_mesh_wide_requests_use_any_node_of_one_mesh() -> None:
     one, other, elsewhere = (
         {**ready(name, port), "mesh_id": mesh} for name, port, mesh in (("a", 1, "m"), ("b", 2, "m"), ("c", 3, "n"))
     )
@@ -87,7 +87,7 @@ def test_only_the_owner_can_read_tokens(runtime: Path) -> None:
         assert stat.S_IMODE(runtime.stat().st_mode) == 0o700
 
 
-def test_a_directory_open_to_others_is_closed(runtime: Path) -> None:
+def test_loose_directory_permissions_are_tightened(runtime: Path) -> None:
     runtime.mkdir(mode=0o755)
     runtime.chmod(0o755)
     running()
@@ -109,7 +109,7 @@ def test_files_of_ended_processes_are_removed(runtime: Path, ended: int) -> None
     assert not path.exists()
 
 
-def test_a_process_id_used_again_by_another_process_is_not_the_node(runtime: Path) -> None:
+def test_a_reused_pid_is_not_mistaken_for_the_node(runtime: Path) -> None:
     path = runtime / "nodes" / "old.json"
     running()
     path.write_text(json.dumps({**ready(), "token": "t", "started": "1"}))
@@ -118,7 +118,7 @@ def test_a_process_id_used_again_by_another_process_is_not_the_node(runtime: Pat
 
 
 @pytest.mark.parametrize("content", ["", "{", "[]", '{"pid": "x"}', "{}", "[" * 5000])
-def test_a_damaged_file_is_passed_over(runtime: Path, content: str) -> None:
+def test_a_corrupt_file_is_skipped(runtime: Path, content: str) -> None:
     running()
     (runtime / "nodes" / "bad.json").write_text(content)
     with registered(ready(), "secret"):
@@ -136,13 +136,13 @@ def test_a_link_planted_in_the_directory_is_not_followed(runtime: Path, tmp_path
 def test_a_zombie_does_not_run() -> None:
     process = subprocess.Popen([sys.executable, "-c", ""])
     try:
-        os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)  # it has ended, and nobody has taken note
+        os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)  # exited but not reaped
         assert process_start(process.pid) is None
     finally:
         process.wait()
 
 
-def test_a_node_elsewhere_takes_its_token_from_a_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_remote_node_token_comes_from_a_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert find("host-a:7705") == LocalNode("host-a:7705")
     file = tmp_path / "token"
     file.write_text("secret\n")

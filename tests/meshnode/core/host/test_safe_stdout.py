@@ -1,4 +1,4 @@
-"""Output that can't be written costs its line only."""
+"""A failed write loses only its own line."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from meshnode.core.host.safe_stdout import Printed
 ROOT = Path(__file__).parents[4]
 
 
-def test_lines_arrive_whole_and_a_reader_that_has_gone_costs_nothing() -> None:
+def test_printing_survives_surrogates_close_and_a_broken_pipe() -> None:
     reading, writing = os.pipe()
     printed = Printed(writing)
     print("half an emoji: \ud83d", "and more", file=printed)
@@ -25,7 +25,7 @@ def test_lines_arrive_whole_and_a_reader_that_has_gone_costs_nothing() -> None:
     print("nor this", file=printed, flush=True)
 
 
-def test_a_command_without_standard_streams_opens_them_before_anything_takes_their_numbers() -> None:
+def test_closed_standard_streams_are_reopened() -> None:
     code = (
         "import os, sys; [os.close(n) for n in (0, 1, 2)]; sys.stdin = sys.stdout = sys.stderr = None\n"
         "from meshnode.core.host.safe_stdout import open_standard_streams; open_standard_streams(); print('x')\n"

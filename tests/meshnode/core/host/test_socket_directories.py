@@ -1,4 +1,4 @@
-"""Folders of sockets go with the process that made them, or when the next one starts."""
+"""Cleanup of stale socket directories."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A user without a home, and a machine without a folder that can be written: one line that says what to do."""
+"""Errors for a missing home directory and a read-only file system."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from meshnode.errors import ConfigError
 from meshnode.server.gateway.api_key import model_key
 
 
-def test_a_user_that_no_passwd_file_knows_is_told_to_set_home(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_user_without_a_passwd_entry_must_set_home(monkeypatch: pytest.MonkeyPatch) -> None:
     def unknown(_: int) -> Any:
         raise KeyError
 
@@ -25,10 +25,10 @@ def test_a_user_that_no_passwd_file_knows_is_told_to_set_home(monkeypatch: pytes
         monkeypatch.delenv(name, raising=False)
     with pytest.raises(ConfigError, match=rf"user {os.getuid()} has no home directory; set HOME"):
         runtime_dir()
-    assert model_key(None), "nobody asked for that file: it keeps no node from starting"
+    assert model_key(None), "the default key file must not prevent startup"
 
 
-def test_where_no_folder_can_be_written_it_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_writable_directory_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(**_: Any) -> str:
         raise OSError(errno.EROFS, os.strerror(errno.EROFS))
 

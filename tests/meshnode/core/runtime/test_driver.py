@@ -10,7 +10,7 @@ from meshnode.core.runtime.event_loop import run
 
 
 class Counting:
-    """A core whose tick asks for one effect: its own number."""
+    """A core that returns its tick count as an effect."""
 
     def __init__(self) -> None:
         self.ticks = 0
@@ -109,7 +109,7 @@ async def test_a_failed_effect_stops_the_driver_and_says_so(when: str) -> None:
     await driver.stop()
 
 
-async def test_a_core_that_rests_is_left_alone_for_so_many_ticks() -> None:
+async def test_a_sleeping_core_is_not_ticked() -> None:
     resting, busy = Counting(), Counting()
     six = asyncio.Event()
 
@@ -127,7 +127,7 @@ async def test_a_core_that_rests_is_left_alone_for_so_many_ticks() -> None:
     await quick.stop()
 
 
-async def test_who_hurries_ticks_after_one_interval_though_it_was_to_rest() -> None:
+async def test_hurry_wakes_a_sleeping_core() -> None:
     core = Counting()
     ticked: asyncio.Queue[str] = asyncio.Queue()
     driver = Driver(core, ticked.put_nowait, tick_s=0.01, failed=fail, rest=lambda: 100_000)
@@ -141,8 +141,8 @@ async def test_who_hurries_ticks_after_one_interval_though_it_was_to_rest() -> N
     assert core.ticks == 2
 
 
-def test_who_hurries_may_do_so_when_its_tick_is_due_already() -> None:
-    """With uvloop the handle of what is due at once is not that of a timer."""
+def test_hurry_works_when_a_tick_is_already_due() -> None:
+    """uvloop returns no TimerHandle for an immediate deadline."""
 
     async def hurry_at_once() -> int:
         core = Counting()

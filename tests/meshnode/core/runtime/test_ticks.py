@@ -3,7 +3,7 @@ from __future__ import annotations
 from meshnode.core.runtime.ticks import Ticks
 
 
-def test_a_rest_passes_at_once_and_what_is_left_of_a_tick_counts_for_the_next() -> None:
+def test_partial_ticks_carry_over() -> None:
     ticks = Ticks(0.1, 5.0)
     assert ticks.end(10) == 6.0
     assert ticks.passed(5.05, rest=10) == 0
@@ -16,9 +16,9 @@ def test_a_timer_that_comes_a_millisecond_early_counts() -> None:
     assert Ticks(0.1, 5.0).passed(5.999, rest=10) == 10
 
 
-def test_to_one_that_was_held_up_time_went_slower() -> None:
+def test_a_stall_advances_less_than_the_planned_sleep() -> None:
     ticks = Ticks(0.1, 5.0)
-    assert ticks.passed(65.0, rest=10) == 9, "what is overdue waits until the inbox was looked at"
+    assert ticks.passed(65.0, rest=10) == 9, "overdue deadlines wait until messages are read"
     assert ticks.passed(65.0, rest=1) == 0
     assert ticks.passed(65.1, rest=1) == 1
     assert ticks.passed(90.0, rest=1) == 1

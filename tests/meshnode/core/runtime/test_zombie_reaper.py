@@ -1,4 +1,4 @@
-"""What process 1 of a container does beside the node. Played by a subreaper, to which orphans come as well."""
+"""The PID 1 reaper, tested as a subreaper, which also inherits orphans."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_orphans_are_reaped_and_the_nodes_own_children_left_to_it() -> None:
     assert process.returncode == 5
 
 
-def test_signals_reach_the_node_and_its_end_is_passed_on() -> None:
+def test_signals_and_the_exit_status_are_forwarded() -> None:
     with run("print('up', flush=True)\ntime.sleep(600)\n") as process:
         assert process.stdout is not None
         assert process.stdout.readline() == "up\n"

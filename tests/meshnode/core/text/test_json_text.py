@@ -1,4 +1,4 @@
-"""JSON of users' values: what msgspec writes and reads, and half an emoji besides."""
+"""JSON encoding of user values, including lone surrogates."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ from meshnode.core.text.json_text import from_json, to_json
 HALF = "half an emoji: \ud83d"
 
 
-def test_half_an_emoji_goes_through_json_and_back() -> None:
+def test_lone_surrogates_round_trip() -> None:
     value = {HALF: [HALF, "ganz: 🙂 ü"], "n": 1.5}
     data = to_json(value)
     assert rb"half an emoji: \ud83d" in data
     assert from_json(data) == json.loads(data) == value
 
 
-def test_all_else_looks_the_same_beside_it() -> None:
+def test_the_surrogate_fallback_encodes_other_values_identically() -> None:
     value = {"day": date(2026, 1, 2), "bytes": b"abc", "nan": float("nan"), "odd": {1j}, 3: None}
     assert json.loads(to_json({**value, "half": HALF}, str)) == {**json.loads(to_json(value, str)), "half": HALF}
 
 
-def test_a_kind_is_checked_and_what_is_no_json_is_refused() -> None:
+def test_wrong_types_and_invalid_json_are_rejected() -> None:
     assert from_json(rb'{"a": "\ud83d"}', dict[str, str]) == {"a": "\ud83d"}
     with pytest.raises(msgspec.ValidationError):
         from_json(rb'["\ud83d"]', dict[str, Any])

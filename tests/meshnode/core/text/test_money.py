@@ -1,4 +1,4 @@
-"""How money is written for people."""
+"""Formatting of dollar amounts."""
 
 from __future__ import annotations
 
@@ -21,6 +21,6 @@ from meshnode.core.text.money import amount, dollars
         (1250, "1,250.00"),
     ],
 )
-def test_small_amounts_keep_the_digits_that_count(usd: float, told: str) -> None:
+def test_small_amounts_keep_significant_digits(usd: float, told: str) -> None:
     assert amount(usd) == told
     assert dollars(usd) == f"{told} USD"

@@ -1,4 +1,4 @@
-"""What people type becomes a value of the kind it is for, or is refused with what to write."""
+"""Parsing of typed values from strings."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_text_is_read_by_its_kind(kind: str, text: str, value: Any) -> None:
         ("bool", "maybe", "'maybe' is neither true nor false"),
     ],
 )
-def test_what_is_none_of_its_kind_is_refused(kind: str, text: str, told: str) -> None:
+def test_invalid_values_are_rejected(kind: str, text: str, told: str) -> None:
     with pytest.raises(InvalidInput, match=told):
         typed(text, kind)
 
@@ -60,7 +60,7 @@ def test_lists_are_split_or_read_as_json(kind: str, text: str, values: list[Any]
     assert typed_list(text, kind) == values
 
 
-def test_a_text_with_a_comma_is_not_taken_apart_silently() -> None:
+def test_an_ambiguous_comma_is_rejected() -> None:
     with pytest.raises(InvalidInput, match=r'one text or several; write a JSON list: \["Be brief, please."\]'):
         typed_list("Be brief, please.", "str")
 
@@ -74,5 +74,5 @@ def test_an_argument_is_json_or_text() -> None:
         "v2.1 beta",
     ]
     for broken in ("{x: 1}", "[1,", '"open'):
-        with pytest.raises(InvalidInput, match="is no JSON"):
+        with pytest.raises(InvalidInput, match="is not valid JSON"):
             json_or_text(broken)

@@ -1,4 +1,4 @@
-"""What is hidden of settings and texts before people see them; that logs pass here is tested with the logs."""
+"""Redaction of settings and strings. Log redaction is tested in test_logs.py."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""What users wrote is shown as text, whatever a terminal would make of it."""
+"""Escaping of terminal control characters in user text."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from meshnode.core.text.terminal_escaping import visible, visible_json
         (7, "7"),
     ],
 )
-def test_what_a_terminal_obeys_is_written_out(text: object, shown: str) -> None:
+def test_control_characters_are_escaped(text: object, shown: str) -> None:
     assert visible(text) == visible(shown) == shown
 
 
@@ -37,7 +37,7 @@ def test_json_stays_the_same_json() -> None:
     assert text.replace("\n", "").isprintable()
 
 
-def test_one_value_hides_nothing_of_what_follows(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_value_cannot_hide_later_output(capsys: pytest.CaptureFixture[str]) -> None:
     evil = "x\x1b]0;title\x07\r\x1b[8m\ny"
     print_table(("name", "value"), [("first", evil), ("second", 2)], title=evil)
     print_pairs({"one": evil, "two": 2})
@@ -54,7 +54,7 @@ def test_one_value_hides_nothing_of_what_follows(capsys: pytest.CaptureFixture[s
 
 
 def test_all_commands_write_through_one_file() -> None:
-    """Who writes elsewhere writes over lines, or hands on what comes bit by bit."""
+    """The exceptions update a line in place or stream their output."""
     writes = re.compile(r"sys\.std(out|err)(\.buffer)?\.write\(|click\.s?echo\(|(?<![.\w])print\(")
     files = Path(meshnode.cli.__path__[0]).glob("*.py")
     found = {path.name for path in files if writes.search(path.read_text())}

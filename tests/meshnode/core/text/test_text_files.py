@@ -1,4 +1,4 @@
-"""Every file of text is read alike, however it was saved."""
+"""Reading text files in different encodings and line endings."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ SAVED = {
 
 
 @pytest.mark.parametrize("data", SAVED.values(), ids=SAVED)
-def test_marks_encodings_and_line_ends_say_nothing(tmp_path: Path, data: bytes) -> None:
+def test_bom_encoding_and_line_endings_are_normalized(tmp_path: Path, data: bytes) -> None:
     (tmp_path / "file").write_bytes(data)
     assert read_text(tmp_path / "file") == TEXT
 
 
-def test_what_is_no_unicode_is_refused_with_line_and_remedy(tmp_path: Path) -> None:
+def test_non_unicode_text_is_rejected_with_line_and_remedy(tmp_path: Path) -> None:
     file = tmp_path / "old.toml"
     file.write_bytes(b"port = 1\n" + 'name = "büro"'.encode("cp1252"))
     with pytest.raises(ConfigError, match=r"old.toml, line 2: it is not UTF-8; .*: iconv -f") as refused:
@@ -64,4 +64,4 @@ def test_a_path_is_read_as_a_shell_would(tmp_path: Path, monkeypatch: pytest.Mon
     monkeypatch.chdir(tmp_path)
     assert path_of("~/mesh") == path_of("$HOME/mesh") == path_of("${HOME}/mesh") == tmp_path / "mesh"
     (tmp_path / "$HOME").write_text("")
-    assert path_of("$HOME") == Path("$HOME"), "a file that is called so"
+    assert path_of("$HOME") == Path("$HOME"), "an existing file name is not expanded"
