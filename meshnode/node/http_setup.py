@@ -1,4 +1,4 @@
-"""A node's HTTP server: its pages and routes, and the door to the mesh's models."""
+"""A node's HTTP server: the dashboard, the API routes and the model gateway."""
 
 from __future__ import annotations
 

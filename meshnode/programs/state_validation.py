@@ -29,7 +29,7 @@ def variables_of(state: Mapping[str, Any], declared: Mapping[str, Variable[Any]]
         raise AppError(f"its state's variables are a {type(variables).__name__}, not an object")
     for name in variables:
         if name not in declared and (near := closest_match(str(name), declared, cutoff=0.7)):
-            raise AppError(f"its state sets {name!r}, which is no variable; did you mean {near!r}?")
+            raise AppError(f"its state sets {name!r}, which is not a variable; did you mean {near!r}?")
     return {name: declared[name].check(value) if name in declared else value for name, value in variables.items()}
 
 

@@ -112,7 +112,7 @@ def test_who_waits_for_a_silent_seed_is_told_what_for(caplog: pytest.LogCaptureF
         address = f"127.0.0.1:{seed.getsockname()[1]}"
         with pytest.raises(meshnode.JoinError, match=address):
             meshnode.connect(address, join_timeout_s=1.5)
-    assert f"no seed has let us in yet, trying on' seeds='{address}'" in caplog.text
+    assert f"no seed has accepted this node yet; retrying' seeds='{address}'" in caplog.text
 
 
 def test_alone_it_goes_on_with_the_variables_in_its_data_directory(tmp_path: Path) -> None:

@@ -55,7 +55,7 @@ async def test_a_node_that_keeps_them_elsewhere_is_told(redis_server: RedisServe
     await until(lambda: two.health().get("variables", {}).get("elsewhere") == ["one"], "two to notice")
     await until(lambda: one.health()["variables"]["elsewhere"] == ["two"], "one to notice")
     told = two.health()["variables"]
-    assert (told["status"], "not the home of one" in told["problem"]) == ("degraded", True)
+    assert (told["status"], "differs from that of one" in told["problem"]) == ("degraded", True)
     await nodes.running.pop("one").stop()
     await until(lambda: "variables" not in two.health(), "two to be alone")
 

@@ -204,7 +204,7 @@ def test_an_app_in_a_package_or_a_namespace_is_found(here: Path) -> None:
         ("", "missing.py:app", "there is no file missing.py"),
         ("app = meshnode.App()\n", "broken:ap", r"broken has no attribute 'ap'; did you mean broken:app\?$"),
         ("", "broken:app", "it holds no App"),
-        ("app = 3\n", "broken:app", "it is no meshnode.App but of type int; `meshnode init DIR` writes an app"),
+        ("app = 3\n", "broken:app", "expected a meshnode.App, got int; `meshnode init DIR` creates an example app"),
         (
             "\n\n1 / 0\n",
             "broken:app",

@@ -59,5 +59,5 @@ async def test_an_app_may_be_told_by_its_place() -> None:
         meshnode.AppError, match=r"app is a module; pass tests.meshnode.programs.test_app_locations.app"
     ):
         meshnode.connect(app=sys.modules[__name__])  # type: ignore[arg-type]
-    with pytest.raises(meshnode.AppError, match=r"app is a int; pass a meshnode.App, or where it is: 'app:app'"):
+    with pytest.raises(meshnode.AppError, match=r"app is a int; pass a meshnode.App or its location: 'app:app'"):
         meshnode.Node(app=5)  # type: ignore[arg-type]

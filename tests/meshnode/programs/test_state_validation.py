@@ -31,11 +31,11 @@ def built(state: dict[str, Any]) -> Any:
 @pytest.mark.parametrize(
     ("state", "told"),
     [
-        ({"state": GOOD, "score": 100.0, "best": 1}, "what `meshnode optimize --json` prints"),
+        ({"state": GOOD, "score": 100.0, "best": 1}, "the output of `meshnode optimize --json`"),
         ({"Variables": GOOD["variables"]}, "'Variables'; did you mean 'variables'?"),
         ({"variabels": GOOD["variables"]}, "did you mean 'variables'?"),
         ({"Demos": []}, "did you mean 'demos'?"),
-        ({"variables": {"styel": "rich"}}, "'styel', which is no variable; did you mean 'style'?"),
+        ({"variables": {"styel": "rich"}}, "'styel', which is not a variable; did you mean 'style'?"),
         (GOOD["variables"], "'style' at the top; it belongs under 'variables'"),
         ({"variables": {"temperature": "0.5"}}, "must be of type float"),
         ({"variables": {"temperature": 9}}, "must be at most 2.0"),
@@ -61,7 +61,7 @@ def test_values_are_checked_before_a_run_begins() -> None:
     for state, told in (
         (b'{"variables": {"temperature": "0.5"}}', "'temperature' must be of type float, not '0.5'"),
         (b'{"variables": {"temperature": 3}}', "at most 2.0"),
-        (b"[1]", "no JSON object"),
+        (b"[1]", "not a JSON object"),
     ):
         with pytest.raises(InvalidInput, match=told):
             check_values(state, described)

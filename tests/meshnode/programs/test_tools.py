@@ -68,7 +68,7 @@ def test_arguments_arrive_as_the_signature_says() -> None:
         ({"query": "x", "near": {"city": "Rome", "rooms": "1"}}, r"near\.rooms: Expected `int`, got `str`$"),
         ({"query": "x", "tags": ["a", 1]}, r"tags\[1\]: Expected `str`, got `int`$"),
         ({"query": "x", "colour": 1}, r"^tool 'search': Object contains unknown field `colour`$"),
-        ([], r"^tool 'search': its arguments are a mapping by name, not a list$"),
+        ([], r"^tool 'search': arguments must be a mapping by name, not a list$"),
     ],
 )
 def test_wrong_arguments_are_refused_by_name(args: Any, message: str) -> None:
@@ -92,7 +92,7 @@ def test_tools_that_can_not_be_called_by_name_are_refused() -> None:
     for function, message in [
         (starred, r"^tool 'starred': \*words.* has no name of its own"),
         (positional, r"^tool 'positional': word.* has no name of its own"),
-        (strange, r"^tool 'strange': an annotation is not known .*NoSuchType"),
+        (strange, r"^tool 'strange': cannot resolve an annotation .*NoSuchType"),
     ]:
         with pytest.raises(AppError, match=message):
             App().tool(function)

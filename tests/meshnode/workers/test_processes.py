@@ -129,7 +129,7 @@ async def test_a_pause_of_the_node_itself_kills_no_worker() -> None:
 async def test_a_coroutine_that_blocks_its_loop_is_named_as_such(tmp_path: Path) -> None:
     async with WorkerPool(app, threads=2, limits=Limits(liveness_s=0.3)) as pool:
         with pytest.raises(
-            WorkerCrashed, match=r"did not answer for 0\.3 s: it was blocked \(in an async program, await"
+            WorkerCrashed, match=r"did not answer for 0\.3 s: it was blocked \(avoid blocking calls"
         ):
             await pool.run(task("block_loop"))
 
@@ -260,7 +260,7 @@ def is_written(path: Path) -> str:
     [
         ("1 / 0\n", r"importing it raised ZeroDivisionError: division by zero \(.*own\.py, line 3\)$"),
         ("os._exit(9)\n", r"a worker exited with code 9 before the app was loaded; its stderr says more$"),
-        ("app = 3\n", "it is no meshnode.App but of type int; `meshnode init DIR` writes an app"),
+        ("app = 3\n", "expected a meshnode.App, got int; `meshnode init DIR` creates an example app"),
     ],
 )
 async def test_an_app_that_does_not_load_in_a_worker_is_said_on_one_line(

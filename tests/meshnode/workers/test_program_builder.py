@@ -114,7 +114,7 @@ async def test_what_can_not_be_run_is_declined(pool: WorkerPool) -> None:
         AppError, match=r"'broken_builder': its builder raised RuntimeError: no model here \(.*crowd\.py, line"
     ):
         await pool.run(task("broken_builder"))
-    with pytest.raises(InvalidInput, match="its inputs are a mapping by name, not a list"):
+    with pytest.raises(InvalidInput, match="inputs must be a mapping by name, not a list"):
         await pool.run(Task(program="echo", inputs=pack([1])))
     for timeout_s in (0.0, -1.0, float("nan"), float("inf")):
         with pytest.raises(InvalidInput, match="timeout_s must be above 0 and at most"):

@@ -33,7 +33,7 @@ async def test_a_program_runs_as_long_as_its_app_says_or_its_caller_if_that_is_l
 
 
 async def test_a_builder_has_a_time_of_its_own_and_no_example_is_to_blame_for_it(one_worker: WorkerPool) -> None:
-    with pytest.raises(AppError, match=r"was not built within 0\.3 s; give it more by build_timeout_s"):
+    with pytest.raises(AppError, match=r"was not built within 0\.3 s; raise build_timeout_s"):
         await one_worker.run(task("slow_to_build", timeout_s=0.1))
 
 

@@ -24,7 +24,7 @@ def look(
 def test_grows_when_evicted_entries_are_requested() -> None:
     first, *_ = look(Cache(), 2 * GROW_S, saves=30.0, misses=10.0, held=64 * MIB)
     assert first.after == 96 * MIB
-    assert first.reason == "in 10 min answers of 100 s were made anew for want of room"
+    assert first.reason == "in 10 min evictions cost 100 s of model time"
     assert (first.was, first.expected) == (0.25, 0.125)
 
 
@@ -40,4 +40,4 @@ def test_shrinks_after_hours_of_low_use() -> None:
 
 
 def test_holds_without_statistics() -> None:
-    assert Cache().observe({SAVED: 1.0}, 64 * MIB, 0.0) == Hold("nothing tells what the cache saves")
+    assert Cache().observe({SAVED: 1.0}, 64 * MIB, 0.0) == Hold("cache statistics are unavailable")

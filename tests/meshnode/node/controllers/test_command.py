@@ -41,7 +41,7 @@ async def test_advice_is_read_taken_and_undone(
         assert (
             "workers is 1 again; 2 is not tried for an hour" in (await meshnode.run("advice", "undo", "node-1:1")).err
         )
-        assert "was taken back already" in (await meshnode.run("advice", "undo", "1")).error
+        assert "was already undone" in (await meshnode.run("advice", "undo", "1")).error
         for wrong, rule in (
             (["--max", "many"], "a whole number, at least 1, got 'many'"),
             (["--max", "nan"], "a whole number, at least 1, got 'nan'"),

@@ -85,7 +85,7 @@ def test_passive_measurements_suffice_for_advice():
         server.work(at_once, 20.0, control.answered)
     step = control.step(15, waiting=False, now_s=server.now_s)
     assert (step.before, step.after) == (15, 19)
-    assert step.why.startswith("with 19 at once instead of 15 a call takes 1.0")
+    assert step.why.startswith("at concurrency 19 instead of 15 a call takes 1.0")
 
 
 def test_no_probe_without_queued_calls():

@@ -146,7 +146,7 @@ def test_conflict_restores_the_configured_value() -> None:
     more.answer, less.answer = to(8), to(1)
     bench.look(5)
     assert bench.value == 2
-    assert "controllers disagree: to 8, for 8 is better; to 1" in bench.note
+    assert "controllers disagree: to 8, because 8 is better; to 1" in bench.note
     less.answer = None
     bench.look(DISAGREE_HOLD_S - 10)
     assert bench.value == 2
@@ -158,9 +158,9 @@ def test_hold_restores_the_configured_value() -> None:
     says = Says(to(5))
     bench = Bench(says)
     bench.look(5)
-    says.answer = Hold("nothing tells how busy the workers are")
+    says.answer = Hold("worker statistics are unavailable")
     bench.look(5)
-    assert (bench.value, bench.note) == (2, "the configured value holds: nothing tells how busy the workers are")
+    assert (bench.value, bench.note) == (2, "the configured value holds: worker statistics are unavailable")
 
 
 @pytest.mark.parametrize("jump_s", [-3600.0, 86_400.0])
@@ -189,7 +189,7 @@ def test_undo_also_reverts_later_changes() -> None:
     says.answer = to(1)
     bench.look(5)
     assert bench.value == 1, "the other way is free"
-    with pytest.raises(InvalidInput, match="decision 1 was taken back already: undone by a person"):
+    with pytest.raises(InvalidInput, match="decision 1 was already undone: undone by a person"):
         bench.engine.undo(1, bench.now_s)
     with pytest.raises(InvalidInput, match="there is no decision 77 here"):
         bench.engine.undo(77, bench.now_s)
@@ -201,7 +201,7 @@ def test_operator_accepts_or_dismisses_advice() -> None:
     bench.engine.take(1, bench.now_s)
     bench.look(120, wait=1.0)
     assert (bench.value, bench.told) == (4, [(2, 4, "kept")])
-    with pytest.raises(InvalidInput, match="no advice that stands"):
+    with pytest.raises(InvalidInput, match="not open advice"):
         bench.engine.take(1, bench.now_s)
     other = Bench(Says(to(4)), mode="advise")
     other.look(5)

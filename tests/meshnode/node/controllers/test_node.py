@@ -77,7 +77,7 @@ async def test_what_cannot_be_is_refused_with_the_rule() -> None:
         ({}, "say what to do: undo, take or allow"),
         ({"undo": "7"}, "there is no decision 7; see `meshnode advice`"),
         ({"undo": "node-9:1"}, "there is no decision node-9:1"),
-        ({"undo": "last"}, "'last' is no decision; write its number, or NODE:NUMBER"),
+        ({"undo": "last"}, "'last' is not a decision id; use NUMBER or NODE:NUMBER"),
         ({"allow": "worker", "mode": "act"}, "there is no controller 'worker'; did you mean 'workers'?"),
         ({"allow": "workers", "mode": "on"}, "controllers.workers.mode: one of off, advise, act, got 'on'"),
         ({"allow": "workers", "min": 9}, "controllers.workers: min 9 is above max 3"),

@@ -58,4 +58,4 @@ def test_a_further_worker_stays_only_if_more_gets_done(gain: float, stays: int) 
 
 
 def test_without_its_figures_it_cannot_tell() -> None:
-    assert Workers().observe({THREADS: 8.0}, 1, 0.0) == Hold("nothing tells how busy the workers are")
+    assert Workers().observe({THREADS: 8.0}, 1, 0.0) == Hold("worker statistics are unavailable")

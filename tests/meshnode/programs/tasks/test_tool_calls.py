@@ -142,5 +142,5 @@ async def test_how_deep_tools_lead_is_known_at_the_owner_too(mesh: tuple[WorkerP
 
 async def test_arguments_that_are_no_mapping_are_refused(mesh: tuple[WorkerPool, Wire]) -> None:
     _, wire = mesh
-    with pytest.raises(InvalidInput, match="its arguments are a mapping by name, not a list"):
+    with pytest.raises(InvalidInput, match="arguments must be a mapping by name, not a list"):
         await wire.nodes["owner"](CallTool("shout", pack([1])), Caller("worker", 0.0))

@@ -39,7 +39,7 @@ def test_a_file_that_the_host_has_need_not_come_unless_a_program_changed_it(tmp_
     assert (kept.folder / "a").read_text() == "1"
     (kept.folder / "a").write_text("changed")
     assert [one.path for one in kept.files()] == ["b"]
-    with pytest.raises(InvalidInput, match="'a' did not come"):
+    with pytest.raises(InvalidInput, match="'a' was not sent"):
         kept.write([known["a"]], "")
 
 

@@ -55,8 +55,8 @@ def app(text):
 @pytest.mark.parametrize(
     ("settings", "why"),
     [
-        ({"key_file": None}, "only in a mesh with a key"),
-        ({"insecure": 1}, "only in a mesh with a key"),
+        ({"key_file": None}, "requires a mesh with a key"),
+        ({"insecure": 1}, "requires a mesh with a key"),
         ({"app": None}, "say which app to load"),
         ({"app": "/srv/app.py:app"}, "say which app to load"),
         ({"app": "../app.py:app"}, "say which app to load"),
@@ -113,7 +113,7 @@ async def test_one_app_at_a_time_and_it_is_carried_through_when_who_asked_goes_a
     asked = asyncio.create_task(host.ask(app("1")))
     await asyncio.sleep(0)  # it has begun
     taking = host.hosting._taking
-    with pytest.raises(Overloaded, match="takes another app"):
+    with pytest.raises(Overloaded, match="already deploying another app"):
         await host.ask(app("2"))
     asked.cancel()
     await taking

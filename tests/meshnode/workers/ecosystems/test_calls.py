@@ -145,7 +145,7 @@ async def test_a_call_out_of_time_says_what_it_waited_for():
     def down(*_):
         raise Overloaded("full", retry_after_s=5.0)
 
-    with pytest.raises(MeshTimeout, match=r"e\.coordinator was not to be had in time; .*full"):
+    with pytest.raises(MeshTimeout, match=r"timed out waiting for e\.coordinator; .*full"):
         await answered(Mesh({"e.coordinator": down}), PLAIN, {}, timeout_s=0.1)
 
 
@@ -246,7 +246,7 @@ async def test_each_role_has_its_own_state_and_all_have_the_variables():
         "own": {"variables": {"warmth": 0.3}},
         "other": {"own": {"demos": [1], "variables": {"warmth": 0.3}}},
     }
-    with pytest.raises(InvalidInput, match="demos, which is no role; there is: coordinator, processor, cache"):
+    with pytest.raises(InvalidInput, match="unknown roles: demos; valid keys: coordinator, processor, cache"):
         await answered(mesh, PLAIN, {}, state=b'{"demos": {}}')
 
 
@@ -304,7 +304,7 @@ async def test_a_monitor_is_told_which_role_a_call_did_not_wait_for_any_longer()
     mesh = Mesh({**roles, "e.monitor": lambda inputs, *_: told.put_nowait(inputs) or {}})
     await answered(mesh, group, {})
     processor = (await told.get())["roles"][1]
-    assert (processor["role"], processor["error"]) == ("e.processor", "the call was over before it was done")
+    assert (processor["role"], processor["error"]) == ("e.processor", "the call ended before this role finished")
     assert processor["seconds"] > 0.04
     await mesh.calls.close()
 

@@ -96,7 +96,7 @@ async def test_a_client_runs_its_own_app_if_nobody_else_does_and_a_handler_call_
     async with node_of(app, role="client", workers=0) as node:
         assert (await node.ecosystems.call("together", {}))["pids"] == [os.getpid()] * 3  # threads of this process
         assert (await node.call(node.name, "together", {}))["said"] == "BEFORE"
-        with pytest.raises(MeshError, match="inputs are a mapping by name, not a list"):
+        with pytest.raises(MeshError, match="inputs must be a mapping by name, not a list"):
             await node.call(node.name, "together", [])
 
 
