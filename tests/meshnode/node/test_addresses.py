@@ -1,4 +1,4 @@
-"""Where a node's HTTP server is looked for."""
+"""Local and advertised addresses of a node."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from meshnode.node.addresses import http_address, may_move, new_host_of
         ("::", "[::1]:7705"),
     ],
 )
-def test_who_is_on_the_machine_finds_http_also_where_it_listens_everywhere(bind: str, found_at: str) -> None:
+def test_wildcard_http_bind_is_reached_over_loopback(bind: str, found_at: str) -> None:
     assert http_address(Config(http_bind=bind), 7705) == found_at
 
 
@@ -29,7 +29,7 @@ def test_a_machine_that_lost_its_address_is_found_at_another_one() -> None:
 
 
 @pytest.mark.parametrize("settings", [{"bind": "127.0.0.1"}, {"bind": "0.0.0.0", "advertise": "host-a"}])
-def test_an_address_that_was_chosen_by_hand_stays(settings: dict[str, str]) -> None:
+def test_explicit_address_never_changes(settings: dict[str, str]) -> None:
     config = Config(**settings)
     assert not may_move(config)
     assert new_host_of(config, "192.0.2.1", ["198.51.100.1:7700"]) is None

@@ -18,7 +18,7 @@ from meshnode.node.blocking_client import BlockingMesh
 
 
 def interrupt_after(moment: Callable[[], object], monkeypatch: pytest.MonkeyPatch) -> None:
-    """Have whoever waits for the node's loop from now on interrupted there, once `moment` returns."""
+    """Interrupt later waits on the node's loop once `moment` returns."""
     submit = BlockingMesh._submit
 
     def result() -> None:
@@ -66,7 +66,7 @@ def test_ctrl_c_while_it_leaves(monkeypatch: pytest.MonkeyPatch) -> None:
     assert left.is_set()
 
 
-def test_whoever_still_asks_when_the_mesh_is_closed_is_told() -> None:
+def test_close_fails_pending_calls() -> None:
     """In threads of DSPy's, for example: they must neither wait for ever nor hold up the end of the process."""
     ended: list[BaseException] = []
 
@@ -89,7 +89,7 @@ def test_whoever_still_asks_when_the_mesh_is_closed_is_told() -> None:
     assert len(ended) == 20
 
 
-def test_why_every_example_failed_is_logged_for_scripts_that_print_the_score(caplog: pytest.LogCaptureFixture) -> None:
+def test_error_is_logged_when_every_example_fails(caplog: pytest.LogCaptureFixture) -> None:
     app = meshnode.App()
 
     @app.program("asks")
@@ -106,7 +106,7 @@ def test_why_every_example_failed_is_logged_for_scripts_that_print_the_score(cap
     assert "KeyError: 'question'" in caplog.text
 
 
-def test_who_waits_for_a_silent_seed_is_told_what_for(caplog: pytest.LogCaptureFixture) -> None:
+def test_waiting_for_a_silent_seed_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as seed:
         seed.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{seed.getsockname()[1]}"
@@ -115,7 +115,7 @@ def test_who_waits_for_a_silent_seed_is_told_what_for(caplog: pytest.LogCaptureF
     assert f"no seed has accepted this node yet; retrying' seeds='{address}'" in caplog.text
 
 
-def test_alone_it_goes_on_with_the_variables_in_its_data_directory(tmp_path: Path) -> None:
+def test_standalone_client_restores_its_variables(tmp_path: Path) -> None:
     with meshnode.connect(data_dir=tmp_path) as mesh:
         mesh.variables.register("count", int, 1)
         mesh.variables.set("count", 2)
@@ -123,7 +123,7 @@ def test_alone_it_goes_on_with_the_variables_in_its_data_directory(tmp_path: Pat
         assert mesh.variables.get("count") == 2
 
 
-def test_alone_it_keeps_variables_and_optimizes_them() -> None:
+def test_standalone_client_stores_and_optimizes_variables() -> None:
     app = meshnode.App()
     loud = app.variable("loud", bool, False)
 

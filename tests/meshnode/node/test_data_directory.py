@@ -1,4 +1,4 @@
-"""A data directory in which a node works is refused to a second one, before that has written or asked anything."""
+"""A second node cannot use a locked data directory."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ async def nodes() -> AsyncIterator[Nodes]:
     await nodes.close()
 
 
-async def test_a_second_node_in_the_directory_of_one_that_joined_is_told_so(nodes: Nodes, tmp_path: Path) -> None:
+async def test_second_node_in_a_directory_is_rejected(nodes: Nodes, tmp_path: Path) -> None:
     await nodes.start("n1", data_dir=tmp_path / "d1")
     await nodes.start("n2", data_dir=tmp_path / "d2")
     with pytest.raises(DirectoryInUse, match="d2: in use by process"):
@@ -34,7 +34,7 @@ async def test_a_second_node_in_the_directory_of_one_that_joined_is_told_so(node
     assert (await nodes.start("n2", data_dir=tmp_path / "d2")).node_id == node_id
 
 
-async def test_a_client_keeps_its_directory_too(nodes: Nodes, tmp_path: Path) -> None:
+async def test_client_locks_its_directory(nodes: Nodes, tmp_path: Path) -> None:
     await nodes.start("n1")
     await nodes.start("asks", role="client", data_dir=tmp_path)
     with pytest.raises(DirectoryInUse):
@@ -53,7 +53,7 @@ async def test_a_node_of_the_first_release_holds_only_its_log(nodes: Nodes, tmp_
     await nodes.start("n1", data_dir=tmp_path)
 
 
-async def test_where_no_lock_can_be_written_a_client_reads_its_key_all_the_same(nodes: Nodes, tmp_path: Path) -> None:
+async def test_client_reads_its_key_from_an_unlockable_directory(nodes: Nodes, tmp_path: Path) -> None:
     node_id = meshnode.Node(meshnode.Config(data_dir=tmp_path)).node_id
     (tmp_path / "lock").mkdir()  # as root, whom no permission stops
     await nodes.start("n1")

@@ -38,7 +38,7 @@ def echoing() -> meshnode.App:
 
 
 def channel_of(node: meshnode.Node) -> Router:
-    """The one that calls travel on."""
+    """Return the channel that carries calls."""
     return node._parts.channels["inference"]
 
 
@@ -52,7 +52,7 @@ async def call(node: meshnode.Node, times: int, peer: str = "server") -> None:
 
 
 @pytest.mark.parametrize("is_secret", [False, True], ids=["plain", "sealed"])
-async def test_who_calls_often_gets_a_link_that_is_sealed_where_the_mesh_has_a_key(
+async def test_frequent_caller_gets_a_link_encrypted_in_a_keyed_mesh(
     nodes: Nodes, tmp_path: Path, *, is_secret: bool
 ) -> None:
     key_file = new_key_file(tmp_path / "mesh.key") if is_secret else None
@@ -84,7 +84,7 @@ async def test_of_two_nodes_that_call_each_other_one_opens_the_link(nodes: Nodes
         await call(both[1], 25, "a")
 
 
-async def test_what_nodes_often_ask_over_coordination_gets_one_of_its_own(nodes: Nodes) -> None:
+async def test_coordination_channel_gets_its_own_link(nodes: Nodes) -> None:
     server = await nodes.start("server", direct_links=True)
     client = await nodes.start("client", role="client", direct_links=True)
     await nodes.elected()

@@ -23,7 +23,7 @@ class Count(Request[int], array_like=True, frozen=True):
     reply: ClassVar[Any] = int
 
 
-async def test_a_stream_that_is_read_no_more_ends_at_its_source_and_frees_the_channel() -> None:
+async def test_abandoned_stream_is_cancelled_and_frees_the_channel() -> None:
     network, source, reader, ended = Network(), Dispatch(), Dispatch(), asyncio.Event()
 
     async def count(_message: Count, _caller: Caller) -> AsyncIterator[int]:

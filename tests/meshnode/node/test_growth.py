@@ -1,4 +1,4 @@
-"""What a node keeps of what is over: of members who came and went, of evaluations."""
+"""A node frees the memory of departed members and finished evaluations."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.meshnode.nodes import Nodes
 from tests.waiting import until
 
 
-async def test_no_part_of_a_node_leaves_changes_of_members_unread(nodes: Nodes) -> None:
+async def test_all_membership_watches_are_consumed(nodes: Nodes) -> None:
     node = await nodes.start("one")
     watches = node.directory._watches
     await until(lambda: len(watches) >= 3, "those who follow the models, the homes and the voters")

@@ -31,12 +31,12 @@ def test_a_peer_is_found_by_id_and_by_name() -> None:
     assert directory.resolve("bert") == "b1"
 
 
-def test_an_unknown_peer_is_refused_with_what_to_do() -> None:
+def test_unknown_peer_error_has_a_hint() -> None:
     with pytest.raises(Unreachable, match=r"no member is named 'carl'; `meshnode members` lists them"):
         directory_of(member("a1", "anna")).resolve("carl")
 
 
-def test_a_name_means_the_living_one_of_two() -> None:
+def test_shared_name_resolves_to_the_live_member() -> None:
     directory = directory_of(member("a1", "anna", "dead", 9), member("a2", "anna"))
     assert directory.resolve("anna") == "a2"
     directory.forget("a2")
@@ -55,7 +55,7 @@ def test_members_come_sorted_by_name() -> None:
     assert [one.name for one in directory_of(member("2", "b"), member("1", "a")).members()] == ["a", "b"]
 
 
-def test_members_stay_sorted_whoever_comes_is_renamed_or_is_forgotten() -> None:
+def test_members_stay_sorted_across_changes() -> None:
     directory, known, rng = Directory(), {}, random.Random(1)
     for _ in range(500):
         node_id = str(rng.randrange(30))
@@ -80,7 +80,7 @@ async def test_a_watch_sees_every_change_after_it_was_made_in_order() -> None:
     ]
 
 
-async def test_load_that_nobody_reads_does_not_pile_up_and_no_state_is_left_out() -> None:
+async def test_load_updates_coalesce_without_losing_state_changes() -> None:
     anna = member("a1", "anna")
     directory = directory_of(anna)
     watch = directory.watch()
@@ -102,7 +102,7 @@ async def test_load_that_nobody_reads_does_not_pile_up_and_no_state_is_left_out(
     ]
 
 
-async def test_of_many_changes_that_nobody_reads_the_last_few_are_told_and_what_was_known_before() -> None:
+async def test_slow_reader_gets_the_latest_changes_and_prior_state() -> None:
     anna, bert = member("a1", "anna"), member("b1", "bert")
     directory = directory_of(anna)
     watch = directory.watch()
@@ -126,7 +126,7 @@ async def test_of_many_changes_that_nobody_reads_the_last_few_are_told_and_what_
     assert not watch._of
 
 
-async def test_who_came_and_was_forgotten_unread_is_not_told() -> None:
+async def test_member_added_and_removed_unread_is_omitted() -> None:
     anna = member("a1", "anna")
     directory = directory_of(anna)
     watch = directory.watch()
@@ -141,7 +141,7 @@ async def test_who_came_and_was_forgotten_unread_is_not_told() -> None:
     assert (await anext(watch)).member.state == "dead"
 
 
-def test_who_is_gone_is_told_with_what_to_do_and_since_when_if_that_was_seen() -> None:
+def test_departed_member_error_has_a_time_and_hint() -> None:
     directory = directory_of(member("a1", "anna"), member("b1", "bert", "left"))
     directory.refuse_if_gone("a1")
     directory.take(MemberChange(member("a1", "anna", "dead"), "suspect"))
@@ -153,7 +153,7 @@ def test_who_is_gone_is_told_with_what_to_do_and_since_when_if_that_was_seen() -
     directory.refuse_if_gone("a1")
 
 
-async def test_whatever_is_asked_of_a_node_that_died_tells_so() -> None:
+async def test_requests_to_a_dead_node_report_its_death() -> None:
     nodes = Nodes()
     try:
         asks = await nodes.start("asks")

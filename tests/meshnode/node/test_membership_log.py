@@ -1,4 +1,4 @@
-"""What the log says of nodes that come and go."""
+"""Logging of membership changes."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ async def test_others_log_that_a_node_died_came_back_and_left(monkeypatch: pytes
         await nodes["a"].stop()
 
 
-async def test_many_at_once_are_one_line_with_their_count() -> None:
+async def test_simultaneous_changes_share_one_line() -> None:
     died = [MemberChange(member(f"n{number:03}", "dead"), "suspect") for number in range(300)]
     ((level, line),) = heard(*died)
     assert level == "warning"
@@ -62,7 +62,7 @@ async def test_many_at_once_are_one_line_with_their_count() -> None:
     assert line.endswith("and 292 more) died, or can't be reached")
 
 
-async def test_what_is_no_news_to_an_operator_is_not_logged() -> None:
+async def test_routine_updates_are_not_logged() -> None:
     assert (
         heard(
             MemberChange(member("b"), "alive"),  # its load changed
@@ -76,6 +76,6 @@ async def test_what_is_no_news_to_an_operator_is_not_logged() -> None:
     assert heard(MemberChange(member("new", since=101), None)) == [("info", "new joined")]
 
 
-async def test_clients_are_told_to_who_looks_for_faults_only() -> None:
+async def test_clients_are_logged_at_debug_level() -> None:
     gone = MemberChange(member("cli", "left", role="client"), "alive")
     assert heard(gone) == [("debug", "client cli left")]

@@ -1,4 +1,4 @@
-"""Half an emoji in every place where users' text can stand: it arrives, or is refused at once, and blocks nothing."""
+"""Lone surrogates in user text are delivered or rejected immediately, and block nothing."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def shout(text: str) -> str:
     return text
 
 
-async def test_half_an_emoji_arrives_or_is_refused_everywhere() -> None:
+async def test_lone_surrogate_is_delivered_or_rejected() -> None:
     async with Node(Config(port=0, name="host-a", http=False, workers=0), app=app) as a:
         seeds = [a.ready["gossip"]]
         async with Node(Config(port=0, name="host-b", http=False, workers=0, seeds=seeds), app=app) as b:

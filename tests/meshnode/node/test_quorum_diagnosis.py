@@ -1,4 +1,4 @@
-"""What a node says of a mesh whose voters are mostly gone."""
+"""Diagnosis of a lost quorum."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def problem(states: dict[str, MemberState], leader: str | None = None) -> str | 
     return lost_quorum(status, members.get)
 
 
-async def test_health_names_those_to_bring_back(nodes: Nodes) -> None:
+async def test_health_names_the_missing_voters(nodes: Nodes) -> None:
     first, *others = await nodes.start_voters(3)
     await crash(*others)
     told = await until(lambda: first.health()["consensus"].get("problem"), "the problem")
@@ -24,7 +24,7 @@ async def test_health_names_those_to_bring_back(nodes: Nodes) -> None:
     assert told.startswith("no leader: 1 of 3 voters is there")
 
 
-def test_who_can_still_elect_a_leader_needs_nobody_back() -> None:
+def test_no_problem_is_reported_with_a_quorum() -> None:
     assert problem({"a": "alive", "b": "alive", "c": "dead"}) is None
     assert problem({"a": "alive", "b": "dead", "c": "dead"}, leader="a") is None
     assert problem({"a": "alive", "b": "suspect", "c": "suspect"}) is not None, "they are silent already"

@@ -20,9 +20,7 @@ app.program("qa")(lambda: lambda inputs: {{"answer": {!r}}})
 """
 
 
-async def test_nodes_with_other_code_are_named_and_refused_until_they_have_the_same(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_version_mismatch_is_rejected_until_reload(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "path", list(sys.path))
     nodes: list[meshnode.Node] = []
     try:

@@ -1,4 +1,4 @@
-"""`meshnode.connect(app=app)` without any node: all runs here, as it would on a mesh, and nothing speaks of nodes."""
+"""`meshnode.connect(app=app)` without other nodes runs everything locally."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ app = meshnode.App()
 
 
 class Waits(dspy.Module):
-    """Until it is told to go on, which nobody does."""
+    """Wait for a signal that never comes."""
 
     def forward(self) -> Any:
         threading.Event().wait(60)
@@ -29,7 +29,7 @@ app.program("waits", timeout_s=0.2)(Waits)
 
 
 class Meets(dspy.Module):
-    """Ends once eight of its kind are here."""
+    """Finish once eight calls run concurrently."""
 
     def forward(self) -> Any:
         _together.wait(30)
@@ -46,7 +46,7 @@ def mesh() -> Iterator[meshnode.BlockingMesh]:
         yield alone
 
 
-def test_a_program_has_the_time_that_its_app_declares(mesh: meshnode.BlockingMesh) -> None:
+def test_declared_timeout_applies(mesh: meshnode.BlockingMesh) -> None:
     program = mesh.remote("waits")
     for run in (program, lambda: asyncio.run(program.acall())):
         with pytest.raises(meshnode.MeshTimeout, match=r"longer than 0.2 s, its timeout_s in @app.program\('waits'\)"):
@@ -65,7 +65,7 @@ def test_it_evaluates_with_as_many_threads_as_dspy(
         assert (other.slots(), other._threads()) == (3, 3)
 
 
-def test_a_misspelt_name_is_told_which_one_was_meant(mesh: meshnode.BlockingMesh) -> None:
+def test_misspelled_name_gets_a_suggestion(mesh: meshnode.BlockingMesh) -> None:
     with pytest.raises(meshnode.UnknownMethod, match=r"^this app has no program 'meet'; did you mean 'meets'\?"):
         mesh.evaluate("meet", [{"answer": "a"}], keep=False)
     with pytest.raises(meshnode.AppError, match=r"^no program 'meet'; did you mean 'meets'\?"):

@@ -28,14 +28,14 @@ def test_within_the_block_declared_variables_give_the_shared_values() -> None:
         variables.get("warmth")
 
 
-async def test_the_same_for_asyncio() -> None:
+async def test_async_context_manager_works() -> None:
     async with meshnode.variables_at(app=app) as variables:
         await variables.set("warmth", 0.2)
         assert warmth.get() == 0.2
     assert warmth.get() == 0.7
 
 
-def test_each_has_its_own_but_for_those_that_share_a_name() -> None:
+def test_memory_backends_are_shared_only_by_name() -> None:
     with meshnode.variables_at("memory:here") as one, meshnode.variables_at("memory:here") as same:
         one.register("n", int, 3)
         assert same.get("n", consistency="linearizable") == 3
@@ -45,7 +45,7 @@ def test_each_has_its_own_but_for_those_that_share_a_name() -> None:
         assert later.get("n", "gone") == "gone"
 
 
-def test_no_thread_stays() -> None:
+def test_no_thread_leaks() -> None:
     before = threading.active_count()
     with meshnode.variables_at():
         assert threading.active_count() == before + 1

@@ -1,4 +1,4 @@
-"""Nodes that keep shared variables in Redis: all that stands on them works, and one that keeps its own is told."""
+"""Nodes with Redis as their state backend, and detection of backend mismatches."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ async def test_a_mesh_with_its_variables_in_redis(redis_server: RedisServer, nod
     assert one.mesh.me.home == two.mesh.me.home != ""
 
 
-async def test_a_node_that_keeps_them_elsewhere_is_told(redis_server: RedisServer, nodes: Nodes, caplog: Any) -> None:
+async def test_backend_mismatch_is_reported(redis_server: RedisServer, nodes: Nodes, caplog: Any) -> None:
     url = f"{redis_server.url}?prefix={secrets.token_hex(4)}"
     one = await nodes.start("one", variables_url=url)
     assert "elsewhere" in one.health()["variables"]
@@ -60,7 +60,7 @@ async def test_a_node_that_keeps_them_elsewhere_is_told(redis_server: RedisServe
     await until(lambda: "variables" not in two.health(), "two to be alone")
 
 
-async def test_a_node_starts_while_redis_is_away_and_not_with_a_wrong_password(
+async def test_startup_tolerates_a_redis_outage_but_not_a_wrong_password(
     own_redis: RedisServer,
     nodes: Nodes,
     monkeypatch: pytest.MonkeyPatch,

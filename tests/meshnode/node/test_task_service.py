@@ -1,4 +1,4 @@
-"""What a node's workers offer to its mesh, and loading the app anew."""
+"""Advertising programs and reloading the app."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ ANYBODY = Caller("aa", 0.0)
 
 
 class Nowhere:
-    """A mesh of which nothing is asked."""
+    """A stub mesh that receives no requests."""
 
     def serve(self, kind: Any, responder: Any) -> None:
         del kind, responder
 
 
-async def test_a_reload_offers_and_runs_what_the_file_says_now(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_reload_advertises_and_runs_the_new_code(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "modules", dict(sys.modules))
     file = tmp_path / "own.py"
     file.write_text(APP.format("qa", "old"))
@@ -56,6 +56,6 @@ async def test_a_reload_offers_and_runs_what_the_file_says_now(tmp_path: Path, m
 
 
 @pytest.mark.parametrize(("app", "why"), [(None, "start one with --app"), (App(), "made in its own process")])
-async def test_what_cannot_be_loaded_anew_is_said(app: App | None, why: str) -> None:
+async def test_impossible_reload_is_reported(app: App | None, why: str) -> None:
     with pytest.raises(InvalidInput, match=why):
         await Work(app, Config(port=0), Nowhere(), None).reload(Reload(), ANYBODY)

@@ -1,4 +1,4 @@
-"""Tools lead to tools at most so deep, whichever way they take: by a handler, or by the roles of an ecosystem."""
+"""Tool call depth is bounded across handlers and ecosystem roles."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from meshnode.core.task_context import MAX_TOOL_DEPTH, tool_depth
 SETTINGS: dict[str, Any] = {"port": 0, "http": False, "gossip_profile": "local"}
 
 
-async def test_tools_and_handlers_that_call_each_other_come_to_an_end() -> None:
+async def test_tool_and_handler_recursion_is_bounded() -> None:
     loop = asyncio.get_running_loop()
     asked: list[int] = []
     asking, answering = meshnode.App(), meshnode.App()
@@ -44,7 +44,7 @@ async def test_tools_and_handlers_that_call_each_other_come_to_an_end() -> None:
             assert await one.call("two", "tell") == 0, "no call leaves its depth behind"
 
 
-async def test_a_role_of_an_ecosystem_knows_how_deep_it_was_asked() -> None:
+async def test_role_inherits_the_call_depth() -> None:
     app, asking = meshnode.App(), meshnode.App()
 
     async def answer(inputs: Any, session: Any) -> Any:

@@ -36,7 +36,7 @@ def write(path: Path, text: str) -> None:
     path.write_text("import meshnode\n" + text)
 
 
-def test_each_kind_is_kept_under_its_name() -> None:
+def test_declarations_are_stored_by_name() -> None:
     app = App()
 
     @app.handler("echo")
@@ -69,7 +69,7 @@ def test_a_bad_name_is_refused(name: str) -> None:
         App().program(name)(reverse)
 
 
-def test_a_name_declared_twice_is_refused_with_both_places() -> None:
+def test_duplicate_name_error_shows_both_locations() -> None:
     app = App()
     app.program("qa")(reverse)
     with pytest.raises(AppError, match=r"^program 'qa' is declared twice \(test_app\.py:\d+ and test_app\.py:\d+\)"):
@@ -91,7 +91,7 @@ def test_a_decorator_without_a_name_is_refused_with_advice() -> None:
         App().program(reverse)  # type: ignore[arg-type]  # the mistake itself
 
 
-def test_a_function_of_the_wrong_shape_is_refused() -> None:
+def test_wrong_signature_is_rejected() -> None:
     app = App()
     with pytest.raises(AppError, match=r"^program 'qa' \(test_app\.py:\d+\): the function must take no arguments"):
         app.program("qa")(lambda inputs: inputs)
@@ -178,7 +178,7 @@ def test_an_app_that_is_edited_and_loaded_within_a_second_is_the_new_one(
 ) -> None:
     monkeypatch.setattr(sys, "dont_write_bytecode", False)
     source, at = here / "mine.py", time.time()
-    for name in ("old", "new"):  # of one size and time: what Python knows old bytecode by
+    for name in ("old", "new"):  # same size and mtime, so cached bytecode would look valid
         write(source, f"app = meshnode.App()\n@app.program('{name}')\ndef p(): return lambda inputs: inputs\n")
         os.utime(source, (at, at))
         assert list(load_app("mine:app").programs) == [name]
@@ -221,7 +221,7 @@ def test_an_app_in_a_package_or_a_namespace_is_found(here: Path) -> None:
         ),
     ],
 )
-def test_what_is_wrong_with_an_app_is_said_on_one_line(here: Path, text: str, location: str, message: str) -> None:
+def test_load_errors_are_one_line(here: Path, text: str, location: str, message: str) -> None:
     write(here / "broken.py", text)
     with pytest.raises(AppError, match=message) as caught:
         load_app(location)

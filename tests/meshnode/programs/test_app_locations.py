@@ -1,4 +1,4 @@
-"""Where an app is declared: in a file that is told by its place, or beside it, in the script that uses it."""
+"""Apps given by location, and declarations made outside the app's file."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ if __name__ == "__main__":
 """
 
 
-def test_what_is_declared_beside_the_apps_file_runs_too(tmp_path: Path) -> None:
+def test_declarations_outside_the_app_file_run(tmp_path: Path) -> None:
     (tmp_path / "the_app.py").write_text(APP)
     (tmp_path / "script.py").write_text(BESIDE)
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
@@ -51,7 +51,7 @@ def test_what_is_declared_beside_the_apps_file_runs_too(tmp_path: Path) -> None:
     assert done.stdout.split() == ["0.0", "100.0", "100.0", "0.0"], done.stderr
 
 
-async def test_an_app_may_be_told_by_its_place() -> None:
+async def test_app_can_be_given_by_location() -> None:
     place = f"{__name__}:app"
     async with meshnode.Node(meshnode.Config(port=0, http=False, workers=0), app=place) as node:
         assert node.app is app

@@ -19,14 +19,14 @@ def own(example, prediction, trace=None):
 
 
 def run(*command: str, cwd: Path = ROOT) -> subprocess.CompletedProcess[str]:
-    """Python, as a shell or a notebook has it if it is given code instead of a file."""
+    """Run Python; passing code instead of a file imitates a shell or notebook."""
     environment = {"PYTHONPATH": str(ROOT), "PATH": "/usr/bin:/bin"}
     return subprocess.run(
         [sys.executable, *command], cwd=cwd, env=environment, capture_output=True, text=True, timeout=100, check=False
     )
 
 
-def test_a_cell_that_is_run_again_is_what_counts() -> None:
+def test_rerun_cell_replaces_declarations() -> None:
     cells = [
         "import meshnode\napp = meshnode.App()" + PROGRAM % ("first", "first"),
         "mesh = meshnode.connect(app=app)\n"
@@ -42,7 +42,7 @@ def test_a_cell_that_is_run_again_is_what_counts() -> None:
     assert done.stdout.split() == ["0.0", "100.0", "100.0", "0.0", "0.0", "100.0"], done.stderr
 
 
-def test_a_builder_makes_what_its_names_mean_now() -> None:
+def test_builder_uses_the_current_globals() -> None:
     part = "class Part:\n    answer = %r\n"
     cells = [
         "import meshnode\napp = meshnode.App()\nRULE = 'first'\n" + part % "first",
@@ -64,7 +64,7 @@ def test_a_builder_makes_what_its_names_mean_now() -> None:
     assert done.stdout.splitlines() == ["0.0 0.0", "100.0 0.0", "100.0 100.0"], done.stderr
 
 
-def test_a_forked_child_is_told_that_the_mesh_is_its_parents() -> None:
+def test_forked_child_cannot_use_the_parent_mesh() -> None:
     done = run(
         "-c",
         """
@@ -87,7 +87,7 @@ os._exit(0)
     assert members == "1"
 
 
-def test_a_script_without_a_guard_is_told_which_line_is_missing(tmp_path: Path) -> None:
+def test_missing_main_guard_is_reported(tmp_path: Path) -> None:
     (tmp_path / "script.py").write_text(
         "import meshnode\napp = meshnode.App()"
         + PROGRAM % ("x", "x")

@@ -1,4 +1,4 @@
-"""A state that nobody would read is refused: the program would run unimproved, without a word."""
+"""A state that would be silently ignored is rejected."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def test_a_misspelt_or_wrapped_state_is_refused(state: dict[str, Any], told: str
     assert told in str(refused.value)
 
 
-def test_what_the_program_itself_understands_is_taken() -> None:
+def test_program_specific_keys_are_accepted() -> None:
     assert built(GOOD).variables == GOOD["variables"]
     own = {"instruction": "Be brief.", "weights": [1], "variables": {"seen by the session only": 1}}
     assert built(own).call({}, None) == own

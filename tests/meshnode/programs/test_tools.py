@@ -38,7 +38,7 @@ def search(
     return [query, str(limit), kind, str(near), *tags]
 
 
-def test_a_schema_tells_names_types_defaults_and_texts() -> None:
+def test_schema_has_names_types_defaults_and_descriptions() -> None:
     listing = Tool(search).listing()
     assert (listing["name"], listing["description"]) == ("search", "Find what is asked for.")
     schema = listing["parameters"]
@@ -53,7 +53,7 @@ def test_a_schema_tells_names_types_defaults_and_texts() -> None:
     assert schema["$defs"]["Place"]["required"] == ["city"]
 
 
-def test_arguments_arrive_as_the_signature_says() -> None:
+def test_arguments_are_converted_to_the_signature() -> None:
     checked = Tool(search).check({"query": "x", "near": {"city": "Rome"}, "tags": ["a"]})
     assert checked == {"query": "x", "limit": 3, "kind": "word", "near": Place("Rome"), "tags": ["a"]}
 
@@ -76,7 +76,7 @@ def test_wrong_arguments_are_refused_by_name(args: Any, message: str) -> None:
         Tool(search).check(args)
 
 
-def test_what_has_no_annotation_takes_anything_and_dates_are_dates() -> None:
+def test_unannotated_arguments_accept_anything_and_dates_are_parsed() -> None:
     def keep(what, when: datetime):  # type: ignore[no-untyped-def]  # what users write
         return what, when
 

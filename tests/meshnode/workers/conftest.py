@@ -16,7 +16,7 @@ from meshnode.workers.pool import Limits, ThreadPool, WorkerPool
 from meshnode.workers.protocol import Task
 from tests.meshnode.workers.crowd import app
 
-# A busy machine may hold a worker up for as long as it likes: what is not about silence must not end by it.
+# A busy machine can stall a worker indefinitely, which must not fail tests unrelated to liveness.
 LIMITS = Limits(queue=100, liveness_s=60.0, start_timeout_s=60)
 
 
@@ -30,7 +30,7 @@ def answer(result: TaskReply) -> Any:
 
 
 async def out_of_time(pool: WorkerPool, late: Task, began: Callable[[], Any]) -> None:
-    """Have a run that began run out of its time. On a busy machine it may be out of it before it began."""
+    """Make a started run time out. On a busy machine it may time out before starting."""
     async with asyncio.timeout(60):
         while not began():
             with pytest.raises(MeshTimeout):
@@ -56,7 +56,7 @@ async def processes() -> AsyncIterator[WorkerPool]:
 async def one_worker(
     request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[WorkerPool]:
-    """One worker of eight slots, that runs what the test's module has as `APP`, and is soon overdue."""
+    """A pool with one eight-slot worker for the test module's `APP`, with a short grace period."""
     path = tmp_path / "written.py"
     path.write_text(request.module.APP)
     monkeypatch.setattr(sys, "modules", dict(sys.modules))

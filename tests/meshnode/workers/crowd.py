@@ -63,7 +63,7 @@ def with_session() -> Any:
 
 
 class Prepared:
-    """Prepares itself from a variable, and says for which value, and as which of all preparations in this process."""
+    """Initializes from a variable, and reports its value and the initialization count."""
 
     prepared = 0
 
@@ -147,7 +147,7 @@ def pid() -> Any:
 
 @app.program("wait")
 def wait() -> Any:
-    """Say that it began by a file, and end when another one appears."""
+    """Create a file on start, and finish when another file appears."""
 
     def run(inputs: dict[str, Any]) -> dict[str, Any]:
         began = Path(inputs["began"])

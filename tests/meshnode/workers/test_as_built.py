@@ -1,4 +1,4 @@
-"""No call of a plain Python program sees what another left in it, whichever way the program is written."""
+"""Calls of plain Python programs are isolated from each other."""
 
 from __future__ import annotations
 
@@ -79,14 +79,14 @@ app.program("stated")(Stated)
 
 @pytest.mark.parametrize("name", app.programs)
 @pytest.mark.parametrize("state", [None, b"{}"])
-def test_what_a_call_leaves_is_gone_with_it(name: str, state: bytes | None) -> None:
+def test_mutations_do_not_leak_between_calls(name: str, state: bytes | None) -> None:
     program = Programs(app).build(name, state)
     for text in ("my secret", "hello"):
         answer = program.call({"text": text}, SESSION)
         assert (asyncio.run(answer) if inspect.isawaitable(answer) else answer) == {"turns": [text]}
 
 
-def test_a_program_that_may_keep_what_it_changes_does() -> None:
+def test_keeps_setting_preserves_mutations() -> None:
     other = meshnode.App()
     other.program("chat", keeps="worker")(closure)
     program = Programs(other).build("chat", None)

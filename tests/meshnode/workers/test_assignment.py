@@ -26,7 +26,7 @@ def test_jobs_go_to_the_freest_worker_in_order() -> None:
     assert (assignment.slots, assignment.running, assignment.queued) == (4, 3, 0)
 
 
-def test_what_finds_no_slot_waits_until_one_is_free() -> None:
+def test_job_waits_for_a_free_slot() -> None:
     assignment = with_seats(1)
     assert add(assignment, 1, 2) == [("w0", 1)]
     assert assignment.queued == 1
@@ -34,7 +34,7 @@ def test_what_finds_no_slot_waits_until_one_is_free() -> None:
     assert assignment.assign() == [("w0", 2)]
 
 
-def test_a_closed_worker_keeps_what_it_holds_and_gets_no_more() -> None:
+def test_closed_worker_keeps_its_jobs_and_gets_no_new_ones() -> None:
     assignment = with_seats(2)
     add(assignment, 1)
     assignment.close("w0")
@@ -92,7 +92,7 @@ def test_a_worker_is_emptied_for_a_suspect_while_the_others_go_on() -> None:
     assert assignment.assign() == [("w0", 5)]
 
 
-def test_a_cancelled_suspect_gives_its_room_back() -> None:
+def test_cancelled_suspect_releases_its_reservation() -> None:
     assignment = with_seats(2, 1)
     add(assignment, 1, 2, 3)
     assignment.unseat("w1")
@@ -105,7 +105,7 @@ def test_a_cancelled_suspect_gives_its_room_back() -> None:
     assert assignment.assign() == [("w0", 4)]
 
 
-def test_a_worker_of_many_slots_is_given_jobs_ahead_that_it_begins_in_order() -> None:
+def test_large_worker_prefetches_jobs_in_order() -> None:
     assignment = with_seats(8, 1)
     assert [job for _, job in add(assignment, *range(1, 14))] == list(range(1, 12))
     assert list(assignment.seats["w0"].ahead) == [10, 11], "a quarter of its slots; of a single slot none"
@@ -118,14 +118,14 @@ def test_a_worker_of_many_slots_is_given_jobs_ahead_that_it_begins_in_order() ->
     assert assignment.free(2) == 12
 
 
-def test_free_slots_go_before_room_ahead() -> None:
+def test_free_slots_are_filled_before_prefetching() -> None:
     assignment = with_seats(4, 4)
     given = add(assignment, *range(1, 9))
     assert sorted(name for name, _ in given) == ["w0"] * 4 + ["w1"] * 4
     assert not assignment.seats["w0"].ahead
 
 
-def test_what_a_lost_worker_had_not_begun_is_no_suspect() -> None:
+def test_prefetched_jobs_do_not_become_suspects() -> None:
     assignment = with_seats(4)
     add(assignment, 1, 2, 3, 4, 5, 6)
     assert list(assignment.seats["w0"].ahead) == [5]
@@ -174,7 +174,7 @@ def test_a_job_is_in_one_place_and_a_suspect_alone(steps: list[tuple[str, int]])
             assert len(seat.ahead) <= seat.slots // SLOTS_FOR_ONE_AHEAD
             if any(assignment.losses(job) for job in seat.held):
                 assert len(seat.held) == 1
-    # Nothing is forgotten: with an idle worker whatever waits is given out in the end.
+    # With an idle worker, every waiting job is eventually assigned.
     for name in list(assignment.seats):
         ended |= set(assignment.unseat(name))
     assignment.seat("last", 2)
@@ -185,7 +185,7 @@ def test_a_job_is_in_one_place_and_a_suspect_alone(steps: list[tuple[str, int]])
     assert ended == set(range(1, jobs + 1))
 
 
-def test_where_losses_are_forgiven_jobs_run_beside_each_other_until_one_is_suspected() -> None:
+def test_forgiven_crashes_do_not_isolate_jobs() -> None:
     assignment = Assignment(forgiven=1)
     assignment.seat("a", 2)
     for job in (1, 2):
@@ -193,7 +193,7 @@ def test_where_losses_are_forgiven_jobs_run_beside_each_other_until_one_is_suspe
     assert assignment.assign() == [("a", 1), ("a", 2)]
     assignment.unseat("a")
     assignment.seat("b", 2)
-    assert assignment.assign() == [("b", 1), ("b", 2)]  # as if nothing were
+    assert assignment.assign() == [("b", 1), ("b", 2)]  # not suspected yet
     assignment.unseat("b")
     assignment.seat("c", 2)
     assert assignment.assign() == [("c", 1)]  # alone, from now on

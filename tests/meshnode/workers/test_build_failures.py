@@ -13,7 +13,7 @@ from meshnode.workers.pool import ThreadPool
 from tests.meshnode.workers.conftest import answer, task
 
 
-async def test_a_program_that_can_not_be_built_is_told_until_it_can(tmp_path: Path) -> None:
+async def test_build_failure_is_reported_until_a_build_succeeds(tmp_path: Path) -> None:
     app, key = App(), tmp_path / "key"
 
     @app.program("keyed")

@@ -1,4 +1,4 @@
-"""Programs that block or kill their worker cost no neighbour its row, and are not asked for again and again."""
+"""Programs that block or kill their worker do not fail other tasks and are not retried forever."""
 
 from __future__ import annotations
 
@@ -48,9 +48,7 @@ def mixed():
 """
 
 
-async def test_a_coroutine_that_blocks_the_others_is_ended_and_they_go_on(
-    one_worker: WorkerPool, tmp_path: Path
-) -> None:
+async def test_blocking_coroutine_is_interrupted_and_others_continue(one_worker: WorkerPool, tmp_path: Path) -> None:
     def run(number: int, timeout_s: float) -> asyncio.Task[object]:
         asked = task(
             "mixed", began=f"{tmp_path}/{number}", ran=f"{tmp_path}/ran", block=number == 3, timeout_s=timeout_s
@@ -67,9 +65,7 @@ async def test_a_coroutine_that_blocks_the_others_is_ended_and_they_go_on(
     assert time.monotonic() - began < 30
 
 
-async def test_a_run_that_keeps_the_interpreter_is_found_and_ended_alone(
-    one_worker: WorkerPool, tmp_path: Path
-) -> None:
+async def test_only_the_run_holding_the_gil_fails(one_worker: WorkerPool, tmp_path: Path) -> None:
     def run(number: int) -> asyncio.Task[TaskReply]:
         inputs = {"began": f"{tmp_path}/{number}", "blocked": f"{tmp_path}/3", "block": number == 3}
         return asyncio.ensure_future(one_worker.run(task("backtracks", timeout_s=1.0 if number == 3 else 30, **inputs)))
@@ -82,7 +78,7 @@ async def test_a_run_that_keeps_the_interpreter_is_found_and_ended_alone(
     assert one_worker.statistics()["crashes"] == 1
 
 
-async def test_a_task_that_kills_its_workers_is_not_tried_again_where_it_did(one_worker: WorkerPool) -> None:
+async def test_crashing_task_is_not_retried_on_the_same_node(one_worker: WorkerPool) -> None:
     lethal = task("lethal")
     for attempt in (1, 2):
         with pytest.raises(WorkerCrashed, match="took its worker down 3 times"):

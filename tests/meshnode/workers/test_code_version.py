@@ -1,4 +1,4 @@
-"""What counts for the version of an app, and what does not."""
+"""The inputs to an app's version."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ APP = "import meshnode, helping\napp = meshnode.App()\n"
 
 
 def version_of(directory: Path, monkeypatch: pytest.MonkeyPatch, *, helping: str, since: float | None = None) -> str:
-    """Of an app that imports `helping`, written there long ago."""
+    """Return the version of an app with old mtimes that imports `helping`."""
     directory.mkdir(exist_ok=True)
     for name, text in (("own.py", APP), ("helping.py", helping)):
         (directory / name).write_text(text)
@@ -32,27 +32,23 @@ def is_a_tests(module: object) -> bool:
     return (getattr(module, "__file__", None) or "").startswith(str(Path(__file__).parents[2]))
 
 
-def test_the_same_files_are_one_version_wherever_they_lie(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_version_is_independent_of_location(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     here = version_of(tmp_path / "here", monkeypatch, helping="a = 1\n")
     assert here
     assert version_of(tmp_path / "there", monkeypatch, helping="a = 1\n") == here
 
 
-def test_a_change_in_what_the_app_imports_is_another_version(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_changed_import_changes_the_version(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     before = version_of(tmp_path / "app", monkeypatch, helping="a = 1\n")
     assert version_of(tmp_path / "app", monkeypatch, helping="a = 2\n") != before
 
 
-def test_a_file_written_while_it_was_loaded_is_a_version_of_its_own(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_file_modified_during_loading_gives_a_unique_version(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     versions = {version_of(tmp_path / "app", monkeypatch, helping="a = 1\n", since=0.0) for _ in range(2)}
     assert len(versions) == 2
 
 
-def test_another_release_of_a_package_that_the_app_imports_is_another_version(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_package_upgrade_changes_the_version(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     found = set()
     for release in ("1.0", "1.0", "1.1"):
         monkeypatch.setattr("importlib.metadata.version", lambda name, release=release: f"{name} {release}")

@@ -1,4 +1,4 @@
-"""What every pool does, in processes or in threads."""
+"""Behaviour common to process and thread pools."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ pytestmark = pytest.mark.filterwarnings(
 )
 
 
-async def test_many_tasks_get_each_its_own_answer(pool: WorkerPool) -> None:
+async def test_concurrent_tasks_get_their_own_results(pool: WorkerPool) -> None:
     results = await asyncio.gather(*[pool.run(task("echo", text=n)) for n in range(60)])
     assert [answer(result) for result in results] == list(range(60))
     assert (pool.slots, pool.busy) == (4, 0)
     assert pool.statistics()["done"] == 60
 
 
-async def test_a_full_queue_refuses_with_when_to_come_back(pool: WorkerPool, tmp_path: Path) -> None:
+async def test_full_queue_rejects_with_retry_after(pool: WorkerPool, tmp_path: Path) -> None:
     waiting = [
         asyncio.create_task(pool.run(task("wait", began=str(tmp_path / f"{n}"), end=str(tmp_path / "end"))))
         for n in range(104)
@@ -43,7 +43,7 @@ async def test_a_full_queue_refuses_with_when_to_come_back(pool: WorkerPool, tmp
 
 
 @pytest.mark.parametrize("how", ["spin", "sleep"])
-async def test_a_run_out_of_time_is_a_timeout_and_costs_no_other(pool: WorkerPool, tmp_path: Path, how: str) -> None:
+async def test_timeout_does_not_affect_other_runs(pool: WorkerPool, tmp_path: Path, how: str) -> None:
     await pool.run(task("misbehave", how="nothing"))  # built: the time counts from here
     other = asyncio.create_task(pool.run(task("wait", began=str(tmp_path / "began"), end=str(tmp_path / "end"))))
     await until((tmp_path / "began").exists)
@@ -59,7 +59,7 @@ async def test_a_run_out_of_time_is_a_timeout_and_costs_no_other(pool: WorkerPoo
     assert pool.statistics()["crashes"] == 0
 
 
-async def test_a_coroutine_out_of_time_is_cancelled(pool: WorkerPool, tmp_path: Path) -> None:
+async def test_timed_out_coroutine_is_cancelled(pool: WorkerPool, tmp_path: Path) -> None:
     await pool.run(task("wait_async", began=str(tmp_path / "0"), end=str(tmp_path)))
     late = task("wait_async", timeout_s=0.1, began=str(tmp_path / "1"), end=str(tmp_path / "never"))
     await out_of_time(pool, late, (tmp_path / "1").exists)
@@ -68,7 +68,7 @@ async def test_a_coroutine_out_of_time_is_cancelled(pool: WorkerPool, tmp_path: 
     assert pool.statistics()["restarts"] == 0
 
 
-async def test_a_coroutine_that_will_not_be_cancelled_costs_its_worker(pool: WorkerPool, tmp_path: Path) -> None:
+async def test_uncancellable_coroutine_replaces_its_worker(pool: WorkerPool, tmp_path: Path) -> None:
     await pool.run(task("echo_async", text="x"))
     await out_of_time(pool, task("deaf", timeout_s=0.05, began=str(tmp_path / "0")), (tmp_path / "0").exists)
     await until(lambda: [worker["name"] for worker in pool.statistics()["workers"]] == ["worker-2"])
@@ -85,7 +85,7 @@ async def test_cancelling_cancels_a_coroutine(pool: WorkerPool, tmp_path: Path) 
     await until(lambda: pool.busy == 0)
 
 
-async def test_cancelling_ends_what_a_thread_does_and_frees_its_slot(
+async def test_cancelling_interrupts_a_thread_and_frees_its_slot(
     pool: WorkerPool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     told: list[int] = []
@@ -101,7 +101,7 @@ async def test_cancelling_ends_what_a_thread_does_and_frees_its_slot(
     assert pool.statistics()["restarts"] == 0
 
 
-async def test_cancelling_what_waits_takes_it_out_of_the_queue(pool: WorkerPool, tmp_path: Path) -> None:
+async def test_cancelling_removes_a_queued_task(pool: WorkerPool, tmp_path: Path) -> None:
     blocking = [
         asyncio.create_task(pool.run(task("wait", began=str(tmp_path / f"{n}"), end=str(tmp_path / "end"))))
         for n in range(4)
@@ -115,7 +115,7 @@ async def test_cancelling_what_waits_takes_it_out_of_the_queue(pool: WorkerPool,
     assert pool.statistics()["done"] == 4
 
 
-async def test_draining_waits_for_what_runs_and_refuses_what_comes(pool: WorkerPool, tmp_path: Path) -> None:
+async def test_drain_finishes_running_tasks_and_rejects_new_ones(pool: WorkerPool, tmp_path: Path) -> None:
     running = asyncio.create_task(pool.run(task("wait", began=str(tmp_path / "began"), end=str(tmp_path / "end"))))
     await until((tmp_path / "began").exists)
     assert not await pool.drain(0.01)
@@ -127,7 +127,7 @@ async def test_draining_waits_for_what_runs_and_refuses_what_comes(pool: WorkerP
     assert answer(await running)
 
 
-async def test_closing_fails_what_runs_and_what_waits(pool: WorkerPool, tmp_path: Path) -> None:
+async def test_close_fails_running_and_queued_tasks(pool: WorkerPool, tmp_path: Path) -> None:
     running = [
         asyncio.create_task(pool.run(task("wait", began=str(tmp_path / f"{n}"), end=str(tmp_path / "end"))))
         for n in range(6)
@@ -142,7 +142,7 @@ async def test_closing_fails_what_runs_and_what_waits(pool: WorkerPool, tmp_path
     (tmp_path / "end").touch()
 
 
-async def test_tool_calls_go_to_the_seam_and_end_with_their_run(pool: WorkerPool) -> None:
+async def test_tool_calls_are_routed_and_end_with_their_run(pool: WorkerPool) -> None:
     asked: list[Any] = []
     cancelled = asyncio.Event()
 

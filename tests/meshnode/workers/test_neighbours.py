@@ -19,7 +19,7 @@ SEED = int(os.environ.get("SEED", "1"))
 
 
 @pytest.mark.parametrize("nodes", [1, 3])
-async def test_no_program_costs_a_neighbour_its_row(nodes: int) -> None:
+async def test_misbehaving_programs_do_not_fail_other_tasks(nodes: int) -> None:
     draw = random.Random(SEED * 10 + nodes)
     ways = [*draw.sample([*RAISE], 6), *draw.sample([*ANSWER], 2), draw.choice([*CRASH])]
     draw.shuffle(ways)

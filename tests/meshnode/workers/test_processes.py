@@ -1,4 +1,4 @@
-"""What only processes do: be killed, hang, fill memory, print, fork, and be replaced. See faults 26 to 28."""
+"""Behaviour specific to worker processes: kills, hangs, memory limits, output, forks and replacement."""
 
 from __future__ import annotations
 
@@ -128,13 +128,11 @@ async def test_a_pause_of_the_node_itself_kills_no_worker() -> None:
 @pytest.mark.usefixtures("asked_often")
 async def test_a_coroutine_that_blocks_its_loop_is_named_as_such(tmp_path: Path) -> None:
     async with WorkerPool(app, threads=2, limits=Limits(liveness_s=0.3)) as pool:
-        with pytest.raises(
-            WorkerCrashed, match=r"did not answer for 0\.3 s: it was blocked \(avoid blocking calls"
-        ):
+        with pytest.raises(WorkerCrashed, match=r"did not answer for 0\.3 s: it was blocked \(avoid blocking calls"):
             await pool.run(task("block_loop"))
 
 
-async def test_a_blocked_loop_past_the_tasks_time_is_a_timeout_and_blames_no_other(
+async def test_blocked_loop_times_out_only_the_culprit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("meshnode.workers.pool.OVERDUE_S", 0.2)
@@ -157,7 +155,7 @@ async def test_a_worker_that_fills_memory_is_killed_and_its_task_given_up() -> N
         assert answer(await pool.run(task("echo", text="x"))) == "x"
 
 
-async def test_what_a_program_prints_breaks_nothing_and_goes_to_stderr(capfd: pytest.CaptureFixture[str]) -> None:
+async def test_program_output_goes_to_stderr(capfd: pytest.CaptureFixture[str]) -> None:
     async with WorkerPool(app) as pool:
         assert answer(await pool.run(task("misbehave", how="print"))) == "fine"
     out, err = capfd.readouterr()
@@ -166,7 +164,7 @@ async def test_what_a_program_prints_breaks_nothing_and_goes_to_stderr(capfd: py
 
 
 @pytest.mark.parametrize("how", ["fork", "spawn"])
-async def test_what_a_worker_has_forked_dies_with_it(processes: WorkerPool, tmp_path: Path, how: str) -> None:
+async def test_forked_children_die_with_the_worker(processes: WorkerPool, tmp_path: Path, how: str) -> None:
     path = tmp_path / "pid"
     running = asyncio.create_task(processes.run(task("misbehave", how=how, path=str(path))))
     child, *parent = map(int, (await until(lambda: path.exists() and path.read_text())).split())
@@ -177,9 +175,7 @@ async def test_what_a_worker_has_forked_dies_with_it(processes: WorkerPool, tmp_
     running.cancel()
 
 
-async def test_what_a_worker_started_in_a_session_of_its_own_dies_with_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_detached_children_die_with_the_worker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     text = (
         "import subprocess\napp = meshnode.App()\n@app.program('browse')\ndef browse():\n    def run(inputs):\n"
         "        return {'answer': subprocess.Popen(['sleep', '600'], start_new_session=True).pid}\n    return run\n"
@@ -206,7 +202,7 @@ async def test_new_workers_come_up_after_the_temporary_folder_was_cleaned(
         assert answer(await pool.run(task("echo", text="anew"))) == "anew"
 
 
-async def test_a_forked_copy_of_a_run_answers_nobody_and_ends(processes: WorkerPool, tmp_path: Path) -> None:
+async def test_forked_copy_exits_without_replying(processes: WorkerPool, tmp_path: Path) -> None:
     path = tmp_path / "pid"
     result = unpack((await processes.run(task("misbehave", how="fork_and_return", path=str(path)))).prediction)
     child = int(await until(lambda: is_written(path)))
@@ -263,7 +259,7 @@ def is_written(path: Path) -> str:
         ("app = 3\n", "expected a meshnode.App, got int; `meshnode init DIR` creates an example app"),
     ],
 )
-async def test_an_app_that_does_not_load_in_a_worker_is_said_on_one_line(
+async def test_worker_load_error_is_one_line(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, text: str, message: str
 ) -> None:
     pool = WorkerPool(Elsewhere(tmp_path, text))
@@ -274,7 +270,7 @@ async def test_an_app_that_does_not_load_in_a_worker_is_said_on_one_line(
 
 
 class Elsewhere(App):
-    """An app whose file, as a worker loads it, is another one: this process could not load that."""
+    """Return an app that workers load from a different file, which this process could not load."""
 
     def __init__(self, directory: Path, text: str) -> None:
         super().__init__()
@@ -345,9 +341,7 @@ async def test_a_reload_that_fails_leaves_everything_as_it_was(tmp_path: Path, m
         assert answer(await pool.run(task("version"))) == "old"
 
 
-async def test_what_a_user_calls_a_module_does_not_harm_a_worker(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_user_module_names_do_not_shadow_worker_imports(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     for name in ("zmq", "types", "channels"):
         (tmp_path / f"{name}.py").write_text("raise RuntimeError('shadowed')\n")

@@ -1,4 +1,4 @@
-"""What a program and a tool may do, and what is said when they do something else; in processes and in threads."""
+"""Valid and invalid programs and tools, in process and thread pools."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ async def pool(request: pytest.FixtureRequest) -> AsyncIterator[WorkerPool]:
 
 
 @pytest.mark.parametrize("program", ["echo", "echo_async"])
-async def test_a_program_runs_and_says_where_and_how_long(pool: WorkerPool, program: str) -> None:
+async def test_result_reports_the_worker_and_duration(pool: WorkerPool, program: str) -> None:
     result = await pool.run(task(program, text="hi"))
     assert unpack(result.prediction) == {"answer": "hi"}
     assert result.worker == "worker-1"
@@ -68,7 +68,7 @@ async def test_a_call_that_takes_a_state_is_given_it(pool: WorkerPool) -> None:
         assert answer(await pool.run(msgspec.structs.replace(task(program, text="x"), state=state))) == "bye x, loud"
 
 
-async def test_a_states_variables_stand_over_the_meshs(pool: WorkerPool) -> None:
+async def test_state_variables_override_shared_ones(pool: WorkerPool) -> None:
     pool.set_variables({"style": "rich", "other": 1})
     state = b'{"variables": {"style": "bare"}}'
     result = unpack((await pool.run(msgspec.structs.replace(task("session"), state=state))).prediction)
@@ -77,7 +77,7 @@ async def test_a_states_variables_stand_over_the_meshs(pool: WorkerPool) -> None
     pool.set_variables({})
 
 
-async def test_what_a_program_raises_is_its_result_with_the_users_frames_only(pool: WorkerPool) -> None:
+async def test_program_error_has_only_user_frames(pool: WorkerPool) -> None:
     error = (await pool.run(task("raises", text="way"))).error
     assert error is not None
     assert (error.type, error.message) == ("ValueError", "no way")
@@ -101,13 +101,13 @@ async def test_a_program_that_exits_ends_its_run_only(pool: WorkerPool) -> None:
         ("socket", "prediction.x: a lock can not travel"),
     ],
 )
-async def test_a_prediction_that_is_none_is_the_programs_error(pool: WorkerPool, what: str, message: str) -> None:
+async def test_invalid_prediction_is_a_program_error(pool: WorkerPool, what: str, message: str) -> None:
     error = (await pool.run(task("returns", text=what))).error
     assert error is not None
     assert message in error.message
 
 
-async def test_what_can_not_be_run_is_declined(pool: WorkerPool) -> None:
+async def test_unrunnable_task_is_declined(pool: WorkerPool) -> None:
     with pytest.raises(UnknownMethod, match=r"no program 'nope'; there is: block_loop, "):
         await pool.run(task("nope"))
     with pytest.raises(
@@ -134,14 +134,14 @@ async def test_a_named_metric_scores_in_the_worker(pool: WorkerPool, program: st
 
 
 @pytest.mark.parametrize(("text", "kind"), [("crash", "KeyError"), ("nan", "ValueError")])
-async def test_what_a_metric_does_wrong_is_the_rows_error(pool: WorkerPool, text: str, kind: str) -> None:
+async def test_metric_failure_is_a_row_error(pool: WorkerPool, text: str, kind: str) -> None:
     result = await pool.run(msgspec.structs.replace(task("echo", text=text), metric="length"))
     assert result.error is not None
     assert (result.error.type, result.score) == (kind, None)
     assert unpack(result.prediction) == {"answer": text}
 
 
-async def test_a_session_tells_caller_and_variables(pool: WorkerPool) -> None:
+async def test_session_exposes_the_caller_and_variables(pool: WorkerPool) -> None:
     assert answer(await pool.run(task("session"))) == "plain"
     pool.set_variables({"style": "rich", "other": 1})
     asked = msgspec.structs.replace(task("session"), caller="node-a", session="s1", variables=pack({"other": 2}))
@@ -168,7 +168,7 @@ async def test_a_program_is_prepared_once_for_the_values_it_reads(pool: WorkerPo
     assert await run() == first, "what was prepared is kept"
 
 
-async def test_what_init_raises_is_the_rows_error_and_the_next_run_tries_again(pool: WorkerPool) -> None:
+async def test_init_failure_is_a_row_error_and_is_retried(pool: WorkerPool) -> None:
     for _ in range(2):
         impossible = msgspec.structs.replace(task("prepared"), variables=pack({"style": "impossible"}))
         error = (await pool.run(impossible)).error
@@ -178,7 +178,7 @@ async def test_what_init_raises_is_the_rows_error_and_the_next_run_tries_again(p
     assert answer(await pool.run(possible)) == "plain of nobody"
 
 
-async def test_an_init_that_only_waits_for_a_plain_forward_is_refused() -> None:
+async def test_async_init_with_sync_forward_is_rejected() -> None:
     class Mixed:
         async def init(self, session: Any) -> None: ...
         def forward(self, inputs: Any) -> Any: ...
@@ -218,7 +218,7 @@ async def test_a_program_sees_what_went_wrong_in_a_tool(pool: WorkerPool) -> Non
         assert message in error.message
 
 
-async def test_tools_lead_to_tools_so_deep_and_no_deeper(pool: WorkerPool) -> None:
+async def test_tool_call_depth_is_bounded(pool: WorkerPool) -> None:
     asked = msgspec.structs.replace(task("uses_tools", tool="shout", args={"text": "x"}), depth=MAX_TOOL_DEPTH)
     error = (await pool.run(asked)).error
     assert error is not None

@@ -1,4 +1,4 @@
-"""Workers that can't be started, come up changed or not at all; played by puppets, so that none costs a process."""
+"""Worker supervision with fake workers: failed starts, version changes and stuck runs."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.waiting import until
 
 
 class Puppet:
-    """A worker whose words the test speaks."""
+    """A fake worker whose messages the test controls."""
 
     pid = None
 
@@ -54,7 +54,7 @@ class Puppet:
 
 
 class Stage:
-    """Makes puppets. `refusal`: what the system says to the next ones; `loads`: whether they come up by themselves."""
+    """A host of fake workers. refusal: the error for new launches. loads: whether they become ready automatically."""
 
     def __init__(self) -> None:
         self.living: dict[str, Puppet] = {}
@@ -87,7 +87,7 @@ def stage(monkeypatch: pytest.MonkeyPatch) -> Stage:
 
 @pytest.fixture
 async def pool(stage: Stage) -> AsyncIterator[WorkerPool]:
-    """One place of four slots."""
+    """A pool of one worker with four slots."""
     async with WorkerPool(App(), threads=4, host=stage) as pool:
         yield pool
 
@@ -121,7 +121,7 @@ async def test_a_worker_that_cannot_be_started_is_tried_again_until_it_can(pool:
     assert pool.trouble == ""
 
 
-async def test_what_is_given_up_is_reported_and_comes_back_by_itself(pool: WorkerPool, stage: Stage) -> None:
+async def test_crash_loop_is_reported_and_recovers(pool: WorkerPool, stage: Stage) -> None:
     stage.refusal = OSError(12, "Cannot allocate memory")
     stage.living["worker-1"].end("killed by SIGKILL")
     waiting = asyncio.ensure_future(pool.run(task("echo")))
@@ -134,7 +134,7 @@ async def test_what_is_given_up_is_reported_and_comes_back_by_itself(pool: Worke
     assert pool.statistics()["given_up"] == []
 
 
-async def test_a_start_that_the_system_refuses_is_said_on_one_line(stage: Stage) -> None:
+async def test_launch_error_is_one_line(stage: Stage) -> None:
     stage.refusal = OSError(11, "Resource temporarily unavailable")
     with pytest.raises(MeshError, match=r"^a worker could not be started: Resource temporarily unavailable$"):
         await WorkerPool(App(), host=stage).start()
@@ -158,7 +158,7 @@ async def test_new_workers_take_no_task_before_all_have_loaded_the_app(stage: St
         assert {result.worker for result in await asyncio.gather(*running)} == {"worker-1", "worker-2"}
 
 
-async def test_when_the_app_was_changed_a_worker_that_is_replaced_takes_the_others_with_it(stage: Stage) -> None:
+async def test_restart_with_a_changed_app_reloads_all_workers(stage: Stage) -> None:
     async with WorkerPool(App(), workers=2, threads=1, host=stage) as pool:
         assert pool.version == "one"
         running = asyncio.ensure_future(pool.run(task("echo")))
@@ -173,7 +173,7 @@ async def test_when_the_app_was_changed_a_worker_that_is_replaced_takes_the_othe
         await until(lambda: len(stage.living) == 2)
 
 
-async def test_an_app_that_changes_while_it_is_loaded_is_loaded_anew(stage: Stage) -> None:
+async def test_app_changed_during_loading_is_reloaded(stage: Stage) -> None:
     stage.loads = False
     pool = WorkerPool(App(), workers=2, host=stage)
     starting = asyncio.ensure_future(pool.start())
@@ -202,7 +202,7 @@ async def test_a_pool_grows_and_shrinks_without_dropping_a_task(stage: Stage) ->
         assert (pool.slots, pool.statistics()["restarts"]) == (1, 0)
 
 
-async def test_a_pool_that_shrinks_gives_up_the_worker_that_has_least_to_do(stage: Stage) -> None:
+async def test_shrinking_removes_the_least_busy_worker(stage: Stage) -> None:
     async with WorkerPool(App(), workers=3, threads=2, host=stage) as pool:
         running = [asyncio.ensure_future(pool.run(task("echo"))) for _ in range(4)]
         await until(lambda: sum(len(one.jobs) for one in stage.living.values()) == 4)
@@ -217,7 +217,7 @@ async def test_a_pool_that_shrinks_gives_up_the_worker_that_has_least_to_do(stag
         await asyncio.gather(*running)
 
 
-async def test_a_worker_more_that_cannot_be_started_harms_no_other(pool: WorkerPool, stage: Stage) -> None:
+async def test_failed_scale_up_leaves_other_workers_running(pool: WorkerPool, stage: Stage) -> None:
     stage.refusal = OSError(12, "Cannot allocate memory")
     await pool.resize(2)
     working = asyncio.ensure_future(pool.run(task("echo")))
@@ -241,7 +241,7 @@ async def late(pool: WorkerPool, worker: Puppet) -> int:
     return job
 
 
-async def test_a_worker_with_a_stuck_run_works_on_until_another_has_loaded_the_app(
+async def test_stuck_worker_serves_until_its_replacement_is_ready(
     pool: WorkerPool, stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(supervisor, "STUCK_S", 0.0)
@@ -287,7 +287,7 @@ async def test_a_stuck_run_that_ends_after_all_keeps_its_worker(
     await until(lambda: list(stage.living) == ["worker-3"])
 
 
-async def test_where_memory_has_no_room_for_two_a_stuck_worker_ends_first(
+async def test_stuck_worker_exits_first_when_memory_is_low(
     pool: WorkerPool, stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(supervisor, "STUCK_S", 0.0)

@@ -13,7 +13,7 @@ def threads() -> Threads:
     return Threads(2, "test")
 
 
-def test_at_most_so_many_threads_are_made_and_only_when_needed(threads: Threads) -> None:
+def test_threads_are_bounded_and_created_on_demand(threads: Threads) -> None:
     seen: set[str] = set()
     ended = threading.Semaphore(0)
     for _ in range(50):
@@ -75,7 +75,7 @@ def test_interrupts_never_reach_the_next_job(threads: Threads) -> None:
     threads.close()
 
 
-def test_a_job_over_is_not_interrupted(threads: Threads) -> None:
+def test_finished_job_is_not_interrupted(threads: Threads) -> None:
     ended = threading.Event()
     job = threads.submit(lambda: None, ended.set)
     assert ended.wait(60)

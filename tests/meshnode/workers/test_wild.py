@@ -1,4 +1,4 @@
-"""Whatever a program raises, prints or returns: it is told as one outcome, and its neighbours don't notice."""
+"""Any exception, output or return value yields one result and leaves other runs unaffected."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ async def outcomes(pool: WorkerPool, program: str, ways: Any, **inputs: Any) -> 
 
 
 @pytest.mark.parametrize("program", ["wild", "wild_async"])
-async def test_whatever_is_raised_is_one_failed_run(pool: WorkerPool, program: str) -> None:
+async def test_any_exception_fails_only_its_run(pool: WorkerPool, program: str) -> None:
     told = await outcomes(pool, program, RAISE)
     errors = {way: result.error for way, result in told.items()}
     assert all(errors.values()), errors
@@ -41,7 +41,7 @@ async def test_whatever_is_raised_is_one_failed_run(pool: WorkerPool, program: s
     assert (pool.statistics()["crashes"], pool.busy) == (0, 0)
 
 
-async def test_what_ends_a_loop_in_a_task_of_its_own_ends_only_its_run(pool: WorkerPool) -> None:
+async def test_loop_exit_from_a_subtask_fails_only_its_run(pool: WorkerPool) -> None:
     told = await outcomes(pool, "wild_async", ["exit", "interrupt", "half an emoji"], task=True)
     assert {way: result.error and result.error.type for way, result in told.items()} == {
         "exit": "SystemExit",

@@ -1,4 +1,4 @@
-"""Programs and metrics as people write them, models' answers included: each way to go wrong by a name."""
+"""Misbehaving programs and metrics, keyed by failure mode."""
 
 from __future__ import annotations
 
@@ -121,7 +121,7 @@ RAISE: dict[str, Callable[[], Any]] = {
     "no value": lambda: {"answer": object()},
     "itself": lambda: (value := {}, value.update(answer=value), value)[2],  # type: ignore[var-annotated,func-returns-value]
 }
-#: Each does something that its neighbours must not notice, and answers.
+#: These succeed, with side effects that must not affect other runs.
 ANSWER: dict[str, Callable[[], Any]] = {
     "text": lambda: {"answer": HALF, HALF: [HALF]},
     "print": printing,
@@ -129,13 +129,13 @@ ANSWER: dict[str, Callable[[], Any]] = {
     "shell": shell,
     "settings": lambda: {"answer": "fine" if meshnode.Config().port else ""},  # a program may be a client itself
 }
-#: Each takes its worker down, whoever else runs there.
+#: These crash their worker.
 CRASH: dict[str, Callable[[], Any]] = {
     "os._exit": lambda: os._exit(0),
     "kill": lambda: os.kill(os.getpid(), signal.SIGKILL),
     "segfault": lambda: ctypes.string_at(0),
 }
-#: Each ends only if it is ended.
+#: These hang until interrupted.
 HANG: dict[str, Callable[[], Any]] = {"sleep": lambda: time.sleep(3600), "spin": spin, "deaf": deaf}
 WAYS = {**RAISE, **ANSWER, **CRASH, **HANG}
 

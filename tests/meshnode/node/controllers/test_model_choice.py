@@ -1,4 +1,4 @@
-"""Which of several models answers, by what is measured; the controller with given figures, then real servers."""
+"""Model choice, first with given statistics and then against real servers."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def test_the_cheapest_and_quickest_above_the_floor_is_chosen() -> None:
     assert observed(None, small=(9.0, 0.0002, None), large=(8.5, 0.0002, None)) is None, "not worth a change"
 
 
-def test_a_model_that_falls_below_the_floor_is_left_and_one_that_is_not_known_is_not_chosen() -> None:
+def test_models_below_the_floor_or_unmeasured_are_not_chosen() -> None:
     assert observed(0.8, small=(1.0, 0.0, 0.7), large=(5.0, 0.01, 0.9)).after == "large"
     assert observed(0.8, small=(5.0, 0.01, 0.9), large=(1.0, 0.0, None)) is None
     assert observed(0.99, small=(1.0, 0.0, 0.7), large=(5.0, 0.01, None)) == Hold(
@@ -55,7 +55,7 @@ def test_a_model_that_falls_below_the_floor_is_left_and_one_that_is_not_known_is
     )
 
 
-def test_a_model_that_answers_nobody_is_left_however_quickly_it_fails() -> None:
+def test_fast_but_failing_model_is_dropped() -> None:
     told = {**facts(small=(0.001, 0.0, None), large=(5.0, 0.01, None)), fact("best", "small", "failed"): 0.9}
     choice = Choice("best", ("small", "large"), floor=None, second_usd=0.001)
     chosen = choice.observe(told, "small", 0.0)
@@ -75,7 +75,7 @@ def test_a_model_that_answers_nobody_is_left_however_quickly_it_fails() -> None:
         ({"any_of": []}, r"models\.best: say where it is"),
     ],
 )
-def test_what_cannot_be_is_refused_with_its_rule(section: dict[str, Any], rule: str) -> None:
+def test_invalid_settings_are_rejected(section: dict[str, Any], rule: str) -> None:
     with pytest.raises(ConfigError, match=rule):
         checked("best", section)
 
@@ -89,7 +89,7 @@ def slow(text: str, pause_s: float) -> Callable[[Asked, Callable[[bytes], Awaita
 
 
 class Served:
-    """A node with two models, and a third that is either; `acts`, so it chooses by itself."""
+    """A node with two models and a group over both, in "act" mode."""
 
     def __init__(self, one: Stub, two: Stub, **best: Any) -> None:
         models = {"one": {"base": one.base}, "two": {"base": two.base}, "best": {"any_of": ["one", "two"], **best}}
@@ -127,7 +127,7 @@ async def test_a_slowed_model_loses_its_calls_within_twenty_and_gets_them_back(m
                 pass
 
 
-async def test_when_one_fails_another_answers_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_group_fails_over_immediately(monkeypatch: pytest.MonkeyPatch) -> None:
     async with (
         Stub(whole(429, {"error": {"message": "later"}}, {"retry-after": "30"})) as one,
         Stub(said("two")) as two,
@@ -141,21 +141,21 @@ async def test_when_one_fails_another_answers_at_once(monkeypatch: pytest.Monkey
         assert time.monotonic() - began < 10, "it waited for nobody"
 
 
-async def test_so_it_does_where_the_key_of_one_has_expired() -> None:
+async def test_group_fails_over_on_an_expired_key() -> None:
     refusal = whole(401, {"error": {"message": "this key has expired"}})
     async with Stub(refusal) as one, Stub(said("two")) as two, Served(one, two) as served:
         assert await served.ask() == "two"
         assert len(one.asked) == 1
 
 
-async def test_one_that_names_another_such_name_says_so() -> None:
+async def test_nested_model_group_is_rejected() -> None:
     models = {"best": {"any_of": ["good"]}, "good": {"any_of": ["one"]}}
     async with meshnode.Node(meshnode.Config(port=0, http=False, models=models)) as node:
         with pytest.raises(UnknownMethod, match="good stands for several models itself; name those in any_of instead"):
             await node.models.chat("best", "hi")
 
 
-async def test_how_good_models_are_is_found_out_by_examples(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_quality_is_measured_with_examples(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("meshnode.node.controllers.model_quality.HURRY_S", 0.001)
     examples = tmp_path / "dev.jsonl"
     examples.write_text("".join(json.dumps({"question": f"{n}?", "answer": "forty two"}) + "\n" for n in range(5)))
@@ -177,7 +177,7 @@ async def test_how_good_models_are_is_found_out_by_examples(tmp_path: Path, monk
         assert {spent.name for spent in served.node.models.spending.sums("program", 0.0)} >= {"examples of best"}
 
 
-async def test_the_models_may_be_anywhere_in_the_mesh_but_not_choose_among_themselves() -> None:
+async def test_group_members_may_be_remote_but_not_groups() -> None:
     async with Stub(said("hello")) as stub:
         small = {"base": stub.base, "price_input": 1000.0, "price_output": 1000.0}
         first = {"small": small, "a": {"any_of": ["b"]}}

@@ -1,4 +1,4 @@
-"""A real node whose workers are turned by its controllers, and what people see and say of that."""
+"""Worker autoscaling on a real node, and its operator API."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Page:
 
 
 def crowd(node: meshnode.Node, busy: int, later_s: float = 0.0) -> None:
-    """Have its controllers look at so many tasks, twice."""
+    """Step the controllers twice with the given task count."""
     controllers = node._parts.controllers
     for seconds in (0.0, 5.0):
         controllers.engine.step({BUSY: busy, THREADS: 2, WAITING: busy - 2}, time.time() + later_s + seconds)
@@ -42,7 +42,7 @@ def processes(node: meshnode.Node) -> int:
     return len(node.health()["workers"]["workers"])
 
 
-async def test_workers_come_for_the_work_and_go_when_a_person_says_so(node: meshnode.Node) -> None:
+async def test_workers_scale_up_and_undo_scales_down(node: meshnode.Node) -> None:
     page = Page(node)
     assert (await page.advice())["decisions"] == []
     crowd(node, busy=20)
@@ -62,7 +62,7 @@ async def test_workers_come_for_the_work_and_go_when_a_person_says_so(node: mesh
     assert 'meshnode_controller_decisions_total{kind="workers",state="undone"} 1.0' in metrics
 
 
-async def test_how_far_they_may_go_is_said_while_the_node_runs(node: meshnode.Node) -> None:
+async def test_bounds_change_at_run_time(node: meshnode.Node) -> None:
     page = Page(node)
     assert await page.post(allow="workers", mode="advise") == {"nodes": ["node-1"]}
     crowd(node, busy=20)
@@ -72,7 +72,7 @@ async def test_how_far_they_may_go_is_said_while_the_node_runs(node: meshnode.No
     await until(lambda: processes(node) == 2)
 
 
-async def test_what_cannot_be_is_refused_with_the_rule() -> None:
+async def test_invalid_requests_are_rejected() -> None:
     wrong: tuple[tuple[dict[str, Any], str], ...] = (
         ({}, "say what to do: undo, take or allow"),
         ({"undo": "7"}, "there is no decision 7; see `meshnode advice`"),

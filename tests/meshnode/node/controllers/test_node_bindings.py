@@ -1,4 +1,4 @@
-"""What of a node its controllers turn."""
+"""Bindings between a node and its controllers."""
 
 from types import SimpleNamespace
 
@@ -6,11 +6,11 @@ from meshnode.node.controllers.node_bindings import turn_workers
 from meshnode.node.controllers.worker_count import BUSY, THREADS, WAITING
 
 
-def test_workers_are_turned_also_where_the_app_was_sent_later():
+def test_workers_are_tuned_after_a_late_app_push():
     sources, knobs = [], []
     engine = SimpleNamespace(attach=lambda knob, controller: knobs.append(knob.name))
     controllers = SimpleNamespace(engine=engine, gather=sources.append, demand=None)
-    pool = {"status": "degraded"}  # as a node tells that waits for its app
+    pool = {"status": "degraded"}  # as reported by a node that awaits its app
     work = SimpleNamespace(may_resize=False, workers=1, statistics=lambda: pool)
     turn_workers(controllers, work, 8)
     (look,) = sources

@@ -1,4 +1,4 @@
-"""How many workers: ahead of the usual peak, after what comes unforeseen, and no more than bring something."""
+"""Worker scaling for forecast peaks and unexpected load."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_workers_are_added_before_the_usual_peak() -> None:
     assert chosen.reason == "30 tasks at once are usual at 09:05 UTC, and there is room for 8"
 
 
-def test_a_worker_ends_only_after_it_was_not_needed_for_a_while() -> None:
+def test_scales_down_only_after_a_quiet_period() -> None:
     controller = Workers()
     facts = {THREADS: 8.0, BUSY: 3.0, WAITING: 0.0}
     for seconds in range(0, int(QUIET_S), 5):
@@ -45,7 +45,7 @@ def test_a_worker_ends_only_after_it_was_not_needed_for_a_while() -> None:
 
 
 @pytest.mark.parametrize(("gain", "stays"), [(2.0, 2), (1.05, 1)])
-def test_a_further_worker_stays_only_if_more_gets_done(gain: float, stays: int) -> None:
+def test_extra_worker_must_raise_throughput(gain: float, stays: int) -> None:
     workers = [1]
     knob = Knob(name="workers", kind="workers", fixed=1, read=lambda: workers[-1], write=workers.append, most=2)
     engine = Engine(Book(None), {"workers": Settings(mode="act")})
@@ -57,5 +57,5 @@ def test_a_further_worker_stays_only_if_more_gets_done(gain: float, stays: int) 
     assert workers[-1] == stays
 
 
-def test_without_its_figures_it_cannot_tell() -> None:
+def test_holds_without_statistics() -> None:
     assert Workers().observe({THREADS: 8.0}, 1, 0.0) == Hold("worker statistics are unavailable")

@@ -1,4 +1,4 @@
-"""Each call works on a program as it was built: nothing one leaves reaches the next, and an index is there once."""
+"""Each call gets an isolated copy of the program, while large arrays are shared."""
 
 from __future__ import annotations
 
@@ -105,7 +105,7 @@ BUILDERS: dict[str, Callable[[], Callable[[str], Any]]] = {
 
 
 @pytest.mark.parametrize("whose", BUILDERS)
-def test_what_a_call_leaves_is_gone_with_it(whose: str) -> None:
+def test_mutations_do_not_leak_between_calls(whose: str) -> None:
     built = Built(BUILDERS[whose]())
     first = built.fresh()
     alone = [first("mine"), first("again")]
@@ -114,7 +114,7 @@ def test_what_a_call_leaves_is_gone_with_it(whose: str) -> None:
     assert alone[0] != alone[1], "within a call it keeps what it keeps"
 
 
-def test_what_can_not_change_or_be_copied_is_shared() -> None:
+def test_immutable_and_uncopyable_values_are_shared() -> None:
     lock, path = threading.Lock(), Path("x")
 
     class Closing:
@@ -127,13 +127,13 @@ def test_what_can_not_change_or_be_copied_is_shared() -> None:
         return lock, path, closing
 
     assert Built(len).is_changeless
-    assert Built(test_what_can_not_change_or_be_copied_is_shared).is_changeless
+    assert Built(test_immutable_and_uncopyable_values_are_shared).is_changeless
     shared = Built(program).fresh()()
     assert shared[0] is lock
     assert shared[2] is closing
 
 
-def test_a_large_array_is_in_memory_once_and_the_kernel_tells_who_wrote_to_it() -> None:
+def test_large_array_is_shared_and_writes_are_detected() -> None:
     index = numpy.arange(LARGE, dtype="f8").reshape(-1, 2)
     built = Built({"index": index, "turned": index.T.copy(order="F")})
     one, other = built.fresh(), built.fresh()
@@ -159,7 +159,7 @@ def test_a_variant_shares_all_but_what_it_changes() -> None:
 
 
 def as_it_was_told(before: Any, now: Any) -> list[str]:
-    """Bring a program to where another is, by what is told of their differences."""
+    """Apply the differences between two programs."""
     names = []
     for way, was, is_now in list(differences(before, now, lambda *_: frozenset())):
         names.append(name_of(way))
@@ -167,7 +167,7 @@ def as_it_was_told(before: Any, now: Any) -> list[str]:
     return names
 
 
-def test_differences_are_told_and_made_elsewhere() -> None:
+def test_differences_apply_to_another_copy() -> None:
     chat = Chat()
     chat.draft = 1  # type: ignore[attr-defined]  # as programs do
     mine, theirs = Built(chat).fresh(), Built(chat).fresh()
@@ -181,7 +181,7 @@ def test_differences_are_told_and_made_elsewhere() -> None:
     assert as_it_was_told(mine, theirs) == []
 
 
-def test_two_things_that_change_alike_are_both_told() -> None:
+def test_identical_changes_to_two_values_are_both_reported() -> None:
     note, turns = SimpleNamespace(text="n"), ["a"]
     before = {"asked": 0, "answered": 0, "last": None, "best": None, "pair": (1, 2), "twin": (1, 2), "said": turns}
     now = {**before, "asked": 1, "answered": 1, "last": note, "best": note, "pair": (1, 3), "said": ["a", "b"]}
@@ -193,14 +193,14 @@ def test_two_things_that_change_alike_are_both_told() -> None:
     assert before["heard"] == ["a", "b"], "one list, which went on once"
 
 
-def test_what_a_function_encloses_is_told_too() -> None:
+def test_closure_changes_are_reported() -> None:
     mine, theirs = Built(in_closures()).fresh(), Built(in_closures()).fresh()
     theirs("x")
     assert as_it_was_told(mine, theirs) == ["number", "remember.turns"]
     assert mine("y") == theirs("y")
 
 
-def test_tables_are_copied_whole_and_what_is_referred_to_twice_stays_one() -> None:
+def test_tables_are_copied_and_aliasing_is_preserved() -> None:
     rows: list[Any] = [{"text": str(number), "tags": ["a"]} for number in range(5)]
     records = [Row(str(number)) for number in range(5)]
     built = Built({"rows": rows, "records": records, "latest": rows[2], "first": records[0]})

@@ -20,13 +20,13 @@ from tests.meshnode.workers.crowd import app, shout
 
 
 class Wire:
-    """Two nodes that hear each other; what passes is encoded, as on a channel."""
+    """Two connected nodes whose messages are encoded as on a channel."""
 
     def __init__(self) -> None:
         self.nodes: dict[str, Any] = {}
         self.passed: list[str] = []
         self.strangers: set[str] = set()
-        self.refused = asyncio.Event()  # set when somebody asked for a stranger
+        self.refused = asyncio.Event()  # set on a request to an unknown peer
         self.changes: asyncio.Queue[MemberChange] = asyncio.Queue()
 
 
@@ -81,13 +81,13 @@ def asked_by(caller: str, tool: str, **args: Any) -> Task:
     return msgspec.structs.replace(task("uses_tools", tool=tool, args=args), caller=caller)
 
 
-async def test_a_program_calls_the_tools_of_whoever_asked_for_it(mesh: tuple[WorkerPool, Wire]) -> None:
+async def test_program_uses_the_callers_tools(mesh: tuple[WorkerPool, Wire]) -> None:
     pool, wire = mesh
     assert answer(await pool.run(asked_by("owner", "shout", text="hi", times=2))) == shout("hi", 2)
     assert wire.passed == ["worker>owner shout"]
 
 
-async def test_who_asked_may_become_known_only_while_the_program_runs(mesh: tuple[WorkerPool, Wire]) -> None:
+async def test_caller_may_be_discovered_during_the_run(mesh: tuple[WorkerPool, Wire]) -> None:
     pool, wire = mesh
     wire.strangers.add("owner")
     running = asyncio.create_task(pool.run(asked_by("owner", "shout", text="hi")))
@@ -98,7 +98,7 @@ async def test_who_asked_may_become_known_only_while_the_program_runs(mesh: tupl
     assert answer(await running) == shout("hi")
 
 
-async def test_who_asked_and_stays_unknown_is_unreachable(
+async def test_undiscovered_caller_is_unreachable(
     mesh: tuple[WorkerPool, Wire], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tool_calls, "INTRODUCED_S", 0.01)
@@ -109,7 +109,7 @@ async def test_who_asked_and_stays_unknown_is_unreachable(
     assert (error.type, error.message) == (Unreachable.__name__, "no member is named 'owner'")
 
 
-async def test_a_run_of_this_nodes_own_uses_its_own_tools(mesh: tuple[WorkerPool, Wire]) -> None:
+async def test_local_run_uses_local_tools(mesh: tuple[WorkerPool, Wire]) -> None:
     pool, wire = mesh
     for caller in ("", "worker"):
         error = (await pool.run(asked_by(caller, "shout", text="hi"))).error
@@ -118,7 +118,7 @@ async def test_a_run_of_this_nodes_own_uses_its_own_tools(mesh: tuple[WorkerPool
     assert wire.passed == []
 
 
-async def test_what_the_owner_refuses_or_raises_reaches_the_program(mesh: tuple[WorkerPool, Wire]) -> None:
+async def test_tool_errors_reach_the_program(mesh: tuple[WorkerPool, Wire]) -> None:
     pool, _ = mesh
     cases: list[tuple[dict[str, Any], type[Exception], str]] = [
         ({"text": 1}, InvalidInput, "tool 'shout': text: Expected `str`, got `int`"),
@@ -130,7 +130,7 @@ async def test_what_the_owner_refuses_or_raises_reaches_the_program(mesh: tuple[
         assert (error.type, error.message) == (kind.__name__, message)
 
 
-async def test_how_deep_tools_lead_is_known_at_the_owner_too(mesh: tuple[WorkerPool, Wire]) -> None:
+async def test_call_depth_propagates_to_the_owner(mesh: tuple[WorkerPool, Wire]) -> None:
     pool, wire = mesh
     deep = msgspec.structs.replace(asked_by("owner", "how_deep"), depth=MAX_TOOL_DEPTH - 1)
     assert [answer(await pool.run(task)) for task in (asked_by("owner", "how_deep"), deep)] == [1, MAX_TOOL_DEPTH]
@@ -140,7 +140,7 @@ async def test_how_deep_tools_lead_is_known_at_the_owner_too(mesh: tuple[WorkerP
     assert wire.passed == ["worker>owner how_deep"] * 2
 
 
-async def test_arguments_that_are_no_mapping_are_refused(mesh: tuple[WorkerPool, Wire]) -> None:
+async def test_non_mapping_arguments_are_rejected(mesh: tuple[WorkerPool, Wire]) -> None:
     _, wire = mesh
     with pytest.raises(InvalidInput, match="arguments must be a mapping by name, not a list"):
         await wire.nodes["owner"](CallTool("shout", pack([1])), Caller("worker", 0.0))

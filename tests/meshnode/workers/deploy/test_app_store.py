@@ -1,4 +1,4 @@
-"""What a host keeps of the apps it was sent: whole, or not at all."""
+"""Atomic storage of pushed apps."""
 
 import msgspec
 import pytest
@@ -19,7 +19,7 @@ def names(root):
     return sorted(entry.name for entry in root.iterdir())
 
 
-def test_what_came_is_there_after_a_restart(tmp_path):
+def test_app_survives_a_restart(tmp_path):
     kept = KeptApps(tmp_path / "apps")
     assert kept.folder is None
     assert take(kept, a="1", b="2") == Changes(["a", "b"])
@@ -30,7 +30,7 @@ def test_what_came_is_there_after_a_restart(tmp_path):
     assert again.state.previous.sender == "host-a"
 
 
-def test_a_file_that_the_host_has_need_not_come_unless_a_program_changed_it(tmp_path):
+def test_unmodified_files_need_not_be_resent(tmp_path):
     kept = KeptApps(tmp_path)
     take(kept, a="1", b="2")
     known = {one.path: one for one in kept.files()}
@@ -43,7 +43,7 @@ def test_a_file_that_the_host_has_need_not_come_unless_a_program_changed_it(tmp_
         kept.write([known["a"]], "")
 
 
-def test_what_does_not_arrive_whole_leaves_nothing(tmp_path, monkeypatch):
+def test_incomplete_push_leaves_nothing(tmp_path, monkeypatch):
     kept = KeptApps(tmp_path)
     take(kept, a="1")
     there = names(tmp_path)
@@ -63,7 +63,7 @@ def test_what_does_not_arrive_whole_leaves_nothing(tmp_path, monkeypatch):
     assert KeptApps(tmp_path).folder == kept.folder
 
 
-def test_only_the_current_the_one_before_and_those_in_use_stay(tmp_path):
+def test_pruning_keeps_current_previous_and_active_apps(tmp_path):
     kept = KeptApps(tmp_path)
     (tmp_path / "notes.txt").write_text("not ours")
     folders = []
@@ -101,7 +101,7 @@ def test_files_of_the_user_are_never_deleted_or_overwritten(tmp_path):
         KeptApps(tmp_path)
 
 
-def test_a_stored_way_back_to_the_same_files_is_none(tmp_path):
+def test_identical_stored_rollback_target_is_ignored(tmp_path):
     kept = KeptApps(tmp_path)
     take(kept, a="1")
     first = kept.state.current
@@ -111,7 +111,7 @@ def test_a_stored_way_back_to_the_same_files_is_none(tmp_path):
     assert KeptApps(tmp_path).state == State(second)
 
 
-def test_one_node_at_a_time_uses_it_and_clears_up_after_one_that_died(tmp_path):
+def test_store_is_exclusive_and_cleans_up_after_a_crash(tmp_path):
     first, second = KeptApps(tmp_path), KeptApps(tmp_path)
     first.hold()
     with pytest.raises(ConfigError, match="another node keeps its apps there"):
@@ -125,13 +125,13 @@ def test_one_node_at_a_time_uses_it_and_clears_up_after_one_that_died(tmp_path):
     again.release()
 
 
-def test_a_place_where_others_write_is_refused(tmp_path):
+def test_directory_writable_by_others_is_rejected(tmp_path):
     tmp_path.chmod(0o777)
     with pytest.raises(ConfigError, match="others may write there"):
         KeptApps(tmp_path)
 
 
-def test_a_state_that_is_damaged_or_lacks_its_folder_is_told(tmp_path):
+def test_corrupt_state_or_missing_folder_is_reported(tmp_path):
     kept = KeptApps(tmp_path)
     take(kept, a="1")
     kept.folder.rename(tmp_path / "elsewhere")

@@ -1,4 +1,4 @@
-"""What may travel: no path leaves its folder or meets another, and no push is without end."""
+"""Path validation and size limits of a push."""
 
 import pytest
 from hypothesis import given
@@ -32,7 +32,7 @@ from meshnode.workers.deploy.bundle import MAX_BYTES, MAX_FILES, File, check, ch
         ("\ud800", "UTF-8"),
     ],
 )
-def test_a_path_that_could_lead_elsewhere_is_refused(path, why):
+def test_unsafe_path_is_rejected(path, why):
     with pytest.raises(InvalidInput, match=why):
         check_path(path)
 
@@ -40,7 +40,7 @@ def test_a_path_that_could_lead_elsewhere_is_refused(path, why):
 @pytest.mark.parametrize(
     "path", ["app.py", "lib/prompts/qa.txt", "Grüße/日本.txt", ".streamlit/x", "console.py", "a b.txt"]
 )
-def test_an_ordinary_path_may_go(path):
+def test_ordinary_path_is_accepted(path):
     check_path(path)
 
 
@@ -68,7 +68,7 @@ def test_no_path_that_passes_leaves_its_folder(path):
         ([], "no file"),
     ],
 )
-def test_names_that_meet_are_refused(paths, why):
+def test_colliding_names_are_rejected(paths, why):
     with pytest.raises(InvalidInput, match=why):
         check([file_of(path, b"") for path in paths])
 
@@ -80,7 +80,7 @@ def test_too_many_and_too_large_are_refused():
         check([File("a", MAX_BYTES, b""), File("b", 1, b"")])
 
 
-def test_the_digest_tells_contents_names_and_modes_and_not_the_order():
+def test_digest_covers_content_names_and_modes_but_not_order():
     one, other = file_of("a", b"1"), file_of("b", b"2")
     assert digest_of([one, other]) == digest_of([other, one])
     versions = [[one], [other], [file_of("a", b"2")], [file_of("a", b"1", executable=True)], [one, other]]

@@ -1,4 +1,4 @@
-"""What a push takes from a folder, and what stays at home."""
+"""File selection for a push."""
 
 import os
 import socket
@@ -22,7 +22,7 @@ def touch(folder, *names):
         (folder / name).write_text("x")
 
 
-def test_secrets_environments_and_leavings_stay_at_home(tmp_path):
+def test_secrets_environments_and_artifacts_are_excluded(tmp_path):
     touch(tmp_path, "app.py", "lib/tool.py", "data/dev.jsonl", "key.py")
     touch(tmp_path, "mesh.key", "lib/other.key", ".env", ".env.local", "server.pem", ".ssh/id", ".git/config")
     touch(tmp_path, "__pycache__/app.pyc", "my-env/pyvenv.cfg", "my-env/lib/x.py", "node_modules/x.js")
@@ -33,7 +33,7 @@ def test_secrets_environments_and_leavings_stay_at_home(tmp_path):
     assert {"mesh.key", ".env", ".git/", ".venv", "my-env/", "node-data/"} <= set(at_home)
 
 
-def test_gitignore_counts_as_git_reads_it_also_from_above(tmp_path):
+def test_gitignore_applies_including_parent_folders(tmp_path):
     (tmp_path / ".git").mkdir()
     (tmp_path / ".gitignore").write_text("*.db\n/top.txt\n")
     app = tmp_path / "app"
@@ -43,14 +43,14 @@ def test_gitignore_counts_as_git_reads_it_also_from_above(tmp_path):
     assert paths(app) == ["app.py", "logs/keep.log", "top.txt"]
 
 
-def test_our_own_ignore_file_has_the_last_word(tmp_path):
+def test_meshnodeignore_takes_precedence(tmp_path):
     touch(tmp_path, "app.py", "big.bin", "public.pem", "data.db")
     (tmp_path / ".gitignore").write_text("*.db\n")
     (tmp_path / ".meshnodeignore").write_text("big.bin\n!public.pem\n!data.db\n")
     assert paths(tmp_path) == ["app.py", "data.db", "public.pem"]
 
 
-def test_a_link_within_goes_as_a_file_and_one_that_leads_out_is_refused(tmp_path):
+def test_internal_link_is_sent_and_external_link_is_rejected(tmp_path):
     folder = tmp_path / "app"
     touch(folder, "app.py", "lib/a.py")
     (folder / "same.py").symlink_to("lib/a.py")
@@ -63,7 +63,7 @@ def test_a_link_within_goes_as_a_file_and_one_that_leads_out_is_refused(tmp_path
     assert "out" not in paths(folder)
 
 
-def test_sockets_are_passed_over_and_modes_kept(tmp_path, monkeypatch):
+def test_sockets_are_skipped_and_modes_preserved(tmp_path, monkeypatch):
     touch(tmp_path, "run.sh")
     (tmp_path / "run.sh").chmod(0o755)
     monkeypatch.chdir(tmp_path)
@@ -74,7 +74,7 @@ def test_sockets_are_passed_over_and_modes_kept(tmp_path, monkeypatch):
     assert [(one.path, one.executable) for one in files] == [("run.sh", True)]
 
 
-def test_too_much_is_refused_before_it_is_read(tmp_path):
+def test_oversized_app_is_rejected_before_reading(tmp_path):
     touch(tmp_path, "app.py")
     with (tmp_path / "weights.bin").open("wb") as file:
         file.truncate(2**40)  # has no blocks: to read it would take minutes
@@ -89,7 +89,7 @@ def test_too_many_files_are_refused(tmp_path, monkeypatch):
         gather(tmp_path)
 
 
-def test_no_folder_and_an_empty_one_are_refused(tmp_path):
+def test_missing_or_empty_folder_is_rejected(tmp_path):
     with pytest.raises(InvalidInput, match="no such folder"):
         gather(tmp_path / "nowhere")
     with pytest.raises(InvalidInput, match="no file to send"):

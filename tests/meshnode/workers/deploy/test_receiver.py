@@ -1,4 +1,4 @@
-"""A host's side of a push: who may accept apps at all, and what becomes of one that does not load."""
+"""Receiving pushes: preconditions, load failures and rollback."""
 
 import asyncio
 
@@ -16,7 +16,7 @@ CALLER = Caller("a" * 32, 0.0)
 
 
 class Host:
-    """Hosting with everything around it made up: `loads` is what loading an app does."""
+    """A receiver with fake dependencies; `loads` stands in for loading an app."""
 
     def __init__(self, kept):
         self.answers = {}
@@ -64,14 +64,14 @@ def app(text):
         ({"workers": 0}, "runs no programs"),
     ],
 )
-def test_who_must_not_accept_apps_is_told_why(tmp_path, settings, why):
+def test_invalid_accept_apps_config_is_rejected(tmp_path, settings, why):
     good = {"accept_apps": tmp_path / "apps", "key_file": tmp_path / "mesh.key", "app": "app:app"}
     assert open_kept(Config(**good)) is not None
     with pytest.raises(ConfigError, match=why):
         open_kept(Config(**{**good, **settings}))
 
 
-async def test_a_node_accepts_nothing_unless_it_was_told_to():
+async def test_pushes_are_disabled_by_default():
     assert open_kept(Config()) is None
     host = Host(None)
     assert not (await host.ask(AskHeld())).accepts
@@ -96,7 +96,7 @@ async def test_an_app_that_does_not_load_leaves_everything_as_it_was(host, tmp_p
     assert (list(held.digests), held.previous) == (["app.py"], None)
 
 
-async def test_workers_go_back_when_the_disk_does_not_take_the_switch(host, monkeypatch):
+async def test_workers_roll_back_on_a_disk_error(host, monkeypatch):
     await host.ask(app("1"))
 
     def full(self, arrived):
@@ -109,7 +109,7 @@ async def test_workers_go_back_when_the_disk_does_not_take_the_switch(host, monk
     assert first == last != second
 
 
-async def test_one_app_at_a_time_and_it_is_carried_through_when_who_asked_goes_away(host):
+async def test_deployment_is_exclusive_and_survives_a_disconnect(host):
     asked = asyncio.create_task(host.ask(app("1")))
     await asyncio.sleep(0)  # it has begun
     taking = host.hosting._taking
@@ -120,7 +120,7 @@ async def test_one_app_at_a_time_and_it_is_carried_through_when_who_asked_goes_a
     assert (await host.ask(AskHeld())).current is not None
 
 
-async def test_going_back_is_undone_by_going_back(host):
+async def test_second_rollback_undoes_the_first(host):
     with pytest.raises(InvalidInput, match="no earlier app"):
         await host.ask(GoBack())
     await host.ask(app("1"))
@@ -131,7 +131,7 @@ async def test_going_back_is_undone_by_going_back(host):
     assert host.loaded[3] == host.loaded[1]
 
 
-async def test_going_back_tells_what_changes_also_after_the_same_files_came_again(host):
+async def test_rollback_reports_changes_after_an_identical_push(host):
     await host.ask(app("1"))
     await host.ask(app("2"))
     assert (await host.ask(app("2"))).changes == Changes()
@@ -139,7 +139,7 @@ async def test_going_back_tells_what_changes_also_after_the_same_files_came_agai
     assert host.loaded[-1] == host.loaded[0]
 
 
-async def test_the_same_files_twice_are_no_way_back(host):
+async def test_identical_push_creates_no_rollback_target(host):
     await host.ask(app("1"))
     await host.ask(app("1"))
     with pytest.raises(InvalidInput, match="no earlier app"):

@@ -1,4 +1,4 @@
-"""Who changed the app only where they sit is told that the nodes run another version of it."""
+"""A client is warned when its app differs from the nodes' version."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def use(folder: Path, seed: str) -> tuple[list[str], int]:
     return done.stdout.split(), done.stderr.count("runs from another version of the_app:app")
 
 
-def test_a_client_with_another_version_of_the_app_is_told_once(tmp_path: Path) -> None:
+def test_version_mismatch_warns_once(tmp_path: Path) -> None:
     there, here = tmp_path / "there", tmp_path / "here"
     there.mkdir()
     (there / "the_app.py").write_text(APP)

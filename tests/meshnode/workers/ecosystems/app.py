@@ -1,4 +1,4 @@
-"""Ecosystems for the tests: what each role does can be told from its answer."""
+"""Test ecosystems whose outputs show what each role did."""
 
 from __future__ import annotations
 

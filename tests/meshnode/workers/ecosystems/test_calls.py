@@ -1,4 +1,4 @@
-"""What becomes of a call, over a mesh whose nodes are functions: no process, no socket, no wait."""
+"""Ecosystem calls over a fake mesh whose nodes are functions."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def member(name, **tags):
 
 
 class Roles:
-    """What `session.roles` is to a coordinator, as one life of it has it: it counts what it asks."""
+    """A stand-in for `session.roles` in one coordinator run; it counts its calls."""
 
     def __init__(self, mesh, part):
         self.mesh, self.part, self.asked = mesh, part, {}
@@ -93,12 +93,12 @@ def upper(inputs, *_):
     return {"a": inputs["q"].upper()}
 
 
-async def test_a_coordinator_that_is_begun_again_gets_the_answers_that_are_there():
+async def test_restarted_coordinator_gets_cached_results():
     lives = []
 
     async def die_once(inputs, message, node, roles):
         one = await roles.ask("processor", q="x")
-        two = await roles.ask("processor", q="x")  # the same once more is another question
+        two = await roles.ask("processor", q="x")  # a repeat is a separate call
         lives.append(node)
         if len(lives) == 1:
             raise Unreachable(f"{node} died")
@@ -111,7 +111,7 @@ async def test_a_coordinator_that_is_begun_again_gets_the_answers_that_are_there
     assert len(set(lives)) == 2  # it was taken up by the other node
 
 
-async def test_without_a_role_that_is_not_needed_the_call_goes_on_and_is_told_why():
+async def test_optional_role_is_skipped_with_a_reason():
     def down(*_):
         raise Unreachable("no process")
 
@@ -128,7 +128,7 @@ async def test_without_a_role_that_is_not_needed_the_call_goes_on_and_is_told_wh
     assert (await answered(mesh, PLAIN, {"q": "x"}))["found"] == "RemoteError: a bug"
 
 
-async def test_a_role_that_is_needed_is_waited_for():
+async def test_call_waits_for_a_required_role():
     tries = []
 
     def up_later(inputs, *_):
@@ -141,7 +141,7 @@ async def test_a_role_that_is_needed_is_waited_for():
     assert (await answered(mesh, PLAIN, {"q": "x"}))["said"] == "X"
 
 
-async def test_a_call_out_of_time_says_what_it_waited_for():
+async def test_timeout_names_the_awaited_role():
     def down(*_):
         raise Overloaded("full", retry_after_s=5.0)
 
@@ -149,7 +149,7 @@ async def test_a_call_out_of_time_says_what_it_waited_for():
         await answered(Mesh({"e.coordinator": down}), PLAIN, {}, timeout_s=0.1)
 
 
-async def test_what_no_node_can_run_is_not_waited_for():
+async def test_role_that_no_node_can_run_fails_immediately():
     def broken(*_):
         raise AppError("it can't be built")
 
@@ -159,7 +159,7 @@ async def test_what_no_node_can_run_is_not_waited_for():
     assert sorted(node for node, _ in mesh.ran) == ["a", "b", "c"]
 
 
-async def test_one_node_that_lacks_something_is_no_reason_while_another_is_busy():
+async def test_call_waits_for_a_busy_node_when_another_is_unsuitable():
     begun = []
 
     def only_b_can(inputs, message, node, _):
@@ -174,7 +174,7 @@ async def test_one_node_that_lacks_something_is_no_reason_while_another_is_busy(
     assert await answered(mesh, PLAIN, {}) == {"node": "b"}
 
 
-async def test_what_a_role_raises_reaches_the_coordinator_by_its_name():
+async def test_role_error_reaches_the_coordinator_with_its_type():
     async def careful(inputs, message, node, roles):
         try:
             await roles.ask("processor", q=inputs["q"])
@@ -191,7 +191,7 @@ async def test_what_a_role_raises_reaches_the_coordinator_by_its_name():
     assert (await answered(mesh, PLAIN, {})).type == "ValueError"
 
 
-async def test_equal_questions_go_to_one_node_and_its_work_to_another_once_it_is_gone():
+async def test_equal_keys_stick_to_one_node_and_fail_over():
     group = group_of(ecosystem("e", coordinator=none, cache=role(none, by="q")))
 
     async def look_up(inputs, message, node, roles):
@@ -250,7 +250,7 @@ async def test_each_role_has_its_own_state_and_all_have_the_variables():
         await answered(mesh, PLAIN, {}, state=b'{"demos": {}}')
 
 
-async def test_a_row_tells_the_roles_as_steps_and_what_their_models_cost():
+async def test_row_lists_roles_as_steps_with_model_cost():
     mesh = Mesh({"e.coordinator": coordinate, "e.processor": upper, "e.cache": lambda *_: {}})
     reply = await mesh.calls.answer(PLAIN, RunTask("e", pack({"q": "x"}), accounted=True), "caller")
     assert [(step.name, step.outputs) for step in reply.account.steps] == [
@@ -261,7 +261,7 @@ async def test_a_row_tells_the_roles_as_steps_and_what_their_models_cost():
     assert [(use.model, use.answered, use.prompt_tokens) for use in reply.account.uses] == [("gpt-4o", 3, 3000)]
 
 
-async def test_a_monitor_is_told_of_each_call_once_it_is_over_and_nobody_waits_for_it():
+async def test_monitor_is_notified_in_the_background():
     group, go, told = group_of(ecosystem("e", coordinator=none, monitor=none)), asyncio.Event(), asyncio.Queue()
 
     async def watch(inputs, *_):
@@ -289,7 +289,7 @@ async def test_a_monitor_is_told_of_each_call_once_it_is_over_and_nobody_waits_f
     await mesh.calls.close()
 
 
-async def test_a_monitor_is_told_which_role_a_call_did_not_wait_for_any_longer():
+async def test_monitor_sees_unfinished_roles():
     group, told = group_of(ecosystem("e", coordinator=none, processor=none, monitor=none)), asyncio.Queue()
 
     async def hang(*_):
@@ -324,7 +324,7 @@ async def test_a_role_that_does_not_exist_and_a_call_that_is_over_are_refused():
         await mesh.calls.ask(AskRole(parts[0], "cache", pack({}), 0), Caller("", 0.0))
 
 
-async def test_roles_that_ask_each_other_without_end_are_ended():
+async def test_infinite_role_recursion_is_aborted():
     async def again(inputs, message, node, roles):
         return await roles.ask("coordinator", n=inputs["n"] + 1)
 
@@ -333,7 +333,7 @@ async def test_roles_that_ask_each_other_without_end_are_ended():
         await answered(mesh, PLAIN, {"n": 0})
 
 
-async def test_a_call_that_is_cancelled_leaves_nothing_under_way():
+async def test_cancelled_call_leaves_nothing_in_flight():
     begun, ended = asyncio.Event(), asyncio.Event()
 
     async def hang(*_):

@@ -52,12 +52,12 @@ def states(node):
     return [one["state"] for one in node.ecosystems.describe()]
 
 
-async def test_roles_are_started_anew_together_and_rest_once_that_is_of_no_use(app, tmp_path):
+async def test_roles_restart_together_and_cool_down_after_repeated_crashes(app, tmp_path):
     async with node_of(app) as node:
         before = (await node.ecosystems.call("together", {}))["pids"]
         assert len({*before, os.getpid()}) == 4
 
-        # A changed file reaches the roles, and a call that is under way has its answer.
+        # A reload reaches the roles, and the call in flight completes.
         under_way = asyncio.ensure_future(node.ecosystems.call("together", {"wait": 0.5}))
         (tmp_path / "roles_app.py").write_text(APP.replace("BEFORE", "AFTER"))
         await reload(node.mesh)
@@ -70,7 +70,7 @@ async def test_roles_are_started_anew_together_and_rest_once_that_is_of_no_use(a
         changed = await node.ecosystems.call("together", {})
         assert changed["said"] == "AFTER"
 
-        # One ends: all are new. It was busy: what it did is done again.
+        # One exit restarts all roles, and the interrupted work is retried.
         busy = asyncio.ensure_future(node.ecosystems.call("together", {"wait": 0.5}))
         await until(lambda: node.ecosystems.describe()[1]["busy"], "a role at work")
         os.kill(changed["pids"][1], signal.SIGKILL)
@@ -78,7 +78,7 @@ async def test_roles_are_started_anew_together_and_rest_once_that_is_of_no_use(a
         assert set(again["pids"]).isdisjoint(changed["pids"])
         assert [one["restarts"] for one in node.ecosystems.describe()] == [0, 1, 0]
 
-        # Once more is too often for this one, and it says so.
+        # Another exit exceeds the restart limit, which is reported.
         os.kill(again["pids"][1], signal.SIGKILL)
         await until(lambda: states(node) == ["resting"] * 3, "the ecosystem to rest")
         assert node.ecosystems.health()["status"] == "degraded"
@@ -100,7 +100,7 @@ async def test_a_client_runs_its_own_app_if_nobody_else_does_and_a_handler_call_
             await node.call(node.name, "together", [])
 
 
-def test_blocking_code_calls_looks_and_restarts_as_well(app):
+def test_blocking_api_calls_inspects_and_restarts(app):
     with BlockingMesh(meshnode.Config(port=0, http=False, workers=1, worker_threads=2), app) as mesh:
         assert mesh.ecosystems.call("together", {})["said"] == "BEFORE"
         (first, *_) = mesh.ecosystems.look()
@@ -126,7 +126,7 @@ def nothing():
         (lambda: meshnode.ecosystem("e", coordinator=none, _x=none), "a role's name is a letter"),
         (lambda: meshnode.role(3), "not a int"),
         (lambda: meshnode.role(nothing), r"must take \(inputs\) or \(inputs, session\)"),
-        (lambda: meshnode.role(none, timeout_s=0), "timeout_s is above 0"),
+        (lambda: meshnode.role(none, timeout_s=0), "timeout_s must be above 0"),
         (lambda: meshnode.App().add(none), "takes what meshnode.ecosystem"),
         (lambda: meshnode.App().add(meshnode.ecosystem("e", coordinator="qa")), "no program 'qa' is declared above"),
         (lambda: meshnode.ecosystem("a.b", coordinator=none), "a name is a letter"),

@@ -1,4 +1,4 @@
-"""The supervisor's rules, one test for each of Erlang's sentences, and random lives of random trees."""
+"""One test per Erlang supervision rule, plus random histories of random trees."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def starts(*names):
     return [Start(f"e.{name}") for name in names]
 
 
-def test_one_for_one_starts_again_only_what_ended():
+def test_one_for_one_restarts_only_the_exited_role():
     supervisor = running(group("a", "b", "c"))
     assert supervisor.step(1.0, Ended("e.b", "killed")) == starts("b")
 
@@ -68,7 +68,7 @@ def test_with_an_order_a_role_waits_until_those_before_it_are_up():
     assert Supervisor(group("a", "b")).step(0.0, None) == starts("a", "b")  # none depends on another
 
 
-def test_more_restarts_than_allowed_within_the_time_end_the_whole_ecosystem_which_rests():
+def test_exceeding_the_restart_limit_starts_a_cooldown():
     supervisor = running(group("a", "b", restarts=2, within_s=10.0))
     for now in (1.0, 2.0):
         supervisor.step(now, Ended("e.a", "killed"))
@@ -82,7 +82,7 @@ def test_more_restarts_than_allowed_within_the_time_end_the_whole_ecosystem_whic
     assert supervisor.step(supervisor.due, None) == starts("a", "b")
 
 
-def test_restarts_that_lie_further_apart_are_allowed_for_ever():
+def test_infrequent_restarts_are_unlimited():
     supervisor = running(group("a", "b", restarts=2, within_s=10.0))
     for now in range(0, 1000, 5):
         assert supervisor.step(float(now), Ended("e.a", "killed")) in ([], starts("a"))
@@ -90,7 +90,7 @@ def test_restarts_that_lie_further_apart_are_allowed_for_ever():
         assert supervisor.step(now + 2.0, Started("e.a")) == []
 
 
-def test_a_role_that_is_not_needed_rests_alone():
+def test_optional_role_cools_down_alone():
     supervisor = running(group("a", "cache", "c", spared=["cache"], restarts=1, strategy="one_for_all"))
     supervisor.step(1.0, Ended("e.cache", "killed"))
     assert supervisor.step(1.1, Ended("e.cache", "did not come up")) == []
@@ -99,7 +99,7 @@ def test_a_role_that_is_not_needed_rests_alone():
     assert supervisor.step(1.1 + FIRST_REST_S, None) == starts("cache")
 
 
-def test_an_ecosystem_that_gives_up_is_a_role_that_ended_to_its_parent():
+def test_failed_ecosystem_escalates_to_its_parent():
     inner = Group(name="e.b", restarts=0, roles=(Role(name="x", program="x"), Role(name="y", program="y")))
     roles = Role(name="a", program="a"), Role(name="b", group=inner), Role(name="c", program="c")
     supervisor = running(Group(name="e", roles=roles, strategy="rest_for_one"))
@@ -109,7 +109,7 @@ def test_an_ecosystem_that_gives_up_is_a_role_that_ended_to_its_parent():
     assert supervisor.standing("e.a").state == "up"
 
 
-def test_a_person_has_a_resting_ecosystem_tried_again_and_a_running_role_replaced():
+def test_manual_restart_clears_cooldown_and_replaces_roles():
     supervisor = running(group("a", "b", restarts=0))
     supervisor.step(1.0, Ended("e.a", "killed"))
     supervisor.step(1.0, Ended("e.b", "asked to"))
@@ -131,7 +131,7 @@ def random_group(rng, name="e", depth=0):
 
 
 @pytest.mark.parametrize("seed", range(int(os.environ.get("SEEDS", "60"))))
-def test_whatever_ends_when_each_role_has_one_process_at_most_and_all_are_up_at_last(seed):
+def test_invariants_hold_under_random_exits(seed):
     rng = random.Random(seed)
     tree = random_group(rng)
     supervisor = Supervisor(tree)
