@@ -70,7 +70,7 @@ def test_a_cluster_goes_up_heals_tells_and_goes_down(
     second.kill()
     status = cluster("status", "--json")
     assert (status.returncode, [node["state"] for node in json.loads(status.stdout)]) == (1, ["running", "dead"])
-    assert "started 1 nodes; 2 run now" in cluster("up", "-n", "2", "--image", image).stderr
+    assert "started 1 nodes; 2 are running" in cluster("up", "-n", "2", "--image", image).stderr
     first.until_done("call", "echo", '"hi"', "--to", "node-2")
 
     down = cluster("down", "--json")

@@ -66,5 +66,5 @@ async def test_a_watcher_is_told_what_it_slept_through_and_the_command_line_what
         assert command.stdout is not None
         first, second = (command.stdout.readline() for _ in range(2))
         command.kill()
-    assert f"(changes are missing before it, of versions 2 to {history[0].version - 1})" in first
+    assert f"(missed earlier changes, versions 2 to {history[0].version - 1})" in first
     assert "missing" not in second

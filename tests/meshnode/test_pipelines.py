@@ -86,7 +86,7 @@ async def test_independent_steps_overlap_and_dependent_ones_do_not() -> None:
 )
 async def test_a_cycle_is_rejected_and_listed(edges: dict[str, list[str]], cycle: str) -> None:
     pipeline = Pipeline("p", [Step(name=name, run="upper", after=tuple(after)) for name, after in edges.items()])
-    with pytest.raises(InvalidInput, match="pipeline 'p' goes in a circle: ") as refused:
+    with pytest.raises(InvalidInput, match="pipeline 'p' has a cycle: ") as refused:
         pipeline.check()
     named = str(refused.value).split(": ")[1].split(";")[0].split(" -> ")
     wanted = cycle.split(" -> ")
@@ -98,7 +98,7 @@ async def test_a_cycle_is_rejected_and_listed(edges: dict[str, list[str]], cycle
 
 
 def test_invalid_graphs_are_rejected() -> None:
-    with pytest.raises(InvalidInput, match="step 'a' comes after 'z', which is no step; there is: a"):
+    with pytest.raises(InvalidInput, match="step 'a' comes after 'z', which is not a step; steps: a"):
         Pipeline("p").step("a", "upper", after=["z"]).check()
     with pytest.raises(InvalidInput, match="pipeline 'p' has no steps"):
         Pipeline("p").check()

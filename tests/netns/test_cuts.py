@@ -45,7 +45,7 @@ def test_the_doctor_finds_a_host_in_order_and_says_what_a_cut_one_lacks(lab: Lab
     lab.cut("a", "c")
     cut = lab.meshnode("c", "doctor", f"{ADDRESS['a']}:{PORT}")
     assert cut.returncode == 1
-    assert f"let UDP {PORT} pass the firewalls" in cut.stdout
+    assert f"allow UDP {PORT} through the firewalls" in cut.stdout
 
 
 def test_a_host_cut_off_is_dead_to_the_others_and_they_to_it_until_the_links_heal(lab: Lab) -> None:

@@ -77,4 +77,4 @@ async def test_an_app_with_import_side_effects_runs_and_keeps_the_log_intact(
         assert len(records[event]["trace"]) == 32
     assert records["info of the handler, [hidden]"]["logger"] == "own"
     assert "info of the program" in (tmp_path / "own.log").read_text()
-    assert records["ended without threads of the app"]["level"] == "warning"
+    assert records["exiting while app threads are still running"]["level"] == "warning"

@@ -54,9 +54,9 @@ async def test_mesh_wide_commands_use_any_local_node(meshnode: CommandLine, node
     with registered({**node.ready, "name": "node-b", "node_id": "bb"}, TOKEN, "a key"):
         of_the_mesh = "advice, app list, models, models env, models limit, raft add node-b, reload --all, spend"
         for command in of_the_mesh.split(", "):
-            assert "nodes fit" not in (await meshnode.run(*command.split())).err, command
+            assert "nodes match" not in (await meshnode.run(*command.split())).err, command
         for command in ("reload", "models reload", "status"):
-            assert "2 nodes fit" in (await meshnode.run(*command.split())).error, command
+            assert "2 nodes match" in (await meshnode.run(*command.split())).error, command
 
 
 async def test_calling_an_ecosystem_needs_no_node_flag(
@@ -66,11 +66,11 @@ async def test_calling_an_ecosystem_needs_no_node_flag(
         return [{"role": "echo.coordinator"}]
 
     with registered({**node.ready, "name": "node-b", "node_id": "bb"}, TOKEN):
-        assert "2 nodes fit" in (await meshnode.run("call", "echo", "7")).error
+        assert "2 nodes match" in (await meshnode.run("call", "echo", "7")).error
         monkeypatch.setattr(node.ecosystems, "look", look)
         assert (await meshnode.run("call", "echo", "7")).json == 7
         mistyped = (await meshnode.run("call", "ecko", "7")).error
-        assert "no ecosystem 'ecko' runs in this mesh; there is: echo; for a handler of that name, 2 nodes" in mistyped
+        assert "no ecosystem 'ecko' runs in this mesh; available: echo; for a handler of that name, 2 nodes" in mistyped
 
 
 async def test_reload_reports_each_node_and_fails_if_any_failed(
@@ -273,7 +273,7 @@ async def test_a_node_crash_during_evaluation_is_reported(meshnode: CommandLine,
         address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
         outcome = await meshnode.run("eval", "qa", "data.jsonl", "--metric", "exact", "--node", address)
     assert outcome.code == 1
-    assert "hung up (in the middle of its answer)" in outcome.error
+    assert "hung up (incomplete response)" in outcome.error
 
 
 async def test_config_shows_effective_settings_and_sources(meshnode: CommandLine, tmp_path: Path) -> None:

@@ -18,7 +18,10 @@ ALONE = {
 
 @pytest.mark.parametrize(
     ("column", "told", "not_told"),
-    [("answer", "does 'qa' take its state", "warning"), ("gold", "is it 'gold'? --map answer=gold", "take its state")],
+    [
+        ("answer", "does 'qa' receive its state", "warning"),
+        ("gold", "is it 'gold'? --map answer=gold", "receive its state"),
+    ],
 )
 def test_zero_scores_report_the_likely_cause(tmp_path, monkeypatch, column, told, not_told):
     file = tmp_path / "dev.jsonl"

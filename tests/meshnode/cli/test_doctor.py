@@ -155,7 +155,7 @@ async def test_a_closed_port_for_replicated_writes_is_a_hint_and_no_problem(mesh
     for hint in hints:
         assert " hint " in hint
         assert "refused" in hint
-        assert f"let TCP to {address} pass" in hint
+        assert f"allow TCP to {address}" in hint
 
 
 class LateClock(asyncio.DatagramProtocol):

@@ -35,7 +35,7 @@ async def test_a_key_unknown_to_a_local_node_is_reported(meshnode: CommandLine, 
     own, other = files
     told = (await problems(meshnode, "--mesh-key", str(other)))["keyed: mesh key"]
     assert all(load_keys(path).keys[0].key_id in told for path in files)
-    assert f"name its own file, {own}" in told
+    assert f"pass its own file, {own}" in told
 
 
 async def test_a_changed_key_file_suggests_a_reload(meshnode: CommandLine, files: tuple[Path, Path]) -> None:

@@ -58,7 +58,7 @@ def test_low_score_and_total_failure_have_distinct_exit_codes(tmp_path):
     out = tmp_path / "rows.jsonl"
     done = run("reverse", data, "--fail-under", "60", "--budget-usd", "1", "--out", str(out))
     assert (done.returncode, done.stderr.strip().splitlines()[-1]) == (3, "score 50.00 is below 60")
-    assert "--budget held nothing back" in done.stderr
+    assert "--budget had no effect" in done.stderr
     assert "node" not in done.stdout.partition("the worst rows")[2].splitlines()[2].split()
     assert [json.loads(line)["example"]["text"] for line in out.read_text().splitlines()] == ["abc", "abd"]
     table = tmp_path / "rows.csv"
@@ -66,7 +66,7 @@ def test_low_score_and_total_failure_have_distinct_exit_codes(tmp_path):
     with table.open(newline="") as file:
         assert all(line["node"] and float(line["seconds"]) > 0 for line in csv.DictReader(file))
     failed = run("picky", bad, "--no-keep", "--budget", "1")
-    assert (failed.returncode, "held nothing back" in failed.stderr) == (1, False)
+    assert (failed.returncode, "had no effect" in failed.stderr) == (1, False)
     repeated = run("reverse", data, "--repeat", "2", "--json")
     told = json.loads(repeated.stdout)
     assert (told["score"], told["spread"], len(told["runs"])) == (50.0, 0.0, 2)

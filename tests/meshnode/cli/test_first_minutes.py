@@ -46,10 +46,10 @@ async def test_init_quotes_the_folder_in_its_hint(meshnode: CommandLine) -> None
         (("evaluate", "sums", "dev.jsonl"), "did you mean 'eval'?"),
         (("vars", "regster", "x"), "did you mean 'register'?"),
         (("ask", "small", " "), "there is no question"),
-        (("eval", "sums", "dev.jsonl"), "say how answers are scored, for example --metric exact"),
+        (("eval", "sums", "dev.jsonl"), "specify how answers are scored, for example --metric exact"),
         (
             ("start", "--port", "0", "--seed", "http://127.0.0.1:7705/runs"),
-            "leave out what is no address: 127.0.0.1:7705",
+            "omit the scheme and path: 127.0.0.1:7705",
         ),
     ],
 )
@@ -71,7 +71,7 @@ async def test_a_port_conflict_suggests_joining_the_first_node(meshnode: Command
         with registered(first.ready, first.token):
             refused = await meshnode.run("start", "--port", str(base))
     assert refused.code == 1
-    assert refused.error.endswith(f"first runs here: one more joins it with --port 0 --seed 127.0.0.1:{base}")
+    assert refused.error.endswith(f"first is running here: add another node with --port 0 --seed 127.0.0.1:{base}")
 
 
 async def test_the_newest_run_needs_no_id(meshnode: CommandLine) -> None:
@@ -91,7 +91,7 @@ def member(name: str, node_id: str, address: str, state: MemberState = "alive") 
 def test_a_forgotten_seed_warns() -> None:
     me, beside = member("b", "b", "127.0.0.1:2"), LocalNode("127.0.0.1:9", name="a", node_id="a", gossip="127.0.0.1:1")
     (told,) = doubts(me, "mine", [me], [beside])
-    assert "a mesh of its own; to be in that of a" in told
+    assert "a mesh of its own; to join the local node a" in told
     assert "--seed 127.0.0.1:1" in told
     assert not list(doubts(me, "mine", [me, member("c", "c", "127.0.0.1:3")], [beside])), (
         "it has joined another on purpose"
@@ -110,7 +110,7 @@ async def test_doctor_reports_duplicate_names_and_ignores_dead_clients(meshnode:
     gone = Member(name="notebook", node_id="cc", state="dead", address="127.0.0.1:1", role="client")
     node.members = lambda: [me, Member(name="node-a", node_id="dd", state="alive", address="127.0.0.1:2"), gone]  # type: ignore[method-assign]
     checks = {one["check"]: one for one in (await meshnode.run("doctor", "--json")).json["checks"]}
-    assert checks["node-a: name"]["found"] == "2 nodes are called so: aa, dd"
+    assert checks["node-a: name"]["found"] == "2 nodes have this name: aa, dd"
     assert not [name for name in checks if "notebook" in name]
 
 
@@ -132,5 +132,5 @@ async def test_a_slow_join_reports_progress(meshnode: CommandLine, tmp_path: Pat
         asked = ("eval", "qa", "dev.jsonl", "--metric", "exact", "--seed", seed)
         done = await meshnode.run(*asked, MESHNODE_JOIN_TIMEOUT_S="3")
     told, error = done.err.splitlines()
-    assert told == f"{seed} has not let us in yet; trying for 1 s more"
+    assert told == f"{seed} has not accepted the join yet; trying for 1 s more"
     assert error.startswith("error: no seed let us in")

@@ -22,7 +22,7 @@ def test_empty_results_suggest_the_next_step(monkeypatch):
     assert "@app.on_query('free')" in CliRunner().invoke(query, ["free"]).output
 
 
-@pytest.mark.parametrize(("is_terminal", "told"), [(True, "waiting for changes; Ctrl-C ends it\n"), (False, "")])
+@pytest.mark.parametrize(("is_terminal", "told"), [(True, "waiting for changes; press Ctrl-C to stop\n"), (False, "")])
 def test_a_command_that_waits_says_so_in_a_terminal(monkeypatch, is_terminal, told):
     out = io.StringIO()
     out.isatty = lambda: is_terminal
@@ -39,4 +39,4 @@ def test_reading_examples_from_a_terminal_prompts():
     os.close(keyboard)
     os.close(terminal)
     assert done.stdout == "[{'question': 'a', 'answer': 'A'}]\n"
-    assert done.stderr == "type the examples, a JSON object a line; Ctrl-D ends them\n"
+    assert done.stderr == "type the examples, one JSON object per line; finish with Ctrl-D\n"

@@ -97,7 +97,7 @@ async def test_ctrl_c_saves_progress_and_prints_the_resume_command(meshnode: Com
     process.send_signal(signal.SIGINT)
     _, said = await process.communicate()
     assert process.returncode == 130
-    assert "go on with: meshnode optimize nearest" in said.decode()
+    assert "resume with: meshnode optimize nearest" in said.decode()
     assert f"--resume {run.run_id}" in said.decode()
     run = runs.load_run(run.run_id)
     assert run.state == "stopped"
@@ -134,7 +134,7 @@ async def test_an_empty_run_store_is_reported(meshnode: CommandLine) -> None:
     store = f"sqlite:///{meshnode.directory}/runs.db"
     outcome = await meshnode.run("runs", "list", "--runs", store)
     assert (outcome.code, outcome.out) == (0, "")
-    assert "no run is kept in sqlite:///" in outcome.err
+    assert "no runs are stored in sqlite:///" in outcome.err
     assert (await meshnode.run("runs", "list", "--runs", store, "--json")).json == []
     assert (
         await meshnode.run("runs", "show", "x", "--runs", store)

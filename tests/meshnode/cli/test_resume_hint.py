@@ -24,9 +24,9 @@ def test_the_hint_follows_ctrl_c_or_a_lost_node(
     monkeypatch.setattr(sys, "argv", ["meshnode", "eval", "qa", "d"])
     with pytest.raises(KeyboardInterrupt), telling_how_to_resume(lambda: "r7"):
         raise KeyboardInterrupt
-    assert "go on with: meshnode eval qa d --resume r7" in capsys.readouterr().err
+    assert "resume with: meshnode eval qa d --resume r7" in capsys.readouterr().err
     with (
-        pytest.raises(Unreachable, match=r"it hung up; go on with: .* --resume r7"),
+        pytest.raises(Unreachable, match=r"it hung up; resume with: .* --resume r7"),
         telling_how_to_resume(lambda: "r7"),
     ):
         raise Unreachable("it hung up")
@@ -44,4 +44,4 @@ def test_an_exhausted_run_budget_suggests_a_larger_one(monkeypatch: pytest.Monke
     ):
         with pytest.raises(BudgetUsedUp) as raised, telling_how_to_resume(lambda: "r7"):
             raise BudgetUsedUp(f"the budget of {account} is used up (0.10 USD)")
-        assert str(raised.value).endswith(f"go on with: {line}")
+        assert str(raised.value).endswith(f"resume with: {line}")

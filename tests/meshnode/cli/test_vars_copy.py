@@ -75,7 +75,7 @@ async def test_rejected_variables_are_reported_and_the_rest_copied(
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
-        ((), "name the other home"),
+        ((), "specify the other backend"),
         (("--to", "memory:"), "ends with this command"),
         (("--to", "missing.url"), "missing.url"),
     ],

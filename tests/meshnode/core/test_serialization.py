@@ -155,7 +155,7 @@ def test_numpy_scalars_arrive_as_numbers() -> None:
 
 
 def test_an_array_of_objects_is_refused() -> None:
-    with pytest.raises(InvalidInput, match=r"^args\.a: an array of object can not travel"):
+    with pytest.raises(InvalidInput, match=r"^args\.a: an array of object cannot be serialized"):
         pack({"a": numpy.array([object()])}, name="args")
 
 
@@ -186,7 +186,7 @@ def test_without_numpy_an_array_is_refused_with_advice(monkeypatch: pytest.Monke
 
 def test_an_unsupported_value_is_named_by_its_path() -> None:
     with socket.socket() as link:
-        with pytest.raises(InvalidInput, match=r"^args\.items\[3\]\.x: a socket can not travel; send "):
+        with pytest.raises(InvalidInput, match=r"^args\.items\[3\]\.x: a socket cannot be serialized; send "):
             pack({"items": [1, 2, 3, {"x": link}]}, name="args")
         with pytest.raises(InvalidInput, match=r"^args\['two words'\]\[0\]: a socket"):
             pack({"two words": (link,)}, name="args")

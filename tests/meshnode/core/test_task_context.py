@@ -61,5 +61,5 @@ async def test_tool_recursion_is_bounded(nodes: Nodes) -> None:
 
     node = await nodes.start("n1", app=app, workers=1, worker_threads=16)
     [row] = (await node.evaluate("ask", [{"number": 1, "answer": ""}], keep=False)).results
-    assert "tool 'research': tools lead to tools at most 8 deep" in row.prediction["answer"]
+    assert "tool 'research': tool calls may nest at most 8 deep" in row.prediction["answer"]
     assert asked == list(range(1, 9))

@@ -99,7 +99,7 @@ def test_an_unknown_type_becomes_a_forwardable_stand_in() -> None:
 
 
 def test_registered_types_are_serializable() -> None:
-    with pytest.raises(InvalidInput, match=r"value\.price: a Money can not travel; .*meshnode\.register"):
+    with pytest.raises(InvalidInput, match=r"value\.price: a Money cannot be serialized; .*meshnode\.register"):
         pack({"price": Money(3)})
     meshnode.register(Money, lambda money: money.cents, Money)
     assert unpack(pack({"price": Money(3)}))["price"].cents == 3
@@ -113,5 +113,8 @@ def test_mismatched_data_and_unsupported_fields_are_rejected() -> None:
     for value in (Fact("x"), Color.RED):
         with pytest.raises(InvalidInput):
             unpack(pack(value).replace(b"text", b"tent").replace(b"RED", b"BED"))
-    with socket.socket() as link, pytest.raises(InvalidInput, match=r"^args\.fact\.text: a socket can not travel"):
+    with (
+        socket.socket() as link,
+        pytest.raises(InvalidInput, match=r"^args\.fact\.text: a socket cannot be serialized"),
+    ):
         pack({"fact": Fact(link)}, name="args")  # type: ignore[arg-type]  # deliberately invalid

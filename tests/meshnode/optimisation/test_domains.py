@@ -45,7 +45,7 @@ def test_a_single_name_or_no_names_are_accepted() -> None:
     ("name", "given", "told"),
     [
         ("temperature", "0,5", "variable 'temperature' must be at most 2.0, not 5.0"),
-        ("temperature", "warm", "variable 'temperature': 'warm' is no number"),
+        ("temperature", "warm", "variable 'temperature': 'warm' is not a number"),
         ("temperature", Range(0, 9), "at most 2.0"),
         ("style", "plain,reich", "must be one of 'plain', 'rich', not 'reich'"),
         ("prompt", "Be brief, please.", "write a JSON list"),

@@ -27,13 +27,13 @@ def test_sections_are_read_from_a_file_and_from_the_environment(
     ("section", "rule"),
     [
         ({"worker": {}}, "there is no controller 'worker'; did you mean 'workers'?"),
-        ({"workers": "act"}, "controllers.workers: this is a section"),
+        ({"workers": "act"}, "controllers.workers: must be a section"),
         ({"workers": {"mod": "act"}}, "controllers.workers: there is no setting 'mod'; did you mean 'mode'?"),
         ({"workers": {"mode": True}}, "controllers.workers.mode: one of off, advise, act, got True"),
         ({"workers": {"min": 4, "max": 2}}, "controllers.workers: min 4 is above max 2"),
-        ({"workers": {"max": 2.5}}, "controllers.workers.max: a whole number, at least 1, got 2.5"),
-        ({"workers": {"max": "64MiB"}}, "controllers.workers.max: a whole number, at least 1, got '64MiB'"),
-        ({"cache": {"max": "much"}}, "controllers.cache.max: \"64MiB\", at least 1, got 'much'"),
+        ({"workers": {"max": 2.5}}, "controllers.workers.max: expected an integer, at least 1, got 2.5"),
+        ({"workers": {"max": "64MiB"}}, "controllers.workers.max: expected an integer, at least 1, got '64MiB'"),
+        ({"cache": {"max": "much"}}, "controllers.cache.max: expected \"64MiB\", at least 1, got 'much'"),
     ],
 )
 def test_errors_name_the_invalid_setting(section: dict[str, Any], rule: str) -> None:

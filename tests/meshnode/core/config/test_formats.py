@@ -28,14 +28,14 @@ def test_a_file_is_read_however_it_was_saved(tmp_path: Path, encoding: str) -> N
         ('mesh-key = "x"', "there is no setting 'mesh-key'; did you mean 'key_file'?"),
         ('data-dir = "x"', "did you mean 'data_dir'?"),
         ('seed = "x:1"', "did you mean 'seeds'?"),
-        ("[meshnode]\nport = 8800", "mesh.toml:1: settings stand at the top, without [meshnode]"),
+        ("[meshnode]\nport = 8800", "mesh.toml:1: put settings at the top level, without [meshnode]"),
         ("port\u00a0= 8800", "there is a no-break space; write a plain one"),
         ("http = True", "TOML writes true and false"),
         ("port: 8800", "TOML has = between name and value"),
         ("name = “büro”", "write plain quotes"),
-        ("name = büro", "a text stands in quotes"),
+        ("name = büro", "put strings in quotes"),
         ("call_timeout_s = 2,5", "write a decimal point"),
-        ('data_dir = "C:\\Users\\anna"', "stands in single quotes"),
+        ('data_dir = "C:\\Users\\anna"', "in single quotes"),
         (GOOD.encode("cp1252"), "mesh.toml, line 2: it is not UTF-8; save it as UTF-8, or: iconv -f WINDOWS-1252"),
     ],
 )
@@ -56,7 +56,7 @@ def test_tags_are_read_as_a_list_a_text_and_a_table(tmp_path: Path, tags: str) -
     ("text", "told"),
     [
         ('[seeds]\na = "host-a:7700"', "seeds: input should be a list: ["),
-        ('[[seeds]]\nhost = "host-a:7700"', 'seeds.0: input should be a text: "'),
+        ('[[seeds]]\nhost = "host-a:7700"', 'seeds.0: input should be a string: "'),
         ("tags = 3", "tags: input should be a table: {"),
     ],
 )

@@ -40,20 +40,23 @@ def test_models_can_come_from_the_environment(monkeypatch: pytest.MonkeyPatch) -
     ("section", "match"),
     [
         ({"base": BASE, "modle": "x"}, r"models\.a: there is no setting 'modle'; did you mean 'model'"),
-        ({"base": BASE, "api_key": "sk-abcdefghijk"}, r"models\.a\.api_key: keys are not written here"),
-        ({"base": BASE, "parallel": 0}, r"models\.a\.parallel: at least 1, got 0"),
-        ({"base": BASE, "requests_per_minute": 0}, r"models\.a\.requests_per_minute: above 0, got 0; leave it out"),
+        ({"base": BASE, "api_key": "sk-abcdefghijk"}, r"models\.a\.api_key: inline API keys are not allowed"),
+        ({"base": BASE, "parallel": 0}, r"models\.a\.parallel: must be at least 1, got 0"),
+        (
+            {"base": BASE, "requests_per_minute": 0},
+            r"models\.a\.requests_per_minute: must be above 0, got 0; leave it out",
+        ),
         ({"base": BASE, "tokens_per_minute": 49}, r"models\.a\.tokens_per_minute: one call needs 50 or more, got 49"),
-        ({"base": BASE, "budget_usd": -1.5}, r"models\.a\.budget_usd: above 0, got -1\.5"),
+        ({"base": BASE, "budget_usd": -1.5}, r"models\.a\.budget_usd: must be above 0, got -1\.5"),
         (
             {"base": BASE, "budget_usd": 1, "budget_per": "week"},
             r"models\.a\.budget_per: one of day, month, ever, got 'week'",
         ),
-        ({"base": BASE, "price_input": -1}, r"models\.a\.price_input: dollars for a million tokens"),
-        ({"base": BASE, "timeout_s": -1}, r"models\.a\.timeout_s: above 0"),
-        ({"base": 7}, r"models\.a\.base: text, got a whole number"),
-        ({}, r"models\.a: say where it is"),
-        (BASE, r"models\.a: this is a section"),
+        ({"base": BASE, "price_input": -1}, r"models\.a\.price_input: must be 0 or more"),
+        ({"base": BASE, "timeout_s": -1}, r"models\.a\.timeout_s: must be above 0"),
+        ({"base": 7}, r"models\.a\.base: expected text, got an integer"),
+        ({}, r"models\.a: set base = URL"),
+        (BASE, r"models\.a: must be a section"),
     ],
 )
 def test_errors_name_the_setting_and_hide_secrets(section: object, match: str) -> None:
@@ -75,15 +78,15 @@ def test_an_invalid_models_file_is_rejected(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "match"),
     [
-        ("[limits.user.a]\nrequests_per_minute = 0", r"limits\.user\.a\.requests_per_minute: above 0, got 0"),
+        ("[limits.user.a]\nrequests_per_minute = 0", r"limits\.user\.a\.requests_per_minute: must be above 0, got 0"),
         ("[limits.user.a]\ntokens_per_minute = 49", r"limits\.user\.a\.tokens_per_minute: one call needs 50 or more"),
-        ("[limits.user.a]\nbudget_usd = nan", r"limits\.user\.a\.budget_usd: above 0, got nan"),
+        ("[limits.user.a]\nbudget_usd = nan", r"limits\.user\.a\.budget_usd: must be above 0, got nan"),
         ("[limits.user.a]\nrequests = 5", r"no setting 'requests'; did you mean 'requests_per_minute'"),
-        ('[limits.user.a]\nbudget_usd = "5 USD"', r"limits\.user\.a\.budget_usd: a number, got text"),
+        ('[limits.user.a]\nbudget_usd = "5 USD"', r"limits\.user\.a\.budget_usd: expected a number, got text"),
         ('[limits.user.a]\nbudget_per = "week"', r"limits\.user\.a\.budget_per: one of day, month, ever"),
-        ("[limits.user.a]", r"limits\.user\.a: this is a section"),
-        ("[limits.model.a]\nparallel = 5", r"those of a model stand in its own section"),
-        ("limits = 5", r"limits: these are sections"),
+        ("[limits.user.a]", r"limits\.user\.a: must be a section"),
+        ("[limits.model.a]\nparallel = 5", r"put a model's limits in its own section"),
+        ("limits = 5", r"limits: must contain sections"),
     ],
 )
 def test_invalid_limits_are_rejected(text: str, match: str, tmp_path: Path) -> None:

@@ -55,9 +55,11 @@ def test_one_of_several_is_picked_by_name_id_or_address() -> None:
         assert find("id-a-1").token == "one"
         assert find("127.0.0.1:2").token == "two"
         assert find("localhost:1").token == "one"
-        with pytest.raises(MeshError, match=r"2 nodes fit: a \(127.0.0.1:1\), b \(127.0.0.1:2\); pick one with --node"):
+        with pytest.raises(
+            MeshError, match=r"2 nodes match: a \(127.0.0.1:1\), b \(127.0.0.1:2\); pick one with --node"
+        ):
             find(None)
-        with pytest.raises(MeshError, match=r"no node named 'c' is running here; there is: a .*, b"):
+        with pytest.raises(MeshError, match=r"no node named 'c' is running here; running nodes: a .*, b"):
             find("c")
 
 
@@ -68,7 +70,7 @@ def test_mesh_wide_requests_use_any_node_of_one_mesh() -> None:
     with registered(one, "one"), registered(other, "two"):
         assert find_any(None).name == "a"
         assert find_any("b").name == "b"
-        with registered(elsewhere, "three"), pytest.raises(MeshError, match="3 nodes fit"):
+        with registered(elsewhere, "three"), pytest.raises(MeshError, match="3 nodes match"):
             find_any(None)
     with pytest.raises(MeshError, match="no node is running here"):
         find_any(None)
@@ -76,7 +78,7 @@ def test_mesh_wide_requests_use_any_node_of_one_mesh() -> None:
 
 def test_a_name_that_two_nodes_have_is_ambiguous() -> None:
     with registered(ready("a", 1), "one"), registered(ready("a", 2), "two"):
-        with pytest.raises(MeshError, match="2 nodes fit"):
+        with pytest.raises(MeshError, match="2 nodes match"):
             find("a")
         assert find("127.0.0.1:2").token == "two"
 

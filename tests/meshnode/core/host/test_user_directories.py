@@ -33,5 +33,5 @@ def test_no_writable_directory_is_reported(monkeypatch: pytest.MonkeyPatch) -> N
         raise OSError(errno.EROFS, os.strerror(errno.EROFS))
 
     monkeypatch.setattr(tempfile, "mkdtemp", refuse)
-    with pytest.raises(ConfigError, match=r"no place for the workers' socket \(Read-only file system\); .*TMPDIR"):
+    with pytest.raises(ConfigError, match=r"cannot create the workers' socket \(Read-only file system\); .*TMPDIR"):
         door_directory()

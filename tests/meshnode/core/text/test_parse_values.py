@@ -34,9 +34,9 @@ def test_text_is_read_by_its_kind(kind: str, text: str, value: Any) -> None:
 @pytest.mark.parametrize(
     ("kind", "text", "told"),
     [
-        ("float", "0,5", "'0,5' is no number; write 0.5"),
-        ("int", "2.5", "'2.5' is no whole number"),
-        ("int", "many", "'many' is no whole number"),
+        ("float", "0,5", "'0,5' is not a number; write 0.5"),
+        ("int", "2.5", "'2.5' is not an integer"),
+        ("int", "many", "'many' is not an integer"),
         ("bool", "maybe", "'maybe' is neither true nor false"),
     ],
 )
@@ -61,7 +61,7 @@ def test_lists_are_split_or_read_as_json(kind: str, text: str, values: list[Any]
 
 
 def test_an_ambiguous_comma_is_rejected() -> None:
-    with pytest.raises(InvalidInput, match=r'one text or several; write a JSON list: \["Be brief, please."\]'):
+    with pytest.raises(InvalidInput, match=r'one string or several; write a JSON list: \["Be brief, please."\]'):
         typed_list("Be brief, please.", "str")
 
 

@@ -121,7 +121,7 @@ def test_unserializable_result_becomes_a_stand_in_without_a_rerun(
     before = model.total
     prediction = mesh.remote("lock")(question="x")
     assert (prediction.answer, type(prediction.lock)) == ("unknown", meshnode.StandIn)
-    with pytest.raises(AttributeError, match=r"prediction\.lock was a lock, which can not travel"):
+    with pytest.raises(AttributeError, match=r"prediction\.lock was a lock, which cannot be serialized"):
         prediction.lock.acquire()
     assert model.total - before == 1
     assert ran_on_the_mesh() == 1

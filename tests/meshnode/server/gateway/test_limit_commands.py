@@ -95,7 +95,7 @@ async def test_what_was_spent_is_told_by_what_one_asks_for(meshnode: CommandLine
     assert small["calls"] == small["unpriced_calls"] > 0
     assert small["prompt_tokens"] > 0
     assert "small" in (await meshnode.run("spend", "--since", "1h")).out
-    assert "is no time" in (await meshnode.run("spend", "--since", "soon")).err
+    assert "is not a date or duration" in (await meshnode.run("spend", "--since", "soon")).err
 
 
 async def test_a_field_that_nobody_knows_sets_no_limit(served: Served) -> None:

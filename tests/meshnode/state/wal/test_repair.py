@@ -131,8 +131,8 @@ async def test_alone_a_node_refuses_and_names_what_is_lost_and_the_command_that_
     assert caught.value.whole_index == 7
     told = meshnode("raft", "repair", str(tmp_path))
     assert told.returncode == 1
-    assert "the log is whole up to index 7 of term 7" in told.stderr
-    assert "add --yes to go on without what is lost" in told.stderr
+    assert "the log is intact up to index 7 of term 7" in told.stderr
+    assert "add --yes to accept the loss" in told.stderr
     done = meshnode("raft", "repair", str(tmp_path), "--yes", "--json")
     assert done.returncode == 0
     assert json.loads(done.stdout)["aside"] == str(path.parent.with_name("log.damaged-1"))
