@@ -19,8 +19,7 @@ from channels.spec import CHANNELS, ChannelSpec, Limits, Timing
 from channels.transport import ChannelName, Handler, Incoming
 from channels.zeromq import open_channels
 
-#: Short times for what a test waits for, so that tests of lost links take tenths of seconds; long ones for what must
-#: not happen just because a busy machine held a test up.
+#: Short retry intervals keep link-loss tests fast; long timeouts avoid spurious failures on a busy machine.
 FAST = Timing(
     connect_s=30.0,
     idle_s=600.0,
@@ -88,7 +87,7 @@ class Mesh:
         ready(peer)
         other = self.nodes.get(peer.id)
         if other is None or not other[name]._direct_links.has_room(node.node_id):
-            return  # its turn comes when it has the link, too
+            return  # linked later, once the other side is connected too
         with socket.create_server(("127.0.0.1", 0)) as listener:
             here = socket.create_connection(listener.getsockname())
             node[name].add_direct_link(peer.id, here, None, initiator=True)
@@ -109,7 +108,7 @@ async def mesh(request: pytest.FixtureRequest) -> AsyncIterator[Mesh]:
 
 @pytest.fixture
 async def zeromq() -> AsyncIterator[Mesh]:
-    """A mesh over ZeroMQ only, for what only real sockets can show."""
+    """A ZeroMQ mesh, for tests that need real sockets."""
     mesh = Mesh("zeromq")
     yield mesh
     await mesh.close()
@@ -117,7 +116,7 @@ async def zeromq() -> AsyncIterator[Mesh]:
 
 @pytest.fixture
 async def memory() -> AsyncIterator[Mesh]:
-    """A mesh in memory only, for what needs seeded faults."""
+    """An in-memory mesh, for tests that need fault injection."""
     mesh = Mesh("memory")
     yield mesh
     await mesh.close()

@@ -1,4 +1,4 @@
-"""A call that its caller gives up: wherever it is on its way, nobody works on it any more."""
+"""Cancelling a call stops the work at every stage."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ async def test_cancelling_a_call_cancels_the_work(mesh: Mesh) -> None:
 
 
 class Held(ThreadPoolExecutor):
-    """Threads that get their work when the test says so."""
+    """An executor that runs its work only on `release`."""
 
     def __init__(self) -> None:
         super().__init__(1)
@@ -54,7 +54,7 @@ class Held(ThreadPoolExecutor):
             future.set_result(work())
 
 
-async def test_a_call_cancelled_while_its_body_is_put_together_is_never_handled(memory: Mesh) -> None:
+async def test_call_cancelled_during_reassembly_is_never_handled(memory: Mesh) -> None:
     handled: list[int] = []
 
     def handler(incoming: Incoming) -> bytes:

@@ -1,4 +1,4 @@
-"""Chunks: what may be on the way at a time, and in which order; a window that is wide where the way is long."""
+"""Chunked transfer: flow control, scheduling and the adaptive window."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from channels.wire import Path
 
 
 class Sender:
-    """Chunks to one peer, and what was sent: the messages of each packet, and how large its second frame was."""
+    """Sends chunks to one peer and records each packet's messages and body size."""
 
     def __init__(self) -> None:
         self.packets: list[tuple[list[Any], int]] = []
@@ -44,7 +44,7 @@ class Sender:
         self.chunks.start(self.peer, Request(number, "take", b"", 0.0, 1.0), bytes(size))
 
     def acknowledge_all(self) -> None:
-        for n, (messages, _) in enumerate(self.packets):  # grows while it is walked
+        for n, (messages, _) in enumerate(self.packets):  # grows during iteration
             self.chunks.on_ack(self.peer, ChunkAck(messages[0].transfer, n))
 
 
@@ -56,7 +56,7 @@ def test_a_body_of_one_chunk_is_one_packet_with_its_message() -> None:
     assert size == 100 * KIB
 
 
-def test_what_is_on_the_way_is_bounded_in_bytes_and_in_number() -> None:
+def test_chunks_in_flight_are_bounded_in_bytes_and_count() -> None:
     large, quarter, small = Sender(), Sender(), Sender()
     for number in range(64):
         large.start(number, MIB)
@@ -70,7 +70,7 @@ def test_what_is_on_the_way_is_bounded_in_bytes_and_in_number() -> None:
         assert sum(type(messages[-1]) is Whole for messages, _ in sender.packets) == 64
 
 
-def test_on_a_long_way_more_small_ones_count_as_a_large_one() -> None:
+def test_high_latency_link_allows_more_small_chunks() -> None:
     sender = Sender()
     sender.chunks._lane(sender.peer).pace.window = MAX_WINDOW
     for number in range(100):
@@ -78,7 +78,7 @@ def test_on_a_long_way_more_small_ones_count_as_a_large_one() -> None:
     assert len(sender.packets) == MAX_WINDOW * SMALL_FAR
 
 
-def test_what_takes_long_to_send_leaves_over_several_turns_of_the_loop() -> None:
+def test_slow_sends_are_spread_over_loop_iterations() -> None:
     sender = Sender()
     sender.takes_s = INFERENCE.drain_s * 0.7
     for number in range(10):
@@ -93,7 +93,7 @@ def test_what_takes_long_to_send_leaves_over_several_turns_of_the_loop() -> None
     assert INFERENCE.chunk_window * SMALL == 4
 
 
-def test_bodies_take_turns_long_enough_to_finish_most() -> None:
+def test_bodies_are_sent_round_robin() -> None:
     sender = Sender()
     sender.start(1, 6 * MIB)
     sender.start(2, 2 * MIB)
@@ -104,14 +104,14 @@ def test_bodies_take_turns_long_enough_to_finish_most() -> None:
     assert order == [1, 1, 1, 1, 2, 2, 3, 4, 4, 1, 1, 4]
 
 
-def test_of_a_request_that_was_cancelled_no_more_is_sent_and_the_peer_forgets_the_rest() -> None:
+def test_cancelled_transfer_stops_and_the_receiver_discards_it() -> None:
     sender = Sender()
     for number in (1, 2, 3):
         sender.start(number, 5 * MIB)
     sent = [messages[0] for messages, _ in sender.packets]
     assert sent == [Chunk(1, n, 5 * MIB) for n in range(INFERENCE.chunk_window)]
     sender.chunks.abandon(sender.peer, 1)
-    sender.chunks.abandon(sender.peer, 3)  # of which nothing was sent, so there is nothing to forget
+    sender.chunks.abandon(sender.peer, 3)  # not started, so no abort message is needed
     sender.acknowledge_all()
     assert [messages[0].transfer for messages, _ in sender.packets] == [1] * INFERENCE.chunk_window + [2] * 5
     (given_up,) = sender.posted
@@ -126,18 +126,18 @@ def test_of_a_request_that_was_cancelled_no_more_is_sent_and_the_peer_forgets_th
 
 
 def run(pace: Pace, *, way_s: float, chunks_per_s: float, acknowledgements: int = 5000) -> None:
-    """Acknowledge as a link with a fixed delay and one bottleneck would: the rest of the window waits before it."""
+    """Simulate acknowledgements from a link with a fixed delay and one bottleneck queue."""
     for _ in range(acknowledgements):
         pace.acknowledged(max(way_s, pace.window / chunks_per_s))
 
 
-def test_on_a_short_way_the_window_stays_small() -> None:
+def test_window_stays_small_at_low_latency() -> None:
     pace = Pace(2)
     run(pace, way_s=0.0003, chunks_per_s=1_750)  # 1.8 GB/s
     assert 2 <= pace.window <= 4
 
 
-def test_on_a_long_way_the_window_fills_it() -> None:
+def test_window_grows_at_high_latency() -> None:
     pace = Pace(2)
     run(pace, way_s=0.02, chunks_per_s=375)  # 390 MB/s at 20 ms: 7.5 chunks
     assert 8 <= pace.window <= 13
@@ -149,11 +149,11 @@ def test_the_window_is_bounded() -> None:
     assert pace.window == MAX_WINDOW
 
 
-def test_the_window_shrinks_when_the_way_gets_busy_and_learns_a_new_one() -> None:
+def test_window_shrinks_under_congestion_and_adapts_to_a_new_route() -> None:
     pace = Pace(2)
     run(pace, way_s=0.02, chunks_per_s=250)
     wide = pace.window
     run(pace, way_s=0.02, chunks_per_s=25, acknowledgements=500)
     assert pace.window < wide / 2
-    run(pace, way_s=0.1, chunks_per_s=250, acknowledgements=20_000)  # a longer way is no queue for ever
+    run(pace, way_s=0.1, chunks_per_s=250, acknowledgements=20_000)  # the higher latency becomes the new base
     assert pace.window > wide

@@ -1,4 +1,4 @@
-"""What every implementation of the channels keeps, whatever carries the packets."""
+"""Contract tests that every channel implementation must pass."""
 
 from __future__ import annotations
 
@@ -58,14 +58,14 @@ async def test_a_node_reaches_itself(mesh: Mesh, name: ChannelName) -> None:
     assert await a[name].request("a", "echo", bytes(CHANNELS[3].body_bytes), timeout_s=20)
 
 
-async def test_many_requests_at_once_each_get_their_own_answer(mesh: Mesh) -> None:
+async def test_concurrent_requests_get_their_own_responses(mesh: Mesh) -> None:
     a, _ = await mesh.open("a"), await mesh.open("b")
     bodies = [str(n).encode() for n in range(500)]
     replies = await asyncio.gather(*(a["inference"].request("b", "echo", body) for body in bodies))
     assert replies == bodies
 
 
-async def test_coroutines_run_side_by_side_and_may_set_timeouts(mesh: Mesh) -> None:
+async def test_coroutines_run_concurrently_and_may_set_timeouts(mesh: Mesh) -> None:
     gate = asyncio.Event()
 
     async def slow(incoming: Incoming) -> bytes:
@@ -108,7 +108,7 @@ async def test_a_handler_that_returns_no_bytes_is_a_fault(mesh: Mesh) -> None:
         return "text"
 
     def handler(incoming: Incoming) -> bytes:
-        return coroutine() if incoming.command == "coroutine" else "text"  # type: ignore[return-value]  # the point
+        return coroutine() if incoming.command == "coroutine" else "text"  # type: ignore[return-value]  # deliberate
 
     a, _ = await mesh.open("a"), await mesh.open("b", handler)
     for command in ("plain", "coroutine"):
@@ -132,7 +132,7 @@ async def test_a_large_body_may_be_the_first_thing_a_peer_is_sent(mesh: Mesh) ->
     assert await a["inference"].request("b", "echo", bytes(300_000), timeout_s=20) == bytes(300_000)
 
 
-async def test_a_deadline_is_kept_on_both_ends(mesh: Mesh) -> None:
+async def test_deadline_is_enforced_on_both_ends(mesh: Mesh) -> None:
     ended = asyncio.Event()
 
     async def hang(incoming: Incoming) -> bytes:
@@ -146,7 +146,7 @@ async def test_a_deadline_is_kept_on_both_ends(mesh: Mesh) -> None:
     for name in ("inference", "coordination"):
         ended.clear()
         async with asyncio.timeout(60):
-            while not ended.is_set():  # a slow machine may meet the deadline before it has asked
+            while not ended.is_set():  # on a slow machine the request may expire before it is sent
                 with pytest.raises(DeadlineExceeded):
                     await a[name].request("b", "hang", b"", timeout_s=0.1)
         await until(lambda name=name: b[name].statistics()["serving"] == 0)  # type: ignore[misc]  # default binds it
@@ -208,7 +208,7 @@ async def test_a_plain_reply_to_a_stream_is_one_part(mesh: Mesh) -> None:
     assert [part async for part in a["coordination"].stream("b", "echo", b"x")] == [b"x"]
 
 
-async def test_large_bodies_go_both_ways_while_small_ones_pass(mesh: Mesh) -> None:
+async def test_large_bodies_do_not_block_small_ones(mesh: Mesh) -> None:
     a, _ = await mesh.open("a"), await mesh.open("b")
     body = bytes(range(256)) * 4096 * 3  # 3 MiB
     large = [a["inference"].request("b", "echo", body) for _ in range(3)]
@@ -247,7 +247,7 @@ async def test_more_requests_than_the_window_are_refused_with_a_hint(mesh: Mesh)
     await until(lambda: a["inference"].statistics()["in_flight"] == 0)
 
 
-async def test_a_node_that_serves_all_it_can_refuses_and_narrows_the_window(mesh: Mesh) -> None:
+async def test_overloaded_node_rejects_requests_and_shrinks_the_window(mesh: Mesh) -> None:
     async def hang(incoming: Incoming) -> bytes:
         await asyncio.Event().wait()
         return b""
@@ -257,7 +257,7 @@ async def test_a_node_that_serves_all_it_can_refuses_and_narrows_the_window(mesh
     await until(lambda: sum(call.done() for call in calls) == 12)
     assert {type(call.exception()) for call in calls if call.done()} == {Overloaded}
     assert b["inference"].statistics()["dropped"]["overloaded"] == 12
-    with pytest.raises(Overloaded, match="its window"):  # the next is refused here, without a journey
+    with pytest.raises(Overloaded, match="its window"):  # the next one is rejected locally
         await a["inference"].request("b", "hang", b"")
     for call in calls:
         call.cancel()
@@ -303,7 +303,7 @@ async def test_a_failing_cast_handler_is_counted(mesh: Mesh) -> None:
 
 
 @pytest.mark.parametrize("name", CHANNEL_NAMES)
-async def test_published_messages_reach_those_who_subscribe(mesh: Mesh, name: ChannelName) -> None:
+async def test_published_messages_reach_subscribers(mesh: Mesh, name: ChannelName) -> None:
     got: list[tuple[str, str, bytes]] = []
     a, b, c = await mesh.open("a"), await mesh.open("b"), await mesh.open("c")
     stop = b[name].subscribe("load", lambda peer, topic, body: got.append((peer, topic, body)))
@@ -317,7 +317,7 @@ async def test_published_messages_reach_those_who_subscribe(mesh: Mesh, name: Ch
     a[name].publish("load", b"2")
     await a[name].request("b", "echo", b"", timeout_s=20)  # a round trip later nothing has come
     assert len(got) == 2
-    await until(lambda: c[name].statistics()["subscribers"] == 0)  # c was told as well, by a link of its own
+    await until(lambda: c[name].statistics()["subscribers"] == 0)  # c is updated over its own link
 
 
 async def test_a_late_subscriber_gets_the_replay_it_asks_for_once(mesh: Mesh) -> None:
@@ -332,7 +332,7 @@ async def test_a_late_subscriber_gets_the_replay_it_asks_for_once(mesh: Mesh) ->
     assert got == [b"25", b"26", b"27", b"28", b"29", b"30"]
 
 
-async def test_a_subscriber_that_raises_harms_nobody_else(mesh: Mesh) -> None:
+async def test_failing_subscriber_does_not_affect_others(mesh: Mesh) -> None:
     got: list[bytes] = []
 
     def bad(peer: str, topic: str, body: bytes) -> None:
@@ -367,7 +367,7 @@ async def test_an_unknown_peer_is_unreachable(mesh: Mesh) -> None:
     assert a["inference"].statistics()["dropped"] == {"unknown_peer": 2}
 
 
-async def test_a_peer_that_is_not_there_is_unreachable_in_a_while(mesh: Mesh) -> None:
+async def test_absent_peer_is_unreachable_after_the_connect_timeout(mesh: Mesh) -> None:
     timing = structs.replace(FAST, connect_s=0.3)
     a, b = await mesh.open("a", timing=timing), await mesh.open("b")
     await b.close()
@@ -379,7 +379,7 @@ async def test_a_peer_that_is_not_there_is_unreachable_in_a_while(mesh: Mesh) ->
     assert time.monotonic() - started < 20
 
 
-async def test_a_dropped_peer_fails_what_waits_for_it(mesh: Mesh) -> None:
+async def test_dropping_a_peer_fails_its_pending_requests(mesh: Mesh) -> None:
     async def hang(incoming: Incoming) -> bytes:
         await asyncio.Event().wait()
         return b""
@@ -394,10 +394,10 @@ async def test_a_dropped_peer_fails_what_waits_for_it(mesh: Mesh) -> None:
     assert a.peers() == frozenset()
     with pytest.raises(Unreachable):
         await a["inference"].request("b", "echo", b"")
-    await until(lambda: b["inference"].statistics()["serving"] == 0)  # nobody waits, nobody works
+    await until(lambda: b["inference"].statistics()["serving"] == 0)  # the handler is cancelled too
 
 
-async def test_closing_fails_what_waits_and_what_comes_after(mesh: Mesh) -> None:
+async def test_close_fails_pending_and_later_requests(mesh: Mesh) -> None:
     async def hang(incoming: Incoming) -> bytes:
         await asyncio.Event().wait()
         return b""
@@ -446,7 +446,7 @@ async def test_a_peer_that_restarts_at_a_new_address_works_again(mesh: Mesh) -> 
     await until(lambda: got == [b"hello"])
 
 
-async def test_an_idle_link_is_closed_and_made_again_at_the_next_use(mesh: Mesh) -> None:
+async def test_idle_link_closes_and_reopens_on_next_use(mesh: Mesh) -> None:
     timing = structs.replace(FAST, idle_s=0.2)
     a, b = await mesh.open("a", timing=timing), await mesh.open("b")
     assert await a["inference"].request("b", "echo", b"1") == b"1"
@@ -454,11 +454,11 @@ async def test_an_idle_link_is_closed_and_made_again_at_the_next_use(mesh: Mesh)
     assert await a["inference"].request("b", "echo", b"1") == b"1"
 
 
-async def test_statistics_tell_what_passed_by_peer(mesh: Mesh) -> None:
+async def test_statistics_report_traffic_by_peer(mesh: Mesh) -> None:
     a, b = await mesh.open("a"), await mesh.open("b")
     for _ in range(20):
         await a["inference"].request("b", "echo", bytes(100))
-    # The last acknowledgements may be on their way.
+    # The last acknowledgements may still be in flight.
     await until(
         lambda: a.statistics()["inference"]["bytes_sent"] == b.statistics()["inference"]["bytes_received"] > 2000
     )
@@ -488,7 +488,7 @@ async def test_a_peer_that_was_dropped_and_introduced_again_misses_nothing(mesh:
     assert got == [b"0", b"0", b"1", b"1", b"2", b"2"]
 
 
-async def test_a_successor_is_answered_before_the_end_of_its_predecessor_was_noticed(mesh: Mesh) -> None:
+async def test_restarted_peer_is_served_before_its_old_connection_times_out(mesh: Mesh) -> None:
     """As when a machine lost power: its old connections still look open when its new process connects."""
     started = asyncio.Event()
 

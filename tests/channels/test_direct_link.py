@@ -1,4 +1,4 @@
-"""A link beside the path of a channel, over real sockets: whatever becomes of it, nothing above it notices."""
+"""Direct links over real sockets: link failures are invisible to callers."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.waiting import until
 
 
 class Two:
-    """Nodes a and b; `heard` is what b's handler was given."""
+    """Nodes a and b; `received` records the bodies passed to b's handler."""
 
     def __init__(self) -> None:
         self.mesh = Mesh("zeromq")
@@ -47,7 +47,7 @@ class Two:
         return body
 
     async def add_direct_link(self, name: ChannelName = "inference", key: bytes = b"") -> tuple[DirectLink, DirectLink]:
-        """A direct link between the two, as each has it."""
+        """Open a direct link between the nodes and return both ends."""
         await self.a[name].request("b", "link", b"")
         with socket.create_server(("127.0.0.1", 0)) as listener:
             here = socket.create_connection(listener.getsockname())
@@ -72,8 +72,8 @@ def tcp_of(way: DirectLink) -> FramedConnection:
 
 
 def cut(way: DirectLink) -> None:
-    """The network ends its line."""
-    with suppress(OSError):  # on a very busy machine it may have been given up
+    """Simulate a network failure of the link's TCP connection."""
+    with suppress(OSError):  # it may have timed out on a busy machine
         tcp_of(way)._connection.shutdown(socket.SHUT_RDWR)
 
 
@@ -86,7 +86,7 @@ async def two() -> AsyncIterator[Two]:
 
 
 @pytest.mark.parametrize("key", [b"", bytes(32)], ids=["plain", "sealed"])
-async def test_lone_calls_take_the_link_and_large_ones_the_path(two: Two, key: bytes) -> None:
+async def test_single_calls_use_the_link_and_large_ones_use_zeromq(two: Two, key: bytes) -> None:
     way, _ = await two.add_direct_link(key=key)
     channel = two.a["inference"]
     for number in range(20):
@@ -103,7 +103,7 @@ async def test_lone_calls_take_the_link_and_large_ones_the_path(two: Two, key: b
 
 
 async def test_order_holds_while_links_come_and_go(two: Two) -> None:
-    """Of what coordination is told: once, in order, by whichever way."""
+    """Coordination messages arrive once and in order over either connection."""
     channel, sent = two.a["coordination"], 0
     ways: list[DirectLink] = []
     await channel.request("b", "link", b"")
@@ -139,7 +139,7 @@ async def test_a_call_is_answered_once_though_its_link_is_lost(two: Two) -> None
     assert two.heard == [b"0", b"1", b"2", b"3", b"4"]
 
 
-async def test_a_call_by_the_link_fails_as_ever_when_the_peer_is_lost(two: Two) -> None:
+async def test_call_over_the_link_fails_when_the_peer_is_lost(two: Two) -> None:
     way, _ = await two.add_direct_link()
     await two.a["inference"].request("b", "link", b"")
     two.gate.clear()
@@ -152,7 +152,7 @@ async def test_a_call_by_the_link_fails_as_ever_when_the_peer_is_lost(two: Two) 
     assert two.a["inference"].statistics()["short_ways"] == 0
 
 
-async def test_the_last_answers_arrive_though_their_link_is_closed(two: Two) -> None:
+async def test_final_responses_arrive_after_the_link_closes(two: Two) -> None:
     await two.add_direct_link()
     channel = two.a["inference"]
     await channel.request("b", "link", b"")
@@ -168,7 +168,7 @@ async def test_the_last_answers_arrive_though_their_link_is_closed(two: Two) -> 
     await closing
 
 
-async def test_what_a_link_holds_up_goes_by_the_path(two: Two, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stuck_link_falls_back_to_zeromq(two: Two, monkeypatch: pytest.MonkeyPatch) -> None:
     _, there = await two.add_direct_link()
     assert await two.a["inference"].request("b", "echo", b"1") == b"1"
     monkeypatch.setattr(direct_link_pool, "ACK_TIMEOUT_S", 0.1)
@@ -192,7 +192,7 @@ async def test_a_peer_learns_over_zeromq_that_a_link_was_closed(two: Two, monkey
     assert two.heard == [b"in flight"]
 
 
-async def test_a_damaged_packet_costs_the_link_and_nothing_else(two: Two) -> None:
+async def test_corrupt_packet_only_closes_the_link(two: Two) -> None:
     way, _ = await two.add_direct_link()
     line = tcp_of(way)
     send = line.send
@@ -201,40 +201,38 @@ async def test_a_damaged_packet_costs_the_link_and_nothing_else(two: Two) -> Non
         return send(kind, b"\xc1" + body[1:])
 
     assert await two.a["inference"].request("b", "echo", b"1") == b"1"
-    line.send = damage  # type: ignore[method-assign]  # the network's part
+    line.send = damage  # type: ignore[method-assign]  # corrupts packets
     assert await two.a["inference"].request("b", "echo", b"2") == b"2"
     assert two.b["inference"].statistics()["dropped"] == {"malformed": 1}
     assert two.heard == [b"1", b"2"]
-    await until(lambda: two.count() == 0, "its end")
+    await until(lambda: two.count() == 0, "the link to close")
 
 
-async def test_a_link_that_rests_is_closed_and_one_in_use_is_not(two: Two, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_idle_link_is_closed_and_active_link_is_not(two: Two, monkeypatch: pytest.MonkeyPatch) -> None:
     await two.add_direct_link()
     for _ in range(20):
         await two.a["inference"].request("b", "echo", b"")
         await asyncio.sleep(0.01)
     assert two.count() == 2
     monkeypatch.setattr(direct_link_pool, "IDLE_TIMEOUT_S", 0.2)
-    await until(lambda: two.count() == 0, "its end")
+    await until(lambda: two.count() == 0, "the link to close")
     assert await two.a["inference"].request("b", "echo", b"again") == b"again"
 
 
-async def test_who_waits_long_for_an_answer_keeps_the_link(two: Two, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The peer says that it has the call, long before it answers."""
+async def test_slow_response_does_not_close_the_link(two: Two, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The peer acknowledges the request long before it responds."""
     way, _ = await two.add_direct_link()
     await two.a["inference"].request("b", "echo", b"1")
     monkeypatch.setattr(direct_link_pool, "ACK_TIMEOUT_S", 60.0)
     two.gate.clear()
     call = asyncio.ensure_future(two.a["inference"].request("b", "late", b"2"))
-    await until(lambda: not way._unacked, "word of it")
+    await until(lambda: not way._unacked, "the acknowledgement")
     assert not call.done()
     two.gate.set()
     assert await call == b"2"
 
 
-async def test_there_are_only_so_many_and_only_to_peers_that_are_linked(
-    two: Two, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_links_are_limited_in_number_and_need_a_connected_peer(two: Two, monkeypatch: pytest.MonkeyPatch) -> None:
     often: list[str] = []
     two.a["inference"].on_frequent_peer(often.append)
     here, there = socket.socketpair()
@@ -253,14 +251,16 @@ async def test_there_are_only_so_many_and_only_to_peers_that_are_linked(
     assert two.count() == 0
 
 
-#: So many packets while there is no line, then those while there is one. True: by it.
+#: A count of packets sent without a link, then the packets sent with one (True: over the link).
 stretches = st.tuples(st.integers(0, 3), st.lists(st.booleans(), max_size=20))
 
 
 @given(st.lists(stretches, max_size=4), st.randoms(use_true_random=False))
-def test_packets_of_two_ways_are_taken_in_their_order_and_once(sent: list[tuple[int, list[bool]]], random: Any) -> None:
+def test_packets_from_both_connections_are_delivered_once_in_order(
+    sent: list[tuple[int, list[bool]]], random: Any
+) -> None:
     numbers = count()
-    path: list[tuple[int, int]] = []  # the place and the number of each packet; no place: 0; a link ends: -1, and which
+    path: list[tuple[int, int]] = []  # (sequence, packet); sequence 0: unnumbered; (-1, n): link n closes
     lines: list[list[tuple[int, int]]] = []
     for turn, (alone, ways) in enumerate(sent):
         path += [(0, next(numbers)) for _ in range(alone)]
@@ -275,18 +275,18 @@ def test_packets_of_two_ways_are_taken_in_their_order_and_once(sent: list[tuple[
         place, number = random.choice([way for way in (path, *lines) if way]).pop(0)
         if place < 0:
             path = [packet for packet in by_line[number] if packet[0] > arrivals.delivered] + path  # sent again
-            del lines[number][random.randint(0, len(lines[number])) :]  # lost with the line
+            del lines[number][random.randint(0, len(lines[number])) :]  # lost with the link
         else:
             taken += arrivals.add(place, number, 1) if place else [*arrivals.flush(), number]
     assert taken == list(range(next(numbers)))
 
 
-def test_what_never_comes_holds_nothing_up_for_good() -> None:
+def test_missing_packet_does_not_block_forever() -> None:
     arrivals: ReorderBuffer[int] = ReorderBuffer()
     assert list(arrivals.add(SPAN + 1, 1, 1)) == [1]
     assert not arrivals.add(SPAN + 3, 3, 1)
     assert not arrivals.add(2 * SPAN + 2, 12, 1)
-    assert arrivals.add(2 * SPAN + 1, 11, 1) == [3, 11, 12]  # a new line: the place between won't be filled
+    assert arrivals.add(2 * SPAN + 1, 11, 1) == [3, 11, 12]  # a new link: the gap will not be filled
     assert not arrivals.add(2 * SPAN + 4, 14, 1)
     assert not arrivals.add(3 * SPAN + 2, 22, 1)
     assert list(arrivals.flush()) == [14]

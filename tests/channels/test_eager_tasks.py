@@ -1,4 +1,4 @@
-"""A task that takes its first step at once, and what else comes in the moment in which it is made."""
+"""Eager tasks, including interruption while a task is being created."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class Interrupted(asyncio.SelectorEventLoop):
         return False
 
 
-def test_ctrl_c_while_a_task_is_made_ends_the_main_task_and_begins_the_new_one() -> None:
+def test_ctrl_c_during_task_creation_loses_no_wake_up() -> None:
     loop = Interrupted()
 
     async def main() -> None:

@@ -1,4 +1,4 @@
-"""The wire's bytes: golden ones that another language could check itself by, and what hypothesis can think of."""
+"""The wire format: golden bytes for other implementations, and property tests."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from channels.zmq_wire import Announcement
 CODECS: list[Codec] = [MessagePackCodec(), JsonCodec()]
 FAST = settings(max_examples=80, deadline=None, suppress_health_check=list(HealthCheck))
 
-#: Message and the bytes a packet [1, 7, 1.5, [message]] has. Changing one breaks every node out there: raise VERSION.
+#: Each message and the bytes of the packet [1, 7, 1.5, [message]]. Any change breaks compatibility: bump VERSION.
 GOLDEN: list[tuple[env.Message, str]] = [
     (
         env.Request(1, "echo", b"hi", 10.0, 40.0, False, {"t": "x"}),
@@ -58,7 +58,7 @@ GOLDEN: list[tuple[env.Message, str]] = [
 
 
 @pytest.mark.parametrize(("message", "golden"), GOLDEN, ids=lambda value: type(value).__name__)
-def test_the_bytes_of_each_message_are_the_agreed_ones(message: env.Message, golden: str) -> None:
+def test_messages_match_their_golden_bytes(message: env.Message, golden: str) -> None:
     packet, frame = Packet(1, 7, 1.5, [message]), bytes.fromhex(golden)
     assert MessagePackCodec().encode(packet) == frame
     assert MessagePackCodec().decode(frame) == packet
@@ -69,7 +69,7 @@ def test_every_kind_of_message_has_golden_bytes() -> None:
     assert kinds == set(env.Message.__args__)
 
 
-def test_the_bytes_of_an_announcement_are_the_agreed_ones() -> None:
+def test_announcement_matches_its_golden_bytes() -> None:
     announcement = Announcement(1, "node-a", "node-b", bytes(range(8)))
     assert msgspec.msgpack.encode(announcement).hex() == "9401a66e6f64652d61a66e6f64652d62c4080001020304050607"
 
@@ -80,7 +80,7 @@ def test_fields_appended_by_a_newer_version_are_skipped_and_missing_ones_filled_
 
 
 @pytest.mark.parametrize("codec", CODECS, ids=lambda codec: type(codec).__name__)
-def test_another_version_is_told_apart_from_garbage(codec: Codec) -> None:
+def test_version_mismatch_is_distinguished_from_garbage(codec: Codec) -> None:
     newer = codec.encode(Packet(VERSION + 1, 7, 0.0, []))
     with pytest.raises(Malformed, match=f"version {VERSION + 1}, we speak {VERSION}"):
         codec.decode(newer)
@@ -126,7 +126,7 @@ packets = st.builds(Packet, st.just(VERSION), ids, times, st.lists(messages, max
 @pytest.mark.parametrize("codec", CODECS, ids=lambda codec: type(codec).__name__)
 @FAST
 @given(packet=packets)
-def test_what_is_encoded_is_decoded_the_same(codec: Codec, packet: Packet) -> None:
+def test_packets_round_trip(codec: Codec, packet: Packet) -> None:
     assert codec.decode(codec.encode(packet)) == packet
 
 

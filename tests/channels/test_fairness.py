@@ -1,4 +1,4 @@
-"""A node that is asked more than it can take reads from all its peers alike."""
+"""An overloaded node reads fairly from all its peers."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ UNDER_WAY, ROUNDS = 8, 20
 
 
 @pytest.mark.parametrize(("callers", "called"), [(2, 6), (6, 2)])
-async def test_peers_are_read_alike_whoever_made_the_link(callers: int, called: int) -> None:
+async def test_inbound_and_outbound_peers_are_read_fairly(callers: int, called: int) -> None:
     order: list[str] = []
 
     def slow(incoming: Incoming) -> bytes:
         if incoming.command == "ask":
-            time.sleep(0.0003)  # longer than the others take to ask again: they all wait for this node
+            time.sleep(0.0003)  # slower than the callers, so this node is the bottleneck
             order.append(incoming.peer)
         return b""
 
@@ -33,7 +33,7 @@ async def test_peers_are_read_alike_whoever_made_the_link(callers: int, called: 
         await node["inference"].request(peer.node_id, "warm up", b"", timeout_s=60)
 
     async def ask(peer: str) -> None:
-        for _ in range(ROUNDS):  # each in a packet of its own, for no two fit into one
+        for _ in range(ROUNDS):  # large enough to need one packet each
             await mesh.nodes[peer]["inference"].request("node", "ask", bytes(15_000), timeout_s=60)
 
     names = [peer.node_id for peer in peers]

@@ -1,4 +1,4 @@
-"""The delivery rules under loss, repetition, delay and cuts: seeded, in memory, on the production protocol."""
+"""Delivery guarantees under seeded loss, duplication, delay and partitions, on the in-memory wire."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.waiting import until
 
 
 @pytest.mark.parametrize("seed", range(4))
-async def test_coordination_loses_repeats_and_reorders_nothing_on_a_bad_network(memory: Mesh, seed: int) -> None:
+async def test_coordination_delivers_once_and_in_order_on_a_bad_network(memory: Mesh, seed: int) -> None:
     got: list[int] = []
 
     def handler(incoming: Incoming) -> bytes:
@@ -41,7 +41,7 @@ async def test_coordination_loses_repeats_and_reorders_nothing_on_a_bad_network(
             await asyncio.sleep(0.002)
         if n % 50 == 49:
             memory.network.break_links("b")
-    # How many frames 200 messages fill depends on the machine's speed: go on until chance has hit some.
+    # The packet count depends on machine speed, so continue until faults have occurred.
     async with asyncio.timeout(60):
         while not (memory.network.lost and a["coordination"].statistics()["retried"]):
             send(len(waiting))
@@ -75,7 +75,7 @@ async def test_coordination_waits_out_a_partition(memory: Mesh) -> None:
     memory.network.heal()
     await asyncio.wait_for(cast, 25)
     await a["coordination"].cast("b", "put", b"2")
-    # What was given up may still arrive (it was on its way); nothing waits for it, and order holds.
+    # The expired message may still arrive, but it blocks nothing and order is preserved.
     assert [body for body in got if body != b"given up"] == [b"0", b"1", b"2"]
 
 
@@ -92,7 +92,7 @@ async def test_coordinations_queue_is_bounded_and_refuses(memory: Mesh) -> None:
     await asyncio.wait_for(asyncio.gather(*casts), 25)
 
 
-async def test_a_restarted_receiver_takes_up_where_acknowledgements_ended(memory: Mesh) -> None:
+async def test_restarted_receiver_resumes_after_the_last_acknowledgement(memory: Mesh) -> None:
     first: list[bytes] = []
     second: list[bytes] = []
     a, b = await memory.open("a"), await memory.open("b", lambda incoming: first.append(incoming.body))
@@ -105,7 +105,7 @@ async def test_a_restarted_receiver_takes_up_where_acknowledgements_ended(memory
     assert (first, second) == ([b"0", b"1", b"2"], [b"3"])
 
 
-async def test_a_request_a_restarted_peer_had_taken_fails_at_once(memory: Mesh) -> None:
+async def test_acknowledged_request_fails_when_the_peer_restarts(memory: Mesh) -> None:
     async def hang(incoming: Incoming) -> bytes:
         await asyncio.Event().wait()
         return b""
@@ -131,7 +131,7 @@ async def test_telemetry_counts_gaps_and_drops_repeats(memory: Mesh) -> None:
     memory.network.faults = Faults(loss=0.3, duplication=0.3, reorder=0.3, reorder_s=0.001)
     statistics, sent = b["telemetry"].statistics(), 1
     async with asyncio.timeout(60):
-        # Until chance has struck both ways: how many frames it gets to choose from depends on the machine's speed.
+        # Continue until both faults have occurred; the packet count depends on machine speed.
         while not (sent > 300 and statistics["gaps"] and statistics["dropped"].get("out_of_order")):
             a["telemetry"].publish("t", str(sent).encode())
             await asyncio.sleep(0)
@@ -180,12 +180,12 @@ async def test_real_time_keeps_the_newest_of_each_key_for_a_link_that_is_down(me
     assert a["real_time"].statistics()["dropped"] == {"superseded": 98}
 
 
-async def test_what_is_stale_on_real_time_is_dropped(memory: Mesh) -> None:
+async def test_real_time_drops_stale_messages(memory: Mesh) -> None:
     got: list[bytes] = []
     a, b = await memory.open("a"), await memory.open("b", lambda incoming: got.append(incoming.body))
     await a["real_time"].cast("b", "n", b"0")
     await until(lambda: got == [b"0"])
-    memory.network.faults = Faults(0.1, 0.1)  # slower than what follows is good for
+    memory.network.faults = Faults(0.1, 0.1)  # longer than the next message's timeout
     await a["real_time"].cast("b", "n", b"1", timeout_s=0.03)
     await a["real_time"].cast("b", "n", b"2", timeout_s=20)
     await until(lambda: got == [b"0", b"2"])
@@ -213,7 +213,7 @@ async def test_a_late_and_a_repeated_reply_are_dropped_and_counted(memory: Mesh)
     await a["inference"].request("b", "echo", b"")
     memory.network.faults = Faults(duplication=1.0)
     assert await a["inference"].request("b", "echo", b"1") == b"1"
-    await until(lambda: a["inference"].statistics()["dropped"].get("late") == 3)  # asked twice, answered four times
+    await until(lambda: a["inference"].statistics()["dropped"].get("late") == 3)  # two requests, four responses
 
 
 async def test_a_skewed_wall_clock_does_not_matter(memory: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -228,7 +228,7 @@ async def test_a_skewed_wall_clock_does_not_matter(memory: Mesh, monkeypatch: py
 
 @pytest.mark.parametrize("spec", [TELEMETRY, REAL_TIME], ids=lambda spec: spec.name)
 async def test_a_flood_is_bounded_by_the_loss_rule(memory: Mesh, spec) -> None:  # type: ignore[no-untyped-def]  # parametrised
-    """A peer that takes nothing costs a bounded queue, and what is dropped is the oldest and counted."""
+    """A blocked peer has a bounded queue; the oldest messages are dropped and counted."""
     got: list[int] = []
     small = structs.replace(spec, queue_messages=50, stale_s=30.0)
     a, b = await memory.open("a", specs=(small,)), await memory.open("b", specs=(small,))
@@ -249,7 +249,7 @@ async def test_a_flood_is_bounded_by_the_loss_rule(memory: Mesh, spec) -> None: 
     assert got == list(range(1000 - len(got), 1000))
 
 
-async def test_links_are_tried_again_with_growing_pauses(memory: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_reconnects_back_off_exponentially(memory: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
     timing = structs.replace(FAST, connect_s=0.05, retry_s=0.05, retry_max_s=0.2)
     a, b = await memory.open("a", timing=timing), await memory.open("b")
     tries: list[float] = []
@@ -291,7 +291,7 @@ async def test_coordination_loses_and_repeats_nothing_while_peers_restart_at_ran
 
 
 async def soak(mesh: Mesh, rng: random.Random, rounds: int) -> None:
-    """What was acknowledged was delivered; no process sees a message twice or out of order."""
+    """Check that acknowledged messages were delivered, without duplicates or reordering within a process."""
     lives: list[list[int]] = []
 
     def life() -> list[int]:

@@ -1,4 +1,4 @@
-"""Lines between two ends in this process, over real sockets."""
+"""Framed TCP connections over real sockets."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ Message = tuple[int, bytes]
 
 
 class Ends:
-    """A line, called `here` by one side and `there` by the other; `heard` is what arrived there."""
+    """Both ends of a connection; `received` records the frames that arrive at `there`."""
 
     def __init__(self, key: bytes = b"") -> None:
         self.sockets = _pair()
@@ -57,7 +57,7 @@ async def test_messages_of_all_sizes_arrive_in_order_both_ways(ends: Ends) -> No
     sizes = [0, 1, 3, 70_000, 2, 1_500_000, 0, 5, *range(200)]
     sent = [(number % 5, bytes([number % 251]) * size) for number, size in enumerate(sizes)]
     assert all(ends.here.send(*message) for message in sent[:10])
-    ends.listen()  # what came before counts, too
+    ends.listen()  # earlier frames are delivered too
     assert all(ends.here.send(*message) for message in sent[10:])
     await until(lambda: len(ends.heard) == len(sent), "all of them")
     assert ends.heard == sent
@@ -70,30 +70,30 @@ async def test_messages_of_all_sizes_arrive_in_order_both_ways(ends: Ends) -> No
 
 
 @both
-async def test_the_end_of_one_side_is_told_to_the_other_once(ends: Ends) -> None:
+async def test_close_is_reported_to_the_other_side_once(ends: Ends) -> None:
     ends.listen()
     assert ends.here.send(1, b"last")
     ends.here.close()
     assert not ends.here.send(1, b"too late")
-    await until(lambda: ends.ended, "it to hear")
+    await until(lambda: ends.ended, "the close notification")
     assert not ends.there.send(1, b"nobody hears it")
     await asyncio.sleep(0)
     assert (ends.ended, ends.heard) == (["there"], [(1, b"last")])
 
 
-async def test_who_takes_nothing_is_sent_no_more_than_may_wait(ends: Ends, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_send_buffer_is_bounded_if_the_peer_does_not_read(ends: Ends, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(framed_tcp, "MAX_UNSENT_BYTES", 1 << 20)
     sent = 0
     while ends.here.send(0, bytes(100_000)):
         sent += 1
-        assert sent < 1000, "a bound"
+        assert sent < 1000, "the buffer must be bounded"
     ends.listen()
-    await until(lambda: len(ends.heard) == sent, "what was taken, and only that")
+    await until(lambda: len(ends.heard) == sent, "exactly the accepted frames")
     assert ends.here.send(0, b"again")
 
 
 @pytest.mark.parametrize("ends", [bytes(32)], indirect=True)
-async def test_what_was_changed_on_the_way_ends_a_sealed_link(ends: Ends) -> None:
+async def test_tampered_frame_closes_an_encrypted_link(ends: Ends) -> None:
     ends.listen()
     ends.sockets[0].send((20).to_bytes(4, "little") + bytes(20))
     await until(lambda: ends.ended, "the end")

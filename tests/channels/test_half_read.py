@@ -1,4 +1,4 @@
-"""A connection may end while a packet that came by it is half read: ZeroMQ begins to read when it is asked for news."""
+"""A connection may close while a packet is half read, because ZeroMQ prefetches a frame when polled."""
 
 import asyncio
 
@@ -10,7 +10,7 @@ from tests.waiting import until
 
 
 class Receiver:
-    """Keeps what comes."""
+    """Records paths and packets."""
 
     def __init__(self):
         self.paths, self.packets = [], []
@@ -35,7 +35,7 @@ def open_wire(name):
     return wire
 
 
-async def test_a_link_that_ends_while_a_packet_is_half_read_costs_that_packet_only():
+async def test_closing_a_link_mid_packet_loses_only_that_packet():
     servers = [open_wire(name) for name in ("a", "b")]
     client = open_wire("client")
     try:
@@ -48,7 +48,7 @@ async def test_a_link_that_ends_while_a_packet_is_half_read_costs_that_packet_on
         a.send(a.receiver.paths[0], b"frame", b"body of a")
         while (
             not client._connecting.getsockopt(zmq.EVENTS) & zmq.POLLIN
-        ):  # without a turn of the loop: it would take it
+        ):  # do not yield, or the loop would read the packet
             pass
         client.disconnect(client.receiver.paths[0])
         b.send(b.receiver.paths[0], b"frame", b"body of b")

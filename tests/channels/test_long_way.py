@@ -1,4 +1,4 @@
-"""Channels over a link with a round trip of 20 ms, through a relay; and between clocks that jump apart."""
+"""Channels over a relay with a 20 ms round trip, and between diverging clocks."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.waiting import until
 
 
 async def test_windows_widen_with_the_round_trip(zeromq: Mesh) -> None:
-    """Two chunks fill a loopback; over 20 ms they would move 105 MB/s at most, so more are let go."""
+    """A two-chunk window would cap a 20 ms link at 105 MB/s, so it must grow."""
     b = await zeromq.open("b", lambda incoming: b"")
     a = await zeromq.open("a", introduce=False)
     async with TcpRelay(b.addresses["inference"], delay_s=0.01) as relay:
@@ -52,8 +52,8 @@ async def test_coordination_survives_a_cut_of_the_link(zeromq: Mesh) -> None:
 
 
 @pytest.mark.parametrize("name", ["inference", "coordination", "real_time"])
-async def test_a_peer_whose_clock_stood_still_is_soon_understood(memory: Mesh, name: str) -> None:
-    """A suspended machine's monotonic clock is behind from then on: all that it sends seems to come that much later."""
+async def test_peer_with_a_paused_clock_recovers(memory: Mesh, name: str) -> None:
+    """A suspended machine's monotonic clock falls behind, so all its messages look expired."""
     await memory.open("awake")
     sleeper = (await memory.open("sleeper"))[name]
     assert await sleeper.request("awake", "echo", b"before") == b"before"
@@ -68,4 +68,4 @@ async def test_a_peer_whose_clock_stood_still_is_soon_understood(memory: Mesh, n
             refused += 1
             assert refused < 20  # a busy machine may need more than one
     assert answer == b"after"
-    assert refused  # else nothing was tried
+    assert refused  # otherwise recovery was not exercised

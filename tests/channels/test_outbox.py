@@ -1,4 +1,4 @@
-"""What waits for a peer: it leaves over several turns of the loop, and is shortened by the channel's rule."""
+"""Send queues: draining over several loop iterations, and loss rules."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def publication(number: int, size: int = 100) -> Publish:
 
 
 class Link:
-    """An outbox with one peer, over a wire that takes what it is told to."""
+    """An outbox with one peer, over a wire that the test can block."""
 
     def __init__(self, **changes: Any) -> None:
         self.answer: Sent = "sent"
@@ -43,16 +43,16 @@ class Link:
         return self.answer
 
     def flushed(self) -> None:
-        """Nothing comes in here."""
+        """Do nothing: this wire has no input."""
 
     def push(self, numbers: range) -> None:
         for number in numbers:
             self.outbox.push(self.peer, publication(number), 100)
 
 
-async def test_a_long_queue_leaves_over_several_turns_in_order() -> None:
+async def test_long_queue_is_sent_in_order_over_several_iterations() -> None:
     link = Link(drain_s=0.0, packet_bytes=1000)
-    seen: list[int] = []  # packets sent when somebody else had the loop
+    seen: list[int] = []  # packets sent by each loop iteration
     link.push(range(1, 101))
     while sum(map(len, link.packets)) < 100:
         await asyncio.sleep(0)
@@ -62,14 +62,14 @@ async def test_a_long_queue_leaves_over_several_turns_in_order() -> None:
     assert link.peer.out_bytes == 0
 
 
-async def test_closing_sends_all_that_waits_at_once() -> None:
+async def test_close_flushes_the_whole_queue() -> None:
     link = Link(drain_s=0.0, packet_bytes=1000)
     link.push(range(1, 101))
     link.outbox.close()
     assert sum(map(len, link.packets)) == 100
 
 
-async def test_of_what_a_peer_does_not_take_the_oldest_goes_and_the_bytes_are_still_right() -> None:
+async def test_overflow_drops_the_oldest_and_updates_the_byte_count() -> None:
     link = Link(queue_messages=64)
     link.answer = "full"
     link.push(range(1, 2))
@@ -83,7 +83,7 @@ async def test_of_what_a_peer_does_not_take_the_oldest_goes_and_the_bytes_are_st
 
 
 @pytest.mark.parametrize("rule", [overflow_policy.drop_oldest, overflow_policy.drop_older])
-def test_messages_of_the_protocol_stay(rule: Any) -> None:
+def test_control_messages_are_never_dropped(rule: Any) -> None:
     waiting: list[Any] = [Subscribe({"a": 0}), *(publication(n) for n in range(1, 10)), Subscribe({"b": 0})]
     dropped = rule(waiting, 4)
     assert [type(message) for message in waiting] == [Subscribe, Publish, Publish, Subscribe]
@@ -91,13 +91,13 @@ def test_messages_of_the_protocol_stay(rule: Any) -> None:
     assert sorted(message.sequence for message in dropped) == [1, 2, 3, 4, 5, 6, 7]
 
 
-def test_of_one_key_the_newest_stays_in_its_place() -> None:
+def test_newest_message_per_key_keeps_its_position() -> None:
     waiting: list[Any] = [publication(n) for n in range(1, 7)] + [Event("do", b"", 0.0, 10.0)] * 2
     overflow_policy.drop_older(waiting, 100)
     assert [getattr(message, "sequence", None) for message in waiting] == [4, 5, 6, 0, 0]
 
 
-def test_what_is_past_its_deadline_goes() -> None:
+def test_expired_messages_are_dropped() -> None:
     waiting: list[Any] = [Publish("t", n, b"", 0.0, float(n)) for n in range(6)] + [Subscribe({})]
     assert [message.sequence for message in overflow_policy.drop_stale(waiting, 3.0)] == [0, 1, 2, 3]
     assert [type(message) for message in waiting] == [Publish, Publish, Subscribe]

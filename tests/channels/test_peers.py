@@ -1,4 +1,4 @@
-"""What a channel knows of its peers and of the paths to them, and what it gives up as time passes."""
+"""Peer and path management: eviction, idle timeouts and connect timeouts."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from channels.wire import Path
 
 
 class NoWire:
-    """Notes what is asked of it."""
+    """A fake wire that records calls."""
 
     address = ""
 
@@ -42,17 +42,17 @@ def connected(peers: Peers, name: str, now: float) -> Path:
     return path
 
 
-def test_a_stranger_is_remembered_for_a_while_after_its_link_was_lost() -> None:
+def test_unregistered_peer_is_remembered_after_disconnecting() -> None:
     peers, _, _ = make()
     path = connected(peers, "x", 0.0)
     peers.on_down(path, 1.0, "lost")
     peers.close_idle(STRANGER_S - 1)
-    assert peers.get("x") is not None  # what it sends again must be known as a repeat
+    assert peers.get("x") is not None  # needed to detect its retransmissions
     peers.close_idle(STRANGER_S + 1)
     assert peers.get("x") is None
 
 
-def test_of_too_many_strangers_the_oldest_absent_one_goes() -> None:
+def test_oldest_disconnected_unregistered_peer_is_evicted() -> None:
     peers, _, _ = make(most=3)
     for n in range(3):
         peers.on_down(connected(peers, f"x{n}", float(n)), float(n), "lost")
@@ -60,7 +60,7 @@ def test_of_too_many_strangers_the_oldest_absent_one_goes() -> None:
     assert sorted(peer.id for peer in peers) == ["new", "x1", "x2"]
 
 
-def test_moving_a_peer_closes_what_led_to_the_old_address_only() -> None:
+def test_moving_a_peer_closes_only_outbound_paths() -> None:
     peers, lost, wire = make()
     peer = peers.introduce("b", "tcp://old", None, 0.0)
     outbound = Path("b", object(), outbound=True, address="tcp://old", opened_at=0.0)
@@ -85,7 +85,7 @@ def opened(peers: Peers, name: str, now: float, *, outbound: bool) -> Path:
 
 
 @pytest.mark.parametrize(("used_s", "kept_s"), [(90.0, 60.0), (40.0, 40.0), (0.1, 15.0)])
-def test_a_resting_path_is_given_up_before_the_peer_that_opened_it_closes_it(used_s: float, kept_s: float) -> None:
+def test_idle_inbound_path_is_retired_before_the_peer_closes_it(used_s: float, kept_s: float) -> None:
     here, lost, wire = make()
     path = opened(here, "x", 0.0, outbound=False)
     peer = here.known("x")
@@ -114,7 +114,7 @@ def test_a_path_that_holds_work_is_never_closed() -> None:
     assert (peer.path, wire.disconnected) == (None, [path])
 
 
-def test_a_peer_that_gave_a_path_up_is_answered_by_the_one_it_opens() -> None:
+def test_new_inbound_path_replaces_the_one_the_peer_retired() -> None:
     here, _, wire = make()
     old = opened(here, "x", 0.0, outbound=True)
     new = opened(here, "x", 57.0, outbound=False)
@@ -123,7 +123,7 @@ def test_a_peer_that_gave_a_path_up_is_answered_by_the_one_it_opens() -> None:
     assert wire.disconnected == [old]
 
 
-def test_peers_without_a_path_cost_nothing_as_time_passes() -> None:
+def test_housekeeping_skips_dormant_peers() -> None:
     here, _, _ = make()
     for n in range(100):
         here.introduce(f"x{n}", "tcp://x:1", None, 0.0)
@@ -141,11 +141,11 @@ def test_peers_without_a_path_cost_nothing_as_time_passes() -> None:
 
 
 @pytest.mark.parametrize(("sweeps_s", "lasts_s"), [(0.025, 3.0), (LOOKED_S, 3.0), (2.0, 12.0)])
-def test_what_does_not_come_up_is_given_up_after_as_long_as_somebody_looked(sweeps_s: float, lasts_s: float) -> None:
+def test_connect_timeout_excludes_event_loop_stalls(sweeps_s: float, lasts_s: float) -> None:
     peers, lost, wire = make()
     peer = peers.introduce("x", "tcp://x:1", None, 0.0)
     peers.sweep(0.0)
-    wire.now = now = 100.0  # nothing waited for long, and so nobody swept
+    wire.now = now = 100.0  # no sweeps ran while idle
     peers.open(peer, now)
     while not lost:
         now += sweeps_s
@@ -153,12 +153,12 @@ def test_what_does_not_come_up_is_given_up_after_as_long_as_somebody_looked(swee
     assert now - 100 == pytest.approx(lasts_s, abs=2 * sweeps_s)
 
 
-def test_who_took_the_connection_has_time_to_answer() -> None:
+def test_accepted_connection_gets_the_handshake_timeout() -> None:
     peers, lost, wire = make()
     peer = peers.introduce("x", "tcp://x:1", None, 0.0)
     peers.open(peer, wire.now)
     assert peer.opening is not None
-    peer.opening.source = 7  # its descriptor: the machine there has answered
+    peer.opening.source = 7  # a descriptor means that TCP has connected
     now = 0.0
     while not lost:
         now += 0.025

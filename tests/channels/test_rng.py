@@ -7,7 +7,7 @@ import random
 import meshnode
 
 
-def test_a_mesh_takes_no_number_of_the_users() -> None:
+def test_mesh_does_not_consume_global_random_numbers() -> None:
     random.seed(5)
     expected = [random.random() for _ in range(3)]
     random.seed(5)

@@ -1,4 +1,4 @@
-"""CURVE and ZAP on real sockets: who gets in, as whom, and what an expelled peer keeps."""
+"""CURVE and ZAP on real sockets: authentication, identity and expulsion."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.waiting import until
 
 
 class Keys:
-    """The keys of a mesh: who holds which, and who is let in."""
+    """A mesh's key pairs and allowlist."""
 
     def __init__(self) -> None:
         self.pairs: dict[str, tuple[bytes, bytes]] = {}
@@ -58,7 +58,7 @@ async def test_members_with_keys_talk_on_every_channel_both_ways(zeromq: Mesh) -
     assert await a["inference"].request("b", "echo", body, timeout_s=60) == body
 
 
-async def test_a_taken_port_leaves_nothing_behind_that_the_loop_watches() -> None:
+async def test_failed_bind_leaves_no_readers_on_the_loop() -> None:
     selector = asyncio.get_running_loop()._selector  # type: ignore[attr-defined]  # asyncio has no public list of them
     watched = set(selector.get_map())
     with socket.socket() as holder:
@@ -74,7 +74,7 @@ async def test_a_taken_port_leaves_nothing_behind_that_the_loop_watches() -> Non
         assert set(selector.get_map()) == watched
 
 
-async def test_an_unknown_key_gets_nothing(zeromq: Mesh) -> None:
+async def test_unknown_key_is_rejected(zeromq: Mesh) -> None:
     keys = Keys()
     a, b = await two(zeromq, keys, lambda: keys.make("b", known_as=""))
     with pytest.raises(Unreachable):
@@ -92,7 +92,7 @@ async def test_a_routing_id_that_belongs_to_another_key_is_refused(zeromq: Mesh)
     assert a["inference"].statistics()["received"] == 0
 
 
-async def test_a_server_with_another_key_than_the_records_gets_nothing(zeromq: Mesh) -> None:
+async def test_server_with_the_wrong_key_is_rejected(zeromq: Mesh) -> None:
     keys = Keys()
     a = await zeromq.open("a", security=keys.make("a"), introduce=False)
     b = await zeromq.open("b", security=keys.make("b"), introduce=False)
@@ -132,14 +132,14 @@ async def test_an_expelled_peer_is_disconnected_at_once_and_stays_out(zeromq: Me
     assert a["inference"].statistics()["links"] == 0
 
 
-def test_a_security_does_not_show_its_secret() -> None:
+def test_repr_hides_the_secret_key() -> None:
     public, secret = new_keys()
     security = Security(public_key=public, secret_key=secret, allowed=lambda key: None)
     assert repr(secret) not in repr(security)
     assert len(public) == len(secret) == 32
 
 
-async def test_a_rule_that_raises_refuses(zeromq: Mesh) -> None:
+async def test_failing_allowlist_rejects_the_connection(zeromq: Mesh) -> None:
     def broken(key: bytes) -> str:
         raise RuntimeError
 
@@ -152,7 +152,7 @@ async def test_a_rule_that_raises_refuses(zeromq: Mesh) -> None:
         await a["inference"].request("b", "echo", b"", timeout_s=20)
 
 
-async def test_what_is_sent_is_not_readable_on_the_wire(zeromq: Mesh) -> None:
+async def test_traffic_is_encrypted(zeromq: Mesh) -> None:
     """A listener between the two sees neither command nor body."""
     keys = Keys()
     a, b = await two(zeromq, keys, lambda: keys.make("b"))
@@ -216,14 +216,14 @@ async def test_a_handshake_waits_for_a_key_that_is_about_to_become_known(zeromq:
     b = await zeromq.open("b", security=keys.make("b", known_as=""), introduce=False)
     b.set_peer("a", a.addresses, keys.pairs["a"][0])
     reply = asyncio.ensure_future(b["inference"].request("a", "echo", b"late", timeout_s=60))
-    await until(lambda: len(asked) >= 2)  # it waits, and is asked about again
+    await until(lambda: len(asked) >= 2)  # the handshake is held and rechecked
     assert not reply.done()
     keys.owners[keys.pairs["b"][0]] = "b"
     assert await reply == b"late"
     assert a["inference"].statistics()["dropped"].get("handshake", 0) == 0
 
 
-async def test_patience_ends_in_a_refusal(zeromq: Mesh) -> None:
+async def test_unknown_key_is_rejected_after_the_timeout(zeromq: Mesh) -> None:
     keys = Keys()
     secured = msgspec.structs.replace(keys.make("a"), patience_s=0.1)
     a = await zeromq.open("a", security=secured, introduce=False)
@@ -234,7 +234,7 @@ async def test_patience_ends_in_a_refusal(zeromq: Mesh) -> None:
     assert a["inference"].statistics()["received"] == 0
 
 
-async def test_a_connection_that_was_kept_silent_is_no_way_in_after_an_expulsion(zeromq: Mesh) -> None:
+async def test_unused_connection_is_rejected_after_expulsion(zeromq: Mesh) -> None:
     keys = Keys()
     belonging = {"b"}
     secured = msgspec.structs.replace(keys.make("a"), belongs=belonging.__contains__)
@@ -263,7 +263,7 @@ async def test_a_connection_that_was_kept_silent_is_no_way_in_after_an_expulsion
         await asyncio.get_running_loop().run_in_executor(None, context.term)
 
 
-async def test_who_connects_knocks_first(zeromq: Mesh) -> None:
+async def test_knock_is_called_before_connecting(zeromq: Mesh) -> None:
     keys = Keys()
     knocked: list[str] = []
     a = await zeromq.open(

@@ -1,4 +1,4 @@
-"""A connection is shut by its number, which may be another's by then."""
+"""Shutting down a connection by descriptor, which may have been reused."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ def connect(stack: ExitStack, listener: socket.socket) -> tuple[socket.socket, s
     return peer, stack.enter_context(listener.accept()[0])
 
 
-def test_a_connection_that_came_in_there_is_shut(stack: ExitStack) -> None:
+def test_connection_accepted_at_the_address_is_shut_down(stack: ExitStack) -> None:
     listener, address = listen(stack)
     peer, ours = connect(stack, listener)
     shut(ours.fileno(), address)
     assert peer.recv(1) == b""
 
 
-def test_a_connection_that_came_in_elsewhere_is_left_alone(stack: ExitStack) -> None:
+def test_connection_accepted_elsewhere_is_untouched(stack: ExitStack) -> None:
     (_, address), (other, _) = listen(stack), listen(stack)
     peer, ours = connect(stack, other)
     shut(ours.fileno(), address)
@@ -53,7 +53,7 @@ def test_a_listener_is_left_alone(stack: ExitStack) -> None:
     assert peer.recv(1) == b"!"
 
 
-def test_what_is_no_socket_is_left_alone_and_nothing_stays_open(stack: ExitStack) -> None:
+def test_non_socket_is_untouched_and_no_descriptor_leaks(stack: ExitStack) -> None:
     listener, address = listen(stack)
     reader, writer = os.pipe()
     stack.callback(os.close, reader)

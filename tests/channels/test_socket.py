@@ -1,4 +1,4 @@
-"""A socket on the loop takes turns with everything else there."""
+"""A socket shares the event loop fairly with other work."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def pair() -> Iterator[Pair]:
 @pytest.mark.parametrize(("budget", "budget_s"), [(4, 60.0), (1000, 0.002)])
 async def test_a_drain_is_bounded_in_packets_and_in_time(pair: Pair, budget: int, budget_s: float) -> None:
     taken: list[bytes] = []
-    turns: list[int] = []  # how much had been taken at the end of each drain
+    turns: list[int] = []  # packets received by the end of each drain
 
     def take(frame: bytes) -> None:
         taken.append(frame)
@@ -49,7 +49,7 @@ async def test_a_drain_is_bounded_in_packets_and_in_time(pair: Pair, budget: int
     assert len(turns) >= 10
 
 
-async def test_what_is_urgent_waits_for_one_packet_of_others_at_most(pair: Pair) -> None:
+async def test_urgent_input_waits_for_at_most_one_bulk_packet(pair: Pair) -> None:
     left, right = pair
     order: list[bytes] = []
     with zmq.Context() as context, context.socket(zmq.PAIR) as teller, context.socket(zmq.PAIR) as told:
@@ -72,7 +72,7 @@ async def test_what_is_urgent_waits_for_one_packet_of_others_at_most(pair: Pair)
     assert order.index(b"urgent") <= 8
 
 
-async def test_a_socket_with_a_share_of_the_loop_rests_and_still_takes_all_in_order(pair: Pair) -> None:
+async def test_throttled_socket_receives_everything_in_order(pair: Pair) -> None:
     taken: list[bytes] = []
     rests = 0
 
@@ -91,9 +91,9 @@ async def test_a_socket_with_a_share_of_the_loop_rests_and_still_takes_all_in_or
     for number in range(60):
         left.send(str(number).encode())
         if number % 20 == 0:
-            await asyncio.sleep(0)  # some come while it rests
+            await asyncio.sleep(0)  # some arrive while it is throttled
     await until(lambda: len(taken) == 60)
-    left.send(b"last")  # the signal of one that comes when all is quiet is not lost
+    left.send(b"last")  # an idle socket must still wake up
     await until(lambda: taken[-1] == b"last")
     loop_socket.close()
     assert taken[:60] == [str(number).encode() for number in range(60)]

@@ -10,7 +10,7 @@ from channels.statistics import Drops, Histogram
 
 
 @pytest.mark.parametrize("scale", [1e-5, 1e-3, 0.1, 10.0])
-def test_quantiles_are_within_a_quarter_of_the_truth(scale: float) -> None:
+def test_quantiles_are_accurate_to_25_percent(scale: float) -> None:
     rng = random.Random(1)
     values = sorted(rng.lognormvariate(0, 1) * scale for _ in range(5000))
     histogram = Histogram()
@@ -22,7 +22,7 @@ def test_quantiles_are_within_a_quarter_of_the_truth(scale: float) -> None:
     assert histogram.summary()["count"] == 5000
 
 
-def test_an_empty_histogram_says_zero() -> None:
+def test_empty_histogram_returns_zero() -> None:
     assert Histogram().summary() == {"count": 0, "p50_s": 0.0, "p99_s": 0.0, "p999_s": 0.0}
 
 
@@ -33,7 +33,7 @@ def test_the_smallest_values_have_buckets_too() -> None:
     assert 3e-6 <= histogram.quantile(1.0) <= 4e-6
 
 
-def test_drops_count_nothing_for_nothing() -> None:
+def test_zero_drops_are_not_recorded() -> None:
     drops = Drops()
     drops.count("overflow", 0)
     assert drops.by_reason == {}

@@ -1,4 +1,4 @@
-"""Urgent channels ask the scheduler to go first; on Linux one can look whether it heard."""
+"""Thread scheduling hints, verified against the Linux kernel."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if sys.platform != "linux":
 
 
 def slice_ns(thread: int) -> int | None:
-    """The time slice of a thread, None where the kernel does not tell."""
+    """Return a thread's time slice, or None if the kernel does not report it."""
     try:
         lines = Path(f"/proc/self/task/{thread}/sched").read_text().splitlines()
     except OSError:
@@ -27,7 +27,7 @@ def slice_ns(thread: int) -> int | None:
     return int(found[0]) if found else None
 
 
-async def test_bulk_and_telemetry_give_way_to_the_others(zeromq: Mesh) -> None:
+async def test_bulk_and_telemetry_threads_have_lower_priority(zeromq: Mesh) -> None:
     before, mine = threads(), os.getpriority(os.PRIO_PROCESS, 0)
     await zeromq.open("a")
     assert {spec.name: spec.nice > 0 for spec in CHANNELS} == {
@@ -42,7 +42,7 @@ async def test_bulk_and_telemetry_give_way_to_the_others(zeromq: Mesh) -> None:
     await until(lambda: found() == wanted)
 
 
-async def test_a_thread_that_hurries_gets_short_slices_and_keeps_its_nice_value() -> None:
+async def test_setting_a_time_slice_preserves_niceness() -> None:
     nice, before = os.getpriority(os.PRIO_PROCESS, 0), slice_ns(os.getpid())
     hurry(0, 0.0002)
     during = slice_ns(os.getpid())
@@ -54,7 +54,7 @@ async def test_a_thread_that_hurries_gets_short_slices_and_keeps_its_nice_value(
         assert slice_ns(os.getpid()) not in (None, 200_000)
 
 
-def test_a_thread_that_is_gone_is_no_error() -> None:
+def test_exited_thread_is_ignored() -> None:
     give_way(2**22 - 1, 1)
     with pytest.raises(ProcessLookupError):
         os.getpriority(os.PRIO_PROCESS, 2**22 - 1)

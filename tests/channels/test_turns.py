@@ -1,4 +1,4 @@
-"""Handlers that are coroutines share a task while none of them waits; none of them may notice."""
+"""Coroutine handlers share a task until one suspends, without observable effects."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ BODIES = [str(n).encode() for n in range(1, 31)]
 
 
 @pytest.mark.parametrize("name", ["inference", "coordination"])
-async def test_a_handler_that_waits_holds_up_none_that_came_with_it(mesh: Mesh, name: ChannelName) -> None:
+async def test_suspended_handler_does_not_block_its_batch(mesh: Mesh, name: ChannelName) -> None:
     quick = {body for body in BODIES if int(body) % 3}
     answered: set[bytes] = set()
 
@@ -43,7 +43,7 @@ async def test_a_handler_that_waits_holds_up_none_that_came_with_it(mesh: Mesh, 
 
 
 @pytest.mark.parametrize("waits", [False, True])
-async def test_context_variables_that_a_handler_sets_are_seen_by_no_other(mesh: Mesh, waits: bool) -> None:
+async def test_context_variables_do_not_leak_between_handlers(mesh: Mesh, waits: bool) -> None:
     async def handler(incoming: Incoming) -> bytes:
         before = seen.get()
         seen.set(incoming.body)
@@ -56,7 +56,7 @@ async def test_context_variables_that_a_handler_sets_are_seen_by_no_other(mesh: 
     assert set(await ask_all(a, "inference", BODIES)) == {b"nothing"}
 
 
-async def test_handlers_asked_from_within_a_task_of_their_own_node_answer_too(mesh: Mesh) -> None:
+async def test_local_requests_work_from_inside_a_task(mesh: Mesh) -> None:
     async def handler(incoming: Incoming) -> bytes:
         await asyncio.sleep(0.001 if int(incoming.body) % 2 else 0)
         return incoming.body
@@ -65,7 +65,7 @@ async def test_handlers_asked_from_within_a_task_of_their_own_node_answer_too(me
     assert await ask_all(a, "inference", BODIES, peer="a") == BODIES
 
 
-async def test_a_handler_that_cancels_itself_takes_nobody_with_it(mesh: Mesh) -> None:
+async def test_self_cancelling_handler_does_not_affect_others(mesh: Mesh) -> None:
     async def handler(incoming: Incoming) -> bytes:
         if incoming.body == b"7":
             task = asyncio.current_task()
@@ -82,7 +82,7 @@ async def test_a_handler_that_cancels_itself_takes_nobody_with_it(mesh: Mesh) ->
         await lost
 
 
-async def test_a_handler_that_fails_fails_alone(mesh: Mesh) -> None:
+async def test_failing_handler_does_not_affect_others(mesh: Mesh) -> None:
     async def handler(incoming: Incoming) -> bytes:
         if incoming.body in (b"3", b"4"):
             await asyncio.sleep(0 if incoming.body == b"4" else 0.01)

@@ -1,4 +1,4 @@
-"""What can't be encoded fails by itself, and whoever waits for it is told; no queue stands still behind it."""
+"""An unencodable message fails for its own caller without blocking the queue."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from tests.channels.conftest import Mesh
 from tests.waiting import until
 
 HALF = "half an emoji: \ud83d"
-#: No codec knows it.
+#: No codec can encode this.
 ODD: Any = {"trace": object()}
 
 
 @pytest.mark.parametrize("name", CHANNEL_NAMES)
-async def test_an_error_with_half_an_emoji_is_told_and_blocks_nobody(mesh: Mesh, name: ChannelName) -> None:
+async def test_error_with_a_lone_surrogate_is_delivered(mesh: Mesh, name: ChannelName) -> None:
     def handler(incoming: Incoming) -> bytes:
         if incoming.command == "fail":
             raise ValueError(HALF)
@@ -38,7 +38,7 @@ async def test_an_error_with_half_an_emoji_is_told_and_blocks_nobody(mesh: Mesh,
 
 @pytest.mark.parametrize("size", [1, 100_000])
 @pytest.mark.parametrize("name", ["inference", "coordination"])
-async def test_a_request_that_no_codec_can_carry_is_refused_alone(mesh: Mesh, name: ChannelName, size: int) -> None:
+async def test_unencodable_request_fails_alone(mesh: Mesh, name: ChannelName, size: int) -> None:
     a, _ = await mesh.open("a"), await mesh.open("b")
     await a[name].request("b", "first", b"1", timeout_s=20)
     asked = [a[name].request("b", "x", bytes(size), timeout_s=20, context=context) for context in (None, ODD, None)]
@@ -50,7 +50,7 @@ async def test_a_request_that_no_codec_can_carry_is_refused_alone(mesh: Mesh, na
     assert await a[name].request("b", "later", b"2", timeout_s=20) == b"2"
 
 
-async def test_an_answer_that_no_codec_can_carry_becomes_an_error(mesh: Mesh) -> None:
+async def test_unencodable_response_becomes_an_error(mesh: Mesh) -> None:
     async def parts() -> AsyncIterator[Any]:
         yield b"one"
         yield "two"
@@ -69,7 +69,7 @@ async def test_an_answer_that_no_codec_can_carry_becomes_an_error(mesh: Mesh) ->
         await anext(stream)
 
 
-async def test_telemetry_goes_on_behind_a_topic_that_cannot_be_sent(mesh: Mesh) -> None:
+async def test_telemetry_continues_after_an_unencodable_topic(mesh: Mesh) -> None:
     got: list[str] = []
     a, b = await mesh.open("a"), await mesh.open("b")
     b["telemetry"].subscribe("", lambda _peer, topic, _body: got.append(topic))

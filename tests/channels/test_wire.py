@@ -1,4 +1,4 @@
-"""What only real sockets show: taken ports, garbage, killed processes, full peers."""
+"""Behavior that needs real sockets: ports in use, garbage input, killed processes and backpressure."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ async def test_raw_garbage_on_every_port_leaves_the_node_alive(zeromq: Mesh) -> 
 
 
 @pytest.mark.parametrize("name", CHANNEL_NAMES)
-async def test_garbage_frames_of_a_well_formed_peer_are_counted_and_told(zeromq: Mesh, name: ChannelName) -> None:
+async def test_malformed_frames_are_counted_and_reported(zeromq: Mesh, name: ChannelName) -> None:
     rng = random.Random(2)
     a, b = await zeromq.open("a"), await zeromq.open("b")
     with zmq.asyncio.Context() as context, context.socket(zmq.DEALER) as peer:
@@ -241,7 +241,7 @@ async def test_a_process_that_restarts_at_the_same_address_is_found_again(zeromq
         second.join()
 
 
-async def test_a_stopped_peer_costs_real_time_what_is_stale_and_nothing_else(zeromq: Mesh) -> None:
+async def test_frozen_peer_only_loses_stale_real_time_messages(zeromq: Mesh) -> None:
     """A frozen process, its connection open: the queue stays bounded, other peers are served, it catches up."""
     loop = asyncio.get_running_loop()
     frozen, addresses = await loop.run_in_executor(None, start_server)
@@ -276,7 +276,7 @@ async def test_both_directions_share_one_link(zeromq: Mesh) -> None:
     a, b = await zeromq.open("a"), await zeromq.open("b")
     assert await a["inference"].request("b", "echo", b"1", timeout_s=20) == b"1"
     assert await b["inference"].request("a", "echo", b"1", timeout_s=20) == b"1"
-    # b was never connected to by more than a's link, so a peer that cannot be reached can still be asked.
+    # Requests reuse the inbound link, so a peer need not accept connections.
     assert a["inference"].statistics()["links"] == b["inference"].statistics()["links"] == 1
 
 

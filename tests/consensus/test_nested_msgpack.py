@@ -1,4 +1,4 @@
-"""What nests is read alike, whoever calls and whatever Python it is."""
+"""Nested data decodes identically regardless of Python version and call stack depth."""
 
 from __future__ import annotations
 
@@ -33,26 +33,26 @@ def arrays(levels: int) -> bytes:
 
 
 @pytest.mark.parametrize("levels", [1, KNOWN_NESTING, KNOWN_NESTING + 1, 999, MAX_NESTING - 1])
-def test_what_a_later_version_adds_is_skipped_however_deep(levels: int) -> None:
+def test_deeply_nested_unknown_fields_are_skipped(levels: int) -> None:
     assert decode(decoder, with_more(arrays(levels))) == Known("a", [1, 2])
     assert not is_too_deep(with_more(arrays(levels)))
 
 
-def test_one_level_more_than_are_counted_is_malformed() -> None:
+def test_nesting_above_the_limit_is_malformed() -> None:
     data = with_more(arrays(MAX_NESTING))
     assert is_too_deep(data)
     with pytest.raises(MALFORMED):
         decode(decoder, data)
 
 
-def test_it_hangs_on_no_stack() -> None:
+def test_decoding_is_independent_of_stack_depth() -> None:
     def deeper(left: int) -> Known:
         return deeper(left - 1) if left else decode(decoder, with_more(arrays(5000)))
 
     assert deeper(800) == Known("a", [1, 2])
 
 
-def test_who_votes_is_read_so_too() -> None:
+def test_configuration_entries_use_the_same_decoder() -> None:
     entry = configuration_entry(1, Configuration(voters=("a", "b")))
     known = bytes([entry.data[0] + 1]) + entry.data[1:]
     later = msgspec.structs.replace(entry, data=known + arrays(5000))
@@ -70,7 +70,7 @@ values: st.SearchStrategy[Any] = st.recursive(
     lambda inner: st.lists(inner) | st.dictionaries(st.text(), inner),
     max_leaves=10,
 )
-# Whose length takes two bytes, or four.
+# Values with a two- or four-byte length field.
 long: list[Any] = [kind * size for kind in ("x", b"x", [1]) for size in (2**8, 2**16)]
 long += [
     msgspec.msgpack.Ext(2, bytes(2**8)),
@@ -88,14 +88,14 @@ def cut(value: Any, level: int) -> Any:
 
 
 @given(values | st.sampled_from(long))
-def test_only_what_is_too_deep_to_be_known_is_cut(value: Any) -> None:
+def test_only_containers_beyond_known_nesting_are_replaced(value: Any) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(nested_msgpack, "KNOWN_NESTING", 2)
         assert decode(msgspec.msgpack.Decoder(), msgspec.msgpack.encode(value)) == cut(value, 2)
 
 
 @given(values, st.data())
-def test_data_that_ends_early_is_malformed(value: Any, data: st.DataObject) -> None:
+def test_truncated_data_is_malformed(value: Any, data: st.DataObject) -> None:
     encoded = msgspec.msgpack.encode([[[value]]])
     length = data.draw(st.integers(0, len(encoded) - 1))
     with pytest.MonkeyPatch.context() as patch:

@@ -1,4 +1,4 @@
-"""Validators side by side, without a network: each test says what is delivered to whom."""
+"""Validators without a network; each test controls message delivery."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ TIMING = Timing(timeout=3, growth=0, resend=2, deadline=50)
 
 
 def sign_with(name: str, message: bytes) -> bytes:
-    """Stands for Ed25519, as in the simulation: the name is the secret."""
+    """A fake Ed25519 signature that uses the name as the secret, as in the simulation."""
     return hashlib.sha256(name.encode() + message).digest() * 2
 
 
@@ -30,7 +30,7 @@ def make_round(n: int = 4) -> Round:
 
 
 class Ring:
-    """n validators; `me` is a name that the tests look through, `others` the rest, `leader(i)` who leads."""
+    """A set of n validators, with helpers to build their messages."""
 
     def __init__(self, n: int = 4, *, timing: Timing = TIMING) -> None:
         self.round = make_round(n)
@@ -40,7 +40,7 @@ class Ring:
         return self.round.leader(iteration)
 
     def follower(self, *iterations: int) -> str:
-        """One that leads none of these."""
+        """Return a validator that leads none of these iterations."""
         return next(name for name in self.round.order if name not in {self.leader(i) for i in iterations})
 
     def core(self, name: str, *, value: bytes | None = b"ok mine", signed: Sequence[Persist] = ()) -> Simplex:

@@ -1,4 +1,4 @@
-"""What is signed and what is checked offline; the golden bytes keep old certificates checkable."""
+"""Signed messages and offline verification. Golden bytes keep old certificates verifiable."""
 
 from __future__ import annotations
 
@@ -81,10 +81,10 @@ whole = RING.certificate(2, Phase.FINALIZE, DIGEST)
         (msgspec.structs.replace(whole, signatures=(*whole.signatures, ("x", b"y" * 64))), "x is no validator"),
     ],
 )
-def test_a_broken_certificate_says_what_is_wrong(broken: Certificate, why: str) -> None:
+def test_invalid_certificate_reports_the_reason(broken: Certificate, why: str) -> None:
     assert why in str(certificate_error(broken, RING.round, verify))
 
 
-def test_a_certificate_of_another_round_does_not_hold() -> None:
+def test_certificate_from_another_round_is_invalid() -> None:
     other = Round("mesh", "another round", RING.round.validators)
     assert "does not fit" in str(certificate_error(whole, other, verify))

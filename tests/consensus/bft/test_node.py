@@ -1,4 +1,4 @@
-"""One test per rule of the module's docstring, and one per way in which a liar tried to break it."""
+"""One test per Simplex rule, and one per Byzantine behavior."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def test_the_leader_proposes_its_value_and_others_wait() -> None:
     assert sent(effects) == []
 
 
-def test_what_is_signed_is_persisted_before_it_is_sent() -> None:
+def test_vote_is_persisted_before_it_is_sent() -> None:
     _, effects = started(RING.leader(1))
     kinds = [(effect.phase if isinstance(effect, Persist) else "send") for effect in effects]
     assert kinds == [Phase.PROPOSE, "send", Phase.NOTARIZE, "send"]
@@ -70,7 +70,7 @@ def test_a_notarized_value_is_finalized_and_the_next_iteration_entered() -> None
     effects = core.step("v0", RING.certificate(1, Phase.NOTARIZE, DIGEST))
     assert [vote.value_digest for vote in votes(effects, Phase.FINALIZE)] == [DIGEST]
     assert core.iteration == 2
-    assert any(isinstance(message, Certificate) for message in sent(effects)), "it is passed on"
+    assert any(isinstance(message, Certificate) for message in sent(effects)), "the certificate is relayed"
 
 
 def test_a_leader_proposes_the_latest_notarized_value_again() -> None:
@@ -103,7 +103,7 @@ def test_a_relay_cannot_spoil_a_proposal_by_its_unsigned_parts() -> None:
     assert len(votes(core.step("v3", tampered), Phase.NOTARIZE)) == 1
 
 
-def test_a_stripped_justification_is_made_good_by_the_genuine_proposal() -> None:
+def test_genuine_proposal_restores_a_stripped_justification() -> None:
     core, _ = started(RING.follower(1, 2))
     core.step("v3", RING.proposal(2, VALUE))
     assert core.iteration == 1
@@ -111,7 +111,7 @@ def test_a_stripped_justification_is_made_good_by_the_genuine_proposal() -> None
     assert core._signed[2, Phase.NOTARIZE] == DIGEST
 
 
-def test_a_quorum_of_finalizations_decides_wherever_we_are() -> None:
+def test_finalization_quorum_decides_in_any_iteration() -> None:
     core, _ = started(RING.follower(1))
     core.step("v0", RING.proposal(1, VALUE))
     found = [
@@ -129,7 +129,7 @@ def test_fewer_than_a_quorum_decide_nothing() -> None:
         assert not decisions(core.step(name, RING.vote(name, 1, Phase.FINALIZE, DIGEST)))
 
 
-def test_a_certificate_goes_to_a_few_once_and_not_back_to_its_sender() -> None:
+def test_certificate_is_relayed_once_and_not_to_its_sender() -> None:
     ring = Ring(31)
     core = ring.core(ring.follower(1, 2))
     core.start()
@@ -146,7 +146,7 @@ def test_a_certificate_goes_to_a_few_once_and_not_back_to_its_sender() -> None:
 
 
 @pytest.mark.parametrize("n", [1, 2, 3, 4, 7, 31, 100])
-def test_what_one_validator_passes_on_reaches_all_in_as_many_steps_as_n_has_bits(n: int) -> None:
+def test_relay_reaches_all_validators_in_log_n_hops(n: int) -> None:
     the_round = make_round(n)
     reached = {the_round.order[n // 2]}
     for _ in range((n - 1).bit_length()):
@@ -155,7 +155,7 @@ def test_what_one_validator_passes_on_reaches_all_in_as_many_steps_as_n_has_bits
     assert all(node not in the_round.relays(node) for node in reached)
 
 
-def test_a_finalization_from_far_ahead_is_believed_and_its_value_asked_for() -> None:
+def test_far_future_finalization_is_accepted_and_its_value_requested() -> None:
     far = ITERATIONS_AHEAD * 3
     core, _ = started(RING.follower(1))
     core.step("v0", RING.certificate(far, Phase.FINALIZE, DIGEST))
@@ -164,7 +164,7 @@ def test_a_finalization_from_far_ahead_is_believed_and_its_value_asked_for() -> 
     assert decisions(core.step("v0", Proposal(far, VALUE, 0, b"")))[0].value == VALUE
 
 
-def test_who_has_decided_brings_a_restarted_validator_to_the_decision() -> None:
+def test_decided_validator_catches_up_a_restarted_one() -> None:
     decided, _ = started(RING.follower(1))
     decided.step("v0", RING.certificate(40, Phase.FINALIZE, DIGEST))
     decided.step("v0", Proposal(40, VALUE, 0, b""))
@@ -194,7 +194,7 @@ def test_a_restarted_signer_repeats_and_never_contradicts_itself() -> None:
     assert not [effect for effect in effects if isinstance(effect, Persist)], "it is durable already"
 
 
-def test_a_notarized_value_outlives_the_restart_of_who_voted_for_it() -> None:
+def test_notarized_value_survives_a_voter_restart() -> None:
     core, _ = started(RING.leader(2))
     effects = core.step("v0", RING.proposal(1, VALUE))
     signed = [effect for effect in effects if isinstance(effect, Persist)]
@@ -208,8 +208,8 @@ def test_a_notarized_value_outlives_the_restart_of_who_voted_for_it() -> None:
     assert (proposal.iteration, proposal.value) == (2, VALUE)
 
 
-def test_who_signed_a_finalization_can_prove_after_a_restart_that_its_iteration_is_over() -> None:
-    """Found by the simulation with a liar that led, fell silent, and a loss of power (seed 143 of its kind then)."""
+def test_finalization_signer_keeps_its_certificate_across_a_restart() -> None:
+    """Found by simulation: a Byzantine leader went silent, followed by a power loss."""
     me = RING.follower(1, 2)
     core, _ = started(me)
     core.step("v0", RING.proposal(1, VALUE))
@@ -217,11 +217,11 @@ def test_who_signed_a_finalization_can_prove_after_a_restart_that_its_iteration_
     signed = [effect for effect in effects if isinstance(effect, Persist)]
     assert [(effect.phase, effect.certificate is not None) for effect in signed] == [(Phase.FINALIZE, True)]
     again, _ = started(me, signed=signed)
-    assert again.iteration == 2, "it may not help to a dummy for iteration 1, so it must not need one"
-    assert RING.certificate(1, Phase.NOTARIZE, DIGEST) in sent(again.step("v0", Status(1))), "nor may the others"
+    assert again.iteration == 2, "it cannot sign a dummy for iteration 1, so it must advance without one"
+    assert RING.certificate(1, Phase.NOTARIZE, DIGEST) in sent(again.step("v0", Status(1))), "others can catch up too"
 
 
-def test_a_value_offered_late_is_proposed_by_who_leads_and_only_once() -> None:
+def test_late_value_is_proposed_once_by_the_leader() -> None:
     core, effects = started(RING.leader(1), value=None)
     assert sent(effects) == []
     assert [type(message) for message in sent(core.offer(VALUE))] == [Proposal, Vote]
@@ -230,7 +230,7 @@ def test_a_value_offered_late_is_proposed_by_who_leads_and_only_once() -> None:
     assert core.offer(VALUE) == []
 
 
-def test_what_is_heard_is_the_most_votes_of_the_latest_phase() -> None:
+def test_progress_is_the_top_vote_count_of_the_latest_phase() -> None:
     core, _ = started(RING.follower(1))
     assert core.heard() == (1, 0)
     core.step("v0", RING.vote("v0", 1, Phase.NOTARIZE, DIGEST))
@@ -242,7 +242,7 @@ def test_a_restarted_leader_with_another_value_proposes_nothing() -> None:
     assert sent(effects) == []
 
 
-def test_equivocation_is_proved_once_a_validator() -> None:
+def test_equivocation_is_reported_once_per_validator() -> None:
     core, _ = started(RING.follower(1))
     found = [
         proof
@@ -268,7 +268,7 @@ def test_a_forged_vote_is_dropped_and_accuses_nobody() -> None:
 
 
 @pytest.mark.parametrize("length", [0, 31, 33, 100_000])
-def test_a_digest_of_another_length_is_no_vote(length: int) -> None:
+def test_vote_with_a_wrong_digest_length_is_dropped(length: int) -> None:
     core, _ = started(RING.follower(1))
     core.step("v0", RING.vote("v0", 1, Phase.NOTARIZE, b"x" * length))
     assert not core._votes.get((1, Phase.NOTARIZE))
@@ -289,19 +289,19 @@ def test_a_proposal_with_more_justification_than_iterations_is_dropped() -> None
     assert core.step("v0", RING.proposal(1, VALUE, 0, (certificate,) * 2)) == []
 
 
-def test_a_flood_of_questions_gets_one_answer_with_the_value() -> None:
+def test_value_requests_are_rate_limited() -> None:
     core, _ = started(RING.leader(1))
     digest = digest_of(b"ok mine")
     answers = [message for _ in range(50) for message in sent(core.step("v0", Status(1, digest)))]
     assert len([message for message in answers if isinstance(message, Proposal)]) == 1
 
 
-def test_strangers_are_not_heard() -> None:
+def test_non_validators_are_ignored() -> None:
     core, _ = started(RING.follower(1))
     assert core.step("stranger", RING.proposal(1, VALUE)) == []
 
 
-def test_the_deadline_is_told_once_with_the_reason() -> None:
+def test_deadline_is_reported_once_with_the_reason() -> None:
     core, _ = started(RING.follower(1))
     told = [effect for _ in range(120) for effect in core.tick() if isinstance(effect, Undecided)]
     assert [undecided.reason for undecided in told] == ["heard from 1 of 4 validators, 3 are needed"]
@@ -315,7 +315,7 @@ def test_a_validator_alone_decides_its_own_value_and_stops() -> None:
 
 
 @pytest.mark.parametrize("n", [2, 3, 4, 7])
-def test_all_decide_alike_when_everything_arrives(n: int) -> None:
+def test_all_validators_agree_on_a_reliable_network(n: int) -> None:
     ring = Ring(n)
     cores = {name: ring.core(name) for name in ring.round.order}
     waiting: list[tuple[str, str, Message]] = []

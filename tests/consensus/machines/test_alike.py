@@ -1,4 +1,4 @@
-"""One entry gives one state on every replica, whatever Python runs there and whoever calls."""
+"""Replicas reach the same state regardless of Python version and call stack depth."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def later(command: bytes, levels: int) -> bytes:
 
 
 @pytest.mark.parametrize("frames", [0, 800])
-def test_how_deep_an_entry_may_nest_hangs_on_no_caller(frames: int) -> None:
+def test_nesting_limit_is_independent_of_stack_depth(frames: int) -> None:
     def apply(index: int, data: bytes, frames: int = frames) -> Outcome:
         return apply(index, data, frames - 1) if frames else machine.apply(index, data)[0]
 
@@ -40,7 +40,7 @@ def test_how_deep_an_entry_may_nest_hangs_on_no_caller(frames: int) -> None:
         assert (apply(index, entry) == clients.Malformed()) == nests_too_deep(entry) == (levels == MAX_NESTING)
 
 
-def test_a_replica_without_stack_stops_and_calls_no_entry_malformed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stack_exhaustion_raises_instead_of_rejecting_the_entry(monkeypatch: pytest.MonkeyPatch) -> None:
     machine = Machine()
     machine.apply(1, clients.encode(clients.Open()))
 
@@ -61,11 +61,11 @@ def test_a_replica_without_stack_stops_and_calls_no_entry_malformed(monkeypatch:
         ("it's", repr("it's")),
         ("größe it's", '"größe it\'s"'),
         ('größe \\ "it\'s"\n\u202e', "'größe \\\\ \"it\\'s\"\\n\\u202e'"),
-        # Python 3.11 knows neither, so its `repr` writes out what that of 3.12 and of 3.14 shows.
+        # Python 3.11 escapes both characters in `repr`; 3.12 and 3.14 print them.
         ("\U0001fae8 \U0001fae9", "'\U0001fae8 \U0001fae9'"),
     ],
 )
-def test_an_answer_shows_text_as_every_python_does(value: str, shown: str) -> None:
+def test_result_text_is_independent_of_the_python_version(value: str, shown: str) -> None:
     machine = Machine()
     machine.apply(1, clients.encode(clients.Open()))
     for sequence, command in enumerate(

@@ -148,9 +148,7 @@ def test_replicas_agree_on_answers_changes_and_bytes_whenever_one_is_restored(
 
 @settings(max_examples=60, deadline=None)
 @given(before=st.lists(ENTRIES, max_size=25), after=st.lists(ENTRIES, max_size=25))
-def test_a_snapshot_is_of_the_moment_it_was_taken_however_late_it_is_consumed(
-    before: list[bytes], after: list[bytes]
-) -> None:
+def test_snapshot_is_unaffected_by_later_changes(before: list[bytes], after: list[bytes]) -> None:
     machine, twin = Machine(), Machine()
     for index, entry in enumerate(before, 1):
         machine.apply(index, entry)
@@ -163,7 +161,7 @@ def test_a_snapshot_is_of_the_moment_it_was_taken_however_late_it_is_consumed(
 
 @settings(max_examples=60, deadline=None)
 @given(entries=st.lists(ENTRIES, max_size=40))
-def test_the_changes_told_add_up_to_the_state(entries: list[bytes]) -> None:
+def test_reported_changes_add_up_to_the_state(entries: list[bytes]) -> None:
     machine = Machine()
     told: dict[str, tuple[Any, int]] = {}
     newest = 0
@@ -181,12 +179,12 @@ def test_the_changes_told_add_up_to_the_state(entries: list[bytes]) -> None:
                     del told[change.name]
     again = Machine()
     again.restore(machine.snapshot())
-    assert again.variables._bytes == machine.variables._bytes  # what is counted as it goes is what there is
+    assert again.variables._bytes == machine.variables._bytes  # the running total matches a recount
     assert told == {each.declaration.name: (each.value, each.version) for each in machine.variables}
     assert newest <= again.version == machine.version
 
 
-def test_a_command_tried_twice_applies_once_and_is_told_once() -> None:
+def test_retried_command_is_applied_and_reported_once() -> None:
     machine = Machine()
     machine.apply(1, clients.encode(clients.Open()))
     machine.apply(2, clients.encode(clients.Run(1, 1, 0, encode_command(Register(Declaration("n", "int", 0))))))
@@ -215,7 +213,7 @@ def test_garbage_in_the_log_is_answered_and_changes_nothing_else() -> None:
     assert machine.variables.dump() == empty
 
 
-def test_a_text_that_is_not_utf8_or_nesting_without_end_in_the_log_is_answered_as_malformed() -> None:
+def test_invalid_utf8_and_excessive_nesting_are_malformed() -> None:
     machine = Machine()
     machine.apply(1, clients.encode(clients.Open()))
     text = encode_command(Unregister("name")).replace(b"name", b"na\xffe")
@@ -230,7 +228,7 @@ def test_a_text_that_is_not_utf8_or_nesting_without_end_in_the_log_is_answered_a
     )
 
 
-def test_entries_out_of_order_are_a_broken_promise() -> None:
+def test_out_of_order_entries_raise_an_assertion() -> None:
     machine = Machine()
     machine.apply(5, encode_advance(1))
     with pytest.raises(AssertionError, match="entry 5 after 5"):
@@ -258,7 +256,7 @@ def test_a_damaged_snapshot_is_refused_and_the_machine_stays_as_it_was() -> None
 
 @settings(max_examples=150, deadline=None)
 @given(entries=st.lists(ENTRIES, max_size=40), cuts=st.sets(st.integers(1, 39)))
-def test_entries_applied_together_give_what_they_give_one_by_one(entries: list[bytes], cuts: set[int]) -> None:
+def test_batch_apply_matches_individual_applies(entries: list[bytes], cuts: set[int]) -> None:
     single, together = Machine(), Machine()
     every = [clients.encode(clients.Open())] * 3 + entries
     answers, changes = [], []
@@ -278,7 +276,7 @@ def test_entries_applied_together_give_what_they_give_one_by_one(entries: list[b
 
 
 @pytest.mark.parametrize("size", [2, 7, 25, 90])
-def test_writes_around_the_log_time_and_sessions_give_what_they_give_one_by_one(size: int) -> None:
+def test_batch_with_time_and_session_entries_matches_individual_applies(size: int) -> None:
     def write(sequence: int) -> bytes:
         command = Set("text", f"value {sequence}", {}, "me", sequence)
         return clients.encode(clients.Run(1, sequence, max(0, sequence - 9), encode_command(command)))
@@ -313,10 +311,10 @@ SETS = st.builds(Set, NAMES, VALUES, writer=st.sampled_from(["", "me"]), wall_ms
     groups=st.lists(st.lists(SETS, min_size=1, max_size=8), max_size=8),
     is_watched=st.booleans(),
 )
-def test_sets_in_one_entry_do_what_they_do_in_one_each(
+def test_batched_sets_match_individual_sets(
     declared: list[Register], groups: list[list[Set]], is_watched: bool
 ) -> None:
-    """Answers, changes, versions and what is kept: all but the indexes of the entries."""
+    """Results, changes, versions and history match; only entry indexes differ."""
     single, together = Machine(), Machine()
     together.is_watched = is_watched
     first = [clients.encode(clients.Open())]
@@ -379,7 +377,7 @@ def test_the_variables_of_a_session_that_ended_are_removed_at_rising_versions() 
     assert machine.version == 9
 
 
-def test_a_snapshot_of_the_format_before_goes_on_where_it_was() -> None:
+def test_snapshot_in_the_previous_format_is_restored() -> None:
     machine = Machine()
     machine.apply(1, clients.encode(clients.Open()))
     machine.apply(2, clients.encode(clients.Run(1, 1, 0, encode_command(Register(Declaration("n", "int", 0))))))
@@ -388,12 +386,12 @@ def test_a_snapshot_of_the_format_before_goes_on_where_it_was() -> None:
     old = msgspec.msgpack.encode([1, *header[1:6]])
     restored = Machine()
     restored.restore([len(old).to_bytes(4, "little") + old, *parts[1:]])
-    assert restored.version == 2, "or who watches from now on would be told what the histories hold"
+    assert restored.version == 2, "otherwise new watchers would receive old history"
     write = clients.encode(clients.Run(1, 2, 0, encode_command(Set("n", 5))))
     assert restored.apply(3, write) == machine.apply(3, write)
     assert restored.digest() == machine.digest()
 
 
-def test_an_answer_to_more_than_any_entry_holds_is_refused() -> None:
+def test_result_count_above_the_batch_limit_is_rejected() -> None:
     with pytest.raises(msgspec.DecodeError):
         decode_results(msgspec.msgpack.encode(["written-all", 1, 1 << 40]))

@@ -1,4 +1,4 @@
-"""A kind of command that is new is refused by all alike until the format that brought it stands in the log."""
+"""Every replica rejects a new command type until its format is committed."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from consensus.raft import client_sessions as clients
 
 @pytest.fixture(autouse=True)
 def newer(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As if the next format had brought Unregister."""
+    """Pretend that the next format introduced Unregister."""
     monkeypatch.setitem(formats.SINCE, Unregister, formats.FIRST + 1)
     monkeypatch.setattr(formats, "NEWEST", formats.FIRST + 1)
 
@@ -35,7 +35,7 @@ class Log:
         self.machine.apply(self.machine.index + 1, formats.encode_rise(to))
 
 
-def test_a_new_kind_is_carried_out_from_its_format_on_and_refused_before() -> None:
+def test_new_command_is_rejected_until_its_format_is_active() -> None:
     log = Log()
     assert isinstance(log.run(Register(Declaration("x", "int", 0))), Written)
     refusal = log.run(Unregister("x"))
@@ -51,7 +51,7 @@ def test_a_new_kind_is_carried_out_from_its_format_on_and_refused_before() -> No
     assert log.machine.variables.get("x") is None
 
 
-def test_the_format_never_falls_and_travels_with_snapshots() -> None:
+def test_format_never_decreases_and_is_stored_in_snapshots() -> None:
     log = Log()
     for to in (3, 2, 0):
         log.rise(to)
@@ -62,7 +62,7 @@ def test_the_format_never_falls_and_travels_with_snapshots() -> None:
     assert other.format == 2
 
 
-def test_who_went_back_to_an_earlier_release_is_told_so(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_downgraded_node_gets_an_upgrade_error(monkeypatch: pytest.MonkeyPatch) -> None:
     log = Log()
     log.rise(3)
     monkeypatch.setattr(formats, "NEWEST", 2)

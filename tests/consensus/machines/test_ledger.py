@@ -1,4 +1,4 @@
-"""Shares of limits: what is given, what is counted, and what comes back."""
+"""Quota and budget leases: granting, accounting and release."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from consensus.raft import client_sessions as clients
 
 
 class Mesh:
-    """A ledger, and what its nodes ask of it."""
+    """A ledger with helpers for sending lease requests."""
 
     def __init__(self, rules: Rules) -> None:
         self.ledger = Ledger()
@@ -26,7 +26,7 @@ class Mesh:
         return taken.given[0]
 
 
-def test_a_quarter_goes_at_once_and_the_rest_as_the_minute_goes_by() -> None:
+def test_a_quarter_is_granted_as_a_burst_and_the_rest_is_paced() -> None:
     mesh = Mesh(Rules(requests=100))
     assert mesh.take(1000, "a", Want("gpt", "requests", 1, 20)) == Given(20)
     assert mesh.take(1100, "b", Want("gpt", "requests", 1, 9)) == Given(5)
@@ -38,7 +38,7 @@ def test_a_quarter_goes_at_once_and_the_rest_as_the_minute_goes_by() -> None:
     assert mesh.take(1500 + WINDOW_MS, "a", Want("gpt", "requests", 1, 4)).amount == 2  # evenly, as time went by
 
 
-def test_one_large_call_may_take_all_that_a_minute_has() -> None:
+def test_one_large_call_may_use_the_whole_minute() -> None:
     mesh = Mesh(Rules(tokens=10_000))
     assert mesh.take(0, "a", Want("gpt", "tokens", 9_000, 9_000)) == Given(9_000)
     refused = mesh.take(100, "b", Want("gpt", "tokens", 2_000, 2_000))
@@ -46,7 +46,7 @@ def test_one_large_call_may_take_all_that_a_minute_has() -> None:
     assert refused.wait_ms >= 60_000
 
 
-def test_places_come_back_when_they_are_given_back_or_their_node_has_been_silent() -> None:
+def test_slots_are_freed_on_release_or_expiry() -> None:
     mesh = Mesh(Rules(parallel=10))
     assert mesh.take(0, "a", Want("gpt", "parallel", 8, 8)).amount == 8
     assert mesh.take(0, "b", Want("gpt", "parallel", 5, 5)).amount == 2
@@ -55,7 +55,7 @@ def test_places_come_back_when_they_are_given_back_or_their_node_has_been_silent
     assert mesh.take(60_000, "b", Want("gpt", "parallel", 10, 10)).amount == 10
 
 
-def test_what_a_dead_node_held_is_spent_and_what_a_living_one_holds_is_not() -> None:
+def test_only_the_lease_of_a_dead_node_counts_as_spent() -> None:
     mesh = Mesh(Rules(money=1000))
     assert mesh.take(0, "a", Want("gpt", "money", 500, 500)).amount == 500
     assert mesh.take(0, "b", Want("gpt", "money", 600, 600)) == Given(0, 1, most=1000)  # worth waiting for
@@ -65,7 +65,7 @@ def test_what_a_dead_node_held_is_spent_and_what_a_living_one_holds_is_not() -> 
     assert mesh.take(0, "b", Want("gpt", "money", 400, 400, used=10), life=2) == Given(10, 1, most=300)
 
 
-def test_a_take_that_comes_late_or_twice_changes_nothing() -> None:
+def test_stale_or_duplicate_take_is_ignored() -> None:
     mesh = Mesh(Rules(money=1000))
     late = Take("a", 1, 1, (Want("gpt", "money", 900, 900),))
     mesh.serial = 1
@@ -74,7 +74,7 @@ def test_a_take_that_comes_late_or_twice_changes_nothing() -> None:
     assert mesh.take(0, "b", Want("gpt", "money", 900, 900)).amount == 900
 
 
-def test_what_is_set_holds_over_what_is_configured_and_a_limit_that_says_nothing_ends() -> None:
+def test_manual_limit_overrides_configuration_and_empty_limit_removes_it() -> None:
     ledger = Ledger()
     ledger.apply(0, Limit("gpt", Rules(requests=10, tokens=5), "configuration"))
     assert ledger.apply(0, Limit("gpt", Rules(requests=20))) == Limited(Rules(requests=20, tokens=5))
@@ -86,11 +86,11 @@ def test_what_is_set_holds_over_what_is_configured_and_a_limit_that_says_nothing
 
 
 @pytest.mark.parametrize(("account", "rules"), [("", Rules(requests=1)), ("gpt", Rules(tokens=-1)), ("x" * 200, NONE)])
-def test_nonsense_is_refused(account: str, rules: Rules) -> None:
+def test_invalid_limits_are_rejected(account: str, rules: Rules) -> None:
     assert isinstance(Ledger().apply(0, Limit(account, rules)), Refusal)
 
 
-def test_the_machine_keeps_limits_from_their_format_on_and_snapshots_them() -> None:
+def test_limits_need_their_format_and_survive_snapshots() -> None:
     machine = Machine()
     machine.apply(1, clients.encode(clients.Open()))
     limit = encode_command(Limit("gpt", Rules(requests=100)))

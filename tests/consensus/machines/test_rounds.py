@@ -1,4 +1,4 @@
-"""A round through the log: what is signed is checked, phases only go on, every replica has the same."""
+"""Replicated rounds: signature checks, phase order and replica agreement."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from consensus.selection.scores import SCALE, Commitment, Reveal
 from tests.consensus.bft.ring import make_round, sign_with, verify
 
 VALIDATORS = dict(make_round(4).validators)
-OPENED = 2  # the place in the log at which the tests open their round; a client's session comes before it
+OPENED = 2  # log index of OpenRound, after the client session's Open
 RULES = Rules("qa", 2)
 OPEN = OpenRound("round", "mesh", VALIDATORS, RULES)
 ROUND = Round("mesh", f"round@{OPENED}", VALIDATORS)
@@ -78,7 +78,7 @@ class Held:
         self.index += 1
         refused = self.rounds.check(command)
         answer, change = self.rounds.apply(self.index, decode_command(encode_command(command)))  # type: ignore[arg-type] # a round's
-        assert (refused is not None) == isinstance(answer, Refusal), "what is checked before is what is applied"
+        assert (refused is not None) == isinstance(answer, Refusal), "check and apply must agree"
         assert change is None or not isinstance(answer, Refusal)
         return answer
 
@@ -113,7 +113,7 @@ class Held:
         return conclude(self.state.merged, self.state.reveals, ROUND, RULES)
 
 
-def test_a_whole_round_ends_decided_and_its_proof_holds_anywhere() -> None:
+def test_complete_round_decides_with_a_verifiable_proof() -> None:
     held = Held()
     value = held.to_value()
     assert held.do(Settle("round", value, certificate(value))).phase == "decided"
@@ -131,12 +131,12 @@ def test_identical_candidates_of_several_nodes_are_one() -> None:
     assert len(held.state.merged) == 5
 
 
-def test_a_round_goes_on_when_all_have_spoken() -> None:
+def test_round_advances_when_all_have_contributed() -> None:
     assert Held().to_commitments().state.phase == "commitments"
     assert Held().to_reveals().state.phase == "reveals"
 
 
-def test_a_round_goes_on_with_a_quorum_when_told_and_not_with_less() -> None:
+def test_proceed_needs_a_quorum() -> None:
     held = Held()
     held.do(OPEN)
     for node in NAMES[:2]:
@@ -144,7 +144,7 @@ def test_a_round_goes_on_with_a_quorum_when_told_and_not_with_less() -> None:
     assert held.rule(Proceed("round", "candidates")) == "quorum"
     held.do(submit(NAMES[2], "third"))
     assert held.do(Proceed("round", "candidates")).phase == "commitments"
-    assert held.do(Proceed("round", "candidates")).phase == "commitments", "told twice is told once"
+    assert held.do(Proceed("round", "candidates")).phase == "commitments", "Proceed is idempotent"
     assert held.rule(submit(NAMES[3], "late")) == "phase"
 
 
@@ -153,11 +153,11 @@ def test_nothing_is_revealed_before_commitments_are_closed_and_none_is_made_afte
     assert held.rule(held.said[NAMES[0]][1]) == "phase"
     held.do(Proceed("round", "commitments"))
     held.do(held.said[NAMES[0]][1])
-    assert held.rule(held.said[NAMES[3]][0]) == "phase", "a score that answers another's comes too late"
+    assert held.rule(held.said[NAMES[3]][0]) == "phase", "commitments are closed once reveals start"
     assert held.rule(held.said[NAMES[3]][1]) == "reveal"
 
 
-def test_what_is_said_again_changes_nothing_and_another_thing_is_refused() -> None:
+def test_duplicate_is_ignored_and_conflict_is_rejected() -> None:
     held = Held()
     held.do(OPEN)
     held.do(OPEN)
@@ -169,7 +169,7 @@ def test_what_is_said_again_changes_nothing_and_another_thing_is_refused() -> No
     assert held.rule(msgspec.structs.replace(OPEN, rules=Rules("qa", 3))) == "conflict"
 
 
-def test_nobody_speaks_for_another() -> None:
+def test_impersonation_is_rejected() -> None:
     held = Held()
     held.do(OPEN)
     assert held.rule(Submit("round", "v0", ())) == "signature"
@@ -199,7 +199,7 @@ def test_too_many_candidates_are_refused() -> None:
     assert held.rule(submit("v0", "same", "same")) == "limit"
 
 
-def test_a_candidate_without_a_trace_that_fits_is_refused() -> None:
+def test_candidate_with_an_invalid_trace_is_rejected() -> None:
     held = Held()
     held.do(OPEN)
     bare = Candidate(b'{"q":"x"}', b"[" + b" " * MAX_TRACE_BYTES + b"]", "v0")
@@ -210,7 +210,7 @@ def test_a_candidate_without_a_trace_that_fits_is_refused() -> None:
     assert "above the limit" in answer.message
 
 
-def test_a_forged_or_thin_certificate_settles_nothing() -> None:
+def test_forged_or_incomplete_certificate_is_rejected() -> None:
     held = Held()
     value = held.to_value()
     assert held.rule(Settle("round", value, certificate(value, signers=2))) == "certificate"
@@ -218,7 +218,7 @@ def test_a_forged_or_thin_certificate_settles_nothing() -> None:
     assert held.state.phase == "reveals"
 
 
-def test_a_value_that_does_not_follow_is_refused_though_it_is_certified() -> None:
+def test_invalid_value_is_rejected_even_if_certified() -> None:
     held = Held()
     held.to_value()
     thin = conclude(held.state.merged, held.state.reveals[:2] + held.state.reveals[2:], ROUND, Rules("qa", 1))
@@ -248,15 +248,15 @@ def test_a_decided_round_stays_as_it_is() -> None:
         (Proceed("unknown", "candidates"), "unknown"),
     ],
 )
-def test_what_can_be_no_round_says_why(command: Command, rule: str) -> None:
+def test_invalid_round_reports_the_reason(command: Command, rule: str) -> None:
     assert Held().rule(command) == rule
 
 
-def test_a_machine_that_can_check_no_signature_takes_part_in_none() -> None:
+def test_machine_without_a_verifier_rejects_rounds() -> None:
     assert Held(None).rule(OPEN) == "verify"
 
 
-def test_no_signature_of_one_kind_or_round_stands_for_another() -> None:
+def test_signatures_are_bound_to_their_kind_and_round() -> None:
     whole = submit("v0", "one")
     other = Round("mesh", f"round@{OPENED + 1}", VALIDATORS)
     state = Held().to_commitments().state
@@ -272,7 +272,7 @@ def test_no_signature_of_one_kind_or_round_stands_for_another() -> None:
     assert all(tag.startswith(b"meshnode.") for tag in tags)
 
 
-def test_a_round_opened_anew_under_an_old_id_is_another_vote() -> None:
+def test_reused_round_id_starts_a_distinct_vote() -> None:
     held = Held()
     held.do(OPEN)
     before = held.state.round
@@ -283,14 +283,14 @@ def test_a_round_opened_anew_under_an_old_id_is_another_vote() -> None:
     assert held.rule(submit("v0", "said in the first")) == "signature"
 
 
-def test_the_oldest_round_makes_room() -> None:
+def test_oldest_round_is_evicted() -> None:
     held = Held()
     for number in range(MAX_ROUNDS + 3):
         held.do(msgspec.structs.replace(OPEN, id=f"r{number}"))
     assert [state.id for state in held.rounds] == [f"r{number}" for number in range(3, MAX_ROUNDS + 3)]
 
 
-def test_a_proof_with_any_part_changed_does_not_hold() -> None:
+def test_tampered_proof_is_invalid() -> None:
     held = Held()
     value = held.to_value()
     held.do(Settle("round", value, certificate(value)))
@@ -314,9 +314,7 @@ def test_a_proof_with_any_part_changed_does_not_hold() -> None:
 
 @settings(max_examples=25, deadline=None)
 @given(st.permutations(NAMES), st.lists(st.integers(0, SCALE), min_size=20, max_size=20), st.integers(0, 12))
-def test_replicas_agree_whoever_speaks_first_and_whenever_one_is_restored(
-    order: list[str], said: list[int], restart: int
-) -> None:
+def test_replicas_agree_for_any_order_and_restore_point(order: list[str], said: list[int], restart: int) -> None:
     steady, restored = Machine(verify=verify), Machine(verify=verify)
     entries = [clients.encode(clients.Open())]
     held = Held()

@@ -1,4 +1,4 @@
-"""Sessions: they live by the log's time, and what they own goes with them."""
+"""Sessions expire by log time, and their variables are removed with them."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def replica() -> Replica:
     return Replica()
 
 
-def test_a_session_lives_until_its_time_passes_in_the_log(replica: Replica) -> None:
+def test_session_expires_by_log_time(replica: Replica) -> None:
     replica.advance(1000)
     assert replica.run(Start("s", "node-a", 500)) == Granted(1500)
     assert replica.advance(1499) == []
@@ -63,7 +63,7 @@ def test_a_session_lives_until_its_time_passes_in_the_log(replica: Replica) -> N
     assert (answer.subject, answer.rule) == ("s", "session")
 
 
-def test_the_logs_time_never_falls(replica: Replica) -> None:
+def test_log_time_never_decreases(replica: Replica) -> None:
     replica.advance(5000)
     replica.run(Start("s", "node-a", 500))
     outcome, _ = replica.machine.apply(replica.index + 1, encode_advance(100))
@@ -88,7 +88,7 @@ def test_a_repeated_start_renews_and_a_different_one_is_refused(replica: Replica
 
 
 @pytest.mark.parametrize("end", ["stop", "expire"])
-def test_what_a_session_owns_goes_with_it_in_the_same_entry(replica: Replica, end: str) -> None:
+def test_session_variables_are_removed_in_the_same_entry(replica: Replica, end: str) -> None:
     replica.run(Start("s", "node-a", 500))
     for name in ("c", "a", "b"):
         replica.run(Register(Declaration(name, "int", 0, session="s")))
@@ -101,7 +101,7 @@ def test_what_a_session_owns_goes_with_it_in_the_same_entry(replica: Replica, en
         replica.advance(500)
     gone = replica.changes[before:]
     assert gone[0] == SessionChange("s", "stopped" if end == "stop" else "expired", "node-a", replica.index)
-    assert [(change.name, change.what, change.version) for change in gone[1:]] == [  # type: ignore[union-attr]  # told apart above
+    assert [(change.name, change.what, change.version) for change in gone[1:]] == [  # type: ignore[union-attr]  # narrowed above
         (name, "removed", version) for version, name in enumerate(("a", "b", "c"), replica.index)
     ]
     assert [variable.declaration.name for variable in replica.machine.variables] == ["stays"]

@@ -1,4 +1,4 @@
-"""Variables: what is refused and in which words, versions, history, compare-and-set, who owns what."""
+"""Variables: validation errors, versions, history, compare-and-set and ownership."""
 
 from __future__ import annotations
 
@@ -37,13 +37,13 @@ TEMPERATURE = Declaration("temperature", "float", 0.7, ge=0.0, le=2.0)
 
 
 def apply(variables: Variables, *commands: Command, first_index: int = 1) -> list[Any]:
-    """The answers of commands at successive indexes; that `check` foretold each refusal is asserted on the way."""
+    """Apply commands at successive indexes and return the results, asserting that `check` predicts rejections."""
     answers = []
     for index, command in enumerate(commands, first_index):
         foretold = variables.check(command)
         answer, change = variables.apply(index, index * 10, command)
         if isinstance(command, Set) and command.version:
-            assert foretold is None  # the version is a matter of the moment of applying
+            assert foretold is None  # the version is only checked on apply
         else:
             assert foretold == (answer if isinstance(answer, Refusal) else None)
         assert change is None or change.version == index
@@ -139,7 +139,7 @@ def test_a_bad_declaration_is_refused(declaration: Declaration, rule: str) -> No
     assert answer.rule == rule
 
 
-def test_the_same_declaration_again_is_no_error_and_changes_nothing() -> None:
+def test_repeated_declaration_is_a_no_op() -> None:
     variables = Variables()
     written = Declaration("temperature", "float", 1, ge=0, le=2)  # ints, as people write them
     assert apply(
@@ -186,7 +186,7 @@ def test_a_version_is_the_index_of_its_entry_and_history_is_bounded() -> None:
     ]
 
 
-def test_compare_and_set_changes_only_what_is_as_expected() -> None:
+def test_compare_and_set_requires_the_expected_value() -> None:
     variables = Variables()
     assert apply(
         variables,
@@ -219,7 +219,7 @@ def test_a_refused_command_changes_nothing() -> None:
     assert variables.dump() == before
 
 
-def test_a_removed_variable_is_gone_and_may_be_declared_anew() -> None:
+def test_removed_variable_can_be_declared_again() -> None:
     variables = Variables()
     assert apply(
         variables,
@@ -236,7 +236,7 @@ def test_a_removed_variable_is_gone_and_may_be_declared_anew() -> None:
     ]
 
 
-def test_watchers_are_told_each_change_once_and_what_it_follows() -> None:
+def test_each_change_is_reported_once_with_its_previous_version() -> None:
     variables = Variables()
     commands: list[Command] = [
         Register(TEMPERATURE, writer="a"),
@@ -257,7 +257,7 @@ def test_watchers_are_told_each_change_once_and_what_it_follows() -> None:
     assert [change is None for change in changes] == [False, True, False, True, True, False, False]
 
 
-def test_text_is_bounded_in_all_and_what_history_drops_counts_no_more() -> None:
+def test_total_text_size_is_bounded_and_excludes_evicted_history() -> None:
     variables = Variables()
     text = "x" * MAX_TEXT_LENGTH
     apply(variables, Register(Declaration("small", "str", "", history=2)))
@@ -272,7 +272,7 @@ def test_text_is_bounded_in_all_and_what_history_drops_counts_no_more() -> None:
     answers = apply(variables, *[Set("rest", text)] * (left + 1), first_index=5000)
     assert answers[:left] == [Written(5000 + at) for at in range(left)]
     assert (answers[left].subject, answers[left].rule) == ("rest", "limit")
-    assert apply(variables, Set("full", text), first_index=6000) == [Written(6000)]  # as much goes as comes
+    assert apply(variables, Set("full", text), first_index=6000) == [Written(6000)]  # evicts as much as it adds
     apply(variables, Unregister("full"), Unregister("rest"), first_index=6001)
     assert apply(variables, Set("small", text, {"k": "v"}), first_index=7000) == [Written(7000)]
     copy = Variables()
@@ -298,7 +298,7 @@ PLAIN: list[list[Value]] = [
 @pytest.mark.parametrize("odd", [{}, {"name": "text"}, {"writer": "ü"}, {"writer": "another"}])
 @pytest.mark.parametrize("name", ["text", "temperature", "nothing"])
 @pytest.mark.parametrize("is_watched", [True, False])
-def test_sets_by_columns_do_what_they_do_one_by_one(
+def test_columnar_sets_match_individual_sets(
     values: list[Value], odd: dict[str, Any], name: str, is_watched: bool
 ) -> None:
     alone, together = Variables(), Variables()

@@ -38,7 +38,7 @@ T = SETTINGS.election_timeout_ticks
 
 
 class Node:
-    """A core with its effects sorted. Writes are durable at once unless `slow`."""
+    """A Raft core that records its effects by type. Writes complete immediately unless `slow`."""
 
     def __init__(self, node_id: str, stored: Stored, settings: Settings = SETTINGS) -> None:
         self.id = node_id
@@ -61,7 +61,7 @@ class Node:
         self.restored: list[Snapshot] = []
 
     def restart(self) -> None:
-        """Lose all that is not durable."""
+        """Discard all state that is not durable."""
         self._start(self.disk)
 
     def do(self, effects: list[Effect]) -> None:
@@ -94,14 +94,14 @@ class Node:
             self.sync()
 
     def sync(self) -> None:
-        """Finish the writes under way."""
+        """Complete the pending writes."""
         while self.writes:
             write = self.writes.popleft()
             self.disk = replay(self.disk, write)
             self.do(self.core.persisted(write.number))
 
     def step(self, source: str, message: Message) -> list[Message]:
-        """Deliver one message; returns what the node sent in answer to anyone."""
+        """Deliver one message and return all messages sent in response."""
         before = len(self.sent)
         self.do(self.core.step(source, message))
         return [each.message for each in self.sent[before:]]
@@ -111,7 +111,7 @@ class Node:
             self.do(self.core.tick())
 
     def expire(self) -> None:
-        """Let the election timeout pass, exactly until this node stands."""
+        """Tick until this node campaigns."""
         for _ in range(2 * T):
             role, term = self.core.role, self.core.term
             self.tick()
@@ -119,7 +119,7 @@ class Node:
                 return
 
     def take(self) -> list[tuple[str, Message]]:
-        """What was sent since the last call."""
+        """Return the messages sent since the last call."""
         taken, self.sent = [(each.to, each.message) for each in self.sent], []
         return taken
 
@@ -153,7 +153,7 @@ def stored(voters: str, terms: Sequence[int] = (), *, term: int = 0, vote: str |
 def node(voters: str, terms: Sequence[int] = (), *, node_id: str = "a", term: int = 0, vote: str | None = None) -> Node:
     """One node whose last leader, if it had any, has been silent for long."""
     lone = Node(node_id, stored(voters, terms, term=term, vote=vote))
-    lone.core.state.now = T  # nothing it heard before its start holds it back
+    lone.core.state.now = T  # past the startup period in which it rejects candidates
     return lone
 
 
@@ -186,7 +186,7 @@ class Cluster:
         self.cut.clear()
 
     def settle(self, keep: Callable[[Message], bool] = lambda _: True) -> None:
-        """Deliver messages until none is left; those not kept are lost."""
+        """Deliver messages until none remain, dropping those rejected by `keep`."""
         for _ in range(10_000):
             pending = [(each.id, to, message) for each in self.nodes.values() for to, message in each.take()]
             if not pending:
@@ -196,7 +196,7 @@ class Cluster:
                     continue
                 self.log.append(f"{source}->{to} {message}")
                 self.nodes[to].step(source, message)
-        raise AssertionError("messages without end")
+        raise AssertionError("the message exchange did not terminate")
 
     def elect(self, node_id: str) -> Node:
         """Let this node's timeout pass first, and the election run its course."""
@@ -209,7 +209,7 @@ class Cluster:
         return chosen
 
     def tick(self, count: int = 1) -> None:
-        """Time passes for all, messages included."""
+        """Advance time on all nodes and deliver their messages."""
         for _ in range(count):
             for each in self.nodes.values():
                 each.tick()

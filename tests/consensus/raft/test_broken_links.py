@@ -1,4 +1,4 @@
-"""A link that breaks tells of a death at once, but proves none: elections come sooner, and no lease is broken."""
+"""A broken link to the leader speeds up elections without violating its lease."""
 
 from __future__ import annotations
 
@@ -28,22 +28,22 @@ def ticks_until_it_stands(one: Node) -> int:
         one.tick()
         if one.core.role is Role.PRE_CANDIDATE:
             return count
-    raise AssertionError("it never stands")
+    raise AssertionError("the node never campaigned")
 
 
-def test_who_loses_the_leader_stands_once_no_lease_can_last() -> None:
+def test_follower_campaigns_once_the_lease_has_expired() -> None:
     b = follower("b")
     b.do(b.core.lost("a"))
     assert ticks_until_it_stands(b) == PATIENT.vacancy_ticks + 1
 
 
-def test_another_link_tells_nothing_of_the_leader() -> None:
+def test_broken_link_to_another_follower_is_ignored() -> None:
     b = follower("b")
     b.do(b.core.lost("c"))
     assert ticks_until_it_stands(b) >= PATIENT.election_timeout_ticks
 
 
-def test_a_leader_that_is_heard_again_has_the_whole_timeout() -> None:
+def test_leader_contact_restores_the_full_timeout() -> None:
     b = follower("b")
     b.do(b.core.lost("a"))
     b.tick(5)
@@ -52,7 +52,7 @@ def test_a_leader_that_is_heard_again_has_the_whole_timeout() -> None:
 
 
 @pytest.mark.parametrize(("waited", "granted"), [(11, False), (12, True)])
-def test_who_lost_the_leader_too_helps_another_only_when_the_lease_is_over(waited: int, granted: bool) -> None:
+def test_disconnected_follower_votes_only_after_the_lease_expires(waited: int, granted: bool) -> None:
     c = follower("c")
     c.do(c.core.lost("a"))
     c.tick(waited)
@@ -61,7 +61,7 @@ def test_who_lost_the_leader_too_helps_another_only_when_the_lease_is_over(waite
     assert answer.granted is granted
 
 
-def test_who_hears_the_leader_stands_by_it() -> None:
+def test_connected_follower_rejects_candidates() -> None:
     c = follower("c")
     c.tick(50)
     (answer,) = c.step("b", PreVote(10, 1, 1))
@@ -69,7 +69,7 @@ def test_who_hears_the_leader_stands_by_it() -> None:
     assert not answer.granted
 
 
-def test_refusals_of_those_who_notice_later_send_nobody_back_to_waiting() -> None:
+def test_early_rejections_do_not_end_the_campaign() -> None:
     b = follower("b", "abcde")
     b.do(b.core.lost("a"))
     ticks_until_it_stands(b)
@@ -81,7 +81,7 @@ def test_refusals_of_those_who_notice_later_send_nobody_back_to_waiting() -> Non
     assert {to for to, message in b.take() if isinstance(message, PreVote)} == set("acde")
 
 
-def test_of_five_the_four_that_are_left_take_turns() -> None:
+def test_four_survivors_of_five_stagger_their_campaigns() -> None:
     stood = []
     for name in "bcde":
         one = follower(name, "abcde")

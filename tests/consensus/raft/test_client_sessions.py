@@ -1,4 +1,4 @@
-"""Client sessions: what is retried applies once, and the table stays bounded."""
+"""Client sessions: retried commands apply once, and the table stays bounded."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def run(session: int, sequence: int, acknowledged: int = 0, command: bytes = b"1
     return encode(Run(session, sequence, acknowledged, command))
 
 
-def test_a_retried_command_answers_as_at_first_and_runs_once() -> None:
+def test_retried_command_runs_once_and_returns_the_cached_result() -> None:
     counter = Counter()
     assert counter.sessions.apply(7, encode(Open())) == Opened(7)
     assert counter.sessions.apply(8, run(7, 1)) == Applied(b"1")
@@ -51,7 +51,7 @@ def test_a_retried_command_answers_as_at_first_and_runs_once() -> None:
     assert counter.total == 2
 
 
-def test_commands_under_way_together_may_arrive_in_any_order() -> None:
+def test_concurrent_commands_may_arrive_in_any_order() -> None:
     counter = Counter()
     counter.sessions.apply(1, encode(Open()))
     assert counter.sessions.apply(2, run(1, 3)) == Applied(b"1")
@@ -60,7 +60,7 @@ def test_commands_under_way_together_may_arrive_in_any_order() -> None:
     assert counter.total == 2
 
 
-def test_an_acknowledged_answer_is_forgotten_and_its_late_copy_not_run() -> None:
+def test_acknowledged_result_is_dropped_and_its_duplicate_does_not_run() -> None:
     counter = Counter()
     counter.sessions.apply(1, encode(Open()))
     counter.sessions.apply(2, run(1, 1))
@@ -78,7 +78,7 @@ def test_an_unknown_or_closed_session_runs_nothing() -> None:
     assert counter.total == 0
 
 
-def test_the_session_unused_for_the_longest_time_makes_room() -> None:
+def test_least_recently_used_session_is_evicted() -> None:
     counter = Counter(limit_sessions=2)
     counter.sessions.apply(1, encode(Open()))
     counter.sessions.apply(2, encode(Open()))
@@ -89,7 +89,7 @@ def test_the_session_unused_for_the_longest_time_makes_room() -> None:
     assert len(counter.sessions) == 2
 
 
-def test_a_client_that_never_acknowledges_is_stopped_and_not_remembered_forever() -> None:
+def test_unacknowledged_results_are_bounded() -> None:
     counter = Counter(limit_answers=2)
     counter.sessions.apply(1, encode(Open()))
     counter.sessions.apply(2, run(1, 1))
@@ -106,12 +106,12 @@ def test_a_huge_acknowledgement_costs_nothing() -> None:
     assert counter.sessions.apply(4, run(1, 1)) == Stale()
 
 
-def test_garbage_is_no_command() -> None:
+def test_garbage_is_malformed() -> None:
     assert Counter().sessions.apply(1, b"\xc1garbage") == Malformed()
     assert Counter().sessions.apply(1, encode(Open())[:0]) == Malformed()
 
 
-def test_a_snapshot_carries_the_answers() -> None:
+def test_snapshot_includes_cached_results() -> None:
     counter, other = Counter(), Counter()
     counter.sessions.apply(1, encode(Open()))
     counter.sessions.apply(2, run(1, 1))
@@ -122,7 +122,7 @@ def test_a_snapshot_carries_the_answers() -> None:
 
 
 class Adder:
-    """Commands are texts; the answer is how many ran before it. Several are one msgpack list."""
+    """A machine whose result is the number of earlier commands. A batch is a MessagePack list."""
 
     def __init__(self, *, answers_at_once: bool = True, **limits: int) -> None:
         self.ran: list[bytes] = []
@@ -157,7 +157,7 @@ def several(session: int, first: int, *commands: bytes, acknowledged: int = 0) -
 
 
 @pytest.mark.parametrize("at_once", [True, False])
-def test_runs_apply_once_together_or_each_for_itself(at_once: bool) -> None:
+def test_commands_apply_once_whether_batched_or_not(at_once: bool) -> None:
     adder = Adder(answers_at_once=at_once)
     sessions = adder.sessions
     sessions.apply(1, encode(Open()))
@@ -181,7 +181,7 @@ def test_runs_of_a_session_that_is_gone_or_malformed_ones_do_nothing() -> None:
     assert adder.sessions.apply(5, several(2, 1, b"a", b"b")) == Applied(msgspec.msgpack.encode([b"1", b"2"]))
 
 
-def test_runs_count_towards_the_answers_remembered() -> None:
+def test_batches_count_towards_the_result_limit() -> None:
     adder = Adder(limit_answers=4)
     adder.sessions.apply(1, encode(Open()))
     adder.sessions.apply(2, several(1, 1, b"a", b"b", b"c"))
@@ -199,11 +199,13 @@ ENTRIES = st.lists(
 
 @settings(max_examples=300, deadline=None)
 @given(entries=ENTRIES, at_once=st.booleans(), cut=st.integers(0, 40))
-def test_runs_give_each_what_a_run_would(entries: list[tuple[int, int, int, int]], at_once: bool, cut: int) -> None:
-    """Entries (session, first sequence, acknowledged, how many more), in any order and as often as it comes."""
+def test_batch_results_match_individual_results(
+    entries: list[tuple[int, int, int, int]], at_once: bool, cut: int
+) -> None:
+    """Entries are (session, first sequence, acknowledged, extra count), in any order and with duplicates."""
     packed, plain = Adder(answers_at_once=at_once, limit_answers=9), Adder(limit_answers=9)
     for adder in (packed, plain):
-        for index in (1, 2):  # session 3 never was
+        for index in (1, 2):  # session 3 is never opened
             adder.sessions.apply(index, encode(Open()))
     for index, (session, first, acknowledged, more) in enumerate(entries, 3):
         commands = [b"%d/%d" % (session, sequence) for sequence in range(first, first + more + 1)]

@@ -1,4 +1,4 @@
-"""Entries go at once to as many voters as a majority needs; the others, the reserve, get them a little later."""
+"""A majority gets entries immediately; deferred followers get them slightly later."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def elected(voters: str, settings: Settings = THRIFTY) -> tuple[Cluster, Node]:
 
 
 def entries_to(sent: list[tuple[str, Message]]) -> dict[str, list[bytes]]:
-    """Whom Appends went to, and what was in them."""
+    """Return the entry data sent to each node."""
     found: dict[str, list[bytes]] = {}
     for to, message in sent:
         if isinstance(message, Append) and message.entries:
@@ -30,20 +30,20 @@ def entries_to(sent: list[tuple[str, Message]]) -> dict[str, list[bytes]]:
 
 
 @pytest.mark.parametrize(("voters", "prompt"), [("ab", "b"), ("abc", "b"), ("abcd", "bc"), ("abcde", "bc")])
-def test_entries_go_at_once_to_as_many_as_make_a_majority_with_the_leader(voters: str, prompt: str) -> None:
+def test_only_a_majority_gets_entries_immediately(voters: str, prompt: str) -> None:
     cluster, a = elected(voters)
     cluster.propose("a", b"x")
     assert entries_to(a.take()) == {node: [b"x"] for node in prompt}
 
 
-def test_nobody_waits_where_no_ticks_are_given_for_it() -> None:
+def test_zero_reserve_ticks_disables_deferral() -> None:
     cluster, a = elected("abc", SETTINGS)
     cluster.propose("a", b"x")
     assert entries_to(a.take()) == {"b": [b"x"], "c": [b"x"]}
     assert not a.core.is_holding
 
 
-def test_the_reserve_gets_what_has_gathered_in_one_append_and_with_it_how_far_it_is_committed() -> None:
+def test_deferred_follower_gets_one_batch_with_the_commit_index() -> None:
     cluster, a = elected("abc")
     cluster.propose("a", b"x")
     cluster.propose("a", b"y")
@@ -57,7 +57,7 @@ def test_the_reserve_gets_what_has_gathered_in_one_append_and_with_it_how_far_it
     assert a.core.spread() == []
 
 
-def test_a_tick_spreads_what_the_driver_has_not() -> None:
+def test_tick_flushes_deferred_entries() -> None:
     cluster, a = elected("abc")
     cluster.propose("a", b"x")
     cluster.settle()
@@ -67,7 +67,7 @@ def test_a_tick_spreads_what_the_driver_has_not() -> None:
     assert cluster["c"].applied == [b"x"]
 
 
-def test_an_answer_of_the_reserve_does_not_bring_it_what_it_is_to_wait_for() -> None:
+def test_reply_from_a_deferred_follower_does_not_flush() -> None:
     cluster, a = elected("abc")
     cluster.propose("a", b"x")
     a.take()
@@ -75,7 +75,7 @@ def test_an_answer_of_the_reserve_does_not_bring_it_what_it_is_to_wait_for() -> 
     assert entries_to(a.take()) == {}
 
 
-def test_a_prompt_voter_that_was_not_needed_for_a_commit_changes_places_with_one_that_was() -> None:
+def test_lagging_prompt_voter_is_swapped_out() -> None:
     cluster, a = elected("abc")
     cluster.isolate("b")
     cluster.propose("a", b"x")
@@ -88,7 +88,7 @@ def test_a_prompt_voter_that_was_not_needed_for_a_commit_changes_places_with_one
     assert entries_to(a.take()) == {"c": [b"y"]}
 
 
-def test_while_the_leaders_own_disk_lags_a_voter_more_is_prompt() -> None:
+def test_slow_leader_disk_adds_a_prompt_voter() -> None:
     cluster, a = elected("abc")
     a.is_slow = True
     cluster.propose("a", b"x")
@@ -100,12 +100,12 @@ def test_while_the_leaders_own_disk_lags_a_voter_more_is_prompt() -> None:
     assert entries_to(a.take()) == {"b": [b"y"], "c": [b"y"]}
     a.is_slow = False
     a.sync()
-    cluster.tick(THRIFTY.heartbeat_ticks)  # tried anew with each heartbeat
+    cluster.tick(THRIFTY.heartbeat_ticks)  # reevaluated at each heartbeat
     cluster.propose("a", b"z")
     assert entries_to(a.take()) == {"b": [b"z"]}
 
 
-def test_nobody_waits_while_two_majorities_decide() -> None:
+def test_joint_consensus_disables_deferral() -> None:
     cluster, a = elected("abc")
     cluster.add("d")
     a.do(a.core.change_configuration("abd", ()))
@@ -115,7 +115,7 @@ def test_nobody_waits_while_two_majorities_decide() -> None:
     assert entries_to(a.take()).keys() >= {"b", "c"}
 
 
-def test_a_change_of_members_brings_the_reserve_what_waited_for_it() -> None:
+def test_membership_change_flushes_deferred_entries() -> None:
     cluster, a = elected("abc")
     cluster.propose("a", b"x")
     a.take()
@@ -127,7 +127,7 @@ def test_a_change_of_members_brings_the_reserve_what_waited_for_it() -> None:
     assert not a.core.is_holding
 
 
-def test_a_learner_may_wait() -> None:
+def test_learner_is_deferred() -> None:
     cluster, a = elected("abc")
     cluster.add("d")
     a.do(a.core.change_configuration("abc", "d"))
@@ -143,7 +143,7 @@ def test_a_learner_may_wait() -> None:
     assert cluster["d"].applied == [b"x", b"y"]
 
 
-def test_the_learner_of_a_lone_voter_gets_what_has_gathered_too() -> None:
+def test_learner_of_a_single_voter_gets_deferred_entries() -> None:
     cluster, a = elected("a")
     cluster.add("d")
     a.do(a.core.change_configuration("a", "d"))
@@ -159,7 +159,7 @@ def test_the_learner_of_a_lone_voter_gets_what_has_gathered_too() -> None:
     assert entries_to(a.take()) == {"d": [b"x", b"y"]}
 
 
-def test_one_of_the_reserve_that_was_told_of_a_commit_goes_on_waiting_for_what_follows_it() -> None:
+def test_follower_stays_deferred_after_a_commit_announcement() -> None:
     cluster, a = elected("abc")
     cluster.propose("a", b"x")
     assert a.core.is_holding
@@ -168,7 +168,7 @@ def test_one_of_the_reserve_that_was_told_of_a_commit_goes_on_waiting_for_what_f
     assert entries_to(a.take()) == {}
 
 
-def test_leadership_can_be_handed_to_one_of_the_reserve() -> None:
+def test_leadership_transfers_to_a_deferred_follower() -> None:
     cluster, a = elected("abc")
     cluster.propose("a", b"x")
     a.do(a.core.transfer("c"))
@@ -177,7 +177,7 @@ def test_leadership_can_be_handed_to_one_of_the_reserve() -> None:
     assert cluster["c"].applied == [b"x"]
 
 
-def test_one_of_the_reserve_that_wrote_is_brought_its_entry_before_its_answer() -> None:
+def test_deferred_follower_gets_its_own_write_before_the_response() -> None:
     cluster, a = elected("abc")
     cluster.propose("a", b"x")
     cluster.settle()
@@ -188,7 +188,7 @@ def test_one_of_the_reserve_that_wrote_is_brought_its_entry_before_its_answer() 
     assert cluster["c"].applied == [b"x"]
 
 
-def test_one_of_the_reserve_that_reads_is_brought_what_it_has_to_see_with_the_answer() -> None:
+def test_deferred_follower_gets_the_entries_needed_for_its_read() -> None:
     cluster, a = elected("abc")
     cluster.propose("a", b"x")
     cluster.settle()
@@ -201,7 +201,7 @@ def test_one_of_the_reserve_that_reads_is_brought_what_it_has_to_see_with_the_an
     assert sent[1] == ReadIndexReply(2, 7, 3)
 
 
-def test_one_of_the_reserve_that_was_away_gets_all_it_lacks_though_much_is_written() -> None:
+def test_deferred_follower_catches_up_under_load() -> None:
     cluster, _ = elected("abc", msgspec.structs.replace(THRIFTY, max_append_entries=3, window_messages=2))
     cluster.isolate("c")
     for number in range(20):

@@ -1,4 +1,4 @@
-"""Faults that bit other implementations, by their number in the project's list, each with where it happened."""
+"""Regression tests for bugs found in other Raft implementations, numbered and with their sources."""
 
 from __future__ import annotations
 
@@ -121,7 +121,7 @@ def test_fault_8_a_node_back_from_a_partition_does_not_depose_a_healthy_leader()
     cluster.elect("a")
     cluster.isolate("c")
     cluster.tick(10 * T)
-    assert cluster["c"].core.term == 2, "it asked in vain, and raised no term"
+    assert cluster["c"].core.term == 2, "failed pre-votes must not raise the term"
     cluster.heal()
     cluster.tick(4 * T)
     assert cluster.leaders() == ["a"]
@@ -166,7 +166,7 @@ def test_fault_10_a_leader_whose_disk_hangs_while_heartbeats_go_on_steps_down() 
     cluster.tick(3)
     assert cluster["b"].applied[-1] == b"y"
     cluster.tick(5 * T)
-    assert a.core.role is Role.FOLLOWER, "and whoever is so ill does not stand"
+    assert a.core.role is Role.FOLLOWER, "a node with a stalled disk does not campaign"
 
 
 def test_fault_11_read_index_waits_for_an_entry_of_the_own_term() -> None:
@@ -204,7 +204,7 @@ def test_fault_11_a_lease_is_not_served_once_a_transfer_was_begun() -> None:
     a.do(a.core.transfer("b"))
     assert ("b", TimeoutNow(2)) in a.take()
     assert not a.core.holds_lease()
-    for _ in range(2 * T):  # given up: the word may still arrive
+    for _ in range(2 * T):  # aborted, but TimeoutNow may still arrive
         a.tick()
         for source in "bc":
             assert a.core.state.leadership is not None
@@ -316,7 +316,7 @@ def test_fault_14_two_to_one_is_survived_by_a_crash_before_the_change_is_committ
     assert cluster["b"].core.configuration == Configuration(("b",))
 
 
-def test_fault_15_snapshot_and_configuration_travel_together_and_only_if_committed() -> None:
+def test_fault_15_snapshot_includes_only_the_committed_configuration() -> None:
     """openraft #1808, canonical/raft #250."""
     cluster = Cluster("abc")
     a = cluster.elect("a")
@@ -354,7 +354,7 @@ def test_fault_19_a_leader_that_was_paused_for_a_minute_steps_down_and_follows()
     assert (cluster.leaders(), a.core.leader) == (["b"], "b")
 
 
-def test_fault_19_a_follower_that_was_paused_reads_its_inbox_before_it_stands() -> None:
+def test_fault_19_paused_follower_reads_its_inbox_before_campaigning() -> None:
     cluster = Cluster("abc")
     cluster.elect("a")
     c = cluster["c"]
@@ -364,7 +364,7 @@ def test_fault_19_a_follower_that_was_paused_reads_its_inbox_before_it_stands() 
     assert (cluster.leaders(), c.core.leader) == (["a"], "a")
 
 
-def test_fault_19_a_follower_that_rests_stands_in_time_and_a_pause_costs_it_no_more_than_it_may_rest() -> None:
+def test_fault_19_sleeping_follower_campaigns_on_time_and_ignores_stalls() -> None:
     cluster = Cluster("abc")
     cluster.elect("a")
     c = cluster["c"]
@@ -392,7 +392,7 @@ def test_fault_18_a_command_retried_across_a_leader_change_applies_once() -> Non
     cluster.settle()
     command = client_sessions.encode(client_sessions.Run(3, 1, 0, b"add"))
     cluster.propose("a", command)
-    cluster.settle(keep=lambda message: not isinstance(message, AppendReply))  # replicated, but nobody told
+    cluster.settle(keep=lambda message: not isinstance(message, AppendReply))  # replicated but not acknowledged
     cluster.isolate("a")
     cluster.elect("b")
     cluster.propose("b", command)
@@ -404,14 +404,14 @@ def test_fault_18_a_command_retried_across_a_leader_change_applies_once() -> Non
     assert outcomes[1:] == [client_sessions.Applied(b"done")] * 2
 
 
-def test_two_leaders_of_one_term_are_reported_and_not_believed() -> None:
+def test_second_leader_in_a_term_is_a_protocol_violation() -> None:
     a = node("abc", term=1)
     a.step("b", Append(1, 0, 0, 0, 0, []))
-    with pytest.raises(ProtocolViolation, match="c: leads term 1, in which b was elected"):
+    with pytest.raises(ProtocolViolation, match="c: claims to lead term 1, in which b was elected"):
         a.core.step("c", Append(1, 0, 0, 0, 0, []))
 
 
-def test_a_vote_asked_for_while_a_leader_is_heard_changes_nothing() -> None:
+def test_vote_request_is_ignored_while_the_leader_is_active() -> None:
     a = node("abc", term=1)
     a.step("b", Append(1, 0, 0, 0, 0, []))
     assert a.step("c", Vote(9, 0, 0)) == []
@@ -419,7 +419,7 @@ def test_a_vote_asked_for_while_a_leader_is_heard_changes_nothing() -> None:
     assert a.step("c", Vote(9, 0, 0, transfer=True)) == [VoteReply(9, True)]
 
 
-def test_nodes_that_are_held_up_ever_longer_keep_their_leader() -> None:
+def test_increasingly_stalled_nodes_keep_their_leader() -> None:
     cluster = Cluster("abc")
     nodes = cluster.elect("a"), cluster["b"], cluster["c"]
     for turn in range(200):
@@ -432,7 +432,7 @@ def test_nodes_that_are_held_up_ever_longer_keep_their_leader() -> None:
     assert [silence(each.core.state) for each in nodes] == [T, T, T]
 
 
-def test_a_leader_whose_heartbeats_were_answered_late_gives_the_next_answers_more_time() -> None:
+def test_slow_heartbeat_replies_extend_the_leader_timeout() -> None:
     cluster = Cluster("abc")
     a = cluster.elect("a")
     assert silence(a.core.state) == T
@@ -451,7 +451,7 @@ def test_a_leader_whose_heartbeats_were_answered_late_gives_the_next_answers_mor
     assert cluster.leaders() == []
 
 
-def test_who_was_held_up_once_soon_stands_as_early_as_before() -> None:
+def test_timeout_recovers_after_a_single_stall() -> None:
     a = node("abc")
     a.do(a.core.tick(600))
     assert silence(a.core.state) <= 2 * T
@@ -459,7 +459,7 @@ def test_who_was_held_up_once_soon_stands_as_early_as_before() -> None:
     assert silence(a.core.state) <= T + 2
 
 
-def test_a_leader_that_was_held_up_asks_before_it_gives_up() -> None:
+def test_stalled_leader_probes_before_stepping_down() -> None:
     cluster = Cluster("abc")
     a = cluster.elect("a")
     cluster.tick(T)

@@ -1,4 +1,4 @@
-"""A voter whose disk has forgotten comes back as another voter: nothing it said before counts as said by it."""
+"""A voter that loses its log rejoins under a new log epoch, as a different voter."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def written(commands: int = 3) -> Cluster:
 
 
 def lose(node: Node, life: int = 7) -> None:
-    """All there was on its disk is gone; the node begins with nothing, and knows it."""
+    """Wipe the node's disk and restart it with a new log epoch."""
     node.disk = Stored(HardState(life=life))
     node.restart()
     node.core.state.now = T
@@ -32,7 +32,7 @@ def lost_logs(node: Node) -> list[str]:
     return [effect.node for effect in node.effects if isinstance(effect, LostLog)]
 
 
-def test_a_voter_that_lost_its_log_learns_it_anew_and_has_its_vote_back() -> None:
+def test_voter_that_lost_its_log_catches_up_and_regains_its_vote() -> None:
     cluster = written()
     lose(cluster["c"])
     cluster.tick(5)
@@ -46,7 +46,7 @@ def test_a_voter_that_lost_its_log_learns_it_anew_and_has_its_vote_back() -> Non
     assert cluster["a"].applied[-1] == b"by a and c"
 
 
-def test_what_only_a_lost_log_confirmed_is_not_voted_away() -> None:
+def test_committed_entry_survives_the_loss_of_a_voter_log() -> None:
     cluster = written()
     cluster.isolate("b")
     cluster.propose("a", b"on a and c")
@@ -63,7 +63,7 @@ def test_what_only_a_lost_log_confirmed_is_not_voted_away() -> None:
     assert {node.applied[-1] for node in cluster.nodes.values()} == {b"on a and c"}
 
 
-def test_a_vote_given_before_the_log_was_lost_is_not_given_again() -> None:
+def test_log_loss_does_not_allow_a_second_vote() -> None:
     cluster = Cluster("abc")
     a, b, c = cluster.nodes.values()
     term = c.core.term + 1
@@ -81,12 +81,12 @@ def test_a_vote_given_before_the_log_was_lost_is_not_given_again() -> None:
 
 
 def shorter(node: Node, entries: int) -> None:
-    """A backup was restored: the node does not know that it forgets."""
+    """Restore an older backup, without the node detecting the loss."""
     node.disk = Stored(node.disk.hard_state, Snapshot(), node.disk.entries[:entries])
     node.restart()
 
 
-def test_a_log_that_is_shorter_than_it_once_confirmed_is_noticed_by_the_leader() -> None:
+def test_leader_detects_lost_acknowledged_entries() -> None:
     cluster = written()
     c = cluster["c"]
     shorter(c, 2)
@@ -98,7 +98,7 @@ def test_a_log_that_is_shorter_than_it_once_confirmed_is_noticed_by_the_leader()
     assert c.applied == cluster["a"].applied
 
 
-def test_a_late_refusal_is_not_taken_for_a_loss() -> None:
+def test_late_rejection_is_not_mistaken_for_log_loss() -> None:
     cluster = written()
     a = cluster["a"]
     peer = a.core.state.leadership.progress["c"]  # type: ignore[union-attr]
@@ -111,7 +111,7 @@ def test_a_late_refusal_is_not_taken_for_a_loss() -> None:
     assert refuse(peer.matched_round + 1) == [Forgotten(a.core.term, 0)]
 
 
-def test_an_answer_of_the_life_before_does_not_count_for_the_one_that_follows() -> None:
+def test_reply_from_the_previous_epoch_does_not_count() -> None:
     cluster = written()
     a = cluster["a"]
     last = a.core.state.log.last_index
@@ -119,7 +119,7 @@ def test_an_answer_of_the_life_before_does_not_count_for_the_one_that_follows() 
     cluster.tick(5)
     peer = a.core.state.leadership.progress["c"]  # type: ignore[union-attr]
     assert (peer.life, peer.match_index) == (7, a.core.state.log.last_index)
-    a.step("c", AppendReply(a.core.term, last, 0))  # it was under way all the time
+    a.step("c", AppendReply(a.core.term, last, 0))  # delayed from before the loss
     cluster.isolate("b")
     before = a.core.commit_index
     a.do(a.core.propose([b"x"]))

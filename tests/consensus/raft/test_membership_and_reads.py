@@ -36,7 +36,7 @@ def test_6_while_joint_a_decision_needs_both_majorities(up: str, commits: bool) 
     assert (not a.core.configuration.outgoing) is commits
 
 
-def test_6_a_learner_gets_all_entries_and_has_no_say() -> None:
+def test_6_learner_gets_all_entries_but_no_vote() -> None:
     cluster = Cluster("abc")
     a = cluster.elect("a")
     d = cluster.add("d")
@@ -51,10 +51,10 @@ def test_6_a_learner_gets_all_entries_and_has_no_say() -> None:
     cluster.settle()
     assert a.applied == [b"x"], "a leader and a learner are no majority of three"
     d.tick(5 * T)
-    assert d.core.term == 2, "and it never stands"
+    assert d.core.term == 2, "a learner never campaigns"
 
 
-def test_6_a_configuration_that_is_cut_off_holds_no_longer() -> None:
+def test_6_truncated_configuration_is_reverted() -> None:
     cluster = Cluster("abc")
     a = cluster.elect("a")
     cluster.isolate("a")
@@ -73,7 +73,7 @@ def test_a_change_without_voters_or_with_a_node_in_both_roles_is_refused() -> No
         a.core.change_configuration("ab", "b")
 
 
-def test_a_transfer_waits_until_the_target_has_all_and_takes_no_commands_meanwhile() -> None:
+def test_transfer_waits_for_catch_up_and_rejects_proposals() -> None:
     cluster = Cluster("abc")
     a = cluster.elect("a")
     cluster.isolate("c")
@@ -87,7 +87,7 @@ def test_a_transfer_waits_until_the_target_has_all_and_takes_no_commands_meanwhi
     assert cluster.leaders() == ["c"]
 
 
-def test_a_transfer_to_a_node_that_is_down_is_given_up() -> None:
+def test_transfer_to_a_dead_node_is_aborted() -> None:
     cluster = Cluster("abc")
     a = cluster.elect("a")
     cluster.isolate("c")
@@ -109,14 +109,14 @@ def test_a_read_waits_for_a_majority_to_answer_a_round_begun_after_it() -> None:
     a.step("b", AppendReply(2, 2, max(rounds) - 1))
     assert a.ready == []
     a.do(a.core.read(["r3"]))
-    assert a.take() == [], "reads that come while a round is out wait for the next"
+    assert a.take() == [], "reads that arrive during a round wait for the next one"
     a.step("b", AppendReply(2, 2, max(rounds)))
     assert a.ready == ["r1", "r2"]
     a.step("b", AppendReply(2, 2, max(rounds) + 1))
     assert a.ready == ["r1", "r2", "r3"]
 
 
-def test_a_follower_reads_by_asking_its_leader_and_waits_until_it_has_applied_that_much() -> None:
+def test_follower_read_waits_until_the_read_index_is_applied() -> None:
     cluster = Cluster("abc")
     cluster.elect("a")
     cluster.tick(3)
@@ -135,7 +135,7 @@ def test_a_follower_reads_by_asking_its_leader_and_waits_until_it_has_applied_th
     assert (b.applied, b.ready) == ([b"x"], ["r"])
 
 
-def test_an_answer_to_a_read_of_an_earlier_life_is_not_taken_for_one_of_this() -> None:
+def test_read_reply_from_before_a_restart_is_ignored() -> None:
     cluster = Cluster("abc")
     cluster.elect("a")
     cluster.tick(3)
@@ -152,7 +152,7 @@ def test_an_answer_to_a_read_of_an_earlier_life_is_not_taken_for_one_of_this() -
     assert b.ready == []
 
 
-def test_a_read_fails_when_leadership_changes_and_where_nobody_leads() -> None:
+def test_read_fails_on_leader_change_or_without_a_leader() -> None:
     cluster = Cluster("abc")
     a = cluster.elect("a")
     cluster.isolate("a")
@@ -164,7 +164,7 @@ def test_a_read_fails_when_leadership_changes_and_where_nobody_leads() -> None:
         a.core.read(["again"])
 
 
-def test_a_removed_node_reads_nothing_for_it_would_wait_for_ever() -> None:
+def test_removed_node_rejects_reads() -> None:
     """Found by seed 2591: reads through a node that is no member were never answered."""
     cluster = Cluster("abc")
     a = cluster.elect("a")
@@ -175,7 +175,7 @@ def test_a_removed_node_reads_nothing_for_it_would_wait_for_ever() -> None:
     with pytest.raises(NotLeader):
         c.core.read(["r"])
     c.tick(2 * T)
-    assert c.core.leader is None, "and it forgets a leader that is silent, though it never stands"
+    assert c.core.leader is None, "it forgets a silent leader even though it never campaigns"
 
 
 def test_proposals_above_the_limits_are_refused_and_leave_no_trace() -> None:

@@ -1,4 +1,4 @@
-"""On the wire: what is encoded comes back, and what is no message is refused."""
+"""Raft messages round-trip, and invalid input is rejected."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ MESSAGES: list[Message] = [
 
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda each: type(each).__name__)
-def test_a_message_comes_back_as_it_was(message: Message) -> None:
+def test_messages_round_trip(message: Message) -> None:
     assert decode(encode(message)) == message
 
 
@@ -56,7 +56,7 @@ def test_the_bytes_of_an_append_are_fixed() -> None:
     assert encode(MESSAGES[4]).hex() == "9704030201020992930" + "1c40178009302c40001"
 
 
-def test_a_configuration_comes_back_from_its_entry() -> None:
+def test_configuration_entry_round_trips() -> None:
     configuration = Configuration(("a", "b"), ("c",))
     assert configuration_of(configuration_entry(3, configuration)) == configuration
 
@@ -79,7 +79,7 @@ def test_garbage_is_refused_and_nothing_else_happens() -> None:
             continue
 
 
-def test_a_disk_that_contradicts_itself_is_refused() -> None:
+def test_inconsistent_stored_state_is_rejected() -> None:
     for stored in (
         Stored(HardState(1), Snapshot(), [Entry(2, b"")]),
         Stored(HardState(3), Snapshot(), [Entry(2, b""), Entry(1, b"")]),

@@ -53,7 +53,7 @@ def test_5_2_a_leader_sends_heartbeats_to_all_followers() -> None:
     assert beats == [("b", []), ("c", [])]
 
 
-def test_5_2_a_follower_that_hears_nothing_asks_and_then_increments_its_term_and_votes_for_itself() -> None:
+def test_5_2_timed_out_follower_pre_votes_then_starts_an_election() -> None:
     a = node("abc", term=3)
     a.expire()
     assert a.take() == [("b", PreVote(4, 0, 0)), ("c", PreVote(4, 0, 0))]
@@ -108,7 +108,7 @@ def test_5_2_a_candidate_that_hears_a_leader_of_its_term_follows_it() -> None:
     assert (a.core.role, a.core.leader, a.core.term) == (Role.FOLLOWER, "c", 2)
 
 
-def test_5_2_a_candidate_that_hears_a_leader_of_an_older_term_goes_on() -> None:
+def test_5_2_candidate_ignores_a_leader_of_an_older_term() -> None:
     a = node("abc", term=4)
     a.expire()
     a.step("b", PreVoteReply(5, True))
@@ -142,7 +142,7 @@ def test_5_2_timeouts_are_random_within_a_fixed_interval() -> None:
     assert len(seen) == T // 2
 
 
-def test_of_two_that_ask_for_pre_votes_at_once_one_gets_them_so_that_votes_are_not_split() -> None:
+def test_only_one_of_two_concurrent_pre_votes_succeeds() -> None:
     cluster = Cluster("abc")
     cluster.elect("a")
     cluster.isolate("a")
@@ -156,7 +156,7 @@ def test_of_two_that_ask_for_pre_votes_at_once_one_gets_them_so_that_votes_are_n
     assert (b.core.role, c.core.role) == (Role.FOLLOWER, Role.LEADER)
 
 
-def test_who_was_refused_a_pre_vote_asks_again_before_its_next_timeout() -> None:
+def test_rejected_pre_vote_is_retried_before_the_next_timeout() -> None:
     a = node("abc", node_id="a")
     a.expire()
     a.take()
@@ -167,7 +167,7 @@ def test_who_was_refused_a_pre_vote_asks_again_before_its_next_timeout() -> None
     assert a.core.role is Role.CANDIDATE
 
 
-def test_who_asked_first_yields_after_a_moment_for_it_may_be_unable_to_win() -> None:
+def test_tie_break_winner_soon_yields_to_its_rival() -> None:
     b = node("abc", node_id="b")
     b.expire()
     assert b.step("a", PreVote(1, 0, 0)) == [PreVoteReply(0, False)]
@@ -195,7 +195,7 @@ def test_5_4_1_a_voter_denies_its_vote_if_its_own_log_is_more_up_to_date(
     assert a.step("b", Vote(3, last_index, last_term)) == [VoteReply(3, granted)]
 
 
-def test_5_2_a_winner_tells_all_at_once_with_an_entry_of_its_own() -> None:
+def test_5_2_new_leader_immediately_broadcasts_a_no_op() -> None:
     a = node("abc", [1, 1], term=1)
     a.expire()
     a.step("b", PreVoteReply(2, True))
@@ -214,7 +214,7 @@ def test_figure_2_term_and_vote_are_durable_before_any_answer_shows_them() -> No
     assert a.take() == [("b", VoteReply(2, True))]
 
 
-def test_figure_2_a_candidate_asks_no_one_and_counts_not_even_itself_before_its_vote_is_durable() -> None:
+def test_figure_2_candidate_waits_until_its_own_vote_is_durable() -> None:
     a = node("abc", term=1)
     a.is_slow = True
     a.expire()

@@ -22,7 +22,7 @@ def led(voters: str, terms: list[int]) -> Node:
     return a
 
 
-def test_5_3_only_the_leader_takes_commands_and_says_who_leads() -> None:
+def test_5_3_follower_redirects_proposals_to_the_leader() -> None:
     cluster = Cluster("abc")
     cluster.elect("a")
     with pytest.raises(NotLeader) as refused:
@@ -209,7 +209,7 @@ def test_figure_2_a_leader_counts_itself_only_up_to_what_is_durable() -> None:
     assert a.core.commit_index == 2
     a.take()
     a.step("b", AppendReply(2, 3, 0))
-    assert a.core.commit_index == 2, "one of three, for its own disk has not answered"
+    assert a.core.commit_index == 2, "one of three: the leader's write is still pending"
     a.step("c", AppendReply(2, 3, 0))
     assert a.core.commit_index == 3, "two of three: the leader's disk may take its time"
 
@@ -222,7 +222,7 @@ def test_8_a_new_leader_commits_an_entry_of_its_own_term_at_once() -> None:
     assert a.core.commit_index == 3
 
 
-def test_the_window_bounds_what_is_sent_ahead_and_the_rest_goes_as_one_batch() -> None:
+def test_window_limits_pipelining_and_the_rest_is_batched() -> None:
     cluster = Cluster("abc")
     a = cluster.elect("a")
     a.take()

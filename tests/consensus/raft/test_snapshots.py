@@ -22,7 +22,7 @@ def chunk(request: LoadChunk) -> tuple[bytes, bool]:
 
 
 def serve_loads(cluster: Cluster, leader: Node) -> None:
-    """Play the driver that reads chunks of ten bytes, until no more are asked for."""
+    """Act as the driver, loading ten-byte chunks until no more are requested."""
     while leader.loads:
         request = leader.loads.pop(0)
         data, done = chunk(request)
@@ -31,7 +31,7 @@ def serve_loads(cluster: Cluster, leader: Node) -> None:
 
 
 def behind() -> tuple[Cluster, Node, Node]:
-    """c was away while a committed entries and compacted them."""
+    """Return a cluster in which node c missed entries that the leader has compacted."""
     cluster = Cluster("abc")
     a = cluster.elect("a")
     cluster.isolate("c")
@@ -43,7 +43,7 @@ def behind() -> tuple[Cluster, Node, Node]:
     return cluster, a, cluster["c"]
 
 
-def test_a_follower_that_needs_what_is_compacted_gets_the_snapshot_in_chunks_and_then_entries() -> None:
+def test_lagging_follower_gets_the_snapshot_then_entries() -> None:
     cluster, a, c = behind()
     cluster.tick(4)
     serve_loads(cluster, a)
@@ -56,7 +56,7 @@ def test_a_follower_that_needs_what_is_compacted_gets_the_snapshot_in_chunks_and
     assert c.core.commit_index == 6
 
 
-def test_a_lost_chunk_is_asked_for_again_and_a_doubled_one_is_stored_once() -> None:
+def test_lost_chunk_is_retried_and_duplicate_is_stored_once() -> None:
     cluster, a, c = behind()
     cluster.tick(4)
     request = a.loads.pop(0)
@@ -76,7 +76,7 @@ def test_a_lost_chunk_is_asked_for_again_and_a_doubled_one_is_stored_once() -> N
     assert c.core.commit_index == 5
 
 
-def test_a_snapshot_is_neither_acknowledged_nor_applied_from_before_it_is_durable() -> None:
+def test_snapshot_is_not_acknowledged_or_applied_until_durable() -> None:
     cluster, a, c = behind()
     cluster.tick(4)
     c.is_slow = True
@@ -92,7 +92,7 @@ def test_a_snapshot_is_neither_acknowledged_nor_applied_from_before_it_is_durabl
     assert a.core.state.leadership.progress["c"].match_index == 5
 
 
-def test_a_crash_before_the_snapshot_is_durable_leaves_what_was_there() -> None:
+def test_crash_before_the_snapshot_is_durable_keeps_the_old_state() -> None:
     cluster, a, c = behind()
     cluster.tick(4)
     c.is_slow = True
@@ -102,7 +102,7 @@ def test_a_crash_before_the_snapshot_is_durable_leaves_what_was_there() -> None:
     assert c.core.state.log.last_index == 2
 
 
-def test_a_snapshot_of_what_a_follower_has_is_no_reason_to_drop_what_follows_it() -> None:
+def test_redundant_snapshot_keeps_later_entries() -> None:
     a = node("abc", [1, 1, 1, 1])
     message = SnapshotChunk(1, Snapshot(3, 1, a.core.configuration), 0, b"", True)
     assert a.step("b", message) == [AppendReply(1, 3, 0)]
@@ -130,8 +130,8 @@ def test_a_snapshot_that_is_gone_is_replaced_by_the_newest() -> None:
     assert [snapshot.index for snapshot in c.restored] == [6]
 
 
-def test_letting_a_follower_go_whose_next_entry_is_compacted_is_no_error() -> None:
-    """Found by seed 279: the last word to a removed follower wanted the term of a compacted entry."""
+def test_follower_behind_the_compacted_log_can_be_removed() -> None:
+    """Found by seed 279: the final Append to a removed follower needed the term of a compacted entry."""
     cluster, a, _ = behind()
     a.do(a.core.change_configuration("ab"))
     cluster.settle(keep=lambda message: not isinstance(message, SnapshotChunk))
@@ -139,7 +139,7 @@ def test_letting_a_follower_go_whose_next_entry_is_compacted_is_no_error() -> No
     assert not a.core.configuration.outgoing
 
 
-def test_a_node_that_waits_for_a_snapshot_to_be_durable_does_not_stand() -> None:
+def test_node_does_not_campaign_while_installing_a_snapshot() -> None:
     cluster, a, c = behind()
     cluster.tick(4)
     c.is_slow = True
@@ -158,9 +158,7 @@ def test_an_acknowledgement_past_the_end_of_the_log_is_a_violation() -> None:
 
 
 @given(st.lists(st.integers(0, 9), max_size=12), st.integers(0, 12), st.integers(0, 40), st.data())
-def test_what_stays_before_a_snapshot_is_bounded_in_bytes(
-    sizes: list[int], gone: int, limit: int, data: st.DataObject
-) -> None:
+def test_retained_entries_are_bounded_in_bytes(sizes: list[int], gone: int, limit: int, data: st.DataObject) -> None:
     log = Log(3, 1, [Entry(1, bytes(size)) for size in sizes])
     log.compact(3 + min(gone, len(sizes)))
     last = data.draw(st.integers(log.base_index, log.last_index))

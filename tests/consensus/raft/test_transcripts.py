@@ -1,4 +1,4 @@
-"""Whole conversations, as they are said. To see one change, read the difference."""
+"""Golden transcripts of message exchanges, so that protocol changes show up as diffs."""
 
 # ruff: noqa: E501  what was said stands on one line each
 
@@ -8,7 +8,7 @@ from tests.consensus.raft.cluster import Cluster
 
 
 def said(cluster: Cluster) -> list[str]:
-    """What was said since the last call."""
+    """Return the transcript since the last call."""
     lines, cluster.log = cluster.log, []
     return lines
 
@@ -38,7 +38,7 @@ def test_an_election_and_the_first_entry() -> None:
     """)
 
 
-def test_a_write_and_the_news_of_its_commit() -> None:
+def test_write_and_commit_announcement() -> None:
     cluster = Cluster("abc")
     cluster.elect("a").tick()
     said(cluster)
@@ -54,7 +54,7 @@ def test_a_write_and_the_news_of_its_commit() -> None:
     """)
 
 
-def test_while_much_is_written_the_news_of_a_commit_travels_with_entries_or_when_it_is_time() -> None:
+def test_commit_index_is_piggybacked_or_delayed_under_load() -> None:
     cluster = Cluster("abc")
     a = cluster.elect("a")
     a.tick()

@@ -49,7 +49,7 @@ candidates = st.lists(
 # Candidates.
 
 
-def test_byte_identical_candidates_are_one_with_all_its_proposers() -> None:
+def test_identical_candidates_are_merged_with_all_proposers() -> None:
     (one,) = merge([candidate("same", "v2"), candidate("same", "v0"), candidate("same", "v2")])
     assert one.proposers == ("v0", "v2")
 
@@ -72,7 +72,7 @@ def test_another_trace_is_another_candidate() -> None:
         b'{"a":"' + b"x" * MAX_DEMO_BYTES + b'"}',
     ],
 )
-def test_what_is_no_demo_is_refused_with_the_reason(bad: bytes) -> None:
+def test_invalid_demo_is_rejected_with_the_reason(bad: bytes) -> None:
     assert demo_error(bad)
 
 
@@ -95,7 +95,7 @@ def test_a_signature_covers_round_proposer_demo_and_trace() -> None:
 @pytest.mark.parametrize(
     "bad", [b"", b"{}", b"[1]", b"\xff", b'[{"a":[[1]]}]', b"[" * 10_000, b"[" + b" " * MAX_TRACE_BYTES]
 )
-def test_what_is_no_trace_is_refused_with_the_reason(bad: bytes) -> None:
+def test_invalid_trace_is_rejected_with_the_reason(bad: bytes) -> None:
     assert trace_error(bad)
 
 
@@ -152,7 +152,7 @@ def test_a_reveal_that_opens_its_commitment_counts() -> None:
         ),
     ],
 )
-def test_a_reveal_that_does_not_count_says_why(reveal: Reveal, promised: Commitment | None, reason: str) -> None:
+def test_invalid_reveal_reports_the_reason(reveal: Reveal, promised: Commitment | None, reason: str) -> None:
     assert reason in str(why(reveal, promised))
 
 
@@ -186,7 +186,7 @@ def test_more_than_f_liars_could_move_it() -> None:
 
 
 def test_too_few_scores_are_refused() -> None:
-    with pytest.raises(ValueError, match="3 are needed"):
+    with pytest.raises(ValueError, match="faults needs 3"):
         trimmed_median([1, 2], 1)
 
 
@@ -204,22 +204,22 @@ def test_the_quality_of_every_chosen_demo_lies_in_the_honest_range(
         assert min(said) <= one.quality <= max(said)
 
 
-# Likeness.
+# Similarity.
 
 
 @given(words, words)
-def test_likeness_is_symmetric_bounded_and_whole_for_the_same(one: list[str], other: list[str]) -> None:
+def test_similarity_is_symmetric_bounded_and_reflexive(one: list[str], other: list[str]) -> None:
     a, b = tokens_of(demo(" ".join(one))), tokens_of(demo(" ".join(other)))
     assert similarity(a, b) == similarity(b, a)
     assert 0 <= similarity(a, b) <= SCALE
     assert similarity(a, a) == SCALE
 
 
-def test_likeness_by_hand() -> None:
+def test_similarity_examples() -> None:
     one, other = tokens_of(b'{"q":"a b"}'), tokens_of(b'{"q":"b c"}')
     assert jaccard(one, other) == SCALE // 3
     assert cosine(one, other) == SCALE // 2
-    assert similarity(tokens_of(b'{"q":"A,b!"}'), one) == SCALE, "case and signs say nothing"
+    assert similarity(tokens_of(b'{"q":"A,b!"}'), one) == SCALE, "case and punctuation are ignored"
     assert similarity(one, tokens_of(b'{"q":"!"}')) == 0
     assert similarity(tokens_of(b'{"q":"?"}'), tokens_of(b'{"q":"!"}')) == SCALE
 
@@ -228,7 +228,7 @@ def test_likeness_by_hand() -> None:
 
 
 @pytest.mark.parametrize("harm", [b"\xa2q\xff", b"\xa2qa" + b"\x91" * 100_000])
-def test_a_liars_value_of_bad_text_or_endless_nesting_is_refused_like_any_other(harm: bytes) -> None:
+def test_value_with_invalid_text_or_excessive_nesting_is_rejected(harm: bytes) -> None:
     value = msgspec.msgpack.encode(Agreement(Rules("qa", 1), bytes(32), (), bytes(32)))
     assert value[2:5] == b"\xa2qa", "the purpose"
     wrong = agreement_error(value[:2] + harm + value[5:], (), make_round(), None, lambda reveal: None)
@@ -236,7 +236,7 @@ def test_a_liars_value_of_bad_text_or_endless_nesting_is_refused_like_any_other(
     assert wrong.startswith("this is no agreement")
 
 
-# The choice.
+# Selection.
 
 ALIKE = (
     "the capital of france is the city of paris on the river seine today",
@@ -290,7 +290,7 @@ def test_quality_decides_first_and_diversity_next() -> None:
     assert [one.demo for one in plain] == [demo("red green blue"), demo("red green seven")]
 
 
-def test_of_equally_good_demos_the_shorter_is_taken_and_of_equal_ones_the_smaller_digest() -> None:
+def test_ties_go_to_the_shorter_demo_then_the_smaller_digest() -> None:
     merged = merge([candidate("one two three four five six"), candidate("seven")])
     assert choose(merged, [5, 5], 1, Weights(cost=1000))[0].demo == demo("seven")
     merged = merge([candidate("seven"), candidate("eight")])
@@ -298,11 +298,11 @@ def test_of_equally_good_demos_the_shorter_is_taken_and_of_equal_ones_the_smalle
 
 
 def by_nodes(**texts: str) -> tuple[Merged, ...]:
-    """Candidates of several nodes: the words of a node's text are one each."""
+    """Build one candidate per word of each node's text."""
     return merge(candidate(text, node) for node, words_of in texts.items() for text in words_of.split())
 
 
-def test_no_node_brings_in_more_than_its_share_and_the_others_fill_the_set() -> None:
+def test_no_node_exceeds_its_quota_and_others_fill_the_set() -> None:
     merged = by_nodes(liar="l1 l2 l3 l4 l5 l6", a="a1 a2 a3", b="b1 b2 b3", c="c1 c2 c3")
     praised = [SCALE if one.proposers == ("liar",) else 0 for one in merged]
     chosen = choose(merged, praised, 8, Weights(), f=1)
@@ -312,14 +312,14 @@ def test_no_node_brings_in_more_than_its_share_and_the_others_fill_the_set() -> 
     assert not any(one.proposers == ("liar",) for one in choose(merged, damned, 8, Weights(), f=1))
 
 
-def test_who_copies_anothers_candidates_takes_nothing_from_its_share() -> None:
+def test_copying_candidates_does_not_reduce_the_quota_of_their_author() -> None:
     merged = by_nodes(liar="a1 a2 a3", a="a1 a2 a3 a4 a5 a6", b="b1", c="c1")
     scores = [SCALE if "a" in one.proposers else 0 for one in merged]
     chosen = choose(merged, scores, 6, Weights(cost=0, diversity=0), f=1)
     assert sum("a" in one.proposers for one in chosen) == 4, "two of its own share, two of the liar's"
 
 
-def test_below_the_least_quality_nothing_is_taken() -> None:
+def test_candidates_below_min_quality_are_excluded() -> None:
     assert choose(merge([candidate("x")]), [10], 1, Weights(min_quality=11)) == ()
 
 
@@ -345,6 +345,6 @@ def test_no_candidates_give_no_demos() -> None:
     "weights",
     [Weights(quality=-1), Weights(near_duplicate=0), Weights(min_quality=SCALE + 1), Weights(cost_limit_tokens=0)],
 )
-def test_impossible_weights_say_so(weights: Weights) -> None:
+def test_invalid_weights_report_an_error(weights: Weights) -> None:
     assert weights.error()
     assert Weights().error() is None
