@@ -1,4 +1,4 @@
-"""`meshnode start`, `cluster` and `eval` with real nodes, and each thing that can be wrong at a start."""
+"""`meshnode start`, `cluster` and `eval` with real nodes, including startup failures."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ async def start(meshnode: CommandLine, tmp_path: Path) -> AsyncIterator[Start]:
 
 
 async def ended(process: asyncio.subprocess.Process) -> str:
-    """Its stderr, once it has ended with 0."""
+    """Wait for a successful exit and return stderr."""
     async with asyncio.timeout(150):
         out, err = await process.communicate()
     assert (process.returncode, out) == (0, b""), err.decode()
@@ -83,7 +83,7 @@ def scrape(http: str, path: str) -> str:
     return text
 
 
-async def test_a_node_serves_and_all_that_asks_it_works(start: Start, meshnode: CommandLine, tmp_path: Path) -> None:
+async def test_a_started_node_serves_all_commands(start: Start, meshnode: CommandLine, tmp_path: Path) -> None:
     node = await start("a", "--app", "app:app", "--tag", "gpu=no", "--tag", "zone=x")
     assert set(node) == {"name", "node_id", "mesh_id", "pid", "gossip", "http", "channels", "process"}
     assert node["pid"] == node["process"].pid
@@ -145,7 +145,7 @@ async def test_a_signal_leaves_the_mesh_and_exits_with_0(start: Start, meshnode:
         node["process"].send_signal(number)
     for node in gone:
         for line in (await ended(node["process"])).splitlines():
-            json.loads(line)  # nothing but JSON where no terminal is
+            json.loads(line)  # without a terminal, every line is JSON
     async with asyncio.timeout(150):
         while sorted(member["state"] for member in await members(meshnode, "stays")) != ["alive", "left", "left"]:
             pass
@@ -156,7 +156,7 @@ async def members(meshnode: CommandLine, node: str) -> list[dict[str, Any]]:
     return found
 
 
-async def test_an_unreachable_seed_is_retried_told_and_given_up(meshnode: CommandLine) -> None:
+async def test_an_unreachable_seed_is_retried_until_the_timeout(meshnode: CommandLine) -> None:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as silent:
         silent.bind(("127.0.0.1", 0))
         seed = f"127.0.0.1:{silent.getsockname()[1]}"
@@ -168,7 +168,7 @@ async def test_an_unreachable_seed_is_retried_told_and_given_up(meshnode: Comman
     assert {json.loads(line)["seeds"] for line in log if "yet; retry" in line} == {seed}  # logged at least once
 
 
-async def test_a_node_that_can_not_go_on_ends_with_its_error(meshnode: CommandLine) -> None:
+async def test_a_fatal_node_error_propagates(meshnode: CommandLine) -> None:
     class Failing:
         def __init__(self) -> None:
             self.config = Config()
@@ -184,9 +184,7 @@ async def test_a_node_that_can_not_go_on_ends_with_its_error(meshnode: CommandLi
     assert not list((meshnode.directory / "run" / "nodes").iterdir())
 
 
-async def test_a_node_with_a_token_file_is_changed_from_elsewhere_by_who_has_the_token(
-    start: Start, meshnode: CommandLine, tmp_path: Path
-) -> None:
+async def test_a_token_file_authorizes_remote_changes(start: Start, meshnode: CommandLine, tmp_path: Path) -> None:
     right, wrong = tmp_path / "token", tmp_path / "wrong"
     right.write_text("correct-horse-battery-staple\n")
     wrong.write_text("incorrect-horse-battery-staple\n")
@@ -203,7 +201,7 @@ async def test_a_node_with_a_token_file_is_changed_from_elsewhere_by_who_has_the
             answered = (await asyncio.to_thread(urllib.request.urlopen, request, timeout=30)).status
         except urllib.error.HTTPError as error:
             answered = error.code
-        assert (host, answered) == (host, status), "who asks by the advertised name means this node"
+        assert (host, answered) == (host, status), "the advertised host name is accepted"
     assert (await meshnode.run(*leave, **elsewhere, MESHNODE_TOKEN_FILE=str(right))).code == 0
     await ended(node["process"])
 
@@ -213,13 +211,13 @@ async def test_a_signal_ends_a_node_that_is_still_joining(meshnode: CommandLine)
         silent.bind(("127.0.0.1", 0))
         silent.settimeout(120)
         process = await meshnode.start("start", "--port", "0", "--seed", f"127.0.0.1:{silent.getsockname()[1]}")
-        await asyncio.to_thread(silent.recv, 2000)  # it asks to be let in
+        await asyncio.to_thread(silent.recv, 2000)  # the join request
     process.send_signal(signal.SIGTERM)
     assert "Traceback" not in await ended(process)
 
 
 @pytest.mark.parametrize("offset", [0, 5])
-async def test_a_port_in_use_is_named_and_what_to_do(meshnode: CommandLine, offset: int) -> None:
+async def test_a_port_conflict_is_reported(meshnode: CommandLine, offset: int) -> None:
     kind = socket.SOCK_STREAM if offset else socket.SOCK_DGRAM
     base = free_base()
     with socket.socket(socket.AF_INET, kind) as taken:
@@ -296,7 +294,7 @@ def drain(terminal: int) -> str:
     while True:
         try:
             part = os.read(terminal, 65536)
-        except OSError:  # Linux' way to say that the other end is closed
+        except OSError:  # Linux raises when the other end is closed
             part = b""
         if not part:
             return b"".join(parts).decode()
@@ -313,7 +311,7 @@ async def test_a_cluster_goes_up_once_and_down_completely(meshnode: CommandLine,
         assert (await meshnode.run("cluster", "status", "--json")).json == up.json
 
         os.kill(up.json[1]["pid"], signal.SIGKILL)
-        with contextlib.suppress(ProcessLookupError):  # somebody else's child: it can't be waited for, only looked at
+        with contextlib.suppress(ProcessLookupError):  # not our child, so poll instead of waiting
             while len(running()) > 1:
                 os.kill(up.json[1]["pid"], 0)
         status = await meshnode.run("cluster", "status", "--json")
