@@ -1,8 +1,8 @@
 """A peer-to-peer mesh that runs, evaluates and improves LM programs on the machines you have.
 
-The front door. `App` declares programs, handlers, tools and metrics; `Node` is one member of the mesh, for asyncio;
-`connect` is the same for blocking code (notebooks, DSPy); `Config` holds a node's settings; `register` lets a type of
-your own travel; `variables_at` opens shared variables without a node; every error derives from `MeshError`.
+The public API. `App` declares programs, handlers, tools and metrics; `Node` is one member of the mesh, for asyncio;
+`connect` is the same for blocking code (notebooks, DSPy); `Config` holds a node's settings; `register` makes a custom
+type serializable; `variables_at` opens shared variables without a node; every error derives from `MeshError`.
 
 Each package imports only from those listed below it:
 
@@ -18,7 +18,7 @@ Each package imports only from those listed below it:
     state                                  replicated state and its storage
     cluster                                membership and security
     core                                   configuration, serialization and host utilities
-    consensus                              agreement, pure: Raft and the Byzantine vote
+    consensus                              Raft and Byzantine agreement, without I/O
     channels                               transport: four ZeroMQ channels, one envelope
 
 Names are imported when first used: a worker process that only needs `App` loads nothing of the node.

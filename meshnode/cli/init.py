@@ -14,7 +14,7 @@ from meshnode.cli.output import print_json, say
 from meshnode.errors import MeshError
 
 APP = '''\
-"""What the nodes run: see README.md. After a change: meshnode reload --all"""
+"""The app that the nodes run; see README.md. After a change: meshnode reload --all"""
 
 import meshnode
 
@@ -32,11 +32,11 @@ def sums():
 '''
 SUMS = ("1 + 2", "7 - 4", "8 + 5", "20 + 22", "9 - 9", "3 + 0", "6 + 6", "12 + 30", "15 + 1", "40 + 2")
 README = """\
-    meshnode start --app app:app                       # a node on this machine; leave it running, go on beside it
+    meshnode start --app app:app                       # start a node; continue in a second terminal
     meshnode eval sums dev.jsonl --metric exact        # the score is 80: app.py can't subtract
-    meshnode reload --all                              # once you have taught it to; then evaluate again
+    meshnode reload --all                              # after you add subtraction; then evaluate again
     meshnode start --port 0 --name second --seed 127.0.0.1:7700 --app app:app    # one more node shares the work
-    meshnode page                                      # the address of the page that shows all of it
+    meshnode page                                      # print the dashboard URL
 """
 
 

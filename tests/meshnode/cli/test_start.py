@@ -307,7 +307,7 @@ async def test_a_cluster_goes_up_once_and_down_completely(meshnode: CommandLine,
         assert up.code == 0, up.err
         assert [(node["name"], node["state"]) for node in up.json] == [("node-1", "running"), ("node-2", "running")]
         again = await meshnode.run("cluster", "up", "-n", "2")
-        assert "started 0 nodes; 2 run now" in again.err
+        assert "started 0 nodes; 2 are running" in again.err
         assert (await meshnode.run("cluster", "status", "--json")).json == up.json
 
         os.kill(up.json[1]["pid"], signal.SIGKILL)

@@ -98,7 +98,7 @@ async def test_a_program_that_exits_ends_its_run_only(pool: WorkerPool) -> None:
     [
         ("list", "program 'returns' returned a list; return a dict"),
         ("none", "program 'returns' returned a NoneType; return a dict"),
-        ("socket", "prediction.x: a lock can not travel"),
+        ("socket", "prediction.x: a lock cannot be serialized"),
     ],
 )
 async def test_invalid_prediction_is_a_program_error(pool: WorkerPool, what: str, message: str) -> None:
@@ -222,7 +222,7 @@ async def test_tool_call_depth_is_bounded(pool: WorkerPool) -> None:
     asked = msgspec.structs.replace(task("uses_tools", tool="shout", args={"text": "x"}), depth=MAX_TOOL_DEPTH)
     error = (await pool.run(asked)).error
     assert error is not None
-    assert "tools lead to tools at most 8 deep" in error.message
+    assert "tool calls may nest at most 8 deep" in error.message
 
 
 async def test_as_many_programs_as_there_are_slots_may_wait_for_tools(pool: WorkerPool) -> None:

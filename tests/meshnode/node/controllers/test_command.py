@@ -29,7 +29,7 @@ async def test_advice_is_read_taken_and_undone(
     meshnode = CommandLine(tmp_path)
     monkeypatch.setenv("MESHNODE_RUNTIME_DIR", meshnode.environment["MESHNODE_RUNTIME_DIR"])
     with registered({**node.ready, "pid": os.getpid()}, node.token):
-        assert "no advice: all is well as it is" in (await meshnode.run("advice")).err
+        assert "no advice: no changes are needed" in (await meshnode.run("advice")).err
         assert "set on node-1" in (await meshnode.run("advice", "set", "workers", "advise", "--max", "2")).err
         crowd(node, busy=20)
         told = (await meshnode.run("advice")).out
@@ -45,7 +45,7 @@ async def test_advice_is_read_taken_and_undone(
         for wrong, rule in (
             (["--max", "many"], "a whole number, at least 1, got 'many'"),
             (["--max", "nan"], "a whole number, at least 1, got 'nan'"),
-            ([], "say how far it may go"),
+            ([], "specify a mode"),
         ):
             assert rule in (await meshnode.run("advice", "set", "workers", *wrong)).error
 

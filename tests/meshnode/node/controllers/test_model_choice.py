@@ -67,12 +67,12 @@ def test_fast_but_failing_model_is_dropped() -> None:
 @pytest.mark.parametrize(
     ("section", "rule"),
     [
-        ({"any_of": ["a"], "base": "http://127.0.0.1:1"}, r"models\.best\.base: say that of a"),
-        ({"any_of": ["a", "best"]}, r"models\.best\.any_of: other models, each once"),
-        ({"any_of": ["a", "a"]}, r"models\.best\.any_of: other models, each once"),
-        ({"any_of": ["a"], "floor": 2, "examples": "x"}, r"models\.best\.floor: a share above 0 and at most 1, got 2"),
+        ({"any_of": ["a"], "base": "http://127.0.0.1:1"}, r"models\.best\.base: set this on a"),
+        ({"any_of": ["a", "best"]}, r"models\.best\.any_of: must not contain duplicates or the model itself"),
+        ({"any_of": ["a", "a"]}, r"models\.best\.any_of: must not contain duplicates or the model itself"),
+        ({"any_of": ["a"], "floor": 2, "examples": "x"}, r"models\.best\.floor: must be above 0 and at most 1, got 2"),
         ({"any_of": ["a"], "floor": 0.5}, r"models\.best\.examples: a floor needs examples"),
-        ({"any_of": []}, r"models\.best: say where it is"),
+        ({"any_of": []}, r"models\.best: set base = URL"),
     ],
 )
 def test_invalid_settings_are_rejected(section: dict[str, Any], rule: str) -> None:

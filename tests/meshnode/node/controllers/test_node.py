@@ -81,7 +81,7 @@ async def test_invalid_requests_are_rejected() -> None:
         ({"allow": "worker", "mode": "act"}, "there is no controller 'worker'; did you mean 'workers'?"),
         ({"allow": "workers", "mode": "on"}, "controllers.workers.mode: one of off, advise, act, got 'on'"),
         ({"allow": "workers", "min": 9}, "controllers.workers: min 9 is above max 3"),
-        ({"allow": "workers", "max": 0}, "controllers.workers.max: a whole number, at least 1, got 0"),
+        ({"allow": "workers", "max": 0}, "controllers.workers.max: expected an integer, at least 1, got 0"),
         ({"allow": "models", "max": 2}, "controllers.models has no min and max"),
         ({"allow": "workers", "node": "node-9"}, "no living node is called 'node-9'"),
         ({"please": 1}, "unknown field `please`"),

@@ -136,7 +136,7 @@ async def test_call_depth_propagates_to_the_owner(mesh: tuple[WorkerPool, Wire])
     assert [answer(await pool.run(task)) for task in (asked_by("owner", "how_deep"), deep)] == [1, MAX_TOOL_DEPTH]
     error = (await pool.run(msgspec.structs.replace(deep, depth=MAX_TOOL_DEPTH))).error
     assert error is not None
-    assert error.message == "tool 'how_deep': tools lead to tools at most 8 deep; see what calls it"
+    assert error.message == "tool 'how_deep': tool calls may nest at most 8 deep; check for recursion"
     assert wire.passed == ["worker>owner how_deep"] * 2
 
 
