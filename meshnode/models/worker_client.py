@@ -1,6 +1,6 @@
-"""The mesh's models in a worker process, as a program has them: `session.models`.
+"""The worker-side client behind `session.models`.
 
-All calls of the process share one connection to its node, on the loop of a thread of its own.
+All requests from a process share one connection to its node, which runs on a dedicated event loop thread.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _decode = msgspec.msgpack.Decoder(WorkerResponse).decode
 
 
 class _Connection:
-    """The connection to the node, from the first call on. All of it runs on one loop."""
+    """A lazily opened connection to the node. Use it from one event loop only."""
 
     def __init__(self, path: str) -> None:
         self._path = path
@@ -48,7 +48,7 @@ class _Connection:
         self._reading: asyncio.Task[None] | None = None
 
     async def ask(self, call: Call) -> Answer:
-        """Answer a call as the node does; raises what it raises."""
+        """Send a model request to the node, and re-raise any error it reports."""
         writer = await self._connected()
         number = next(self._numbers)
         answered = self._waiting[number] = asyncio.Queue()
@@ -60,7 +60,7 @@ class _Connection:
             await chunks.aclose()
             raise
         if first is None or first.part is None:
-            raise Unreachable("the node answered with nothing")
+            raise Unreachable("the node sent an empty response")
         part = first.part
         if part.whole:
             await chunks.aclose()
@@ -107,11 +107,13 @@ class _Connection:
                 self._writer.close()
             self._writer = None
             for number, queue in self._waiting.items():
-                queue.put_nowait(WorkerResponse(number, None, "", Closed.code, "this worker's node has gone"))
+                queue.put_nowait(
+                    WorkerResponse(number, None, "", Closed.code, "this worker lost the connection to its node")
+                )
 
 
 class _Chunks:
-    """The parts of one answer that are still to come."""
+    """The remaining chunks of one response."""
 
     def __init__(self, answered: asyncio.Queue[WorkerResponse], give_up: Callable[[], None]) -> None:
         self._answered = answered
@@ -120,7 +122,7 @@ class _Chunks:
         self.usage: Usage | None = None
 
     async def next(self) -> WorkerResponse | None:
-        """The next part; None: that was all. Raises what the node says."""
+        """Return the next part, or None at the end. Raises any error that the node reports."""
         answered = await self._answered.get()
         if answered.part is not None:
             return answered
@@ -143,12 +145,12 @@ class _Chunks:
         raise StopAsyncIteration
 
     async def aclose(self) -> None:
-        """Tell the node that nobody waits any more."""
+        """Cancel the request on the node."""
         self._give_up()
 
 
 class WorkerClient:
-    """The one connection of a worker process, and the thread whose loop it lives on."""
+    """A worker process's connection to its node, and the thread that runs it."""
 
     def __init__(self, path: str) -> None:
         self._loop = asyncio.new_event_loop()
@@ -156,7 +158,7 @@ class WorkerClient:
         self._connection = _Connection(path)
 
     def submit(self, work: Coroutine[Any, Any, T]) -> Future[T]:
-        """Run it there."""
+        """Schedule a coroutine on the client's event loop."""
         return asyncio.run_coroutine_threadsafe(work, self._loop)
 
     def cache_request(self, request: CacheRequest, timeout_s: float) -> bytes | None:
@@ -168,7 +170,7 @@ class WorkerClient:
             future.cancel()
 
     async def ask(self, origin: Origin, call: Call) -> Answer:
-        """Ask the node, and count it for `meshnode.usage`."""
+        """Send a model request and record its usage."""
         try:
             answer = await self._connection.ask(msgspec.structs.replace(call, origin=origin))
         except MeshError as error:
@@ -205,9 +207,9 @@ def client_for(path: str) -> WorkerClient:
 
 
 def models_of(origin: Origin) -> BlockingModels:
-    """The mesh's models as this process reaches them. Raises Unreachable outside of a node's worker."""
+    """Return a model client that attributes requests to `origin`. Raises Unreachable outside a worker."""
     path = os.environ.get(SOCKET_VARIABLE)
     if path is None:
-        raise Unreachable("this process is no worker of a node; use node.models or mesh.models")
+        raise Unreachable("this process is not a node's worker; use node.models or mesh.models")
     client = client_for(path)
     return BlockingModels(partial(client.ask, origin), client.submit)

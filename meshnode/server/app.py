@@ -72,9 +72,10 @@ def build(
     origins: Iterable[str] = (),
     extra_routes: Iterable[Route] = (),
 ) -> ASGIApp:
-    """The ASGI app of a node. `token` is what state-changing requests must bear; `hosts` further names of this host.
+    """Build a node's ASGI app.
 
-    door: the mesh's models below /v1; origins: whose pages may ask there.
+    token: required for state-changing requests. hosts: extra allowed host names.
+    door: the model gateway under /v1. origins: the gateway's CORS origins.
     extra_routes: routes of higher layers, served behind the same access control.
     """
     routes = _Routes(node)

@@ -33,9 +33,9 @@ class HttpServer(AsgiServer):
 
 
 def listen(host: str, port: int) -> socket.socket:
-    """A bound TCP socket for a server; port 0 takes a free one. Raises ConfigError if the port is taken."""
+    """Return a bound TCP socket; port 0 picks a free port. Raises ConfigError if binding fails."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    # The protocol is named: asyncio sets TCP_NODELAY on no other, and half an answer would wait 40 ms for an ACK.
+    # asyncio only sets TCP_NODELAY with IPPROTO_TCP; without it a response can wait 40 ms for an ACK.
     listener = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
     try:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)

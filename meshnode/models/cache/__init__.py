@@ -1,11 +1,11 @@
-"""A cache of language models' answers that the nodes of a mesh share: what one has paid for, none pays for again.
+"""Distributed cache of LM responses, so that the mesh pays for each response only once.
 
-    store      a node's own part: least recently used goes first, bounded in bytes and in entries
-    service    who holds what, and asking them; over `meshnode.mesh`
+    store           a node's shard, bounded in bytes and entries
+    service         key placement and peer lookups
     worker_client   blocking access from worker processes, over `meshnode.models.worker_socket`
 
-Keys and values are bytes here; what they mean is the business of who puts them (`meshnode.integrations.dspy.cache`).
-Nothing of this is ever an error to who asks: what is late, lost, full or gone is a miss.
+Keys and values are opaque bytes (see `meshnode.integrations.dspy.cache`). Lookups never raise: any timeout or failure
+is a miss.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""An event loop whose time passes only when nobody has anything to do: minutes of waiting take no time at all."""
+"""An event loop with virtual time, which skips ahead whenever all tasks are waiting."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 
 
-class _Selector(selectors.DefaultSelector):  # type: ignore[misc, valid-type]  # which one it is depends on the system
+class _Selector(selectors.DefaultSelector):  # type: ignore[misc, valid-type]  # platform-specific base class
     now = 0.0
 
     def select(self, timeout: float | None = None) -> list[Any]:
         ready = super().select(0)
         if not ready and timeout is None:
-            raise AssertionError("everybody waits for ever")
+            raise AssertionError("deadlock: all tasks are waiting without a timeout")
         if not ready and timeout:
             self.now += timeout
         return ready
@@ -32,6 +32,6 @@ class Loop(asyncio.SelectorEventLoop):
 
 
 def run(work: Coroutine[Any, Any, T]) -> T:
-    """What `asyncio.run` does, in no time."""
+    """Like `asyncio.run`, in virtual time."""
     with asyncio.Runner(loop_factory=Loop) as runner:
         return runner.run(work)

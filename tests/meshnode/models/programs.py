@@ -1,4 +1,4 @@
-"""Programs that ask the mesh's models, in plain and in async code."""
+"""Sync and async test programs that call the mesh's models."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def awaits() -> Callable[..., Any]:
 
 @app.program("insists")
 def insists() -> Callable[..., Any]:
-    """Asks again and again, whatever it is told."""
+    """Call the model repeatedly, ignoring errors."""
 
     def ask(inputs: dict[str, Any], session: Any) -> dict[str, Any]:
         for number in range(100):
@@ -47,7 +47,7 @@ def insists() -> Callable[..., Any]:
 
 @app.program("insists_by_http")
 def insists_by_http() -> Callable[..., Any]:
-    """The same, as DSPy's programs ask `mesh/small`."""
+    """Like `insists`, but through the gateway, as DSPy programs do."""
 
     def ask(inputs: dict[str, Any]) -> dict[str, Any]:
         reach, (program, run, mark) = reach_here(), running_here.get() or ("", "", "")
@@ -65,7 +65,7 @@ def insists_by_http() -> Callable[..., Any]:
 
 @app.program("loops")
 def loops() -> Callable[..., Any]:
-    """Asks many times, and ends with the first error."""
+    """Call the model repeatedly until the first error."""
 
     def ask(inputs: dict[str, Any], session: Any) -> dict[str, Any]:
         for number in range(100):

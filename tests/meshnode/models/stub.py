@@ -1,7 +1,7 @@
-"""A model server for tests, on a real socket: it answers what a test tells it to, byte for byte, and notes what it got.
+"""A scripted model server on a real socket, which records the requests it receives.
 
-async with Stub(said("hello")) as stub: ...            # every call gets this
-async with Stub(busy(retry_after="1"), said("hello")): # the first gets the first, all others the last
+async with Stub(completion("hello")) as stub: ...       # every request gets this response
+async with Stub(silence, completion("hello")): ...      # used in order; the last one repeats
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import Any
 
 @dataclass
 class Asked:
-    """One request as it arrived. `gone` is set when its client hangs up before the answer is complete."""
+    """A received request. `gone` is set if the client disconnects before the response is complete."""
 
     method: str
     path: str
@@ -31,7 +31,7 @@ class Asked:
 
 
 Write = Callable[[bytes], Awaitable[None]]
-Way = Callable[[Asked, Write], Awaitable[None]]  # writes a whole HTTP answer, or less
+Way = Callable[[Asked, Write], Awaitable[None]]  # writes a complete or partial HTTP response
 
 
 class Stub:
@@ -62,7 +62,7 @@ class Stub:
         await self.die()
 
     async def die(self) -> None:
-        """As if it was killed: nothing listens, and who waited for an answer is hung up on."""
+        """Simulate a crash: stop listening and abort all connections."""
         self._server.close()
         for writer in self._lines.values():
             writer.transport.abort()
@@ -102,7 +102,7 @@ class Stub:
         self.in_flight += 1
         self.most_in_flight = max(self.most_in_flight, self.in_flight)
         answering = asyncio.ensure_future(way(asked, write))
-        gone = asyncio.ensure_future(reader.read(1))  # a client that waits for its answer says nothing
+        gone = asyncio.ensure_future(reader.read(1))  # a waiting client sends nothing, so this detects EOF
         try:
             await asyncio.wait([answering, gone], return_when=asyncio.FIRST_COMPLETED)
             if not answering.done():
@@ -118,7 +118,7 @@ class Stub:
 
 
 def raw(text: bytes, *, then_close: bool = False) -> Way:
-    """These bytes, whatever they are."""
+    """Respond with raw bytes."""
 
     async def way(_: Asked, write: Write) -> None:
         await write(text)
@@ -129,14 +129,14 @@ def raw(text: bytes, *, then_close: bool = False) -> Way:
 
 
 def whole(status: int, body: bytes | Mapping[str, Any], headers: Mapping[str, str] | None = None) -> Way:
-    """An answer with a body of known length; JSON unless `headers` say otherwise."""
+    """Respond with a fixed-length body, JSON unless `headers` override it."""
     text = body if isinstance(body, bytes) else json.dumps(body).encode()
     told = {"content-type": "application/json", "content-length": str(len(text)), **(headers or {})}
     return raw(f"HTTP/1.1 {status} X\r\n".encode() + _lines(told) + b"\r\n" + text)
 
 
 def events(*data: Any, pause_s: float = 0.0, end: bytes = b"0\r\n\r\n") -> Way:
-    """Server-sent events, chunked; strings stand for themselves. end: b"" hangs up in the middle."""
+    """Respond with server-sent events; strings are sent verbatim. `end=b""` disconnects mid-stream."""
 
     async def way(_: Asked, write: Write) -> None:
         head = {"content-type": "text/event-stream; charset=utf-8", "transfer-encoding": "chunked"}
@@ -153,7 +153,7 @@ def events(*data: Any, pause_s: float = 0.0, end: bytes = b"0\r\n\r\n") -> Way:
 
 
 async def silence(_: Asked, __: Write) -> None:
-    """Nothing, for ever."""
+    """Never respond."""
     await asyncio.Event().wait()
 
 
@@ -161,21 +161,21 @@ USAGE = {"prompt_tokens": 9, "completion_tokens": 2, "total_tokens": 11, "prompt
 
 
 def said(text: str, **fields: Any) -> Way:
-    """OpenAI's whole answer."""
+    """Respond with a chat completion."""
     choice = {"index": 0, "finish_reason": "stop", "message": {"role": "assistant", "content": text}}
     body = {"id": "c1", "object": "chat.completion", "created": 1, "model": "tiny", "choices": [choice], "usage": USAGE}
     return whole(200, {**body, **fields})
 
 
 def chunk(text: str | None = None, **fields: Any) -> dict[str, Any]:
-    """One of OpenAI's chunks."""
+    """Build a chat completion chunk."""
     delta = {} if text is None else {"content": text}
     choice = {"index": 0, "delta": delta, "finish_reason": "stop" if text is None else None}
     return {"id": "c1", "object": "chat.completion.chunk", "created": 1, "model": "tiny", "choices": [choice], **fields}
 
 
 def streamed(*words: str, pause_s: float = 0.0) -> Way:
-    """OpenAI's streamed answer, with its tokens at the end if they were asked for."""
+    """Respond with a streamed chat completion, including usage if requested."""
 
     async def way(asked: Asked, write: Write) -> None:
         told = (asked.json.get("stream_options") or {}).get("include_usage")
@@ -186,7 +186,7 @@ def streamed(*words: str, pause_s: float = 0.0) -> Way:
 
 
 def talks(*words: str) -> Way:
-    """Either of the two, as the client asks."""
+    """Respond with a streamed or buffered chat completion, as requested."""
 
     async def way(asked: Asked, write: Write) -> None:
         await (streamed(*words) if asked.json.get("stream") else said("".join(words)))(asked, write)

@@ -1,4 +1,4 @@
-"""What a run asks of models ends with whoever waits for the run: real workers, and programs that won't be told."""
+"""Model requests stop when their task is abandoned, even if the program ignores errors. Uses real workers."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def node(stub: Stub, *, http: bool = False) -> Node:
 
 
 @pytest.mark.parametrize("program", ["insists", "insists_by_http"])
-async def test_a_stopped_evaluation_hangs_up_and_asks_no_more(program: str) -> None:
+async def test_cancelled_evaluation_aborts_its_model_requests(program: str) -> None:
     async with Stub(silence) as stub, node(stub, http=program != "insists") as one:
         running = asyncio.ensure_future(one.evaluate(program, ROWS, metric="exact"))
         await until(lambda: stub.in_flight == 4)
@@ -50,16 +50,16 @@ async def test_cancelled_tasks_do_not_degrade_model_health() -> None:
         assert one.health()["model"] == {"status": "off", "last_error": None, "models": []}
 
 
-async def test_a_run_out_of_time_frees_its_worker_from_a_silent_server() -> None:
+async def test_task_timeout_frees_a_worker_from_a_hung_server() -> None:
     async with Stub(silence) as stub, node(stub) as one:
         with suppress(MeshTimeout):
             await one.evaluate("waits", ROWS[:1], metric="exact", task_timeout_s=1)
         await until(lambda: stub.in_flight == 0)
         figures = one._parts.work.statistics()
-        assert (figures["busy"], figures["restarts"]) == (0, 0), "it had no need to be replaced"
+        assert (figures["busy"], figures["restarts"]) == (0, 0), "the worker did not need a restart"
 
 
-async def test_after_its_budget_is_used_up_an_evaluation_pays_for_nothing_more() -> None:
+async def test_no_spending_after_the_budget_is_exhausted() -> None:
     async def slowly(asked: Asked, write: Write) -> None:
         await asyncio.sleep(0.1 * random.random())  # so that some wait for an answer while others are refused
         await said("hello")(asked, write)
@@ -72,7 +72,7 @@ async def test_after_its_budget_is_used_up_an_evaluation_pays_for_nothing_more()
         assert len(stub.asked) == paid
 
 
-async def test_rows_whose_answers_were_paid_for_are_kept_when_a_budget_is_used_up(tmp_path: Path) -> None:
+async def test_paid_rows_are_saved_when_the_budget_is_exhausted(tmp_path: Path) -> None:
     async def slowly(asked: Asked, write: Write) -> None:
         await asyncio.sleep(0.1 * random.random())
         await said("hello")(asked, write)
@@ -87,7 +87,7 @@ async def test_rows_whose_answers_were_paid_for_are_kept_when_a_budget_is_used_u
         assert (result.examples, result.failed, len(stub.asked)) == (60, 0, 60)
 
 
-async def test_the_mesh_is_told_of_tasks_that_came_in_one_moment() -> None:
+async def test_load_from_a_burst_of_tasks_is_advertised() -> None:
     async with Stub(silence) as stub, node(stub) as one:
         running = asyncio.ensure_future(one.evaluate("asks", ROWS[:4], metric="exact"))
         await until(lambda: stub.in_flight == 4)
@@ -108,7 +108,7 @@ async def test_the_mesh_is_told_of_tasks_that_came_in_one_moment() -> None:
         (silence, "waiting for other work to end on "),
     ],
 )
-async def test_an_evaluation_says_what_it_waits_for(way: Way, said: str) -> None:
+async def test_evaluation_reports_its_wait_reason(way: Way, said: str) -> None:
     async with Stub(way) as stub, node(stub) as one:
         first = asyncio.ensure_future(one.evaluate("asks", ROWS[:4], metric="exact"))
         await until(lambda: stub.asked)

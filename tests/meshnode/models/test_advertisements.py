@@ -1,4 +1,4 @@
-"""What gossip tells of models, in payloads as small as its events are."""
+"""Encoding of model advertisements, and the unknown-model error."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ names = st.text("aß語😀-:/", min_size=1, max_size=64)
 
 
 @given(st.lists(st.builds(Offer, names, st.integers(0, 2**60), places=st.integers(1, 10**6)), max_size=60))
-def test_any_offers_fit_into_events_and_come_out_as_they_were(offers: list[Offer]) -> None:
+def test_offers_round_trip_within_the_event_size(offers: list[Offer]) -> None:
     payloads = list(packed(offers))
     assert all(len(payload) <= EVENT_BYTES for payload in payloads)
     assert [offer for payload in payloads for offer in unpacked(payload)] == offers
 
 
-def test_who_asks_for_a_model_that_there_is_not_is_told_what_there_is() -> None:
+def test_unknown_model_error_lists_available_models() -> None:
     names = [f"m{number:02}" for number in range(22)]
     told = str(no_such_model("m0", names))
     assert "did you mean 'm20'?" in told
     assert told.endswith("m18, m19, and 2 more: `meshnode models` lists them")
-    assert str(no_such_model("fsat", ["fast"])).endswith("did you mean 'fast'? there is: fast")
+    assert str(no_such_model("fsat", ["fast"])).endswith("did you mean 'fast'? available: fast")

@@ -1,4 +1,4 @@
-"""What no model was asked costs nothing, whatever error tells of it."""
+"""Requests that never reach a model are not charged."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ HTML = {"content-type": "text/html"}
 
 @pytest.fixture
 def deaf() -> Iterator[int]:
-    """A port where nobody takes connections: those that wait fill its queue."""
+    """A port on which connecting hangs, because its accept backlog is full."""
     with socket.socket() as listening:
         listening.bind(("127.0.0.1", 0))
         listening.listen(0)
@@ -36,10 +36,10 @@ def deaf() -> Iterator[int]:
             one.close()
 
 
-async def test_a_call_that_the_mesh_itself_refuses_costs_nothing() -> None:
+async def test_locally_rejected_request_is_free() -> None:
     async with Stub(said("hello")) as stub, mesh({"m": {"base": stub.base, "api": "anthropic", **PRICED}}, {}) as nodes:
         for node in nodes:
-            with pytest.raises(InvalidInput, match="makes no embeddings"):
+            with pytest.raises(InvalidInput, match="does not support embeddings"):
                 await node.models.embed("m", WORDS)
             with pytest.raises(InvalidInput):
                 await node.models.chat("m", [{"role": "user", "content": [{"type": "input_audio", "input_audio": {}}]}])
@@ -47,7 +47,7 @@ async def test_a_call_that_the_mesh_itself_refuses_costs_nothing() -> None:
         assert nodes[0].models.spending.totals == {}
 
 
-async def test_nor_does_one_that_ends_while_it_connects(deaf: int) -> None:
+async def test_request_that_ends_while_connecting_is_free(deaf: int) -> None:
     settings = {"base": f"http://127.0.0.1:{deaf}/v1", "connect_timeout_s": 0.1, **PRICED}
     async with mesh({"m": settings}) as (node,):
         endpoint = node.models.own["m"]
@@ -62,17 +62,17 @@ async def test_nor_does_one_that_ends_while_it_connects(deaf: int) -> None:
 
 
 @pytest.mark.parametrize("way", [whole(200, b"<html>Welcome!</html>", HTML), raw(b"SSH-2.0-OpenSSH\r\n")])
-async def test_what_is_no_model_server_is_asked_once_and_costs_nothing(way: Way) -> None:
+async def test_non_model_server_is_not_retried_or_charged(way: Way) -> None:
     async with Stub(way) as stub, mesh({"m": {"base": stub.base, **PRICED}}, {}) as nodes:
         for count, node in enumerate(nodes, 1):
-            with pytest.raises(RemoteError, match=r"instead of JSON|speaks no HTTP") as raised:
+            with pytest.raises(RemoteError, match=r"instead of JSON|did not respond with HTTP") as raised:
                 await node.models.ask(CHAT)
             assert raised.value.code == "bad_answer"
             assert len(stub.asked) == count
         assert nodes[0].models.spending.totals == {}
 
 
-async def test_where_one_node_has_a_wrong_address_another_answers() -> None:
+async def test_wrong_url_fails_over_to_another_node() -> None:
     async with Stub(whole(200, b"<html>", HTML)) as page, Stub(said("hello")) as stub:
         settings: list[dict[str, Any]] = [{"m": {"base": one.base}} for one in (page, stub)]
         async with mesh(*settings) as nodes:
@@ -80,7 +80,7 @@ async def test_where_one_node_has_a_wrong_address_another_answers() -> None:
                 assert (await node.models.chat("m", "hi")).text == "hello"
 
 
-async def test_a_model_that_was_asked_and_gave_no_answer_may_have_cost_something() -> None:
+async def test_timed_out_request_is_charged() -> None:
     async with Stub(silence) as stub, mesh({"m": {"base": stub.base, "timeout_s": 0.1, **PRICED}}) as (node,):
         with pytest.raises(MeshTimeout):
             await node.models.own["m"].answer(CHAT)

@@ -4,7 +4,7 @@ from meshnode.models.endpoint_statistics import Figures, with_figures
 from meshnode.models.request_types import Answer, Call
 
 
-async def test_a_server_that_knows_neither_key_nor_model_has_answered_nobody() -> None:
+async def test_auth_and_not_found_errors_count_as_failures() -> None:
     statuses = [200, 400, 401, 403, 404, 429, 500]
     figures = Figures(lambda: None)
 

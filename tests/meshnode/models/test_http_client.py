@@ -1,4 +1,4 @@
-"""The way to servers elsewhere: encrypted, checked, and through a proxy where the environment names one."""
+"""TLS verification, proxy support and URL validation in the model HTTP client."""
 
 from __future__ import annotations
 
@@ -82,14 +82,14 @@ async def test_a_proxy_is_used_for_https_if_the_environment_names_one(
         assert passed[0].startswith(f"CONNECT 127.0.0.1:{stub.port} ")
         await server.aclose()
         monkeypatch.setenv("https_proxy", f"http://127.0.0.1:{port}")
-        with pytest.raises(Unreachable, match=r"lets nobody through to 127\.0\.0\.1: HTTP/1\.1 407"):
+        with pytest.raises(Unreachable, match=r"refused to connect to 127\.0\.0\.1: HTTP/1\.1 407"):
             await Server(stub.base, {}).post("x", b"{}")
     listening.close()
     await listening.wait_closed()
 
 
 @pytest.mark.parametrize("base", ["localhost:8000", "ftp://host/v1", "http://user:secret@host/v1", "http://host:x/v1"])
-def test_what_is_no_address(base: str) -> None:
+def test_invalid_url_is_rejected_without_leaking_secrets(base: str) -> None:
     with pytest.raises(ConfigError) as caught:
         Server(base, {})
     assert "secret" not in str(caught.value)

@@ -1,4 +1,4 @@
-"""The limits of a whole mesh, on real nodes and sockets: who offers a model asks it no more than all agreed on."""
+"""Mesh-wide rate limits and budgets, on real nodes and sockets."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def call(number: int = 0, **origin: str) -> Call:
     return Call("gpt", "chat", BODY.replace(b"hi", str(number).encode()), origin=Origin(**origin))
 
 
-async def test_two_nodes_share_a_limit_and_who_waits_is_told_why() -> None:
+async def test_nodes_share_a_limit_and_report_waiting_requests() -> None:
     async with Stub(said("hello")) as stub:
         models = {"gpt": {"base": stub.base, "requests_per_minute": 12}}
         async with mesh(models, models, {}) as nodes:
@@ -47,13 +47,13 @@ async def test_two_nodes_share_a_limit_and_who_waits_is_told_why() -> None:
             told = "the limit of gpt: 12 a minute"
             await until(lambda: sum(node.models.limits.waiting().get(told, 0) for node in nodes) == 18)
             assert len(stub.asked) == 12
-            await nodes[2].models.limits.set("model gpt", Rules(requests=1000))  # from where nobody offers it
+            await nodes[2].models.limits.set("model gpt", Rules(requests=1000))  # from a node without the model
             answers = await asyncio.wait_for(asyncio.gather(*asked), 20)
             assert {answer.status for answer in answers} == {200}
             assert len(stub.asked) == 30
 
 
-async def test_a_lone_client_keeps_the_limits_of_its_models() -> None:
+async def test_standalone_client_enforces_its_limits() -> None:
     async with Stub(said("hello")) as stub:
         models = {"gpt": {"base": stub.base, "requests_per_minute": 4}}
         async with mesh(models, role="client") as (client,):
@@ -63,8 +63,8 @@ async def test_a_lone_client_keeps_the_limits_of_its_models() -> None:
             assert [answer.status for answer in await asyncio.gather(*asked)] == [200] * 6
 
 
-async def test_no_call_passes_between_the_agreement_and_this_nodes_copy_of_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    # This node's copy of the mesh's state lags behind what is answered to it.
+async def test_no_request_bypasses_a_limit_while_the_replica_lags(monkeypatch: pytest.MonkeyPatch) -> None:
+    # Make the local replica lag behind the leader's responses.
     apply = Following._apply
 
     def apply_later(follower: Following, part: Part) -> None:
@@ -72,7 +72,7 @@ async def test_no_call_passes_between_the_agreement_and_this_nodes_copy_of_it(mo
 
     monkeypatch.setattr(Following, "_apply", apply_later)
     monkeypatch.setattr(Submission, "_take_in", lambda *_: None)
-    monkeypatch.setattr(Limits, "declare", lambda _: None)  # the first call comes before
+    monkeypatch.setattr(Limits, "declare", lambda _: None)  # so that the first request commits the limit
     async with Stub(said("hello")) as stub, mesh({}, {"gpt": {"base": stub.base, "requests_per_minute": 12}}) as nodes:
         asked = [asyncio.ensure_future(nodes[1].models.ask(call(n))) for n in range(30)]
         waiting = nodes[1].models.limits.waiting
@@ -83,7 +83,7 @@ async def test_no_call_passes_between_the_agreement_and_this_nodes_copy_of_it(mo
         await asyncio.gather(*asked, return_exceptions=True)
 
 
-async def test_a_used_up_budget_ends_what_it_belongs_to_and_nothing_else() -> None:
+async def test_exhausted_budget_only_blocks_its_own_account() -> None:
     async with Stub(said("hello")) as stub:  # 9 tokens in, of which 4 are cached, 2 out
         models = {"gpt": {"base": stub.base, "price_input": 1000, "price_output": 1000}}
         async with mesh(models) as (node,):
@@ -103,7 +103,7 @@ async def test_a_used_up_budget_ends_what_it_belongs_to_and_nothing_else() -> No
             assert node.models.spending.totals["gpt"].calls == paid + 1
 
 
-async def test_a_used_up_budget_has_an_error_of_its_own_in_python_and_a_vendors_empty_account_has_not() -> None:
+async def test_exhausted_budget_is_distinct_from_a_vendor_402() -> None:
     async with Stub(said("hello")) as stub:
         models = {"gpt": {"base": stub.base, "price_input": 1000, "price_output": 1000, "budget_usd": 0.001}}
         async with mesh({**models, "free": {"base": stub.base}}, {}) as nodes:
@@ -151,7 +151,7 @@ NEAR = {"x-ratelimit-limit-requests": "90", "x-ratelimit-remaining-requests": "3
         ("gemini", [whole(429, GEMINI), whole(200, {"candidates": []})], Rules(requests=15, tokens=250_000)),
     ],
 )
-async def test_what_a_server_shows_of_its_limit_holds_for_all_nodes(api: str, ways: list[Way], learned: Rules) -> None:
+async def test_learned_limit_applies_to_all_nodes(api: str, ways: list[Way], learned: Rules) -> None:
     async with Stub(*ways, said("hello")) as stub:
         models = {"gpt": {"base": stub.base, "api": api}}
         async with mesh(models, models) as nodes:
@@ -162,7 +162,7 @@ async def test_what_a_server_shows_of_its_limit_holds_for_all_nodes(api: str, wa
             await asyncio.gather(asked, return_exceptions=True)
 
 
-async def test_users_and_programs_have_limits_of_their_own_in_the_file_of_models(tmp_path: Path) -> None:
+async def test_models_file_sets_user_and_program_limits(tmp_path: Path) -> None:
     file = tmp_path / "models.toml"
     async with Stub(said("hello")) as stub:
         file.write_text("[limits.user.alice]\nrequests_per_minute = 2\n[limits.program.qa]\nparallel = 3\n")
@@ -180,7 +180,7 @@ async def test_users_and_programs_have_limits_of_their_own_in_the_file_of_models
 BUDGET = {"price_input": 1, "price_output": 2, "budget_usd": 5}
 
 
-async def test_what_is_configured_outlives_the_end_of_a_persons_limit_with_what_was_spent_of_it() -> None:
+async def test_removing_a_manual_limit_keeps_the_configured_limit_and_spend() -> None:
     async with Stub(said("hello")) as stub:
         models = {"gpt": {"base": stub.base, **BUDGET}}
         async with mesh(models, models, {}) as nodes:
@@ -192,7 +192,7 @@ async def test_what_is_configured_outlives_the_end_of_a_persons_limit_with_what_
             assert period.held() >= 13_000
 
 
-async def test_after_a_restart_and_a_reload_the_mesh_has_what_is_configured(tmp_path: Path) -> None:
+async def test_restart_and_reload_restore_configured_limits(tmp_path: Path) -> None:
     async with Stub(said("hello")) as stub:
         models = {"gpt": {"base": stub.base, **BUDGET}}
         limits = {"user": {"alice": {"parallel": 3}}}
@@ -204,7 +204,7 @@ async def test_after_a_restart_and_a_reload_the_mesh_has_what_is_configured(tmp_
         for _ in range(2):
             async with mesh(models, data_dir=tmp_path, limits=limits) as (node,):
                 await until(lambda node=node: holds(node))
-                for account in configured:  # as nodes of an earlier build end it
+                for account in configured:  # remove them as an earlier build would
                     await node.models.limits.set(account, NONE, "configuration")
                 assert len(node.models.limits.ledger) == 0
                 await node.models.reload()
@@ -214,7 +214,7 @@ async def test_after_a_restart_and_a_reload_the_mesh_has_what_is_configured(tmp_
             await until(lambda: holds(node))
 
 
-async def test_a_limit_that_no_configuration_gives_any_more_can_be_ended(tmp_path: Path) -> None:
+async def test_limit_that_is_no_longer_configured_can_be_removed(tmp_path: Path) -> None:
     async with Stub(said("hello")) as stub:
         async with mesh({"gpt": {"base": stub.base, **BUDGET}}, data_dir=tmp_path) as (node,):
             await until(lambda: len(node.models.limits.ledger))
@@ -223,7 +223,7 @@ async def test_a_limit_that_no_configuration_gives_any_more_can_be_ended(tmp_pat
             assert len(node.models.limits.ledger) == 0
 
 
-async def test_a_budget_is_not_ended_while_the_node_that_configures_it_is_away() -> None:
+async def test_budget_is_kept_while_its_configuring_node_is_down() -> None:
     async with Stub(said("hello")) as stub, mesh({}, {}, {"gpt": {"base": stub.base, **BUDGET}}) as (node, _, away):
         await until(lambda: len(node.models.limits.ledger))
         await away.stop()
@@ -231,12 +231,14 @@ async def test_a_budget_is_not_ended_while_the_node_that_configures_it_is_away()
         assert await end(node.mesh, "model gpt") == Rules(money=5 * NANO)
 
 
-async def test_until_the_mesh_knows_limits_a_model_that_has_one_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(SINCE, Limit, NEWEST + 1)  # as if a node were of a release that doesn't
+async def test_limited_model_is_rejected_until_all_nodes_support_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(SINCE, Limit, NEWEST + 1)  # simulate a node from an older release
     async with Stub(said("hello")) as stub, mesh({"gpt": {"base": stub.base, "requests_per_minute": 12}}) as (node,):
         answer = await asyncio.wait_for(node.models.ask(call()), 20)
         assert answer.status == 402
-        with pytest.raises(RemoteError, match="the limit of gpt can't be agreed on: limits hold once all nodes are"):
+        with pytest.raises(
+            RemoteError, match="cannot commit the limit of gpt: limits are available once all nodes are"
+        ):
             await node.models.chat("gpt", "hi")
         with pytest.raises(InvalidInput, match="see `meshnode members --releases`"):
             await node.models.limits.set("model gpt", Rules(requests=1))
@@ -245,7 +247,7 @@ async def test_until_the_mesh_knows_limits_a_model_that_has_one_is_refused(monke
 
 async def test_a_model_without_a_price_is_refused_under_a_budget(caplog: pytest.LogCaptureFixture) -> None:
     async with Stub(said("hello")) as stub, mesh({"gpt": {"base": stub.base, "budget_usd": 5}}) as (node,):
-        assert "nobody knows the price of gpt" in caplog.text, "said before anybody asks"
+        assert "the price of gpt is unknown" in caplog.text, "logged before the first request"
         answer = await node.models.ask(call())
         assert answer.status == 402
         assert b"nobody knows the price of gpt: set price_input" in await answer.read()
@@ -253,14 +255,14 @@ async def test_a_model_without_a_price_is_refused_under_a_budget(caplog: pytest.
 
 
 @pytest.mark.parametrize(("api", "path"), [("openai", "chat"), ("anthropic", "messages")])
-async def test_a_call_counts_with_the_tokens_that_its_vendor_counts(api: str, path: str) -> None:
+async def test_token_reservation_follows_the_vendor(api: str, path: str) -> None:
     spoken = {"content": [{"type": "text", "text": "hello"}], "usage": {"input_tokens": 9, "output_tokens": 2}}
     async with Stub(said("hello") if api == "openai" else whole(200, spoken)) as stub:
         models = {"gpt": {"base": stub.base, "api": api, "tokens_per_minute": 10_000}}
         async with mesh(models) as (node,):
             body = BODY.replace(b"100", b"4000")
             asked = [asyncio.ensure_future(node.models.ask(Call("gpt", path, body + b" " * n))) for n in range(6)]
-            if api == "openai":  # each for what it might take
+            if api == "openai":  # reserves max_tokens for each request
                 await until(lambda: sum(node.models.limits.waiting().values()) == 5 and len(stub.asked) == 1)
             else:
                 await asyncio.wait_for(asyncio.gather(*asked), 20)
@@ -269,14 +271,14 @@ async def test_a_call_counts_with_the_tokens_that_its_vendor_counts(api: str, pa
             await asyncio.gather(*asked, return_exceptions=True)
 
 
-async def test_a_clock_that_is_wrong_by_days_opens_no_second_budget(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_clock_skew_does_not_open_a_second_budget(monkeypatch: pytest.MonkeyPatch) -> None:
     async with Stub(said("hello")) as stub:
         day = {"base": stub.base, "price_input": 1, "price_output": 1, "budget_usd": 5, "budget_per": "day"}
         async with mesh({}, {}, {"gpt": day}) as nodes:
             wrong = nodes[2].models.limits
             monkeypatch.setattr("meshnode.models.limits.service.time", Clock(3 * 86_400))
             assert (await nodes[2].models.ask(call())).status == 200
-            # What it spent stands in the log; the node that asked may hear of it a moment later.
+            # The spend is committed, but this node's replica may lag.
             await until(lambda: (account := wrong.ledger.get("model gpt")) is not None and account.periods)
             account = wrong.ledger.get("model gpt")
             assert account is not None
@@ -296,7 +298,7 @@ class Clock:
         return getattr(time, name)
 
 
-async def test_a_caller_that_goes_away_gives_its_place_to_the_next() -> None:
+async def test_cancelled_request_releases_its_slot() -> None:
     async with Stub(said("hello")) as stub, mesh({"gpt": {"base": stub.base, "parallel_in_all": 2}}) as (node,):
         hang = asyncio.Event()
 
@@ -315,7 +317,7 @@ async def test_a_caller_that_goes_away_gives_its_place_to_the_next() -> None:
         await asyncio.gather(*held, return_exceptions=True)
 
 
-async def test_who_waits_for_a_limit_goes_when_it_ends() -> None:
+async def test_removing_a_limit_releases_waiting_requests() -> None:
     async with Stub(said("hello")) as stub, mesh({"gpt": {"base": stub.base}}) as (node,):
         await node.models.limits.set("run r1", Rules(requests=1))
         asked = [asyncio.ensure_future(node.models.ask(call(n, run="r1"))) for n in range(5)]
@@ -326,7 +328,7 @@ async def test_who_waits_for_a_limit_goes_when_it_ends() -> None:
         assert {answer.status for answer in answers} == {200}
 
 
-async def test_a_node_that_stops_gives_back_what_it_held_of_a_budget(tmp_path: Path) -> None:
+async def test_stopping_node_releases_its_budget_lease(tmp_path: Path) -> None:
     async with Stub(said("hello")) as stub:
         models = {"gpt": {"base": stub.base, "price_input": 1, "price_output": 2, "budget_usd": 1.0}}
         for calls in (3, 6):
@@ -339,7 +341,7 @@ async def test_a_node_that_stops_gives_back_what_it_held_of_a_budget(tmp_path: P
             assert period.held() == calls * 13_000
 
 
-async def test_spending_is_kept_over_restarts(tmp_path: Path) -> None:
+async def test_spending_survives_restarts(tmp_path: Path) -> None:
     async with Stub(said("hello")) as stub:
         models = {"gpt": {"base": stub.base, "price_input": 1, "price_output": 2}}
         for runs in (1, 2):
@@ -350,7 +352,7 @@ async def test_spending_is_kept_over_restarts(tmp_path: Path) -> None:
                 assert found.money == 13_000 * runs
 
 
-async def test_what_a_budget_counts_for_calls_that_were_cut_off_is_told_as_spent(tmp_path: Path) -> None:
+async def test_interrupted_requests_are_reported_as_spent(tmp_path: Path) -> None:
     for cut_off in (0, 70, 70):
         spending = Spending(tmp_path)  # nothing closes it: its process is killed
         remains = Remains(spending.book, spending.write)
@@ -368,9 +370,9 @@ async def test_what_a_budget_counts_for_calls_that_were_cut_off_is_told_as_spent
             spending.write()
 
 
-async def test_an_evaluation_ends_with_its_budget_and_goes_on_with_another(tmp_path: Path) -> None:
+async def test_evaluation_stops_at_its_budget_and_resumes_with_a_new_one(tmp_path: Path) -> None:
     async with Stub(talks("hel", "lo")) as stub:
-        # Each row asks twice, for 11 tokens of a tenth of a cent; a call may have 4096.
+        # Each row makes two requests of 11 tokens at 0.1 cents each; a request reserves 4096.
         models = {"small": {"base": stub.base, "price_input": 1000, "price_output": 1000}}
         config = Config(port=0, http=False, models=models, workers=2, gossip_profile="local")
         rows = [{"question": str(number), "answer": "hello"} for number in range(20)]
@@ -385,7 +387,7 @@ async def test_an_evaluation_ends_with_its_budget_and_goes_on_with_another(tmp_p
             assert len(node.models.limits.ledger) == 0
             with pytest.raises(InvalidInput, match="amount above 0 and below a million, got nan"):
                 await node.evaluate("waits", rows, metric="exact", runs=runs, budget=float("nan"))
-            assert [one.state for one in newest(runs=runs)] == ["failed"], "of the refused one nothing is kept"
+            assert [one.state for one in newest(runs=runs)] == ["failed"], "the rejected run is not stored"
             result = await node.evaluate("waits", rows, metric="exact", run=run, runs=runs, budget=1000.0)
             assert {row.error for row in load(run, runs=runs).rows()} == {None}
             assert result.spent is not None
@@ -401,27 +403,27 @@ async def test_an_evaluation_ends_with_its_budget_and_goes_on_with_another(tmp_p
 
 
 @pytest.mark.parametrize("text", ["0", "-5/day", "5/week", "5 EUR", "", "many"])
-def test_a_budget_that_is_none_is_refused_with_the_rule(text: str) -> None:
-    with pytest.raises(InvalidInput, match="is no budget"):
+def test_invalid_budget_is_rejected(text: str) -> None:
+    with pytest.raises(InvalidInput, match="is not a valid budget"):
         read_budget(text)
 
 
-def test_budgets_as_people_write_them() -> None:
+def test_parses_budgets_and_rules() -> None:
     assert read_budget("2.50") == (2_500_000_000, "ever")
     assert read_budget("$50/day") == read_budget("50 usd a day") == (50 * NANO, "day")
     with pytest.raises(InvalidInput, match="above 0, got 0"):
         read_rules({"requests": 0})
-    with pytest.raises(InvalidInput, match="one call needs 50 a minute or more, got 3"):
+    with pytest.raises(InvalidInput, match="at least 50 a minute to fit one call, got 3"):
         read_rules({"tokens": 3})
 
 
-def test_a_request_names_its_fields_as_the_command_or_the_configuration_does() -> None:
+def test_limit_request_accepts_config_key_aliases() -> None:
     asked = {"model": "gpt", "requests_per_minute": 60, "parallel_in_all": None, "budget_usd": 2.5, "budget_per": "day"}
     assert fields_of(asked) == {"model": "gpt", "requests": 60, "budget": "2.500000/day"}
     assert read_rules(fields_of(asked)) == Rules(requests=60, money=5 * NANO // 2, per="day")
     for wrong, told in (
         ({"request_per_minute": 60}, "no field 'request_per_minute'; did you mean 'requests_per_minute'"),
-        ({"requests": 6, "requests_per_minute": 60}, "'requests' says the same"),
+        ({"requests": 6, "requests_per_minute": 60}, "is an alias of 'requests'"),
         ({"budget": "5", "budget_per": "day"}, "50/day"),
     ):
         with pytest.raises(InvalidInput, match=told):

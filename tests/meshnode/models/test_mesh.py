@@ -1,4 +1,4 @@
-"""Any node asks any model that some node offers: real nodes, and model servers that die, hang and come back."""
+"""Model requests across real nodes, with servers that crash, hang and recover."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ STREAMED = Call("small", "chat", BODY, stream=True)
 
 @asynccontextmanager
 async def mesh(*offered: dict[str, Any], **settings: Any) -> AsyncIterator[list[Node]]:
-    """Nodes that offer these models each; all of them know all."""
+    """Start one node per model config, and wait until every node knows all offers."""
     async with AsyncExitStack() as stack:
         nodes: list[Node] = []
         for models in offered:
@@ -41,9 +41,7 @@ async def mesh(*offered: dict[str, Any], **settings: Any) -> AsyncIterator[list[
         yield nodes
 
 
-async def test_all_nodes_ask_a_model_that_one_offers_and_none_learns_its_key(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_any_node_calls_a_model_without_seeing_its_key(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     (tmp_path / "key").write_text("sk-of-one-host\n")
     async with Stub(said("hello")) as stub:
         models = {"small": {"base": stub.base, "model": "org/tiny-1B", "key_file": str(tmp_path / "key")}}
@@ -71,7 +69,7 @@ async def test_all_nodes_ask_a_model_that_one_offers_and_none_learns_its_key(
             assert "sk-of-one-host" not in seen
 
 
-async def test_a_node_that_has_just_joined_asks_a_model_of_another_at_once() -> None:
+async def test_new_node_can_call_a_remote_model_immediately() -> None:
     async with Stub(said("hello")) as stub, mesh({"small": {"base": stub.base}}) as (offering,):
         config = Config(port=0, http=False, seeds=[offering.ready["gossip"]], role="client", gossip_profile="local")
         async with Node(config) as node:
@@ -94,7 +92,7 @@ async def test_plain_python() -> None:
             await node.models.chat("smal", "hi")
 
 
-async def test_who_goes_away_stops_the_server_at_the_other_node() -> None:
+async def test_cancellation_reaches_the_remote_server() -> None:
     async with Stub(silence) as stub, mesh({"small": {"base": stub.base}}, {}) as (offering, asking):
         waiting = asyncio.ensure_future(asking.models.ask(CALL))
         await until(lambda: stub.asked)
@@ -107,7 +105,7 @@ async def test_who_goes_away_stops_the_server_at_the_other_node() -> None:
         await until(lambda: not offering.models.offers()[0][1].in_flight)
 
 
-async def test_a_node_that_leaves_ends_the_calls_it_has() -> None:
+async def test_leaving_node_finishes_in_flight_requests() -> None:
     slow = streamed("hel", "lo", pause_s=0.4)
     async with Stub(slow) as stub, mesh({"small": {"base": stub.base}}, {}) as (leaving, asking):
         answer = await asking.models.ask(STREAMED)
@@ -116,11 +114,11 @@ async def test_a_node_that_leaves_ends_the_calls_it_has() -> None:
         await gone
 
 
-async def test_a_callers_time_includes_the_wait_for_a_place() -> None:
+async def test_timeout_includes_queueing() -> None:
     async with Stub(silence) as stub, mesh({"small": {"base": stub.base, "parallel": 1}}) as (node,):
         first = asyncio.ensure_future(node.models.ask(CALL))
         await until(lambda: stub.asked)
-        with pytest.raises(MeshTimeout, match=r"gave no answer within 0\.1 s"):
+        with pytest.raises(MeshTimeout, match=r"did not respond within 0\.1 s"):
             await node.models.chat("small", "hi", timeout_s=0.1)
         assert len(stub.asked) == 1
         first.cancel()
@@ -149,7 +147,7 @@ async def test_no_call_fails_when_one_of_two_servers_and_then_its_node_dies() ->
         assert answers == [200] * 320
 
 
-async def test_a_server_that_comes_back_gets_calls_again_though_another_is_well(
+async def test_recovered_server_gets_traffic_again(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("meshnode.models.endpoints.TRY_S", 0.05)
@@ -169,7 +167,7 @@ async def test_a_server_that_comes_back_gets_calls_again_though_another_is_well(
         assert len(one.asked) > before
 
 
-async def test_where_one_nodes_key_has_expired_another_answers_and_gets_the_next_calls() -> None:
+async def test_expired_key_fails_over_to_another_node() -> None:
     expired = whole(401, {"error": {"message": "this key has expired"}})
     async with (
         Stub(expired) as one,
@@ -185,7 +183,7 @@ async def test_where_one_nodes_key_has_expired_another_answers_and_gets_the_next
 
 
 async def test_one_hung_server_does_not_block_the_others() -> None:
-    """Calls that wait for it go elsewhere; new ones do not come to it."""
+    """Waiting requests fail over, and new ones avoid the hung server."""
     async with Stub(silence) as hung, Stub(streamed("a")) as well:
         slow = {"small": {"base": hung.base, "first_token_timeout_s": 0.5, "parallel": 8}}
         async with mesh(slow, {"small": {"base": well.base, "parallel": 8}}, {}) as (*_, asking):
@@ -211,7 +209,7 @@ async def test_two_hosts_with_a_server_each_share_the_work_of_one_client() -> No
         assert min(len(one.asked), len(two.asked)) > 28
 
 
-async def test_a_conversation_goes_on_where_it_began() -> None:
+async def test_conversation_sticks_to_its_endpoint() -> None:
     async with (
         Stub(said("a")) as one,
         Stub(said("b")) as two,
@@ -224,12 +222,12 @@ async def test_a_conversation_goes_on_where_it_began() -> None:
         assert {len(one.asked), len(two.asked)} == {0, 12}
 
 
-async def test_equal_calls_are_asked_once_in_the_whole_mesh() -> None:
+async def test_identical_requests_are_cached_mesh_wide() -> None:
     asked = {"temperature": 0}
     async with Stub(said("hello")) as stub, mesh({"small": {"base": stub.base}}, {}, lm_cache="1MiB") as nodes:
         for node in (*nodes, *nodes):
             assert (await node.models.chat("small", "hi", **asked)).text == "hello"
-            await asyncio.sleep(0.05)  # the cache is told without being waited for
+            await asyncio.sleep(0.05)  # the cache replicates in the background
         assert len(stub.asked) == 1
         await nodes[0].models.chat("small", "hi", **asked, reuse=False)
         assert len(stub.asked) == 2
@@ -241,7 +239,7 @@ async def test_equal_calls_are_asked_once_in_the_whole_mesh() -> None:
         assert len(stub.asked) == 3
 
 
-async def test_models_change_while_calls_are_under_way(tmp_path: Path) -> None:
+async def test_reload_with_requests_in_flight(tmp_path: Path) -> None:
     file = tmp_path / "models.toml"
     async with Stub(streamed("a", "b", pause_s=0.1)) as old, Stub(said("new")) as new:
         file.write_text(f'[models.small]\nbase = "{old.base}"\n[models.other]\nbase = "{old.base}"\n')
@@ -254,12 +252,12 @@ async def test_models_change_while_calls_are_under_way(tmp_path: Path) -> None:
             assert await node.models.reload() == {"added": [], "changed": ["small"], "removed": ["other"]}
             assert await node.models.reload() == {"added": [], "changed": [], "removed": []}
             assert (await node.models.chat("small", "hi")).text == "new"
-            assert (await answer.read()).count(b"data:") == 4  # it had begun at the old one
+            assert (await answer.read()).count(b"data:") == 4  # it finishes on the old endpoint
             with pytest.raises(UnknownMethod):
                 await node.models.chat("other", "hi")
 
 
-async def test_what_is_no_longer_offered_is_gone_for_all(tmp_path: Path) -> None:
+async def test_removed_model_disappears_from_all_nodes(tmp_path: Path) -> None:
     file = tmp_path / "models.toml"
     async with Stub(said("hello")) as stub:
         file.write_text(f'[models.small]\nbase = "{stub.base}"\n')
@@ -275,7 +273,7 @@ async def test_what_is_no_longer_offered_is_gone_for_all(tmp_path: Path) -> None
                 await asking.models.ask(CALL)
 
 
-async def test_programs_ask_from_worker_processes() -> None:
+async def test_programs_call_models_from_workers() -> None:
     async with Stub(talks("hel", "lo")) as stub:
         config = Config(port=0, http=False, models={"small": {"base": stub.base}})
         async with Node(config, app=load_app("tests.meshnode.models.programs:app")) as node:
@@ -284,7 +282,7 @@ async def test_programs_ask_from_worker_processes() -> None:
                 assert (result.score, result.results[0].error) == (100, None)
             await until(lambda: [one["answered"] for one in node.health()["model"]["models"]] == [4])
 
-            # Each call is told by its program, and is part of the evaluation's trace.
+            # Each request is attributed to its program and belongs to the evaluation's trace.
             assert node.spans is not None
             evaluations = {span.name: span.trace for span in node.spans.ring if span.name.startswith("evaluate ")}
             calls = [span for span in node.spans.ring if span.name == "chat small"]
@@ -294,7 +292,7 @@ async def test_programs_ask_from_worker_processes() -> None:
             assert calls[0].attributes["gen_ai.response.finish_reasons"] == "stop"
 
 
-async def test_blocking_code_asks_and_without_any_peer_the_local_server_answers() -> None:
+async def test_blocking_api_works_without_peers() -> None:
     def ask(base: str) -> tuple[str, list[str]]:
         with meshnode.connect(models={"small": {"base": base}}) as mesh:
             return mesh.models.chat("small", "hi").text, list(mesh.models.stream("small", "hi"))
@@ -303,7 +301,7 @@ async def test_blocking_code_asks_and_without_any_peer_the_local_server_answers(
         assert await asyncio.to_thread(ask, stub.base) == ("hello", ["hel", "lo"])
 
 
-async def test_servers_on_this_host_are_found_if_that_is_asked_for(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_local_server_discovery_is_opt_in(monkeypatch: pytest.MonkeyPatch) -> None:
     listed = whole(200, {"object": "list", "data": [{"id": "qwen3:8b"}, {"id": "/srv/a file.gguf"}]})
     async with Stub(listed) as stub, Stub(whole(404, b"<html>", {"content-type": "text/html"})) as other:
         monkeypatch.setattr(discovery, "USUAL", {"ours": stub.port, "another": other.port})
@@ -315,15 +313,15 @@ async def test_servers_on_this_host_are_found_if_that_is_asked_for(monkeypatch: 
             assert (await node.models.chat("qwen3:8b", "hi")).text == "hello"
 
 
-async def test_one_layer_asks_again_however_many_nodes_lie_between() -> None:
+async def test_retries_do_not_multiply_across_nodes() -> None:
     async with Stub(whole(500, {"error": {"message": "x"}})) as stub, mesh({"small": {"base": stub.base}}, {}) as nodes:
         answer = await nodes[1].models.ask(CALL)
         assert (answer.status, answer.headers["x-should-retry"]) == (500, "false")
         assert len(stub.asked) == 4
 
 
-async def test_nothing_is_left_of_calls_that_are_over() -> None:
-    """Proxies of this kind are known to grow until they are killed."""
+async def test_finished_requests_leak_no_objects() -> None:
+    """Memory leaks are a common failure of model proxies."""
     async with Stub(talks("a", "b")) as stub, mesh({"small": {"base": stub.base}}, {}) as nodes:
 
         async def ask(times: int) -> int:

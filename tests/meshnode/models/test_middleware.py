@@ -1,4 +1,4 @@
-"""Guards, each around a backend of plain Python; time is virtual."""
+"""Model middleware around in-process backends, in virtual time."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def now() -> float:
 
 
 class Server:
-    """Answers as `outcomes` say, one after the other, the last for ever; each takes `takes_s`."""
+    """A backend that produces `outcomes` in order, repeating the last. Each takes `takes_s`."""
 
     def __init__(self, *outcomes: Any, takes_s: float = 0.0) -> None:
         self._outcomes = list(outcomes)
@@ -55,14 +55,14 @@ class Server:
 
 
 class Only:
-    """The only one to ask."""
+    """A single retry target."""
 
     def __init__(self, backend: Backend) -> None:
         self.answer = backend
 
 
 def with_retry(backend: Backend, patience: Patience | None = None) -> Backend:
-    """Asked again, as the mesh asks whoever offers a model."""
+    """Wrap one backend in the mesh's retry loop."""
     only = Only(backend)
 
     async def answer_at_last(call: Call) -> Answer:
@@ -102,7 +102,7 @@ class Words:
 # Throttle.
 
 
-def test_so_many_calls_run_and_the_others_wait_in_turn() -> None:
+def test_throttle_limits_concurrency_and_queues_the_rest() -> None:
     async def main() -> None:
         server = Server(200, takes_s=1)
         guarded = with_throttle(server, 3)
@@ -112,7 +112,7 @@ def test_so_many_calls_run_and_the_others_wait_in_turn() -> None:
     run(main())
 
 
-def test_a_place_is_given_back_whatever_becomes_of_the_answer() -> None:
+def test_slot_is_released_however_the_response_ends() -> None:
     async def main() -> None:
         throttle = Throttle(1)
         words = Words(1, None)
@@ -136,7 +136,7 @@ def test_a_place_is_given_back_whatever_becomes_of_the_answer() -> None:
     run(main())
 
 
-def test_a_busy_server_is_left_alone_for_as_long_as_it_says_and_then_asked_less() -> None:
+def test_throttle_honours_retry_after_and_reduces_concurrency() -> None:
     """An evaluation that goes on hammering a rate-limited endpoint ends in rows that failed."""
 
     async def main() -> None:
@@ -157,7 +157,7 @@ def test_a_busy_server_is_left_alone_for_as_long_as_it_says_and_then_asked_less(
     run(main())
 
 
-def test_a_server_that_takes_fewer_than_configured_is_soon_asked_for_no_more() -> None:
+def test_throttle_adapts_to_a_lower_server_capacity() -> None:
     async def main() -> None:
         running, refused = 0, 0
 
@@ -182,7 +182,7 @@ def test_a_server_that_takes_fewer_than_configured_is_soon_asked_for_no_more() -
 # Breaker.
 
 
-def test_a_server_that_fails_is_asked_rarely_until_it_answers() -> None:
+def test_open_breaker_probes_until_recovery() -> None:
     async def main() -> None:
         server = Server(*[Unreachable("no connection")] * 9, 200)
         guarded = with_breaker(server, Breaker(failures=3, pause_s=1, pause_max_s=8))
@@ -201,7 +201,7 @@ def test_a_server_that_fails_is_asked_rarely_until_it_answers() -> None:
     run(main())
 
 
-def test_the_last_server_is_never_shut_out_callers_wait_for_its_return() -> None:
+def test_callers_wait_for_the_only_server_to_recover() -> None:
     async def main() -> None:
         async def down_for_a_while(_: Call) -> Answer:
             if now() < 10:
@@ -217,7 +217,7 @@ def test_the_last_server_is_never_shut_out_callers_wait_for_its_return() -> None
 
 
 @pytest.mark.parametrize("status", [400, 404, 429, 503])
-def test_a_wrong_call_or_a_busy_server_is_no_failure(status: int) -> None:
+def test_client_errors_and_overload_do_not_open_the_breaker(status: int) -> None:
     async def main() -> None:
         server = Server(status)
         guarded = with_breaker(server, Breaker(failures=2))
@@ -227,7 +227,7 @@ def test_a_wrong_call_or_a_busy_server_is_no_failure(status: int) -> None:
     run(main())
 
 
-def test_who_has_no_patience_does_not_shut_a_server_out_for_others() -> None:
+def test_caller_timeouts_do_not_open_the_breaker() -> None:
     async def main() -> None:
         server = Server(200, takes_s=5)
         guarded = with_breaker(limits(server), Breaker(failures=2))
@@ -240,7 +240,7 @@ def test_who_has_no_patience_does_not_shut_a_server_out_for_others() -> None:
     run(main())
 
 
-def test_a_server_that_breaks_off_again_and_again_fails() -> None:
+def test_broken_streams_open_the_breaker() -> None:
     async def main() -> None:
         def broken() -> Answer:
             return Answer(200, chunks=Words(1, None))
@@ -263,7 +263,7 @@ def test_a_server_that_breaks_off_again_and_again_fails() -> None:
     ("first", "asked"),
     [(500, 2), (502, 2), (400, 1), (401, 1), (404, 1), (MeshTimeout("slow"), 2), (RemoteError("broke off"), 2)],
 )
-def test_what_may_help_is_tried_again(first: Any, asked: int) -> None:
+def test_only_retryable_errors_are_retried(first: Any, asked: int) -> None:
     async def main() -> None:
         server = Server(first, 200)
         answer = await with_retry(server)(CALL)
@@ -273,7 +273,7 @@ def test_what_may_help_is_tried_again(first: Any, asked: int) -> None:
     run(main())
 
 
-def test_a_final_refusal_is_handed_on_at_once() -> None:
+def test_permanent_error_is_returned_immediately() -> None:
     async def main() -> None:
         final = Answer(429, b"{}", headers={"x-should-retry": "false"})
         server = Server(final)
@@ -283,7 +283,7 @@ def test_a_final_refusal_is_handed_on_at_once() -> None:
     run(main())
 
 
-def test_tries_that_may_cost_money_are_few_and_the_clients_own_are_stopped() -> None:
+def test_attempts_are_bounded_and_client_retries_disabled() -> None:
     async def main() -> None:
         server = Server(500)
         answer = await with_retry(server, Patience(attempts=3))(CALL)
@@ -293,7 +293,7 @@ def test_tries_that_may_cost_money_are_few_and_the_clients_own_are_stopped() -> 
     run(main())
 
 
-def test_waiting_for_a_busy_server_uses_up_no_tries() -> None:
+def test_overload_does_not_count_as_an_attempt() -> None:
     async def main() -> None:
         server = Server(*[busy(1)] * 20, 200)
         assert (await with_retry(server)(CALL)).status == 200
@@ -302,7 +302,7 @@ def test_waiting_for_a_busy_server_uses_up_no_tries() -> None:
     run(main())
 
 
-def test_who_is_told_when_asks_then_and_not_before() -> None:
+def test_retry_waits_for_retry_after() -> None:
     async def main() -> None:
         server = Server(busy(30), 200)
         await with_retry(server)(CALL)
@@ -323,22 +323,25 @@ def test_a_call_gives_up_when_its_time_would_run_out() -> None:
     run(main())
 
 
-# Time limits.
+# Timeouts.
 
 
 def limits(server: Any) -> Any:
     return with_time_limits(server, first_token_s=5, gap_s=2, total_s=20)
 
 
-def test_each_wait_has_a_limit_of_its_own() -> None:
+def test_first_token_gap_and_total_timeouts() -> None:
     async def main() -> None:
-        with pytest.raises(MeshTimeout, match="began no answer within 5 s"):
+        with pytest.raises(MeshTimeout, match="did not start responding within 5 s"):
             await limits(Server(200, takes_s=100))(STREAMED)
         assert now() == 5
-        with pytest.raises(MeshTimeout, match="gave no answer within 20 s"):
+        with pytest.raises(MeshTimeout, match="did not respond within 20 s"):
             await limits(Server(200, takes_s=100))(CALL)
         assert now() == 25
-        for pauses_s, match, lasts_s in (((1, 1, None), "sent nothing for 2 s", 4), ((1.5,) * 99, "not done", 20)):
+        for pauses_s, match, lasts_s in (
+            ((1, 1, None), "sent nothing for 2 s", 4),
+            ((1.5,) * 99, "exceeded the request timeout", 20),
+        ):
             began, words = now(), Words(*pauses_s)
             answer = await limits(Server(Answer(200, chunks=words)))(STREAMED)
             with pytest.raises(MeshTimeout, match=match):
@@ -349,10 +352,10 @@ def test_each_wait_has_a_limit_of_its_own() -> None:
     run(main())
 
 
-# Equal calls.
+# Single flight.
 
 
-def test_equal_calls_under_way_are_one_and_the_last_to_go_cancels_it() -> None:
+def test_identical_requests_share_a_flight_until_the_last_cancels() -> None:
     async def main() -> None:
         server = Server(200, takes_s=10)
         shared = with_sharing(server)
@@ -373,7 +376,7 @@ def test_equal_calls_under_way_are_one_and_the_last_to_go_cancels_it() -> None:
     run(main())
 
 
-def test_equal_streamed_calls_read_one_answer_each_from_its_beginning() -> None:
+def test_each_reader_of_a_shared_stream_gets_all_of_it() -> None:
     async def main() -> None:
         words = Words(1, 1, 1, 1)
         server = Server(lambda: Answer(200, chunks=words))
@@ -407,7 +410,7 @@ def test_equal_streamed_calls_read_one_answer_each_from_its_beginning() -> None:
         b'{"temperature": 0, "messages":{}}',
     ],
 )
-def test_whatever_may_change_the_answer_makes_another_call(changed: bytes) -> None:
+def test_requests_with_different_bodies_are_not_shared(changed: bytes) -> None:
     async def main() -> None:
         server = Server(200, takes_s=1)
         shared = with_sharing(server)
@@ -418,7 +421,7 @@ def test_whatever_may_change_the_answer_makes_another_call(changed: bytes) -> No
     run(main())
 
 
-def test_samples_stay_samples() -> None:
+def test_sampled_requests_are_not_shared() -> None:
     async def main() -> None:
         server = Server(200, takes_s=1)
         shared = with_sharing(server)
@@ -430,11 +433,11 @@ def test_samples_stay_samples() -> None:
     run(main())
 
 
-def test_too_many_that_wait_are_refused_at_once() -> None:
+def test_full_queue_rejects_immediately() -> None:
     async def main() -> None:
         guarded = with_throttle(Server(200, takes_s=9), Throttle(1, waiting=1))
         tasks = [asyncio.ensure_future(guarded(CALL)) for _ in range(3)]
-        with pytest.raises(Overloaded, match="1 calls wait"):
+        with pytest.raises(Overloaded, match="1 calls are already queued"):
             await tasks[2]
         await asyncio.gather(*tasks[:2])
 
@@ -444,7 +447,7 @@ def test_too_many_that_wait_are_refused_at_once() -> None:
 # Hedging.
 
 
-def test_a_call_that_takes_unusually_long_is_made_again_but_only_a_few() -> None:
+def test_slow_requests_are_hedged_within_the_budget() -> None:
     async def main() -> None:
         count = 0
 
@@ -466,7 +469,7 @@ def test_a_call_that_takes_unusually_long_is_made_again_but_only_a_few() -> None
     run(main())
 
 
-def test_of_a_hedged_call_the_loser_is_hung_up_on() -> None:
+def test_losing_hedge_is_cancelled() -> None:
     async def main() -> None:
         slow = Server(200, takes_s=9)
         hedges = Hedges()
@@ -482,7 +485,7 @@ def test_of_a_hedged_call_the_loser_is_hung_up_on() -> None:
 # Spans.
 
 
-def test_a_span_ends_with_the_answer_and_tells_tokens_by_their_usual_names() -> None:
+def test_span_ends_with_the_response_and_records_usage() -> None:
     async def main() -> None:
         spans = Spans("node")
         span = begin_span(spans, STREAMED)

@@ -1,4 +1,4 @@
-"""How nodes without a word between them find the pace of a server that refuses without a number; in virtual time."""
+"""Uncoordinated throttles converge on an undisclosed rate limit, in virtual time."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ MINUTES = 5
 
 
 class Server:
-    """Takes what `takes` lets through, half a second each. It counts from the second minute."""
+    """A server that admits requests according to `takes`, at 0.5 s each. Counters skip the first minute."""
 
     def __init__(self, takes: Callable[[float, int], bool]) -> None:
         self._takes = takes
@@ -40,7 +40,7 @@ class Server:
 
 
 def within(calls: int, window_s: float) -> Callable[[float, int], bool]:
-    """So many in any such time."""
+    """Return a sliding-window rate limiter."""
     taken: deque[float] = deque()
 
     def takes(now_s: float, _: int) -> bool:
@@ -60,7 +60,7 @@ class Endpoint:
 
 
 async def live_through(server: Server, nodes: int) -> None:
-    """As many programs as the nodes have places for, and some more, ask without a pause."""
+    """Send requests continuously from more programs than the nodes have slots."""
     endpoints = [Endpoint(server) for _ in range(nodes)]
 
     def choose(failed: Collection[Endpoint]) -> Endpoint | None:
@@ -74,7 +74,7 @@ async def live_through(server: Server, nodes: int) -> None:
 
     programs = [asyncio.create_task(program()) for _ in range(20 * nodes)]
     done, _ = await asyncio.wait(programs, timeout=60.0 * MINUTES)
-    assert not done, "nobody gives up"
+    assert not done, "no program gives up"
     for one in programs:
         one.cancel()
     await asyncio.gather(*programs, return_exceptions=True)
@@ -91,10 +91,10 @@ async def live_through(server: Server, nodes: int) -> None:
     ],
     ids=["30 a minute", "300 a minute", "10 a second", "6 at once"],
 )
-def test_nearly_all_is_used_that_a_server_gives_and_few_calls_are_refused(
+def test_throughput_nears_the_limit_with_few_rejections(
     takes: Callable[[], Callable[[float, int], bool]], a_minute: int, refused: float, nodes: int
 ) -> None:
-    """a_minute: what it answers at best. refused: so many for each answer at most."""
+    """a_minute: the server's capacity. refused: the maximum rejections per success."""
     chance.seed(nodes)
     server = Server(takes())
     run(live_through(server, nodes))
@@ -102,7 +102,7 @@ def test_nearly_all_is_used_that_a_server_gives_and_few_calls_are_refused(
     assert server.refused <= refused * server.answered
 
 
-def test_a_few_refusals_at_the_beginning_slow_nobody_down_for_long() -> None:
+def test_throughput_recovers_from_early_rejections() -> None:
     refusals = iter(range(8))
     server = Server(lambda _, __: next(refusals, None) is None)
     run(live_through(server, 3))

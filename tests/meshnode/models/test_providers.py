@@ -1,4 +1,4 @@
-"""Endpoints that answer as their vendors document, asked in each form that a client may speak."""
+"""Providers and API translation, against stubs that follow the vendors' documentation."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def call(form: Form = "chat", *, stream: bool = False, **fields: Any) -> Call:
 
 
 async def told(answer: Answer) -> list[dict[str, Any]]:
-    """The events of a streamed answer."""
+    """Decode the events of a streamed response."""
     assert answer.body is None
     cut = Events()
     found = [data_of(event) for event in cut.feed(await answer.read())]
@@ -59,10 +59,10 @@ async def told(answer: Answer) -> list[dict[str, Any]]:
     return [json.loads(data) for data in found if data != b"[DONE]"]
 
 
-# OpenAI's interface.
+# OpenAI API.
 
 
-async def test_a_body_passes_untouched_but_for_the_models_name(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_body_is_unchanged_except_for_the_model_name(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("THE_KEY", "sk-secret-of-this-host")
     async with endpoint("openai", said("hello"), key_env="THE_KEY") as (stub, ask):
         answer = await ask(call(new_thing={"a": [1.50, None]}, seed=12345678901234567890))
@@ -75,7 +75,7 @@ async def test_a_body_passes_untouched_but_for_the_models_name(monkeypatch: pyte
         assert asked.json["model"] == "real-name"
 
 
-async def test_azures_way_to_name_things() -> None:
+async def test_azure_path_and_key_header() -> None:
     async with Stub(said("hello")) as stub:
         base = f"{stub.base}/openai/deployments/mine?api-version=2024-10-21"
         provider = provider_of(ModelSettings(base=base, api="azure"), "the-key")
@@ -87,8 +87,8 @@ async def test_azures_way_to_name_things() -> None:
 
 
 @pytest.mark.parametrize("wanted", [True, False])
-async def test_tokens_of_a_stream_are_counted_and_shown_to_who_asked(wanted: bool) -> None:
-    """Usage of streamed answers gets lost where the last event is odd, or was not asked for."""
+async def test_stream_usage_is_counted_and_forwarded_only_on_request(wanted: bool) -> None:
+    """Usage is easily lost if the last event is unusual or the client did not request it."""
     odd = events(chunk("a"), chunk("b", usage=USAGE), "[DONE]")
     for way, texts in ((streamed("a", "b"), 3), (odd, 2)):
         async with endpoint("openai", way) as (_, ask):
@@ -100,7 +100,7 @@ async def test_tokens_of_a_stream_are_counted_and_shown_to_who_asked(wanted: boo
             assert len(found) == texts + (wanted and way is not odd)
 
 
-async def test_of_a_stream_that_breaks_off_as_much_is_counted_as_came() -> None:
+async def test_broken_stream_has_estimated_usage() -> None:
     async with endpoint("openai", events(chunk("a"), chunk("b"), chunk("c"), end=b"")) as (_, ask):
         answer = await ask(call(stream=True))
         over: list[Any] = []
@@ -110,7 +110,7 @@ async def test_of_a_stream_that_breaks_off_as_much_is_counted_as_came() -> None:
         assert over == [(RemoteError, Usage(0, 3, 0, estimated=True))]
 
 
-async def test_a_server_that_knows_no_stream_options_is_asked_without() -> None:
+async def test_unsupported_stream_options_are_dropped() -> None:
     async def old(asked: Asked, write: Write) -> None:
         refused = whole(400, {"error": {"message": "extra field stream_options"}})
         await (refused if "stream_options" in asked.json else events(chunk("a"), "[DONE]"))(asked, write)
@@ -121,7 +121,7 @@ async def test_a_server_that_knows_no_stream_options_is_asked_without() -> None:
         assert len(stub.asked) == 3  # it remembers
 
 
-async def test_an_error_in_place_of_the_first_event_is_a_refusal() -> None:
+async def test_leading_error_event_becomes_an_error_response() -> None:
     error = {"error": {"message": "slow down, try again in 1.5s", "type": "rate_limit_error", "code": None}}
     async with endpoint("openai", events(error)) as (_, ask):
         answer = await ask(call(stream=True))
@@ -132,20 +132,20 @@ async def test_an_error_in_place_of_the_first_event_is_a_refusal() -> None:
     ("way", "match"),
     [
         (whole(200, b"<html>login</html>", {"content-type": "text/html"}), "answered with text/html instead of JSON"),
-        (raw(b"SSH-2.0-OpenSSH\r\n"), "speaks no HTTP"),
+        (raw(b"SSH-2.0-OpenSSH\r\n"), "did not respond with HTTP"),
         (raw(b"", then_close=True), "hung up without an answer"),
         (raw(b"HTTP/1.1 200 OK\r\ncontent-length: 99\r\n\r\n{", then_close=True), "hung up in the middle"),
         (raw(b"HTTP/1.1 200 OK\r\n" + b"x: " + b"y" * 70_000 + b"\r\n"), "bytes of headers"),
-        (events(), "answered with nothing"),
+        (events(), "sent an empty response"),
     ],
 )
-async def test_what_is_no_answer_is_a_clear_error(way: Way, match: str) -> None:
+async def test_invalid_response_raises_a_clear_error(way: Way, match: str) -> None:
     async with endpoint("openai", way) as (_, ask):
         with pytest.raises(Exception, match=match):
-            await ask(call(stream=match == "answered with nothing"))
+            await ask(call(stream=match == "sent an empty response"))
 
 
-async def test_connections_are_kept_and_who_stops_reading_hangs_up() -> None:
+async def test_connections_are_reused_and_aborted_on_early_close() -> None:
     async with endpoint("openai", said("a"), said("b"), events("x", "y", pause_s=60)) as (stub, ask):
         await ask(call())
         await ask(call())
@@ -155,7 +155,7 @@ async def test_connections_are_kept_and_who_stops_reading_hangs_up() -> None:
         await stub.asked[2].gone.wait()
 
 
-async def test_a_kept_connection_that_the_server_closed_costs_no_call() -> None:
+async def test_stale_pooled_connection_is_retried() -> None:
     closing = raw(b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\n{}", then_close=True)
     async with endpoint("openai", closing) as (stub, ask):
         for _ in range(5):
@@ -163,11 +163,11 @@ async def test_a_kept_connection_that_the_server_closed_costs_no_call() -> None:
         assert len(stub.asked) == 5
 
 
-# Forms that a server lacks.
+# API fallback.
 
 
 def only_chat(*ways: Way) -> Way:
-    """A server that has none of the newer forms."""
+    """Simulate a server that only supports chat completions."""
 
     async def way(asked: Asked, write: Write) -> None:
         known = asked.path.endswith("chat/completions")
@@ -176,7 +176,7 @@ def only_chat(*ways: Way) -> Way:
     return way
 
 
-async def test_anthropics_clients_are_answered_by_a_server_that_only_chats() -> None:
+async def test_messages_request_falls_back_to_chat() -> None:
     async with endpoint("openai", only_chat(said("hello"))) as (stub, ask):
         body = {
             "max_tokens": 50,
@@ -201,7 +201,7 @@ async def test_anthropics_clients_are_answered_by_a_server_that_only_chats() -> 
         assert len(stub.asked) == 3  # it remembers
 
 
-async def test_a_streamed_chat_becomes_events_of_messages_and_of_responses() -> None:
+async def test_chat_stream_translates_to_messages_and_responses_events() -> None:
     async def way(asked: Asked, write: Write) -> None:
         function = {"name": "look", "arguments": ""}
         called = {"tool_calls": [{"index": 0, "id": "t1", "type": "function", "function": function}]}
@@ -233,7 +233,7 @@ async def test_a_streamed_chat_becomes_events_of_messages_and_of_responses() -> 
         assert (done["output"][1]["call_id"], done["output"][1]["arguments"]) == ("t1", '{"a":1}')
 
 
-async def test_a_refusal_keeps_the_form_of_its_client() -> None:
+async def test_error_uses_the_client_format() -> None:
     refused = whole(429, {"error": {"message": "too much", "type": "x", "code": "insufficient_quota"}})
     async with endpoint("openai", only_chat(refused)) as (_, ask):
         answer = await ask(call("messages", max_tokens=5))
@@ -242,7 +242,7 @@ async def test_a_refusal_keeps_the_form_of_its_client() -> None:
         assert answer.headers["x-should-retry"] == "false"
 
 
-# Anthropic's interface.
+# Anthropic API.
 
 MESSAGE = {
     "id": "m1",
@@ -255,7 +255,7 @@ MESSAGE = {
 }
 
 
-async def test_a_chat_with_anthropics_interface() -> None:
+async def test_anthropic_chat() -> None:
     async with endpoint("anthropic", whole(200, MESSAGE)) as (stub, ask):
         picture = {"type": "image_url", "image_url": {"url": "data:image/png;base64,iVBORw0KGgo="}}
         messages = [
@@ -277,7 +277,7 @@ async def test_a_chat_with_anthropics_interface() -> None:
         assert (asked.json["tool_choice"], asked.json["top_k"], asked.json["temperature"]) == ({"type": "any"}, 5, 1)
 
 
-async def test_a_stream_of_anthropics_in_both_forms() -> None:
+async def test_anthropic_stream_in_both_formats() -> None:
     begun = {**MESSAGE, "content": [], "usage": {**MESSAGE["usage"], "output_tokens": 1}}  # type: ignore[dict-item]
     text = {"type": "content_block_delta", "index": 0, "delta": {"type": "text_delta", "text": "hello"}}
     way = events(
@@ -299,7 +299,7 @@ async def test_a_stream_of_anthropics_in_both_forms() -> None:
         assert (found[-1]["choices"][0]["finish_reason"], answer.usage) == ("length", Usage(10, 7, 4))
 
 
-async def test_a_stream_of_anthropics_that_breaks_off_is_counted_as_far_as_it_came() -> None:
+async def test_broken_anthropic_stream_has_estimated_usage() -> None:
     text = {"type": "content_block_delta", "index": 0, "delta": {"type": "text_delta", "text": "a"}}
     way = events({"type": "message_start", "message": {**MESSAGE, "content": []}}, text, text, end=b"")
     async with endpoint("anthropic", way) as (_, ask):
@@ -311,19 +311,19 @@ async def test_a_stream_of_anthropics_that_breaks_off_is_counted_as_far_as_it_ca
         assert answer.usage.completion >= 2
 
 
-async def test_embeddings_where_there_are_none() -> None:
+async def test_anthropic_rejects_embeddings() -> None:
     async with endpoint("anthropic", said("x")) as (_, ask):
-        with pytest.raises(InvalidInput, match="makes no embeddings"):
+        with pytest.raises(InvalidInput, match="does not support embeddings"):
             await ask(call("embeddings", input="x"))
 
 
-# Gemini's interface.
+# Gemini API.
 
 CANDIDATE = {"content": {"role": "model", "parts": [{"text": "hello"}]}, "finishReason": "STOP"}
 COUNTED = {"promptTokenCount": 9, "candidatesTokenCount": 2, "thoughtsTokenCount": 5}
 
 
-async def test_a_chat_with_geminis_interface() -> None:
+async def test_gemini_chat() -> None:
     called = {"functionCall": {"name": "look", "args": {"a": 1}}, "thoughtSignature": "sig"}
     candidate = {"content": {"parts": [called]}, "finishReason": "STOP"}
     way = whole(200, {"candidates": [candidate], "usageMetadata": COUNTED})
@@ -344,7 +344,7 @@ async def test_a_chat_with_geminis_interface() -> None:
         assert result["parts"][0]["functionResponse"] == {"name": "look", "response": {"result": "cat"}}
 
 
-async def test_a_stream_and_vectors_of_geminis() -> None:
+async def test_gemini_stream_and_embeddings() -> None:
     first = {"candidates": [{"content": {"parts": [{"text": "hel"}]}}], "usageMetadata": {"promptTokenCount": 9}}
     last = {"candidates": [{**CANDIDATE, "content": {"parts": [{"text": "lo"}]}}], "usageMetadata": COUNTED}
     async with endpoint("gemini", events(first, last)) as (stub, ask):
@@ -356,7 +356,7 @@ async def test_a_stream_and_vectors_of_geminis() -> None:
         assert [one["embedding"] for one in found["data"]] == [[0.5, 1.0], [2.0, 0.0]]
 
 
-# When to ask again.
+# Retry hints.
 
 
 @pytest.mark.parametrize(
@@ -376,10 +376,10 @@ async def test_a_stream_and_vectors_of_geminis() -> None:
         ("gemini", 429, {}, {"details": [{"violations": [{"quotaId": "GenerateRequestsPerDay"}]}]}, None),
     ],
 )
-async def test_all_ways_to_say_when(
+async def test_retry_hints_are_normalized(
     api: str, status: int, headers: dict[str, str], error: dict[str, Any], wait_ms: str | None
 ) -> None:
-    """wait_ms: "" is not said, None final."""
+    """wait_ms: "" means no delay was given, and None a permanent error."""
     async with endpoint(api, whole(status, {"error": error}, headers)) as (_, ask):
         answer = await ask(call())
         assert answer.status == status

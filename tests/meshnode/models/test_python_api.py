@@ -1,4 +1,4 @@
-"""What Python code may ask a model with; anything else is refused before any model is asked."""
+"""Argument validation in the Python model API, before any request is sent."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from meshnode.models.request_types import Answer, Call
 
 
 class Asked(Exception):
-    """With the call that reached the models."""
+    """Raised with the request that reached the backend."""
 
 
 async def ask(call: Call) -> Answer:
@@ -28,22 +28,22 @@ async def streamed(*given: Any, **fields: Any) -> list[str]:
 
 
 WRONG: list[tuple[tuple[Any, ...], dict[str, Any], str]] = [
-    (("small", 5), {}, "the messages are a int; give a question as text, or a list of messages: [{'role'"),
-    (("small", None), {}, "the messages are a NoneType; give a question as text"),
-    (("small", b"why"), {}, "the messages are a bytes; give"),
-    (("small", {"role": "user", "content": "why"}), {}, "the messages are a dict; give a question as text, or a list"),
-    (("small", ["why"]), {}, "message 0 is a str; give"),
-    ((5, "why"), {}, "the model is a int; give its name, a text such as 'small'"),
+    (("small", 5), {}, "the messages are a int; pass a string or a list of messages: [{'role'"),
+    (("small", None), {}, "the messages are a NoneType; pass a string"),
+    (("small", b"why"), {}, "the messages are a bytes; pass"),
+    (("small", {"role": "user", "content": "why"}), {}, "the messages are a dict; pass a string or a list"),
+    (("small", ["why"]), {}, "message 0 is a str; pass"),
+    ((5, "why"), {}, "the model is a int; pass its name as a string, such as 'small'"),
     (("small", "why"), {"timeout_s": "5"}, "timeout_s is '5'; give a number of seconds, or leave it out"),
     (("small", "why"), {"reuse": "no"}, "reuse is 'no'; give True or False, or leave it out"),
-    (("small", "why"), {"tools": object()}, "a call to a model has to become JSON: "),
-    (("small", "half an emoji: \ud83d"), {}, "a call to a model has to become JSON: "),
+    (("small", "why"), {"tools": object()}, "a model request must be JSON-serializable: "),
+    (("small", "half an emoji: \ud83d"), {}, "a model request must be JSON-serializable: "),
 ]
 
 
 @pytest.mark.parametrize("way", [python_api.chat, streamed])
 @pytest.mark.parametrize(("given", "fields", "said"), WRONG)
-async def test_what_no_model_can_be_asked_is_refused(
+async def test_invalid_chat_arguments_are_rejected(
     way: Callable[..., Any], given: tuple[Any, ...], fields: dict[str, Any], said: str
 ) -> None:
     with pytest.raises(InvalidInput) as refused:
@@ -54,18 +54,18 @@ async def test_what_no_model_can_be_asked_is_refused(
 @pytest.mark.parametrize(
     ("given", "said"),
     [
-        (("small", 5), "the texts are a int; give a text, or a list of them"),
-        (("small", [object()]), "a call to a model has to become JSON: "),
-        ((None, "a"), "the model is a NoneType; give its name"),
+        (("small", 5), "the texts are a int; pass a string or a list of strings"),
+        (("small", [object()]), "a model request must be JSON-serializable: "),
+        ((None, "a"), "the model is a NoneType; pass its name"),
     ],
 )
-async def test_so_is_what_has_no_vector(given: tuple[Any, ...], said: str) -> None:
+async def test_invalid_embed_arguments_are_rejected(given: tuple[Any, ...], said: str) -> None:
     with pytest.raises(InvalidInput) as refused:
         await python_api.embed(ask, *given)
     assert str(refused.value).startswith(said)
 
 
-async def test_messages_may_be_of_any_type_that_becomes_one() -> None:
+async def test_any_serializable_object_can_be_a_message() -> None:
     @dataclass
     class Message:
         role: str
@@ -79,6 +79,6 @@ async def test_messages_may_be_of_any_type_that_becomes_one() -> None:
     ]
 
 
-def test_blocking_code_is_told_the_same() -> None:
+def test_blocking_api_validates_arguments() -> None:
     with meshnode.connect() as mesh, pytest.raises(InvalidInput, match="the messages are a int"):
         mesh.models.chat("small", 5)

@@ -1,4 +1,4 @@
-"""What a caller hears when the node that answers it dies: by its name, for people know no ids."""
+"""Errors identify a failed peer by name rather than by id."""
 
 from __future__ import annotations
 
@@ -38,10 +38,14 @@ class Dying:
     [
         (False, (), "no reply from b on inference in the time given"),
         (True, (), "b is unreachable on inference"),
-        (True, (Part(b"data: {}\n\n", 200),), "the node that answered broke off: b is unreachable on inference"),
+        (
+            True,
+            (Part(b"data: {}\n\n", 200),),
+            "the stream from the serving node broke off: b is unreachable on inference",
+        ),
     ],
 )
-async def test_a_node_that_dies_is_called_by_its_name(stream: bool, parts: tuple[Part, ...], told: str) -> None:
+async def test_error_names_the_dead_node(stream: bool, parts: tuple[Part, ...], told: str) -> None:
     names = {NODE: "b"}
     peers = Peers(Dying(names, *parts), lambda: names)  # type: ignore[arg-type]
     peers.hear(NODE, [Offer("small", 1)])

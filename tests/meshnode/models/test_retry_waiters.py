@@ -1,4 +1,4 @@
-"""Calls that a model's server refuses for long: what their callers are told, and what ends the wait."""
+"""Long rate limit cooldowns: how they are reported and cleared."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def refuses(after_s: int) -> Way:
     return whole(429, {"error": {"message": "Rate limit reached"}}, {"retry-after": str(after_s)})
 
 
-async def test_a_reload_ends_a_rest_that_a_server_has_asked_for() -> None:
+async def test_reload_clears_a_cooldown() -> None:
     async with Stub(refuses(3600)) as stub, mesh({"small": {"base": stub.base}}, {}) as (offering, asking):
         for node in (offering, asking):
             for _ in range(2):
@@ -30,7 +30,7 @@ async def test_a_reload_ends_a_rest_that_a_server_has_asked_for() -> None:
         assert (await asking.models.chat("small", "hi")).text == "hello"
 
 
-async def test_whoever_waits_for_it_asks_then_from_any_node() -> None:
+async def test_reload_wakes_waiting_requests_on_all_nodes() -> None:
     async with Stub(refuses(300)) as stub, mesh({"small": {"base": stub.base}}, {}) as nodes:
         asked = [asyncio.ensure_future(node.models.chat("small", f"hi {node.name}")) for node in nodes]
         await until(lambda: [offer.state for _, offer in nodes[1].models.offers()] == ["busy"])
@@ -42,5 +42,5 @@ async def test_whoever_waits_for_it_asks_then_from_any_node() -> None:
         assert [one.text for one in await asyncio.wait_for(asyncio.gather(*asked), 20)] == ["hello"] * 2
 
 
-def test_a_time_is_told_as_people_say_it() -> None:
+def test_duration_formatting() -> None:
     assert [lasting(one) for one in (7.44, 59.7, 594, 7500)] == ["7.4 s", "1 min", "9 min 54 s", "2 h 5 min"]

@@ -1,4 +1,4 @@
-"""Two hosts with a model server each say twice as much as one, to a client that knows a single address."""
+"""Two hosts with a model server each double the throughput of a client that knows one address."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ TOKEN_S = 0.01
 
 
 class Paced:
-    """A server that says a token each TOKEN_S, to PLACES clients at once; the others wait."""
+    """A server that generates a token every TOKEN_S for up to PLACES concurrent clients."""
 
     def __init__(self, running: list[Paced]) -> None:
         self._places = asyncio.Semaphore(PLACES)
-        self._running = running  # of all servers, one for each call
+        self._running = running  # shared by all servers; one entry per request
         self.answered = self.most = 0
 
     async def __call__(self, asked: Asked, write: Write) -> None:
@@ -35,7 +35,7 @@ class Paced:
 
 
 async def tokens_s(base: str, key: str) -> float:
-    """What OpenAI's client gets with eight calls at once."""
+    """Measure tokens per second with OpenAI's client and eight concurrent requests."""
     at_once = asyncio.Semaphore(8)
     loop = asyncio.get_running_loop()
     async with openai.AsyncOpenAI(base_url=base, api_key=key) as client:
@@ -72,6 +72,6 @@ async def test_an_unchanged_client_gets_twice_the_tokens() -> None:
                 await asyncio.sleep(0.01)
         together = await tokens_s(f"http://{nodes[0].ready['http']}/v1", nodes[0].model_key or "")
     print(f"one server {alone:.0f} tokens/s, two hosts {together:.0f}: {together / alone:.2f} times")
-    # Where the machine has time, that is twice as much. What both do at once does not depend on it.
+    # Assert on concurrency, which unlike throughput does not depend on machine load.
     assert max(pace.most for pace in paces) == 2 * PLACES
     assert min(pace.answered for pace in paces) > CALLS / 4

@@ -1,4 +1,4 @@
-"""The HTTP server of a stand-in for a node, and a client of it."""
+"""Fixtures for a fake node, its HTTP server and a client."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A node's outside without its inside: what the HTTP server needs, settable by a test."""
+"""A configurable fake node with the interface that the HTTP server needs."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ PATIENCE_S = 60.0  # only reached when something is wrong
 
 
 class Echoes:
-    """Events and queries of a mesh in which node-a says back what it is asked."""
+    """Fake gossip events, where node-a echoes queries."""
 
     def __init__(self) -> None:
         self.sent: list[tuple[str, Any]] = []
@@ -37,7 +37,7 @@ class Echoes:
 
 
 class Alone:
-    """The facade of a mesh in which nobody answers and nothing happens."""
+    """A fake mesh with no reachable peers."""
 
     me = Member(name="node-a", node_id="aa", state="alive", address="127.0.0.1:7700")
 
@@ -63,7 +63,7 @@ class Alone:
 
 
 class NoModels:
-    """A mesh without any."""
+    """An empty model service."""
 
     spending = Spending(None)
     limits = SimpleNamespace(period=lambda account, per: 0)
@@ -76,7 +76,7 @@ class NoModels:
 
 
 class NoEcosystems:
-    """Nor any of these."""
+    """An ecosystem service with no roles by default."""
 
     def __init__(self) -> None:
         self.roles: list[dict[str, Any]] = []

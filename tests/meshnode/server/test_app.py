@@ -1,4 +1,4 @@
-"""The HTTP side over real sockets, with a stand-in for the node."""
+"""The HTTP API over real sockets, with a fake node."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def routes_of(app: Any) -> list[Route]:
 
 
 async def beginning(response: httpx.Response) -> str:
-    """The first part of an endless answer; "" if nothing comes for a moment."""
+    """Return the first chunk of an endless response, or "" if none arrives promptly."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(0.1):
             async for part in response.aiter_text():
@@ -63,7 +63,7 @@ async def test_every_route_without_a_token_reads_or_is_refused(
     for route in routes:
         for method in sorted(route.methods or ()):
             path = route.path.replace("{name:path}", "retries").replace("{run}", "kept").replace("{other}", "kept")
-            endless = path.endswith(("/watch", "/events", "/tap"))  # of these the first that comes, if anything does
+            endless = path.endswith(("/watch", "/events", "/tap"))  # read only their first chunk
             async with client.stream(method, path, params={"text": "x"} if "search" in path else None) as response:
                 text = await beginning(response) if endless else (await response.aread()).decode()
             if method in ("GET", "HEAD"):
@@ -112,9 +112,7 @@ async def test_names_of_this_machine_are_accepted(client: httpx.AsyncClient, hos
     assert (await client.get("/members", headers={"Host": host})).status_code == 200
 
 
-async def test_the_machines_full_name_is_accepted_and_no_other_like_it(
-    client: httpx.AsyncClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_only_the_real_fqdn_is_accepted(client: httpx.AsyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("socket.getfqdn", lambda: "Node-A.example.com")
     for host, code in (("node-a.evil.example", 421), ("node-a.example.com:7705", 200), ("node-a.example.com.", 200)):
         assert (await client.get("/metrics", headers={"Host": host})).status_code == code
@@ -141,7 +139,7 @@ async def test_a_cross_site_fetch_is_refused_but_a_link_may_be_followed(client: 
     assert (await client.get("/status", headers={**cross, "Sec-Fetch-Mode": "navigate"})).status_code == 200
 
 
-async def test_an_answer_waits_for_no_acknowledgement(server: HttpServer) -> None:
+async def test_connections_set_tcp_nodelay(server: HttpServer) -> None:
     _, writer = await asyncio.open_connection(*server.address.rsplit(":", 1))
     while not (connections := server._server.server_state.connections):  # noqa: ASYNC110 - the server has no event for it
         await asyncio.sleep(0)
@@ -183,7 +181,7 @@ async def test_an_event_and_a_query_reach_the_node_and_bad_ones_are_refused(
     assert "timeout_s" in refused.json()["error"]["message"]
 
 
-async def test_programs_name_the_nodes_that_live(client: httpx.AsyncClient) -> None:
+async def test_programs_list_only_live_nodes(client: httpx.AsyncClient) -> None:
     assert (await client.get("/programs")).json() == [{"name": "qa", "nodes": ["node-a"]}]
 
 
@@ -195,7 +193,7 @@ async def test_health_is_degraded_when_a_part_is(node: StandIn, client: httpx.As
     assert health["components"]["storage"]["error"] == "disk full"
 
 
-async def test_metrics_are_what_the_node_counts(client: httpx.AsyncClient) -> None:
+async def test_metrics_reflect_node_statistics(client: httpx.AsyncClient) -> None:
     response = await client.get("/metrics")
     assert response.headers["content-type"].startswith("text/plain; version=0.0.4")
     lines = response.text.splitlines()
@@ -211,7 +209,7 @@ async def test_metrics_are_what_the_node_counts(client: httpx.AsyncClient) -> No
     assert not any(line.startswith("meshnode_raft") for line in lines)
 
 
-async def test_metrics_tell_what_went_wrong_and_how_each_role_does(
+async def test_error_and_role_metrics(
     node: StandIn, client: httpx.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(node, "status", lambda: {**StandIn().status(), "errors": {"busy": 3, "disk": 1}})
@@ -231,7 +229,7 @@ async def test_metrics_tell_what_went_wrong_and_how_each_role_does(
     } <= set(lines)
 
 
-async def test_metrics_tell_the_workers_apart_from_their_tasks(node: StandIn, client: httpx.AsyncClient) -> None:
+async def test_worker_and_task_metrics_are_separate(node: StandIn, client: httpx.AsyncClient) -> None:
     counts = {"done": 5, "raised": 2, "tasks_given_up": 1, "restarts": 4, "given_up": ["worker-1"]}
     node.components["workers"] = {"status": "degraded", **counts}
     lines = (await client.get("/metrics")).text.splitlines()
@@ -264,7 +262,7 @@ async def test_a_call_reaches_the_named_peer_or_this_node(node: StandIn, client:
         b'{"method": "\xff"}',
     ],
 )
-async def test_a_malformed_call_is_the_callers_fault(node: StandIn, client: httpx.AsyncClient, body: bytes) -> None:
+async def test_malformed_call_returns_400(node: StandIn, client: httpx.AsyncClient, body: bytes) -> None:
     response = await client.post("/call", content=body, headers=BEARER)
     assert response.status_code == 400
     assert response.json()["error"]["code"] == "malformed"
@@ -279,13 +277,13 @@ async def test_an_error_of_the_mesh_keeps_its_code(client: httpx.AsyncClient) ->
     }
 
 
-async def test_a_crash_of_ours_is_an_error_without_its_inside(node: StandIn, client: httpx.AsyncClient) -> None:
+async def test_internal_error_hides_its_details(node: StandIn, client: httpx.AsyncClient) -> None:
     node.answer = lambda _: 1 / 0
     response = await client.post("/call", json={"method": "echo"}, headers=BEARER)
     assert response.status_code == 500
     assert response.json()["error"] == {
         "code": "internal",
-        "message": "ZeroDivisionError while answering; see the node's log",
+        "message": "ZeroDivisionError while handling the request; see the node's log",
     }
 
 
@@ -299,7 +297,7 @@ async def test_a_body_too_large_is_refused(node: StandIn, client: httpx.AsyncCli
     assert response.json()["error"]["code"] == "too_large"
 
 
-async def test_a_caller_who_hangs_up_cancels_the_call(node: StandIn, server: HttpServer) -> None:
+async def test_disconnect_cancels_the_call(node: StandIn, server: HttpServer) -> None:
     writer = await post_raw(server, "/call", b'{"method": "hang"}')
     await asyncio.wait_for(node.working.wait(), PATIENCE_S)
     writer.close()
@@ -315,7 +313,7 @@ async def test_evaluation_streams_progress_then_the_result(node: StandIn, client
     assert node.evaluated == lines[1:]
 
 
-async def test_progress_arrives_while_examples_still_go_out(node: StandIn, client: httpx.AsyncClient) -> None:
+async def test_progress_arrives_during_the_upload(node: StandIn, client: httpx.AsyncClient) -> None:
     seen = asyncio.Event()
 
     async def examples() -> AsyncIterator[bytes]:
@@ -395,7 +393,7 @@ async def test_an_error_after_progress_is_the_last_line(node: StandIn, client: h
     assert b'{"error":{"code":"' in rest
 
 
-async def test_a_client_who_hangs_up_cancels_the_evaluation(node: StandIn, server: HttpServer) -> None:
+async def test_disconnect_cancels_the_evaluation(node: StandIn, server: HttpServer) -> None:
     node.pause.clear()
     writer = await post_raw(server, "/evaluate", b'{"program": "qa", "metric": "exact"}\n{"q": 1}\n')
     await asyncio.wait_for(node.working.wait(), PATIENCE_S)
@@ -424,7 +422,7 @@ async def test_garbage_does_not_stop_the_server(client: httpx.AsyncClient, serve
     assert (await client.post("/call", json={"method": "echo", "args": 1}, headers=BEARER)).json() == {"result": 1}
 
 
-async def test_closing_cuts_what_hangs_and_frees_the_port(node: StandIn) -> None:
+async def test_close_cancels_hung_requests_and_frees_the_port(node: StandIn) -> None:
     server = await serve(node)
     host, port = server.address.rsplit(":", 1)
     writer = await post_raw(server, "/call", b'{"method": "hang"}')
@@ -436,7 +434,7 @@ async def test_closing_cuts_what_hangs_and_frees_the_port(node: StandIn) -> None
     writer.close()
 
 
-async def test_who_is_cut_by_a_node_that_stops_is_told_so_and_the_log_has_no_crash(node: StandIn, caplog: Any) -> None:
+async def test_shutdown_ends_an_evaluation_without_logging_a_crash(node: StandIn, caplog: Any) -> None:
     server = await serve(node)
     node.pause.clear()
     hanging = await post_raw(server, "/call", b'{"method": "hang"}')
@@ -495,7 +493,7 @@ async def post_raw(server: HttpServer, path: str, body: bytes) -> asyncio.Stream
 @pytest.mark.parametrize(
     ("failure", "code"), [(None, "outcome_unknown"), (StorageFull("log: no space left to write"), "storage_full")]
 )
-async def test_a_request_that_a_stopping_node_cuts_off_is_told_why(
+async def test_request_cancelled_by_shutdown_gets_the_reason(
     node: StandIn, server: HttpServer, client: httpx.AsyncClient, failure: Exception | None, code: str
 ) -> None:
     asked = asyncio.ensure_future(client.post("/call", json={"method": "hang"}, headers=BEARER))

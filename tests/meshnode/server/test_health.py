@@ -18,7 +18,7 @@ from tests.ports import free_base
 DISK = {"sync": {"max_s": 0.01}, "sync_age_s": 0.0, "failed": None}
 
 
-def test_a_node_with_a_leader_and_a_good_disk_is_well() -> None:
+def test_node_with_a_leader_and_working_disk_is_healthy() -> None:
     health = state_health({"leader": "aa", "term": 3, "log": DISK})
     assert health["consensus"] == {"status": "ok", "leader": "aa", "term": 3}
     assert health["storage"]["status"] == "ok"
@@ -28,7 +28,7 @@ def test_no_leader_is_degraded() -> None:
     assert state_health({"leader": None, "term": 3, "log": DISK})["consensus"]["status"] == "degraded"
 
 
-def test_a_lost_log_is_told_by_who_lost_it_and_by_the_leader() -> None:
+def test_lost_log_is_reported_by_the_node_and_the_leader() -> None:
     ours = state_health({"leader": "aa", "term": 3, "log": {**DISK, "has_forgotten": True, "repaired": "x.wal: cut"}})
     assert ours["consensus"]["status"] == "degraded"
     assert "has no vote" in ours["consensus"]["problem"]
@@ -42,16 +42,16 @@ def test_a_lost_log_is_told_by_who_lost_it_and_by_the_leader() -> None:
     ("change", "status"),
     [({"failed": "No space left on device"}, "failed"), ({"sync_age_s": SLOW_SYNC_S + 1}, "degraded")],
 )
-def test_a_disk_that_fails_or_hangs_is_told(change: dict[str, Any], status: str) -> None:
+def test_failed_or_slow_disk_is_reported(change: dict[str, Any], status: str) -> None:
     assert state_health({"leader": "aa", "log": {**DISK, **change}})["storage"]["status"] == status
 
 
 @pytest.mark.parametrize("log", [None, {}, {"proposals_committed": 1}])
-def test_a_node_that_keeps_nothing_has_no_storage_to_be_ill(log: Any) -> None:
+def test_storage_is_off_without_a_disk(log: Any) -> None:
     assert state_health({"leader": "aa", "log": log})["storage"] == {"status": "off"}
 
 
-async def test_health_and_metrics_are_told_once_programs_asked_a_model_that_has_a_price() -> None:
+async def test_health_and_metrics_report_priced_model_usage() -> None:
     async with Stub(talks("hel", "lo")) as stub:
         models = {"small": {"base": stub.base, "price_input": 1.0, "price_output": 2.0}}
         config = Config(port=0, models=models, workers=1, gossip_profile="local")
@@ -64,7 +64,7 @@ async def test_health_and_metrics_are_told_once_programs_asked_a_model_that_has_
                 assert 'meshnode_lm_requests_total{model="small"' in (await client.get("/metrics")).text
 
 
-async def test_a_node_that_still_joins_lives_and_is_not_ready_then_is() -> None:
+async def test_joining_node_is_live_before_it_is_ready() -> None:
     base, seed_base = free_base(), free_base()
     quick: dict[str, Any] = {"gossip_profile": "local", "leave_timeout_s": 0.5}
     joiner = Node(Config(port=base, seeds=[f"127.0.0.1:{seed_base}"], join_timeout_s=120, **quick))
@@ -86,7 +86,7 @@ async def test_a_node_that_still_joins_lives_and_is_not_ready_then_is() -> None:
 
 
 async def answers(client: httpx.AsyncClient, path: str, status: int) -> str:
-    """What it answers once it does so with this status."""
+    """Poll until the path returns this status, and return the body."""
     async with asyncio.timeout(60):
         while True:
             with contextlib.suppress(httpx.TransportError):

@@ -1,4 +1,4 @@
-"""What a connection adds to uvicorn's, over real sockets."""
+"""Our extensions to uvicorn's HTTP protocol, over real sockets."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ PATIENCE_S = 30.0
 
 
 class Echo:
-    """Says back how long a body is; /hang never answers, and notes that it was cancelled."""
+    """An app that returns the body length. /hang never responds, and records its cancellation."""
 
     def __init__(self) -> None:
         self.hanging = asyncio.Event()
@@ -65,7 +65,7 @@ async def answer(reader: asyncio.StreamReader) -> tuple[bytes, bytes]:
 
 
 @pytest.mark.parametrize("size", [0, 10, 1_000_000])
-async def test_a_client_that_vanishes_cancels_what_is_done_for_it(client: Any, echo: Echo, size: int) -> None:
+async def test_disconnect_cancels_connection_tasks(client: Any, echo: Echo, size: int) -> None:
     _, writer = client
     writer.write(b"POST /hang HTTP/1.1\r\nhost: x\r\ncontent-length: %d\r\n\r\n" % size + bytes(size))
     await asyncio.wait_for(echo.hanging.wait(), PATIENCE_S)
@@ -73,7 +73,7 @@ async def test_a_client_that_vanishes_cancels_what_is_done_for_it(client: Any, e
     await asyncio.wait_for(echo.cancelled.wait(), PATIENCE_S)
 
 
-async def test_a_head_without_end_is_refused(client: Any) -> None:
+async def test_oversized_headers_are_rejected(client: Any) -> None:
     reader, writer = client
     writer.write(b"GET / HTTP/1.1\r\nendless: ")
     for _ in range(MAX_HEAD // 1024 + 1):
@@ -83,7 +83,7 @@ async def test_a_head_without_end_is_refused(client: Any) -> None:
     assert str(MAX_HEAD).encode() in told
 
 
-async def test_a_long_body_in_small_pieces_is_no_long_head(client: Any) -> None:
+async def test_body_does_not_count_towards_the_header_limit(client: Any) -> None:
     reader, writer = client
     for _ in range(2):
         writer.write(b"POST / HTTP/1.1\r\nhost: x\r\ncontent-length: %d\r\n\r\n" % (2 * MAX_HEAD))
@@ -93,7 +93,7 @@ async def test_a_long_body_in_small_pieces_is_no_long_head(client: Any) -> None:
         assert await answer(reader) == (b"HTTP/1.1 200 OK", b"%d" % (2 * MAX_HEAD))
 
 
-async def test_a_client_that_would_rather_speak_http_2_is_answered_as_any_other(client: Any) -> None:
+async def test_http2_upgrade_offer_is_ignored(client: Any) -> None:
     reader, writer = client
     for _ in range(2):
         writer.write(

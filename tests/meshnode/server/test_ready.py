@@ -1,4 +1,4 @@
-"""When a node takes work: one answer for orchestrators, Prometheus and whoever asks too early."""
+"""Readiness is consistent across /readyz, metrics and early requests."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ async def test_a_node_without_a_worker_is_not_ready_and_says_why(node: StandIn, 
     assert "sk-abcdef123456" not in ready.text
 
 
-async def test_metrics_say_the_same_as_readiness(node: StandIn, client: httpx.AsyncClient) -> None:
+async def test_metrics_match_readiness(node: StandIn, client: httpx.AsyncClient) -> None:
     async def told() -> tuple[int, bool]:
         lines = (await client.get("/metrics")).text.splitlines()
         return (await client.get("/readyz")).status_code, "meshnode_serving 1.0" in lines
@@ -51,7 +51,7 @@ async def test_metrics_say_the_same_as_readiness(node: StandIn, client: httpx.As
     assert await told() == (503, False)
 
 
-async def test_while_it_joins_it_lives_but_is_not_ready_and_says_why(node: StandIn, client: httpx.AsyncClient) -> None:
+async def test_joining_node_is_live_but_not_ready(node: StandIn, client: httpx.AsyncClient) -> None:
     node.serving, node.standing = False, "joining"
     assert (await client.get("/healthz")).status_code == 200
     ready = await client.get("/readyz")

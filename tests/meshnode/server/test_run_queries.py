@@ -1,4 +1,4 @@
-"""What a table of rows is told of values that users' programs made."""
+"""Rendering of program values in the run browser's table."""
 
 import pytest
 
@@ -9,7 +9,7 @@ from meshnode.evaluation.stored_row import Details, to_finished
 from meshnode.server import run_queries
 
 
-def test_marks_of_direction_in_a_field_end_with_it(tmp_path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bidi_marks_are_isolated_per_field(tmp_path, monkeypatch: pytest.MonkeyPatch) -> None:
     url = f"sqlite:///{tmp_path}/runs.db"
     monkeypatch.setenv("MESHNODE_RUNS", url)
     store = open_runs(url)

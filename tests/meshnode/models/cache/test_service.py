@@ -1,4 +1,4 @@
-"""An answer that any node holds is found by all; what is dead, late or hostile is a miss and never an error."""
+"""The distributed cache: every node finds cached values, and any peer failure is a miss rather than an error."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def key(name: object) -> bytes:
 
 
 async def settled(*caches: LmCache) -> None:
-    """Until no value is on its way."""
+    """Wait for all in-flight replication."""
     for cache in caches:
         await asyncio.gather(*cache._puts)
 
@@ -89,7 +89,7 @@ async def test_a_value_put_at_one_node_is_found_by_all_and_by_clients() -> None:
     assert client.statistics()["entries"] == 0, "a client holds nothing for others"
 
 
-async def test_each_key_has_few_owners_and_they_share_the_keys() -> None:
+async def test_keys_are_spread_evenly_over_owners() -> None:
     net = Net()
     caches = [net.node(f"n{number}") for number in range(10)]
     client = net.node("c", client=True)
@@ -101,7 +101,7 @@ async def test_each_key_has_few_owners_and_they_share_the_keys() -> None:
     assert all(20 <= held <= 120 for held in entries)
 
 
-async def test_a_dead_owner_costs_neither_a_failure_nor_what_its_replica_holds() -> None:
+async def test_replica_serves_keys_of_a_dead_owner() -> None:
     net = Net()
     nodes = [net.node(f"n{number}") for number in range(3)]
     client = net.node("c", client=True)
@@ -117,7 +117,7 @@ async def test_a_dead_owner_costs_neither_a_failure_nor_what_its_replica_holds()
     assert await nodes[0].get(key("later still")) == b"v"
 
 
-async def test_a_silent_owner_delays_one_question_and_is_then_not_asked_for_a_while(
+async def test_unresponsive_owner_is_skipped_after_one_timeout(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("meshnode.models.cache.service.PAUSE_S", 1e6)
@@ -133,7 +133,7 @@ async def test_a_silent_owner_delays_one_question_and_is_then_not_asked_for_a_wh
     assert client.statistics()["misses"] == 2
 
 
-async def test_values_beyond_the_bound_are_refused_from_whoever_sends_them() -> None:
+async def test_oversized_values_are_rejected() -> None:
     net = Net()
     node, client = net.node("n0"), net.node("c", client=True)
     client.put(key("a"), bytes(ENTRY_BYTES + 1))
@@ -147,7 +147,7 @@ async def test_values_beyond_the_bound_are_refused_from_whoever_sends_them() -> 
     assert node.statistics()["entries"] == 0
 
 
-async def test_when_too_many_values_are_on_their_way_the_rest_is_counted_as_lost(
+async def test_excess_replication_is_counted_as_lost(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     net = Net()
@@ -161,7 +161,7 @@ async def test_when_too_many_values_are_on_their_way_the_rest_is_counted_as_lost
     assert [await client.get(key(number)) for number in range(5)] == [b"v"] * 3 + [None] * 2
 
 
-async def test_a_node_shares_no_cache_unless_it_is_told_to() -> None:
+async def test_cache_is_off_by_default() -> None:
     settings = {"port": 0, "http": False, "gossip_profile": "local"}
     async with (
         Node(Config(name="off", **settings)) as off,
@@ -183,7 +183,7 @@ async def test_a_node_shares_no_cache_unless_it_is_told_to() -> None:
         assert await client.get(key(39)) == bytes(900)
 
 
-async def test_an_answer_is_worth_the_time_that_it_took_wherever_it_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_generation_time_is_replicated_with_the_value(monkeypatch: pytest.MonkeyPatch) -> None:
     net = Net()
     nodes = [net.node(f"n{number}") for number in range(3)]
     loop, waited = asyncio.get_running_loop(), 0.0

@@ -1,4 +1,4 @@
-"""A node's part of the shared cache never holds more than it was given room for."""
+"""Capacity and eviction of a node's cache shard."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ def key(name: object) -> bytes:
     return hashlib.sha256(str(name).encode()).digest()
 
 
-def test_least_recently_used_goes_first() -> None:
+def test_least_recently_used_is_evicted_first() -> None:
     store = Store(3 * (OVERHEAD_BYTES + 10))
     for name in "abc":
         assert store.put(key(name), b"x" * 10)
@@ -23,7 +23,7 @@ def test_least_recently_used_goes_first() -> None:
     assert store.evicted == 1
 
 
-def test_bytes_and_entries_stay_within_their_bounds_whatever_is_put() -> None:
+def test_size_and_entry_bounds_always_hold() -> None:
     chance = random.Random(1)
     store = Store(20_000, max_entries=30)
     held: dict[bytes, bytes] = {}
@@ -39,7 +39,7 @@ def test_bytes_and_entries_stay_within_their_bounds_whatever_is_put() -> None:
     assert store.bytes == sum(len(value) + OVERHEAD_BYTES for value in here.values())
 
 
-def test_what_is_too_large_or_no_key_is_not_kept() -> None:
+def test_oversized_values_and_malformed_keys_are_rejected() -> None:
     store = Store(64 * ENTRY_BYTES)
     assert not store.put(key("a"), b"x" * (ENTRY_BYTES + 1))
     assert not store.put(b"short", b"x")
@@ -48,7 +48,7 @@ def test_what_is_too_large_or_no_key_is_not_kept() -> None:
     assert (len(store), store.bytes) == (0, 0)
 
 
-def test_what_saves_most_for_its_size_stays() -> None:
+def test_expensive_entries_are_evicted_last() -> None:
     room = 2 * (OVERHEAD_BYTES + 1000)
     store = Store(room)
     store.put(key("slow"), bytes(1000), worth_s=20.0)
@@ -56,12 +56,12 @@ def test_what_saves_most_for_its_size_stays() -> None:
     store.put(key("new"), bytes(1000), worth_s=1.0)
     assert [store.get(key(name)) is not None for name in ("slow", "quick", "new")] == [True, False, True]
     assert store.saved_s == 21.0
-    for number in range(200):  # nobody asks for the slow one any more
+    for number in range(200):  # the slow entry is no longer used
         store.put(key(number), bytes(1000), worth_s=1.0)
     assert store.get(key("slow")) is None
 
 
-def test_it_knows_what_more_room_would_have_saved() -> None:
+def test_estimates_savings_of_a_larger_cache() -> None:
     store = Store(2 * (OVERHEAD_BYTES + 10))
     for name in "abcd":
         store.put(key(name), bytes(10), worth_s=3.0)
@@ -76,9 +76,9 @@ def test_it_knows_what_more_room_would_have_saved() -> None:
 
 
 def saved_s() -> tuple[float, float]:
-    """What this store and one that keeps what was used last save in the same room.
+    """Return the time saved by this store and by an LRU cache of the same size.
 
-    Requests are by Zipf's law, a tenth of them for long answers that took long.
+    Requests follow Zipf's law, and a tenth of the responses are large and slow.
     """
     chance, room = random.Random(7), 200_000
     asked = chance.choices(range(3_000), [1 / (1 + name) ** 0.8 for name in range(3_000)], k=20_000)
@@ -101,6 +101,6 @@ def saved_s() -> tuple[float, float]:
     return store.saved_s, saved
 
 
-def test_it_saves_more_time_than_the_last_used_would() -> None:
+def test_saves_more_time_than_lru() -> None:
     ours, theirs = saved_s()
     assert ours > 1.2 * theirs

@@ -65,9 +65,7 @@ async def test_only_this_user_reaches_the_socket(server: WorkerSocket) -> None:
     assert modes == [0o700, 0o600]
 
 
-async def test_largest_value_passes_and_a_larger_frame_ends_only_its_own_line(
-    server: WorkerSocket, worker: WorkerCache
-) -> None:
+async def test_invalid_frame_closes_only_its_own_connection(server: WorkerSocket, worker: WorkerCache) -> None:
     await asyncio.to_thread(worker.put, key("a"), bytes(ENTRY_BYTES))
     assert await asyncio.to_thread(worker.get, key("a")) == bytes(ENTRY_BYTES)
 
@@ -85,7 +83,7 @@ async def test_largest_value_passes_and_a_larger_frame_ends_only_its_own_line(
 
 async def test_a_node_that_is_gone_is_a_miss(server: WorkerSocket, worker: WorkerCache) -> None:
     await asyncio.to_thread(worker.put, key("a"), b"v")
-    assert await asyncio.to_thread(worker.get, key("a")) == b"v"  # so the line is taken up before the server closes
+    assert await asyncio.to_thread(worker.get, key("a")) == b"v"  # connect before the server closes
     await server.close()
     assert await asyncio.to_thread(worker.get, key("a")) is None
     await asyncio.to_thread(worker.put, key("a"), b"v")
@@ -99,7 +97,7 @@ async def test_a_node_that_hangs_is_a_miss(tmp_path: Path) -> None:
         assert await asyncio.to_thread(worker.get, key("a")) is None
 
 
-def test_a_worker_without_a_socket_asks_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_worker_without_a_socket_has_no_cache(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv(SOCKET_VARIABLE, raising=False)
     assert from_environment() is None
     monkeypatch.setenv(SOCKET_VARIABLE, os.devnull)

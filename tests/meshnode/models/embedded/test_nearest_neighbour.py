@@ -24,7 +24,7 @@ def plain(question: str, shown: list[tuple[str, str]] = SHOWN) -> list[Message]:
 def chat_adapter(
     question: str, shown: list[tuple[str, str]], *, fields: tuple[str, ...] = ("answer",)
 ) -> list[Message]:
-    """As dspy 3.4.1's ChatAdapter writes it (compared with its output when this was written)."""
+    """Build a prompt in the format of dspy 3.4.1's ChatAdapter."""
     typed = "\n\n".join(f"[[ ## {name} ## ]]\n{{{name}}}" for name in fields)
     messages = [
         Message("system", f"Your input fields are:\n1. `docstring` (str):\n\n{typed}\n\n[[ ## completed ## ]]\n")
@@ -42,7 +42,7 @@ def chat_adapter(
 
 
 def xml_adapter(question: str, shown: list[tuple[str, str]], asked: str, system: str = "") -> list[Message]:
-    """As DSPy 3.5's XMLAdapter writes it (compared with its output when this was written)."""
+    """Build a prompt in the format of DSPy 3.5's XMLAdapter."""
     messages = [Message("system", f"Your input fields are:\n1. `docstring` (str):\nYour output fields are:\n{system}")]
     for text, label in shown:
         messages.append(Message("user", f"<docstring>\n{text}\n</docstring>"))
@@ -64,11 +64,11 @@ def test_without_demonstrations_or_a_word_in_common_it_says_unknown() -> None:
 @pytest.mark.parametrize(
     "messages", [[], [Message("user", "Hello!")], [Message("system", "a:\nb:")], [Message("user", "")]]
 )
-def test_a_prompt_in_neither_form_is_answered_with_unknown(messages: list[Message]) -> None:
+def test_unrecognized_prompt_format_yields_unknown(messages: list[Message]) -> None:
     assert answer(messages) == "unknown"
 
 
-def test_of_two_equally_near_the_first_answers() -> None:
+def test_first_demonstration_wins_a_tie() -> None:
     assert answer(plain("Open a file", [("Open a file", "first"), ("Open a file", "second")])) == "first"
     assert answer(plain("Open a file", [("Open a file", "second"), ("Open a file", "first")])) == "second"
 
@@ -83,7 +83,7 @@ def test_a_line_inside_the_question_that_looks_like_a_label_stays_text() -> None
     assert answer(plain("Gamma.\nReturns: the widget", shown)) == "second"
 
 
-def test_white_space_at_the_end_of_the_prompt_and_labels_without_a_value_mean_nothing() -> None:
+def test_trailing_whitespace_and_empty_labels_are_ignored() -> None:
     text = "Docstring: alpha\nModule: first\n\nDocstring: beta\nModule: \n\nDocstring: alpha\nModule: \n\n"
     assert answer([Message("user", text)]) == "first"
 
@@ -94,11 +94,11 @@ def test_identifiers_count_whole_and_by_their_parts() -> None:
     assert answer(plain("class JSONParser")) == "json"
 
 
-def test_chat_adapter_prompt_is_answered_in_its_own_form() -> None:
+def test_chat_adapter_response_format() -> None:
     assert answer(chat_adapter("a mail", SHOWN)) == "[[ ## answer ## ]]\nsmtplib\n\n[[ ## completed ## ]]"
 
 
-def test_reasoning_is_one_honest_sentence_and_never_copied() -> None:
+def test_reasoning_explains_the_match() -> None:
     said = answer(chat_adapter("a mail", SHOWN, fields=("reasoning", "answer")))
     assert said == (
         "[[ ## reasoning ## ]]\nRepeating the nearest of 3 demonstrations, by words in common (cosine 0.612).\n\n"
@@ -131,13 +131,13 @@ def test_a_demonstration_that_lacks_a_field_leaves_it_to_the_next_nearest() -> N
         ("must be one of: red; green", "red"),
     ],
 )
-def test_an_unknown_typed_field_gets_a_value_that_passes_as_its_type(note: str, default: str) -> None:
+def test_typed_field_defaults_to_a_valid_value(note: str, default: str) -> None:
     messages = chat_adapter("anything", [])
     system = Message("system", f"[[ ## answer ## ]]\n{{answer}}        # note: the value you produce {note}")
     assert answer([system, *messages[1:]]) == f"[[ ## answer ## ]]\n{default}\n\n[[ ## completed ## ]]"
 
 
-def test_xml_adapter_prompt_is_answered_in_its_own_form() -> None:
+def test_xml_adapter_response_format() -> None:
     asked = "<reasoning>\n{reasoning}\n</reasoning>\n\n<answer>\n{answer}\n</answer>"
     said = answer(xml_adapter("a mail", SHOWN, asked))
     why = "Repeating the nearest of 3 demonstrations, by words in common (cosine 0.612)."
@@ -155,14 +155,12 @@ def test_xml_adapter_prompt_is_answered_in_its_own_form() -> None:
         ("Address", "<street>\n...\n</street>", "{}"),
     ],
 )
-def test_an_unknown_field_of_xml_gets_a_value_that_passes_as_its_type(
-    kind: str, placeholder: str, default: str
-) -> None:
+def test_typed_xml_field_defaults_to_a_valid_value(kind: str, placeholder: str, default: str) -> None:
     asked = f"<answer>\n{placeholder}\n</answer>"
     assert answer(xml_adapter("x", [], asked, f"1. `answer` ({kind}):")) == f"<answer>\n{default}\n</answer>"
 
 
-def test_likeness_is_the_cosine_of_tf_idf_vectors() -> None:
+def test_similarity_is_tf_idf_cosine() -> None:
     likeness = Index(["a b", "a c c"]).likeness("a c")
     idf_a, idf_rare = 1.0, 1.0 + math.log(3 / 2)
     tf_c = 1.0 + math.log(2)
@@ -180,13 +178,13 @@ def test_any_text_gets_an_answer_from_the_prompt_or_unknown(question: str, shown
 
 
 @given(st.text(max_size=200))
-def test_embeddings_are_unit_vectors_of_the_asked_size(text: str) -> None:
+def test_embeddings_are_unit_vectors_of_the_requested_size(text: str) -> None:
     vector = embed(text, size=32)
     assert len(vector) == 32
     assert math.hypot(*vector) == pytest.approx(1.0) if terms(text) and any(vector) else not any(vector)
 
 
-def test_embeddings_of_like_texts_are_nearer_than_of_unlike_ones() -> None:
+def test_similar_texts_have_closer_embeddings() -> None:
     def cosine(one: str, other: str) -> float:
         return sum(a * b for a, b in zip(embed(one), embed(other), strict=True))
 

@@ -15,7 +15,7 @@ def test_a_burst_passes_and_the_next_waits_for_its_token() -> None:
     assert [bucket.take(5.0) for _ in range(4)] == [0.0, 0.0, 0.0, pytest.approx(0.1)]
 
 
-def test_waiting_as_long_as_told_is_enough() -> None:
+def test_waiting_the_returned_delay_is_enough() -> None:
     bucket = TokenBucket(3.0, 1)
     now = 0.0
     for _ in range(100):
@@ -25,7 +25,7 @@ def test_waiting_as_long_as_told_is_enough() -> None:
         now += wait_s
 
 
-def test_a_rest_saves_no_more_than_the_burst() -> None:
+def test_idle_time_accumulates_at_most_the_burst() -> None:
     bucket = TokenBucket(10.0, 2)
     bucket.take(0.0)
     assert [bucket.take(1000.0) > 0.0 for _ in range(4)] == [False, False, True, True]
@@ -58,6 +58,6 @@ def test_a_clock_that_steps_back_gives_no_tokens() -> None:
         ({"failure_rate": 1.5}, "failure_rate"),
     ],
 )
-def test_a_senseless_setting_is_refused_by_name(bad: dict[str, Any], named: str) -> None:
+def test_invalid_setting_is_named_in_the_error(bad: dict[str, Any], named: str) -> None:
     with pytest.raises(ConfigError, match=rf"^{named} must be .* \(got "):
         Settings(**bad)

@@ -1,4 +1,4 @@
-"""The server over real sockets, asked as any OpenAI client would ask."""
+"""The embedded server's OpenAI API, over real sockets."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def body(content: Any = PROMPT, **more: Any) -> dict[str, Any]:
 @asynccontextmanager
 async def asked(settings: Settings | None = None, key: str = "") -> AsyncIterator[tuple[httpx.AsyncClient, Running]]:
     headers = {"Authorization": f"Bearer {key}"} if key else {}
-    # verify: to load the certificates of the world takes longer than a test.
+    # verify=False: loading the CA bundle takes longer than a test.
     async with (
         running(settings) as server,
         httpx.AsyncClient(base_url=server.base, headers=headers, timeout=60, verify=False) as client,
@@ -42,7 +42,7 @@ async def asked(settings: Settings | None = None, key: str = "") -> AsyncIterato
         yield client, server
 
 
-async def test_a_question_is_answered_and_its_tokens_are_counted() -> None:
+async def test_chat_completion_and_token_counts() -> None:
     async with asked() as (client, server):
         reply = (await client.post("/chat/completions", json=body())).raise_for_status().json()
         assert reply["object"] == "chat.completion"
@@ -63,7 +63,7 @@ async def test_a_question_is_answered_and_its_tokens_are_counted() -> None:
         assert (await client.get(server.base.removesuffix("/v1") + "/healthz")).status_code == 200
 
 
-async def test_a_question_in_openais_newer_form_is_answered_in_it() -> None:
+async def test_responses_api() -> None:
     asks: dict[str, Any] = {"model": "tiny", "instructions": "You name modules.", "input": PROMPT}
     async with asked() as (client, server):
         reply = (await client.post("/responses", json=asks)).raise_for_status().json()
@@ -76,7 +76,7 @@ async def test_a_question_in_openais_newer_form_is_answered_in_it() -> None:
         assert told[-1]["type"] == "response.completed"
         refused = await client.post("/responses", json={"model": "tiny", "input": 7})
         assert refused.status_code == 400
-        assert "a text or a list" in refused.json()["error"]["message"]
+        assert "a string or a list" in refused.json()["error"]["message"]
         assert server.statistics.invalid == 1
 
 
@@ -106,7 +106,7 @@ async def test_embeddings_are_in_the_inputs_order_and_deterministic() -> None:
         assert alone["data"][0]["embedding"] == other != one
 
 
-async def test_a_bad_body_is_refused_in_openai_shape_and_the_server_lives_on() -> None:
+async def test_invalid_body_gets_an_openai_error() -> None:
     bad = [
         (b"no json", 400, "not a valid request"),
         (b'{"model": "tiny"}', 400, "messages"),
@@ -144,7 +144,7 @@ async def test_garbage_instead_of_http_leaves_the_server_serving() -> None:
         assert (await client.post("/chat/completions", json=body())).status_code == 200
 
 
-async def test_only_the_key_opens() -> None:
+async def test_api_key_is_required() -> None:
     async with asked(Settings(key="secret"), key="wrong") as (client, server):
         for given in ({}, {"Authorization": ""}, {"Authorization": "Bearer secret"}):
             reply = await client.post("/chat/completions", json=body(), headers=given)
@@ -157,7 +157,7 @@ async def test_only_the_key_opens() -> None:
         assert (server.statistics.unauthorized, server.statistics.answered) == (2, 1)
 
 
-async def test_more_than_the_rate_is_refused_with_the_time_to_wait() -> None:
+async def test_rate_limit_returns_retry_after() -> None:
     async with asked(Settings(rate=0.05, burst=2)) as (client, server):
         replies = [await client.post("/chat/completions", json=body()) for _ in range(4)]
         assert [reply.status_code for reply in replies] == [200, 200, 429, 429]
@@ -167,7 +167,7 @@ async def test_more_than_the_rate_is_refused_with_the_time_to_wait() -> None:
         assert (server.statistics.asked, server.statistics.refused, server.statistics.answered) == (4, 2, 2)
 
 
-async def test_more_at_once_than_allowed_is_refused_and_room_is_given_back(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_concurrency_limit_rejects_excess_and_releases_slots(monkeypatch: pytest.MonkeyPatch) -> None:
     go_on = asyncio.Event()
 
     async def latency(_: float) -> None:
@@ -187,7 +187,7 @@ async def test_more_at_once_than_allowed_is_refused_and_room_is_given_back(monke
         assert (await client.post("/chat/completions", json=body())).status_code == 200
 
 
-async def test_failures_come_as_often_as_asked_and_in_the_seeds_order() -> None:
+async def test_injected_failures_follow_rate_and_seed() -> None:
     async def statuses(seed: int) -> list[int]:
         async with asked(Settings(failure_rate=0.5, seed=seed)) as (client, server):
             found = [(await client.post("/chat/completions", json=body())).status_code for _ in range(20)]
@@ -214,7 +214,7 @@ def test_a_taken_port_is_one_clear_error() -> None:
             run_server(port=port)
 
 
-def test_sigterm_ends_the_process_with_zero_after_the_answers_in_work() -> None:
+def test_sigterm_drains_requests_and_exits_with_zero() -> None:
     code = (
         "from meshnode.models.embedded.server import Settings, run_server\n"
         "run_server(settings=Settings(latency_s=0.3), announce=lambda base: print(base, flush=True))"
@@ -238,7 +238,7 @@ def test_sigterm_ends_the_process_with_zero_after_the_answers_in_work() -> None:
             process.kill()
 
 
-def test_the_ready_file_tells_base_and_pid(tmp_path: Path) -> None:
+def test_ready_file_contains_base_and_pid(tmp_path: Path) -> None:
     ready = tmp_path / "ready.json"
     code = (
         "import pathlib, sys; from meshnode.models.embedded.server import run_server\n"
@@ -256,7 +256,7 @@ def test_the_ready_file_tells_base_and_pid(tmp_path: Path) -> None:
 
 
 def test_answers_do_not_wait_for_a_delayed_ack() -> None:
-    # Nagle's algorithm would hold an answer's body back until its head is acknowledged, 40 ms a question on Linux.
-    # asyncio turns it off only on sockets that name their protocol.
+    # Nagle's algorithm delays the body until the headers are acknowledged, 40 ms per request on Linux. asyncio only
+    # disables it on sockets with an explicit protocol.
     with _listen("127.0.0.1", 0) as listener:
         assert listener.proto == socket.IPPROTO_TCP

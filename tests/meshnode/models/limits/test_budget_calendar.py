@@ -1,4 +1,4 @@
-"""Which day it is for budgets, while clocks are wrong, and while they are put right."""
+"""Budget periods under clock skew and clock corrections."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from meshnode.models.limits.budget_calendar import DAY_S, Days, next_s, number_o
 NOON_S = 20_000.5 * DAY_S
 
 
-def test_the_middle_clock_tells_the_day() -> None:
+def test_median_clock_determines_the_day() -> None:
     days = Days()
     days.set(5.0, [NOON_S + 3 * DAY_S, NOON_S, NOON_S - 0.2])
     assert days.number(5.0, "day") == 20_000
@@ -18,7 +18,7 @@ def test_the_middle_clock_tells_the_day() -> None:
     assert both.number(5.0, "day") == 20_000
 
 
-def test_a_day_that_had_begun_goes_on_until_midnight_when_the_clock_is_put_right() -> None:
+def test_current_day_lasts_until_midnight_after_a_clock_jump() -> None:
     for wrong_s in (-DAY_S, DAY_S, 400 * DAY_S):
         days = Days()
         days.set(0.0, [NOON_S + wrong_s])
@@ -28,7 +28,7 @@ def test_a_day_that_had_begun_goes_on_until_midnight_when_the_clock_is_put_right
         assert days.number(DAY_S / 2 + 1, "day") == 20_001
 
 
-def test_months_are_those_of_the_calendar() -> None:
+def test_months_follow_the_calendar() -> None:
     last_of_january_s = 1_769_900_000.0  # 2026-01-31 22:53:20 UTC
     assert number_of("month", last_of_january_s) == 2026 * 12 + 1
     assert next_s("month", last_of_january_s) == 1_769_904_000.0

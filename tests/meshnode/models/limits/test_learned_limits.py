@@ -1,4 +1,4 @@
-"""Limits that nobody has configured: what servers say of them, and what can be learned from those that only refuse."""
+"""Rate limits learned from response headers."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from meshnode.models.limits.learned_limits import GUESSED, Lessons, told_limits
              "limit-tokens": "18000", "remaining-tokens": "2000", "reset-tokens": "53.3s"},
             (Rules(tokens=18_000), True),
         ),
-        # Azure does not always know.
+        # Azure sends -1 for unknown values.
         ({"limit-requests": "-1", "remaining-requests": "-1", "limit-tokens": "-1"}, None),
         ({"limit-requests": "120", "remaining-requests": "40"}, (Rules(120), True)),
         ({"limit-requests": "9" * 40}, None),
@@ -33,11 +33,11 @@ from meshnode.models.limits.learned_limits import GUESSED, Lessons, told_limits
         ({}, None),
     ],
 )  # fmt: skip
-def test_what_headers_tell(headers: dict[str, str], told: tuple[Rules, bool] | None) -> None:
+def test_parses_rate_limit_headers(headers: dict[str, str], told: tuple[Rules, bool] | None) -> None:
     assert told_limits({f"x-ratelimit-{name}": value for name, value in headers.items()}) == told
 
 
-def test_what_anthropics_headers_tell() -> None:
+def test_parses_anthropic_rate_limit_headers() -> None:
     headers = {
         "anthropic-ratelimit-requests-limit": "1000",
         "anthropic-ratelimit-requests-remaining": "999",
@@ -48,21 +48,21 @@ def test_what_anthropics_headers_tell() -> None:
     assert told_limits(headers) == (Rules(1000, 96_000), True)
 
 
-def test_a_limit_that_is_far_away_is_not_learned_and_one_that_changed_is() -> None:
+def test_limit_is_learned_when_near_and_updated_when_changed() -> None:
     lessons, told = Lessons(), Rules(500)
     assert lessons.hear(0, NONE, told, is_near=False) is None
     assert lessons.hear(1, NONE, told, is_near=True) == told
     assert lessons.hear(2, told, told, is_near=True) is None
-    assert lessons.hear(3, told, Rules(1000), is_near=False) is None  # two servers may say two things
+    assert lessons.hear(3, told, Rules(1000), is_near=False) is None  # servers may disagree
     assert lessons.hear(100, told, Rules(1000), is_near=False) == Rules(1000)
 
 
-def test_what_was_learned_is_forgotten_when_nothing_speaks_for_it_any_more() -> None:
+def test_unconfirmed_limit_expires() -> None:
     lessons = Lessons()
     assert lessons.go_on(0, Rules(50)) is None
     assert lessons.go_on(3599, Rules(50)) is None
     assert lessons.go_on(3600, Rules(50)) == NONE
 
 
-def test_what_an_earlier_release_guessed_ends_with_the_first_answer() -> None:
+def test_limit_guessed_by_an_earlier_release_is_cleared() -> None:
     assert Lessons().go_on(0, Rules(6, per=GUESSED)) == NONE

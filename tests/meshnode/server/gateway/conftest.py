@@ -1,4 +1,4 @@
-"""One node with a model server that speaks all forms, for all tests of real clients."""
+"""A shared node and a stub model server that supports every API format."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ HURRIED = 10
 
 
 class Served:
-    """reach: where and by which key clients come. server: what stands behind."""
+    """The gateway under test. reach: its address and key. server: the upstream stub."""
 
     def __init__(self, mesh: BlockingMesh, server: Stub) -> None:
         node = mesh._node
@@ -36,10 +36,10 @@ def served() -> Iterator[Served]:
     try:
         small = {"base": server.base, "model": "org/tiny"}
         hurry = {"timeout_s": 0.3, "first_token_timeout_s": 0.3, "gap_timeout_s": 0.3}
-        # One for each test that breaks its server: what fails often is asked less.
+        # One model per test that breaks its server, so that circuit breakers do not interfere.
         hurried = {f"hurried-{number}": {**small, **hurry} for number in range(HURRIED)}
         with BlockingMesh(Config(port=0, models={"small": small, **hurried})) as mesh:
-            # A server that comes back is worth the wait, but not here.
+            # Fail fast instead of waiting for the server to recover.
             mesh._node.models._ways.patience = Patience(attempts=2, outage_s=0.2, first_pause_s=0.01)
             yield Served(mesh, server)
     finally:

@@ -1,4 +1,4 @@
-"""A mesh's models without the mesh: what a test says they answer."""
+"""A scriptable fake of the model service."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from meshnode.models.request_types import Answer, Call
 
 
 class StandIn:
-    """`answer`: what becomes of a call. `calls`: what was asked."""
+    """Handles each request with `answer` and records it in `calls`."""
 
     def __init__(self) -> None:
         self.calls: list[Call] = []

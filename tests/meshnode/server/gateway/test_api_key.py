@@ -1,4 +1,4 @@
-"""The key to the models: one for all of a user's nodes, which outlives them."""
+"""The gateway's API key, which is persistent and shared by a user's nodes."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ def own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "meshnode" / "model.key"
 
 
-def test_it_stays_the_same_and_is_for_its_owner_only(own: Path) -> None:
+def test_key_is_stable_and_owner_only(own: Path) -> None:
     key = model_key(None)
     assert model_key(None) == key == own.read_text().strip()
     assert stat.S_IMODE(own.stat().st_mode) == 0o600
     assert [path.name for path in own.parent.iterdir()] == ["model.key"]
 
 
-def test_it_is_hidden_in_any_text() -> None:
+def test_key_is_redacted() -> None:
     assert hide_in_text(f"refused {model_key(None)}") == f"refused {HIDDEN}"
 
 
-def test_a_file_that_is_named_must_hold_a_good_one(tmp_path: Path) -> None:
+def test_explicit_key_file_must_be_valid(tmp_path: Path) -> None:
     file = tmp_path / "key"
     file.write_text("correct-horse-battery-staple\n")
     assert model_key(file) == "correct-horse-battery-staple"
@@ -40,7 +40,7 @@ def test_a_file_that_is_named_must_hold_a_good_one(tmp_path: Path) -> None:
         model_key(tmp_path / "nowhere")
 
 
-def test_the_users_own_file_keeps_no_node_from_starting(own: Path) -> None:
+def test_broken_default_key_file_does_not_prevent_startup(own: Path) -> None:
     own.parent.write_text("a file where the folder should be")
     assert model_key(None) != model_key(None)
     own.parent.unlink()

@@ -1,4 +1,4 @@
-"""What clients see at the door, whatever stands behind it: keys, origins, errors, streams, and clients that go."""
+"""The gateway with a fake model service: API keys, CORS, errors, streaming and disconnects."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ async def client(server: HttpServer) -> AsyncIterator[httpx.AsyncClient]:
 
 
 @pytest.mark.parametrize("path", FORMS)
-async def test_a_call_goes_on_as_it_came(client: httpx.AsyncClient, models: StandIn, path: str) -> None:
+async def test_request_passes_through_unchanged(client: httpx.AsyncClient, models: StandIn, path: str) -> None:
     body = b'{ "model": "small", "never_heard_of": [1, {"x": null}], "stream": false }'
     told = {"anthropic-version": "2023-06-01", "openai-organization": "org-1", "cookie": "a=b"}
     answer = await client.post(path, content=body, headers=told)
@@ -69,14 +69,14 @@ async def test_a_call_goes_on_as_it_came(client: httpx.AsyncClient, models: Stan
         ({"authorization": f"bearer {KEY}"}, 200),
         ({"x-api-key": KEY}, 200),
         ({"x-api-key": "unused", "authorization": f"Bearer {KEY}"}, 200),
-        ({"authorization": f"Bearer {TOKEN}"}, 401),  # what changes the node's state asks no model
+        ({"authorization": f"Bearer {TOKEN}"}, 401),  # the admin token does not grant model access
         ({"authorization": "Bearer"}, 401),
         ({"authorization": KEY}, 401),
         ({"x-api-key": KEY[:-1]}, 401),
         ({}, 401),
     ],
 )
-async def test_only_the_model_key_opens_the_door(
+async def test_gateway_requires_the_model_key(
     server: HttpServer, models: StandIn, headers: dict[str, str], status: int
 ) -> None:
     async with httpx.AsyncClient(base_url=f"http://{server.address}", verify=False) as client:
@@ -88,12 +88,12 @@ async def test_only_the_model_key_opens_the_door(
             assert answer.json()["error"]["code"] == "invalid_api_key"
             assert "meshnode models env" in answer.json()["error"]["message"]
             assert not any(secret in answer.text for secret in (KEY[:-1], TOKEN))
-        # And it opens nothing else.
+        # The model key grants no other access.
         assert (await client.post("/leave", headers=headers)).status_code == (202 if TOKEN in str(headers) else 401)
 
 
 @pytest.mark.parametrize("said", ["usr=alice", "alice", "user=alice&rnu=x", "&".join(f"user=a{n}" for n in range(9))])
-async def test_who_says_it_wrong_whom_it_asks_for_is_refused(server: HttpServer, models: StandIn, said: str) -> None:
+async def test_invalid_key_suffix_is_rejected(server: HttpServer, models: StandIn, said: str) -> None:
     async with httpx.AsyncClient(base_url=f"http://{server.address}") as client:
         asked = {"json": CHAT, "headers": {"x-api-key": f"{KEY}/{said}"}}
         answer = await client.post("/v1/chat/completions", **asked)
@@ -101,36 +101,36 @@ async def test_who_says_it_wrong_whom_it_asks_for_is_refused(server: HttpServer,
         assert "/user=NAME" in answer.json()["error"]["message"]
 
 
-async def test_who_forgets_v1_is_told(server: HttpServer, models: StandIn) -> None:
+async def test_missing_v1_prefix_gets_a_hint(server: HttpServer, models: StandIn) -> None:
     async with httpx.AsyncClient(base_url=f"http://{server.address}") as client:
         answer = await client.post("/chat/completions", json=CHAT, headers={"x-api-key": KEY})
         assert (answer.status_code, models.calls) == (404, [])
-        assert f"below /v1: http://{server.address}/v1" in answer.text
+        assert f"under /v1: http://{server.address}/v1" in answer.text
 
 
-async def test_models_are_listed_once_and_one_by_one(client: httpx.AsyncClient) -> None:
+async def test_list_and_get_models(client: httpx.AsyncClient) -> None:
     listed = (await client.get("models")).json()
     assert [model["id"] for model in listed["data"]] == ["small"]
     assert (await client.get("models/small")).json() == listed["data"][0]
     unknown = await client.get("models/large")
     assert unknown.status_code == 404
-    assert "there is: small" in unknown.json()["error"]["message"]
+    assert "available: small" in unknown.json()["error"]["message"]
 
 
 @pytest.mark.parametrize(
     ("body", "told"),
     [
-        (b"", "not the JSON"),
-        (b"{", "not the JSON"),
-        (b"\xff", "not the JSON"),
-        (b"[" * 100_000, "not the JSON"),
-        (b"[]", "not the JSON"),
+        (b"", "not a valid JSON"),
+        (b"{", "not a valid JSON"),
+        (b"\xff", "not a valid JSON"),
+        (b"[" * 100_000, "not a valid JSON"),
+        (b"[]", "not a valid JSON"),
         (b'{"model": 7}', "$.model"),
         (b'{"model": "small", "stream": "yes"}', "$.stream"),
         (b'{"messages": []}', "`model` is missing"),
     ],
 )
-async def test_a_malformed_call_is_the_clients_fault(client: httpx.AsyncClient, body: bytes, told: str) -> None:
+async def test_malformed_request_returns_400(client: httpx.AsyncClient, body: bytes, told: str) -> None:
     answer = await client.post("chat/completions", content=body)
     assert answer.status_code == 400
     assert told in answer.json()["error"]["message"]
@@ -140,7 +140,7 @@ async def test_a_malformed_call_is_the_clients_fault(client: httpx.AsyncClient, 
     assert other.json()["error"]["type"] == "invalid_request_error"
 
 
-async def test_a_body_too_large_is_refused_once_it_is_sent(
+async def test_oversized_body_returns_413(
     client: httpx.AsyncClient, models: StandIn, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(app, "MAX_BODY", 1_000_000)
@@ -162,7 +162,7 @@ async def test_a_body_too_large_is_refused_once_it_is_sent(
         (ValueError("inside"), 500, "server_error", "api_error", None),
     ],
 )
-async def test_an_error_has_the_vendors_form(
+async def test_errors_use_the_vendor_format(
     client: httpx.AsyncClient,
     models: StandIn,
     error: Exception,
@@ -177,13 +177,13 @@ async def test_an_error_has_the_vendors_form(
     models.answer = fail
     answer = await client.post("chat/completions", json=CHAT)
     assert (answer.status_code, answer.json()["error"]["type"]) == (status, openai)
-    assert answer.headers.get("x-should-retry") == retry  # the mesh has tried again already
-    assert (str(error) in answer.text) == (status != 500)  # what is wrong with us is for the log
+    assert answer.headers.get("x-should-retry") == retry  # the mesh has already retried
+    assert (str(error) in answer.text) == (status != 500)  # internal errors are only logged
     assert answer.headers.get("retry-after") == ("2" if status == 429 else None)
     assert (await client.post("messages", json=CHAT)).json()["error"]["type"] == anthropic
 
 
-async def test_a_servers_own_error_passes_and_is_not_tried_again(client: httpx.AsyncClient, models: StandIn) -> None:
+async def test_upstream_error_is_relayed_with_retries_disabled(client: httpx.AsyncClient, models: StandIn) -> None:
     async def fail(call: Call) -> Answer:
         return Answer(503, b'{"error":{"message":"loading"}}', headers={"retry-after": "3"})
 
@@ -193,9 +193,7 @@ async def test_a_servers_own_error_passes_and_is_not_tried_again(client: httpx.A
     assert (answer.headers["retry-after"], answer.headers["x-should-retry"]) == ("3", "false")
 
 
-async def test_a_server_that_takes_no_notice_of_stream_is_streamed_all_the_same(
-    client: httpx.AsyncClient, models: StandIn
-) -> None:
+async def test_buffered_response_is_converted_to_a_stream(client: httpx.AsyncClient, models: StandIn) -> None:
     whole = {"id": "1", "choices": [{"index": 0, "finish_reason": "stop", "message": {"content": "hello"}}]}
 
     async def answer_whole(call: Call) -> Answer:
@@ -211,7 +209,7 @@ async def test_a_server_that_takes_no_notice_of_stream_is_streamed_all_the_same(
     assert "does not stream" in refused.json()["error"]["message"]
 
 
-async def test_a_node_that_joins_knows_no_models_yet_and_says_so(models: StandIn) -> None:
+async def test_joining_node_returns_503(models: StandIn) -> None:
     app = build(StandInNode(), token=TOKEN, door=Door(models, KEY, is_open=lambda: False))
     transport = httpx.ASGITransport(app)
     async with httpx.AsyncClient(transport=transport, base_url="http://localhost", verify=False) as client:
@@ -221,7 +219,7 @@ async def test_a_node_that_joins_knows_no_models_yet_and_says_so(models: StandIn
     assert not models.calls
 
 
-async def test_what_is_not_offered_says_what_is(client: httpx.AsyncClient) -> None:
+async def test_unknown_path_lists_the_supported_ones(client: httpx.AsyncClient) -> None:
     answer = await client.post("completions", json=CHAT)
     assert answer.status_code == 404
     assert "/v1/chat/completions" in answer.json()["error"]["message"]
@@ -229,9 +227,7 @@ async def test_what_is_not_offered_says_what_is(client: httpx.AsyncClient) -> No
     assert (await client.post("models")).status_code == 405
 
 
-async def test_a_stream_is_passed_on_as_it_comes_and_ends_with_its_error(
-    client: httpx.AsyncClient, models: StandIn
-) -> None:
+async def test_stream_is_relayed_and_ends_with_its_error(client: httpx.AsyncClient, models: StandIn) -> None:
     pieces = Pieces(b'data: {"a": 1}\n\n', b'data: {"b"', RemoteError("the server broke off"))
 
     async def stream(call: Call) -> Answer:
@@ -247,7 +243,7 @@ async def test_a_stream_is_passed_on_as_it_comes_and_ends_with_its_error(
     assert models.calls[0].stream
 
 
-async def test_a_client_that_goes_cancels_its_call(client: httpx.AsyncClient, models: StandIn) -> None:
+async def test_disconnect_cancels_the_request(client: httpx.AsyncClient, models: StandIn) -> None:
     models.answer = models.hang
     call = asyncio.create_task(client.post("chat/completions", json={**CHAT, "x": "x" * 300_000}))
     await asyncio.wait_for(models.asked.wait(), PATIENCE_S)
@@ -255,7 +251,7 @@ async def test_a_client_that_goes_cancels_its_call(client: httpx.AsyncClient, mo
     await asyncio.wait_for(models.cancelled.wait(), PATIENCE_S)
 
 
-async def test_a_client_that_goes_in_mid_stream_ends_it(client: httpx.AsyncClient, models: StandIn) -> None:
+async def test_disconnect_closes_the_stream(client: httpx.AsyncClient, models: StandIn) -> None:
     pieces = Pieces(b"data: 1\n\n", None)
 
     async def stream(call: Call) -> Answer:
@@ -269,7 +265,7 @@ async def test_a_client_that_goes_in_mid_stream_ends_it(client: httpx.AsyncClien
     await asyncio.wait_for(pieces.closed.wait(), PATIENCE_S)
 
 
-async def test_a_client_that_reads_nothing_is_cut_off(
+async def test_stalled_client_is_disconnected(
     server: HttpServer, models: StandIn, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(http_protocol, "STALLED_S", 0.05)
@@ -288,7 +284,7 @@ async def test_a_client_that_reads_nothing_is_cut_off(
     writer.close()
 
 
-async def test_closing_the_server_tells_who_waits(
+async def test_shutdown_returns_503_to_waiting_clients(
     server: HttpServer, client: httpx.AsyncClient, models: StandIn
 ) -> None:
     models.answer = models.hang
@@ -299,9 +295,7 @@ async def test_closing_the_server_tells_who_waits(
     assert (answer.status_code, answer.json()["error"]["type"]) == (503, "overloaded_error")
 
 
-async def test_a_page_of_another_origin_is_let_in_only_where_the_settings_name_it(
-    client: httpx.AsyncClient, models: StandIn
-) -> None:
+async def test_cors_allows_only_configured_origins(client: httpx.AsyncClient, models: StandIn) -> None:
     asks = {"access-control-request-method": "POST", "access-control-request-headers": "authorization,content-type"}
     foreign = {"origin": "http://evil.example", "sec-fetch-site": "cross-site", "sec-fetch-mode": "cors"}
     refused = await client.post("chat/completions", json=CHAT, headers=foreign)
@@ -320,6 +314,6 @@ async def test_a_page_of_another_origin_is_let_in_only_where_the_settings_name_i
     assert (answer.status_code, answer.headers["access-control-allow-origin"]) == (200, PAGE)
     without = await client.post("chat/completions", json=CHAT, headers=page | {"authorization": ""})
     assert (without.status_code, without.headers["access-control-allow-origin"]) == (401, PAGE)
-    # Elsewhere it is as foreign as any.
+    # The origin is not allowed outside /v1.
     elsewhere = await client.get(str(client.base_url).replace("/v1/", "/status"), headers=page)
     assert elsewhere.status_code == 403

@@ -1,4 +1,4 @@
-"""What `meshnode ask` says where no answer comes, or half of one."""
+"""Output of `meshnode ask` for failed, partial and delayed responses."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ from tests.meshnode.server.gateway.vendors import TEXT, speak
             {"error": {"message": "The model `tiny` does not exist.", "code": "model_not_found"}},
             "its server has no such model; correct `model` in [models.small] (The model `tiny` does not exist.)",
         ),
-        (404, {"detail": "Not Found"}, "its server has nothing there (404); correct `base` in [models.small]"),
+        (404, {"detail": "Not Found"}, "its server has no such path (404); correct `base` in [models.small]"),
         (400, b"no JSON", "status 400"),
     ],
 )
-async def test_a_servers_error_says_whose_it_is(
+async def test_upstream_error_names_the_endpoint(
     meshnode: CommandLine, served: Served, status: int, body: dict[str, object] | bytes, told: str
 ) -> None:
     served.server.answer_by(whole(status, body))
@@ -43,9 +43,7 @@ async def test_a_servers_error_says_whose_it_is(
         assert str(raised.value) == refused.error
 
 
-async def test_an_error_stands_on_a_line_of_its_own_behind_half_an_answer(
-    meshnode: CommandLine, served: Served
-) -> None:
+async def test_error_after_partial_output_starts_on_a_new_line(meshnode: CommandLine, served: Served) -> None:
     served.server.answer_by(events(chunk("Hel"), end=b""))
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "meshnode", "ask", "small", "Hi"),
@@ -60,7 +58,7 @@ async def test_an_error_stands_on_a_line_of_its_own_behind_half_an_answer(
     assert error.startswith(f"error: {served.mesh._node.name}/small: ")
 
 
-async def test_who_waits_is_told_for_what_and_in_the_end_for_how_long(
+async def test_reports_wait_reason_and_retry_time(
     meshnode: CommandLine, served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node = served.mesh._node
@@ -71,7 +69,7 @@ async def test_who_waits_is_told_for_what_and_in_the_end_for_how_long(
     assert re.fullmatch(rf"error: {node.name}/small: .*Rate limit reached.*; tried for \d\.\d s", error)
 
 
-async def test_who_waits_for_a_limit_of_the_mesh_is_told_which(meshnode: CommandLine, served: Served) -> None:
+async def test_reports_the_limit_it_waits_for(meshnode: CommandLine, served: Served) -> None:
     node = served.mesh._node
     served.server.answer_by(speak)
     served.mesh._run(node.models.limits.set("model small", Rules(requests=1)))

@@ -1,4 +1,4 @@
-"""What a client of a vendor sees where the model server misbehaves: an error of its own, that says what happened."""
+"""Vendor SDKs get clear, native errors when the model server misbehaves."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def server(served: Served) -> Iterator[Served]:
 
 @pytest.fixture
 def hurried(numbers: Iterator[int]) -> str:
-    """A model with short limits of time that no other test has asked."""
+    """The name of an unused model with short timeouts."""
     return f"hurried-{next(numbers)}"
 
 
@@ -58,7 +58,7 @@ def of_anthropic(served: Served) -> Iterator[anthropic.Anthropic]:
     ],
     ids=["HTML", "HTML with a status", "nothing", "half an answer", "no HTTP", "for ever"],
 )
-def test_what_is_no_answer_is_an_error_that_says_so(
+def test_invalid_response_raises_a_clear_error(
     server: Served, of_openai: openai.OpenAI, of_anthropic: anthropic.Anthropic, hurried: str, way: Way, told: str
 ) -> None:
     server.server.answer_by(way)
@@ -71,7 +71,7 @@ def test_what_is_no_answer_is_an_error_that_says_so(
 
 
 @pytest.mark.parametrize("end", [b"", None], ids=["breaks off", "stops for ever"])
-def test_half_a_stream_is_no_whole_answer(
+def test_truncated_openai_stream_raises(
     server: Served, of_openai: openai.OpenAI, hurried: str, end: bytes | None
 ) -> None:
     if end is None:
@@ -89,9 +89,7 @@ def test_half_a_stream_is_no_whole_answer(
         next(stream)
 
 
-def test_half_a_stream_of_anthropics_is_no_whole_answer_either(
-    server: Served, of_anthropic: anthropic.Anthropic, hurried: str
-) -> None:
+def test_truncated_anthropic_stream_raises(server: Served, of_anthropic: anthropic.Anthropic, hurried: str) -> None:
     start, block, word, *_ = STREAMED_MESSAGE
     server.server.answer_by(named(start, block, word, end=b""))
     with of_anthropic.messages.stream(model=hurried, messages=ASKED, max_tokens=9) as stream:
@@ -101,7 +99,7 @@ def test_half_a_stream_of_anthropics_is_no_whole_answer_either(
             next(texts)
 
 
-def test_an_endpoints_own_key_is_never_told(
+def test_upstream_key_is_never_leaked(
     server: Served, of_openai: openai.OpenAI, caplog: pytest.LogCaptureFixture
 ) -> None:
     refusal = {"error": {"message": f"Incorrect API key provided: {SECRET}", "code": "invalid_api_key"}}

@@ -1,6 +1,6 @@
-"""Clients that know nothing of a mesh, at a real node's door: each whole and streamed.
+"""Unmodified vendor clients against a real node's gateway, with and without streaming.
 
-LiteLLM takes seconds to import: it is tested where DSPy is.
+LiteLLM takes seconds to import, so it is tested with DSPy.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ def test_openai_streams(of_openai: openai.OpenAI) -> None:
     assert chunks[-1].usage.total_tokens == 11
 
 
-def test_openai_embeds_asks_for_responses_and_lists_models(of_openai: openai.OpenAI) -> None:
+def test_openai_embeddings_responses_and_model_list(of_openai: openai.OpenAI) -> None:
     vectors = of_openai.embeddings.create(model="small", input=["one", "three"])
     assert [one.embedding for one in vectors.data] == [[3.0, 1.0], [5.0, 1.0]]
     assert of_openai.responses.create(model="small", input="Say hello.").output_text == TEXT
@@ -64,10 +64,10 @@ def test_anthropic_chats_streams_and_lists_models(of_anthropic: anthropic.Anthro
     assert [model.id for model in of_anthropic.models.list()][-1:] == ["small"]
 
 
-def test_their_errors_are_those_of_the_vendors(
+def test_clients_raise_their_native_errors(
     of_openai: openai.OpenAI, of_anthropic: anthropic.Anthropic, served: Served
 ) -> None:
-    with pytest.raises(openai.NotFoundError, match=r"did you mean 'small'\?.* there is: hurried-0") as unknown:
+    with pytest.raises(openai.NotFoundError, match=r"did you mean 'small'\?.* available: hurried-0") as unknown:
         of_openai.chat.completions.create(model="smal", messages=ASKED)
     assert unknown.value.code == "model_not_found"
     with pytest.raises(anthropic.NotFoundError, match="did you mean 'small'"):

@@ -1,4 +1,4 @@
-"""`meshnode models`, `ask` and `doctor`, with a node that serves."""
+"""`meshnode models`, `ask` and `doctor` against a running node."""
 
 from __future__ import annotations
 
@@ -30,12 +30,12 @@ def meshnode(served: Served, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
 
 
 def variables_of(lines: str) -> dict[str, str]:
-    """What a shell has in its environment once it has run these."""
+    """Run shell lines and return the resulting environment."""
     told = subprocess.run(["sh", "-c", f"{lines}\nenv"], capture_output=True, text=True, check=True, env={}).stdout
     return dict(line.split("=", 1) for line in told.splitlines())
 
 
-async def test_models_are_listed_with_how_they_do(meshnode: CommandLine, served: Served) -> None:
+async def test_models_are_listed_with_statistics(meshnode: CommandLine, served: Served) -> None:
     assert (await meshnode.run("ask", "small", "Say hello.")).out == f"{TEXT}\n"
     *_, small = (await meshnode.run("models", "--json")).json
     assert (small["model"], small["node"], small["state"]) == ("small", served.mesh._node.name, "ok")
@@ -52,7 +52,7 @@ async def test_a_model_that_has_only_failed_is_not_ok(
     assert [one["state"] for one in listed] == ["failing", "ok", "ok"]
 
 
-async def test_env_leads_clients_to_the_node(meshnode: CommandLine, served: Served) -> None:
+async def test_env_points_clients_at_the_gateway(meshnode: CommandLine, served: Served) -> None:
     variables = variables_of((await meshnode.run("models", "env")).out)
     assert (variables["OPENAI_BASE_URL"], variables["OPENAI_API_KEY"]) == (served.reach.base, served.reach.key)
     assert variables["ANTHROPIC_BASE_URL"] + "/v1" == served.reach.base
@@ -61,7 +61,7 @@ async def test_env_leads_clients_to_the_node(meshnode: CommandLine, served: Serv
     }
 
 
-async def test_ask_says_what_is_wrong(meshnode: CommandLine, served: Served) -> None:
+async def test_ask_reports_errors(meshnode: CommandLine, served: Served) -> None:
     unknown = await meshnode.run("ask", "smal", "Hi")
     assert (unknown.code, unknown.out) == (1, "")
     assert "did you mean 'small'?" in unknown.error
@@ -74,7 +74,7 @@ async def test_ask_says_what_is_wrong(meshnode: CommandLine, served: Served) -> 
     assert broken.err
 
 
-async def test_the_doctor_asks_each_model_one_token(meshnode: CommandLine, served: Served) -> None:
+async def test_doctor_probes_each_model_with_one_token(meshnode: CommandLine, served: Served) -> None:
     async def found() -> dict[str, str | bool]:
         checks = (await meshnode.run("doctor", "--json")).json["checks"]
         return next(check for check in checks if check["check"].startswith("model small"))
@@ -96,7 +96,7 @@ async def test_the_doctor_asks_each_model_one_token(meshnode: CommandLine, serve
     assert "no GPU" in json.dumps(await found())
 
 
-async def test_reload_tells_what_has_changed_and_the_doctor_what_has_no_price(
+async def test_reload_reports_changes_and_doctor_reports_missing_prices(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     command_line, file = CommandLine(tmp_path), tmp_path / "models.toml"

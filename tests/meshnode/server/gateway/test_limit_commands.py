@@ -1,4 +1,4 @@
-"""`meshnode models limit` and `spend`, with a node that serves."""
+"""`meshnode models limit` and `spend` against a running node."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from tests.meshnode.server.gateway.test_commands import meshnode as meshnode
 from tests.waiting import until
 
 
-async def test_a_limit_is_set_listed_and_ended_while_the_mesh_runs(meshnode: CommandLine, served: Served) -> None:
+async def test_set_list_and_remove_a_limit(meshnode: CommandLine, served: Served) -> None:
     done = await meshnode.run("models", "limit", "small", "--requests-per-minute", "500", "--budget", "50/day")
     assert "from now on: 500 requests a minute, 50.00 USD a day" in done.err + done.out
     refused = await meshnode.run("ask", "small", "Hi")
-    assert "nobody knows the price of small" in refused.error
+    assert "the price of small is unknown" in refused.error
     assert "500 requests a minute, 50.00 USD a day" in (await meshnode.run("models", "limit")).out
     await meshnode.run("models", "limit", "small", "--end")
     assert "no node offers a model 'smal'" in (await meshnode.run("models", "limit", "smal", "--budget", "5")).err
@@ -33,16 +33,14 @@ async def test_a_limit_is_set_listed_and_ended_while_the_mesh_runs(meshnode: Com
     assert (await meshnode.run("ask", "small", "Hi")).code == 0
 
     for wrong, rule in (
-        (("--requests-per-minute", "0"), "a whole number above 0, got 0"),
-        (("--budget", "5 EUR"), "write dollars, and for how long"),
-        ((), "say how much"),
+        (("--requests-per-minute", "0"), "an integer above 0, got 0"),
+        (("--budget", "5 EUR"), "give dollars and an optional period"),
+        ((), "specify a limit"),
     ):
         assert rule in (await meshnode.run("models", "limit", "small", *wrong)).error
 
 
-async def test_the_configured_budget_holds_again_once_a_limit_is_ended(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_removing_a_limit_restores_the_configured_budget(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     command_line, file = CommandLine(tmp_path), tmp_path / "models.toml"
     monkeypatch.setenv("MESHNODE_RUNTIME_DIR", command_line.environment["MESHNODE_RUNTIME_DIR"])
     m = '[models.m]\nbase = "http://127.0.0.1:9/v1"\nprice_input = 1\nprice_output = 2\n'
@@ -63,21 +61,21 @@ async def test_the_configured_budget_holds_again_once_a_limit_is_ended(
             await until(lambda: node.models.limits.ledger.rules("model m") is None)
 
 
-async def test_a_small_budget_is_told_as_it_was_set(meshnode: CommandLine) -> None:
+async def test_small_budget_is_not_rounded(meshnode: CommandLine) -> None:
     done = await meshnode.run("models", "limit", "small", "--budget", "0.002/day")
     assert "from now on: 0.002 USD a day" in done.err + done.out
     assert "0.002 USD a day" in (await meshnode.run("models", "limit")).out
     await meshnode.run("models", "limit", "small", "--end")
 
 
-def test_a_name_for_several_models_is_not_limited_for_no_call_would_count() -> None:
+def test_model_group_cannot_be_limited() -> None:
     offers = [Offer("best", 1, chooses=True), Offer("small", 1)]
     refuse_choice("small", offers)
-    with pytest.raises(InvalidInput, match="best stands for several models"):
+    with pytest.raises(InvalidInput, match="best is a model group"):
         refuse_choice("best", offers)
 
 
-async def test_a_limit_that_a_server_has_shown_is_told_as_learned(meshnode: CommandLine, served: Served) -> None:
+async def test_learned_limit_is_marked(meshnode: CommandLine, served: Served) -> None:
     limits = served.mesh._node.models.limits
     served.mesh._run(limits.set("model small", Rules(requests=90), "server"))
     (small,) = (await meshnode.run("models", "limit", "--json")).json["limits"]
@@ -89,7 +87,7 @@ async def test_a_limit_that_a_server_has_shown_is_told_as_learned(meshnode: Comm
     await meshnode.run("models", "limit", "small", "--end")
 
 
-async def test_what_was_spent_is_told_by_what_one_asks_for(meshnode: CommandLine, served: Served) -> None:
+async def test_spend_report(meshnode: CommandLine, served: Served) -> None:
     await meshnode.run("ask", "small", "Hi")
     (small,) = [one for one in (await meshnode.run("spend", "--json")).json if one["model"] == "small"]
     assert small["calls"] == small["unpriced_calls"] > 0
@@ -98,7 +96,7 @@ async def test_what_was_spent_is_told_by_what_one_asks_for(meshnode: CommandLine
     assert "is not a date or duration" in (await meshnode.run("spend", "--since", "soon")).err
 
 
-async def test_a_field_that_nobody_knows_sets_no_limit(served: Served) -> None:
+async def test_unknown_field_is_rejected(served: Served) -> None:
     node = served.mesh._node
     async with httpx.AsyncClient(
         base_url=f"http://{node.ready['http']}", headers={"authorization": f"Bearer {node.token}"}

@@ -1,4 +1,4 @@
-"""Programs and metrics on a node ask the mesh's models, which no variable told them of."""
+"""Programs and metrics on a node use the mesh's models without environment configuration."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from meshnode.models.embedded.server import running
 ROOT = Path(__file__).parents[4]
 
 
-async def test_an_examples_program_and_its_metric_ask_the_mesh(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_example_program_and_metric_use_mesh_models(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(ROOT)
     monkeypatch.delenv("LM_BASE", raising=False)
     monkeypatch.setenv("DOCSTRINGS", str(tmp_path))

@@ -1,4 +1,4 @@
-"""Who must go through a proxy to the world still comes straight to the door."""
+"""Clients behind an HTTP proxy connect to the gateway directly."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def behind_a_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HTTP_PROXY", "http://127.0.0.1:9")  # nothing listens there
 
 
-def test_clients_come_past_a_proxy(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_clients_bypass_the_proxy(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     def ask() -> str | None:
         with openai.OpenAI(base_url=served.reach.base, api_key=served.reach.key, max_retries=0) as client:
             question = [{"role": "user", "content": "Say hello."}]
@@ -30,7 +30,7 @@ def test_clients_come_past_a_proxy(served: Served, monkeypatch: pytest.MonkeyPat
     assert ask() == TEXT
 
 
-def test_what_the_user_has_excepted_stays_so(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_existing_no_proxy_entries_are_preserved(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("NO_PROXY", "intranet, 127.0.0.1")
     assert past_proxies("host-a")["no_proxy"] == "intranet,127.0.0.1,localhost,::1,host-a"
     monkeypatch.setenv("NO_PROXY", "*")

@@ -1,4 +1,4 @@
-"""A real language model behind a real llama.cpp server, asked over the mesh in each form: plumbing, not quality."""
+"""A real model on llama.cpp, called through the mesh in each API format. Tests integration, not quality."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ SHORT = {"max_tokens": 12, "temperature": 0.0}
 
 @pytest.fixture(scope="module")
 def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]]:
-    """The model's server, as a node is told of it."""
+    """Start the model server and yield its endpoint settings."""
     if why := llama.missing():
         assert not (os.environ.get("CI") and _hub_answers()), f"in CI the real model is a must: {why}"
         pytest.skip(why)
@@ -48,7 +48,7 @@ def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]]
 
 @pytest.fixture(scope="module")
 def mesh(served: dict[str, str]) -> Iterator[BlockingMesh]:
-    """A node that asks; another offers the model."""
+    """A node whose peer offers the model."""
     with (
         BlockingMesh(Config(port=0, http=False, models={"small": served})) as offering,
         BlockingMesh(Config(port=0, seeds=[offering._node.ready["gossip"]])) as asking,
@@ -71,20 +71,20 @@ def test_openais_client_chats_and_embeds(reach: Reach) -> None:
             if chunk.choices
         ]
         vector = client.embeddings.create(model="small", input="the sea").data[0].embedding
-    assert len(streamed) > 5, "it came at once"
+    assert len(streamed) > 5, "the response was not streamed"
     assert _begins_as("".join(streamed), whole.choices[0].message.content)
     assert whole.usage is not None
     assert whole.usage.completion_tokens <= 12
     assert len(vector) == 576
 
 
-def test_openais_client_asks_in_the_newer_form(reach: Reach) -> None:
+def test_openai_responses_api(reach: Reach) -> None:
     asked = {"model": "small", "input": ASKED[0]["content"], "max_output_tokens": 12, "temperature": 0.0}
     with openai.OpenAI(base_url=reach.base, api_key=reach.key) as client:
         whole = client.responses.create(**asked)
         events = list(client.responses.create(**asked, stream=True))
     pieces = [event.delta for event in events if event.type == "response.output_text.delta"]
-    assert len(pieces) > 5, "it came at once"
+    assert len(pieces) > 5, "the response was not streamed"
     assert _begins_as("".join(pieces), whole.output_text)
     assert events[-1].type in ("response.completed", "response.incomplete")
 
@@ -97,14 +97,14 @@ def test_anthropics_client_streams(reach: Reach) -> None:
         assert len(list(stream.text_stream)) > 5
 
 
-def test_dspy_asks_by_the_meshs_name_and_by_a_nodes_address(mesh: BlockingMesh, reach: Reach) -> None:
+def test_dspy_calls_by_mesh_name_and_by_gateway_url(mesh: BlockingMesh, reach: Reach) -> None:
     options = {"cache": False, "max_tokens": 12, "temperature": 0.0}
     by_name = dspy.LM("mesh/small", **options)(ASKED[0]["content"])
     by_address = dspy.LM("openai/small", api_base=reach.base, api_key=reach.key, **options)(ASKED[0]["content"])
     assert _begins_as(_text(by_name), _text(by_address))
 
 
-async def test_the_example_ecosystem_makes_a_module_of_whatever_it_says(
+async def test_example_ecosystem_always_returns_a_valid_module_name(
     served: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(ROOT)
@@ -122,11 +122,11 @@ async def test_the_example_ecosystem_makes_a_module_of_whatever_it_says(
     answers = [row.prediction["answer"] for row in first.results]
     assert set(answers) <= {"", *sys.stdlib_module_names}
     assert answers == [row.prediction["answer"] for row in again.results]
-    assert told["answered"] == 3, "the second time the cache knows"
+    assert told["answered"] == 3, "the second run is served from the cache"
 
 
 def _text(said: list[str | dict[str, str]]) -> str:
-    """What DSPy gives of an answer that was cut off is a dict."""
+    """Return the text of a DSPy output, which is a dict if it was truncated."""
     return said[0]["text"] if isinstance(said[0], dict) else said[0]
 
 

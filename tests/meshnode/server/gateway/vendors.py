@@ -1,4 +1,4 @@
-"""A model server's answers as the vendors document them, for each form of call, whole and streamed. They say hello."""
+"""Canned buffered and streamed responses in each API format, following the vendors' documentation."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ TEXT = "".join(WORDS)
 
 
 async def speak(asked: Asked, write: Write) -> None:
-    """Answer in the form that is asked for."""
+    """Respond in the requested API format."""
     form = asked.path.removeprefix("/v1/")
     whole_answer, stream = ANSWERS[form]
     await (stream if asked.json.get("stream") else whole_answer)(asked, write)
@@ -32,7 +32,7 @@ async def _embed(asked: Asked, write: Write) -> None:
 
 
 def named(*told: dict[str, Any], end: bytes = b"0\r\n\r\n") -> Any:
-    """Events that bear the name of their type, as those of Anthropic and of OpenAI's responses do."""
+    """Respond with events named after their type, as in the Messages and Responses APIs."""
     return events(*(f"{json.dumps(one)}\nevent: {one['type']}" for one in told), end=end)
 
 

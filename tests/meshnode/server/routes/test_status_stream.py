@@ -1,4 +1,4 @@
-"""The live picture over HTTP: what a page gets, what it costs, and what it never does."""
+"""The live status stream and the dashboard's routes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ async def events(response: httpx.Response) -> AsyncIterator[dict[str, Any]]:
             yield json.loads(line.removeprefix("data: "))
 
 
-async def test_the_first_event_is_the_whole_picture(node: StandIn, client: httpx.AsyncClient) -> None:
+async def test_first_event_has_all_sections(node: StandIn, client: httpx.AsyncClient) -> None:
     await node.variables.register("retries", int, 3)
     async with client.stream("GET", "/events") as response:
         assert response.headers["content-type"] == "text/event-stream"
@@ -46,7 +46,7 @@ async def test_the_first_event_is_the_whole_picture(node: StandIn, client: httpx
     assert TOKEN not in json.dumps(first)
 
 
-async def test_a_change_comes_without_being_asked_for(node: StandIn, client: httpx.AsyncClient) -> None:
+async def test_changes_are_pushed(node: StandIn, client: httpx.AsyncClient) -> None:
     await node.variables.register("retries", int, 3)
     async with client.stream("GET", "/events") as response:
         told = events(response)
@@ -60,7 +60,7 @@ async def test_a_change_comes_without_being_asked_for(node: StandIn, client: htt
     assert "members" not in sections  # they did not change
 
 
-async def test_a_slow_viewer_gets_the_newest_once(node: StandIn) -> None:
+async def test_slow_viewer_gets_only_the_latest_value(node: StandIn) -> None:
     shown = Picture(node)
     viewer = shown.join()
     viewer.take()
@@ -71,7 +71,7 @@ async def test_a_slow_viewer_gets_the_newest_once(node: StandIn) -> None:
     await shown.leave(viewer)
 
 
-async def test_a_forgotten_node_is_told_as_null(node: StandIn) -> None:
+async def test_removed_node_is_sent_as_null(node: StandIn) -> None:
     shown = Picture(node)
     viewer = shown.join()
     shown._put("node:zz", {})
@@ -81,7 +81,7 @@ async def test_a_forgotten_node_is_told_as_null(node: StandIn) -> None:
     await shown.leave(viewer)
 
 
-async def test_a_node_that_is_dead_or_silent_tells_no_more_what_it_did(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_dead_or_unresponsive_node_is_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mesh_status, "LOOK_EVERY_S", 0.01)
     states: dict[str, Any] = {"dies": "alive", "hangs": "alive"}
     silent: set[str] = set()
@@ -116,7 +116,7 @@ async def test_a_node_that_is_dead_or_silent_tells_no_more_what_it_did(monkeypat
     await shown.leave(viewer)
 
 
-async def test_what_became_of_members_is_told_to_pages_opened_later(node: StandIn) -> None:
+async def test_later_viewers_see_member_history(node: StandIn) -> None:
     states: dict[str, Any] = {"old": "dead", "beta": "alive"}
     node.members = lambda: [Member(name=name, node_id=name, state=is_, address="h:1") for name, is_ in states.items()]
     shown = Picture(node)
@@ -134,7 +134,7 @@ async def test_what_became_of_members_is_told_to_pages_opened_later(node: StandI
     states["beta"] = "dead"
     shown._put_members()
     await shown.leave(viewer)
-    states["gamma"] = "left"  # while nobody looks
+    states["gamma"] = "left"  # with no viewer connected
     seen = [("old", "dead", None, True), ("gamma", "alive", None, False), ("beta", "dead", "alive", False)]
     assert await moves() == [*seen, ("gamma", "left", "alive", True)]
 
@@ -149,7 +149,7 @@ async def test_nothing_runs_once_the_last_viewer_is_gone(node: StandIn, client: 
             await asyncio.sleep(0)
 
 
-async def test_all_members_of_a_large_mesh_are_looked_at_in_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_large_mesh_is_polled_round_robin(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mesh_status, "LOOK_EVERY_S", 0.01)
     names = [f"n{number}" for number in range(300)]
     asked: list[str] = []
@@ -173,7 +173,7 @@ async def test_all_members_of_a_large_mesh_are_looked_at_in_turn(monkeypatch: py
     async with asyncio.timeout(PATIENCE_S):
         await everybody.wait()
     await shown.leave(viewer)
-    assert set(asked[:300]) == set(asked[300:600]) == set(names), "nobody twice before all had their turn"
+    assert set(asked[:300]) == set(asked[300:600]) == set(names), "each node is polled once per round"
 
 
 async def test_one_viewer_too_many_is_refused(node: StandIn, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -183,13 +183,13 @@ async def test_one_viewer_too_many_is_refused(node: StandIn, monkeypatch: pytest
         response = await client.get("/events")
     await server.close()
     assert response.status_code == 500
-    assert "look at another" in response.json()["error"]["message"]
+    assert "connect to another" in response.json()["error"]["message"]
 
 
 @pytest.mark.parametrize(
     "path", ["/", "/dashboard.css", "/page.js", "/dashboard.js", "/icon.svg", "/runs", "/runs/x", "/runs.js"]
 )
-async def test_the_page_is_all_here_and_runs_nothing_inline(client: httpx.AsyncClient, path: str) -> None:
+async def test_dashboard_has_no_external_or_inline_resources(client: httpx.AsyncClient, path: str) -> None:
     response = await client.get(path)
     policy = response.headers["content-security-policy"]
     assert response.status_code == 200
@@ -202,7 +202,7 @@ async def test_the_page_is_all_here_and_runs_nothing_inline(client: httpx.AsyncC
         assert inline not in text.replace("meshnode eval", "")
 
 
-async def test_a_page_may_write_only_where_the_node_allows_it(
+async def test_dashboard_writes_require_page_edits(
     node: StandIn, client: httpx.AsyncClient, server: HttpServer
 ) -> None:
     await node.variables.register("retries", int, 3)
@@ -220,7 +220,7 @@ async def test_a_page_may_write_only_where_the_node_allows_it(
     assert await node.variables.get("retries") == 5
 
 
-async def test_the_longest_texts_are_swapped(node: StandIn, client: httpx.AsyncClient) -> None:
+async def test_cas_accepts_maximum_length_strings(node: StandIn, client: httpx.AsyncClient) -> None:
     before, after = "\x01" * MAX_TEXT_LENGTH, "\x02" * MAX_TEXT_LENGTH
     await node.variables.register("prompt", str, before)
     swap = {"op": "cas", "expected": before, "value": after}
@@ -229,11 +229,11 @@ async def test_the_longest_texts_are_swapped(node: StandIn, client: httpx.AsyncC
     assert await node.variables.get("prompt") == after
 
 
-async def test_what_one_run_has_spent_is_told_by_itself(node: StandIn, client: httpx.AsyncClient) -> None:
+async def test_spend_can_be_filtered_by_run(node: StandIn, client: httpx.AsyncClient) -> None:
     async def request(peer: str, message: Any, *, timeout_s: float) -> Any:
         assert isinstance(message, Spent)
         assert (message.by, message.only) == ("run", "mine")
-        return [Sum("mine", 3, 9, 9, 0, unpriced=3), Sum("another", 1)]  # as a node of an earlier release tells it
+        return [Sum("mine", 3, 9, 9, 0, unpriced=3), Sum("another", 1)]  # older releases ignore the filter
 
     node.mesh.request = request
     (told,) = (await client.get("/models/spent", params={"by": "run", "only": "mine"})).json()

@@ -19,22 +19,22 @@ SPAN = Span("f" * 32, "a" * 16, "", "evaluate qa", "host-a", 0, 0.5, "overloaded
 
 
 @pytest.mark.parametrize("text", ["", "QA", "evaluate host-a", "peer=host-b", "ffff", "error", "slow>0.4", "error qa"])
-def test_a_filter_fits_when_all_its_words_do(text: str) -> None:
+def test_filter_matches_when_all_words_match(text: str) -> None:
     assert matcher(text)(SPAN)
 
 
 @pytest.mark.parametrize("text", ["host-c", "evaluate host-c", "slow>0.6", "peer=host-a"])
-def test_a_filter_does_not_fit_when_one_word_does_not(text: str) -> None:
+def test_filter_fails_when_one_word_does_not_match(text: str) -> None:
     assert not matcher(text)(SPAN)
 
 
-def test_a_filter_that_makes_no_sense_is_refused() -> None:
+def test_invalid_filter_is_rejected() -> None:
     for text in ("slow>soon", "x" * 300):
         with pytest.raises(InvalidInput):
             matcher(text)
 
 
-async def test_a_slow_reader_loses_spans_and_is_told_how_many() -> None:
+async def test_slow_reader_gets_a_dropped_count() -> None:
     node = StandIn()
     assert node.spans is not None
     stream = own_spans(node, lambda span: True)
@@ -50,7 +50,7 @@ async def test_a_slow_reader_loses_spans_and_is_told_how_many() -> None:
     assert node.spans._listeners == []
 
 
-async def test_a_gap_in_the_changes_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_missed_changes_are_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watch, "MAX_WAITING_BYTES", 1)
     node = StandIn()
     await node.variables.register("n", int, 0)
@@ -62,10 +62,10 @@ async def test_a_gap_in_the_changes_is_told(monkeypatch: pytest.MonkeyPatch) -> 
     told = json.loads(await asyncio.wait_for(lines.get(), PATIENCE_S))
     following.cancel()
     assert (told["text"].partition(" (")[0], len(told["missed"])) == ("n set: 3 by node-a", 2)
-    assert "changes are missing before it, of versions" in readable(told)
+    assert "missed changes in versions" in readable(told)
 
 
-def test_a_span_is_one_line_for_people() -> None:
+def test_span_is_formatted_as_one_line() -> None:
     line = {"kind": "span", **{field: getattr(SPAN, field) for field in SPAN.__struct_fields__}}
     assert "host-a" in readable(line)
     assert "500.00 ms  evaluate qa  overloaded  peer=host-b" in readable(line)

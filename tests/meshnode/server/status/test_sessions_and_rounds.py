@@ -1,4 +1,4 @@
-"""Sessions and rounds as the page shows them."""
+"""Dashboard views of sessions and rounds."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ async def test_a_session_is_shown_without_its_id() -> None:
     assert (shown["owner"], shown["ttl_s"], shown["left_s"], shown["metadata"]) == ("aa", 30.0, 30.0, {"name": "study"})
 
 
-def test_a_round_shows_who_has_spoken_the_votes_and_its_certificate() -> None:
+def test_round_shows_participants_votes_and_certificate() -> None:
     first, rounds = Held(), Rounds()
     first.do(OPEN)
     first.do(submit(NAMES[0], "one"))
@@ -53,7 +53,7 @@ def test_a_round_shows_who_has_spoken_the_votes_and_its_certificate() -> None:
     assert [one["id"] for one in shown["validators"] if "decided" in one["said"]] == NAMES[:3]
 
 
-def test_a_round_that_never_came_into_the_log_says_why() -> None:
+def test_uncommitted_round_shows_its_reason() -> None:
     rounds = Rounds()
     rounds.hear("aa", told("invited", spoken=2, validators=2))
     rounds.hear("aa", told("local", reason="2 validators answered, 4 are needed to outvote a liar"))
