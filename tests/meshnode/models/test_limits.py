@@ -250,7 +250,7 @@ async def test_a_model_without_a_price_is_refused_under_a_budget(caplog: pytest.
         assert "the price of gpt is unknown" in caplog.text, "logged before the first request"
         answer = await node.models.ask(call())
         assert answer.status == 402
-        assert b"nobody knows the price of gpt: set price_input" in await answer.read()
+        assert b"the price of gpt is unknown: set price_input" in await answer.read()
         assert stub.asked == []
 
 

@@ -151,7 +151,7 @@ async def test_group_fails_over_on_an_expired_key() -> None:
 async def test_nested_model_group_is_rejected() -> None:
     models = {"best": {"any_of": ["good"]}, "good": {"any_of": ["one"]}}
     async with meshnode.Node(meshnode.Config(port=0, http=False, models=models)) as node:
-        with pytest.raises(UnknownMethod, match="good stands for several models itself; name those in any_of instead"):
+        with pytest.raises(UnknownMethod, match="good is itself a model group; list its models in any_of instead"):
             await node.models.chat("best", "hi")
 
 
@@ -186,5 +186,5 @@ async def test_group_members_may_be_remote_but_not_groups() -> None:
             assert str(await asking.models.chat("best", "hi")) == "hello"
             seen = choosing_node.models.own["best"].seen["small"]
             assert (seen.calls, round(seen.usd, 4)) == (1, 0.011), "the price came by gossip"
-            with pytest.raises(UnknownMethod, match=r"[ab] stands for several models itself"):
+            with pytest.raises(UnknownMethod, match=r"[ab] is itself a model group"):
                 await asking.models.chat("a", "hi", timeout_s=20.0)
