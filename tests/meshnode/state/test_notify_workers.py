@@ -1,4 +1,4 @@
-"""A program reads what whoever asks for its run has written before."""
+"""A program sees its caller's earlier writes."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ async def test_a_client_that_runs_its_own_app_reads_what_the_mesh_has(nodes: Nod
     assert await score(client, "plain") == 100.0
 
 
-async def test_what_does_not_come_is_waited_for_once() -> None:
+async def test_missing_write_is_awaited_only_once() -> None:
     class Cut(InstantState):
         asked = 0
 

@@ -1,4 +1,4 @@
-"""Whoever ends a session reads at once that it is over, also where his node's copy of the state lags behind."""
+"""Ending a session is immediately visible to its owner, even if the local copy lags."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from meshnode.state.replication.messages import Part
 from meshnode.state.replication.write_submission import Submission
 
 
-async def test_what_belonged_to_a_session_is_gone_for_who_ended_it(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_ended_session_variables_are_gone_for_the_owner(monkeypatch: pytest.MonkeyPatch) -> None:
     apply = Following._apply
 
     def apply_later(follower: Following, part: Part) -> None:

@@ -1,4 +1,4 @@
-"""Sessions on real nodes: what is registered in one goes with it, however it ends."""
+"""Sessions on real nodes: their variables are removed however they end."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.meshnode.nodes import Nodes
 from tests.waiting import until
 
 
-async def test_what_is_registered_in_a_session_goes_when_it_ends_everywhere(nodes: Nodes) -> None:
+async def test_session_variables_are_removed_on_all_nodes(nodes: Nodes) -> None:
     owner = await nodes.start("n1")
     other = await nodes.start("n2")
     before = asyncio.all_tasks()
@@ -24,7 +24,7 @@ async def test_what_is_registered_in_a_session_goes_when_it_ends_everywhere(node
         await session.variables.register("attempt", int, 0)
         await other.variables.set("attempt", 1)
         assert await session.variables.get("attempt", consistency="linearizable") == 1
-        assert await other.variables.get("attempt", consistency="linearizable") == 1  # what was before, it has seen
+        assert await other.variables.get("attempt", consistency="linearizable") == 1  # also syncs earlier changes
         watch = other.variables.watch("attempt")
     assert was_alive
     await until(lambda: not session.alive, "the session's end")
@@ -36,7 +36,7 @@ async def test_what_is_registered_in_a_session_goes_when_it_ends_everywhere(node
     assert not {task for task in asyncio.all_tasks() - before if "_renew" in repr(task)}
 
 
-async def test_a_client_may_register_at_once_what_belongs_to_a_session(nodes: Nodes) -> None:
+async def test_client_can_register_session_variables_immediately(nodes: Nodes) -> None:
     founder = await nodes.start("n1")
     client = await nodes.start("client", role="client")
     await client.variables.register("round", int, 0)
@@ -49,7 +49,7 @@ async def test_a_client_may_register_at_once_what_belongs_to_a_session(nodes: No
 
 async def test_a_session_lives_on_while_its_block_lasts(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
     assert sessions.RENEW_SHARE >= 2, "renewed well before its time is up"
-    # So often, and with so much time left, that no pause of a busy machine is longer.
+    # Renew often, with enough margin for stalls on a busy machine.
     monkeypatch.setattr(sessions, "RENEW_SHARE", 600.0)
     node = await nodes.start("n1")
     async with node.session(ttl_s=30) as session:
@@ -94,7 +94,7 @@ async def test_a_node_that_stops_ends_its_sessions(nodes: Nodes) -> None:
     await until(lambda: len(survivor.mesh.state.machine.sessions) == 0, "its end")
 
 
-async def test_a_session_says_nothing_of_its_id_and_refuses_a_bad_time(nodes: Nodes) -> None:
+async def test_session_hides_its_id_and_rejects_an_invalid_ttl(nodes: Nodes) -> None:
     node = await nodes.start("n1")
     async with node.session(ttl_s=60) as session:
         shown = repr(session) + repr(node.variables.describe()) + repr(node.status())

@@ -49,7 +49,7 @@ async def test_compare_and_set_changes_only_what_was_expected(variables: Variabl
     assert await variables.get("retries") == 1
 
 
-async def test_registering_again_is_no_error_and_otherwise_is_one(variables: Variables) -> None:
+async def test_register_is_idempotent_and_rejects_conflicts(variables: Variables) -> None:
     await variables.register("retries", int, 0, ge=0, le=9)
     await variables.set("retries", 3)
     await variables.register("retries", int, 0, ge=0, le=9)
@@ -69,7 +69,7 @@ async def test_a_watch_sees_every_change_in_order_once(variables: Variables) -> 
     assert seen[0].writer == "anna"
 
 
-async def test_a_watch_goes_on_from_a_cursor(variables: Variables) -> None:
+async def test_watch_resumes_from_a_cursor(variables: Variables) -> None:
     await variables.register("retries", int, 0)
     first = await variables.set("retries", 1)
     await variables.set("retries", 2)
@@ -78,7 +78,7 @@ async def test_a_watch_goes_on_from_a_cursor(variables: Variables) -> None:
     assert [(await anext(watch)).value for _ in range(2)] == [2, 3]
 
 
-async def test_a_watch_of_all_sees_all(variables: Variables) -> None:
+async def test_unnamed_watch_sees_all_variables(variables: Variables) -> None:
     watch = variables.watch()
     await variables.register("a", int, 0)
     await variables.register("b", int, 0)
@@ -90,7 +90,7 @@ async def test_a_watch_of_all_sees_all(variables: Variables) -> None:
     ]
 
 
-async def test_a_watch_of_all_sees_the_end_of_each_variable_of_a_session() -> None:
+async def test_unnamed_watch_sees_session_variables_removed() -> None:
     state = InstantState()
     variables = Variables(state, {}, "anna", session=lambda: "s")
     await state.propose(Start("s", "anna", 1000))
@@ -101,13 +101,13 @@ async def test_a_watch_of_all_sees_the_end_of_each_variable_of_a_session() -> No
     assert [(change.name, change.what) for change in watch.take()] == [(name, "removed") for name in ("a", "b", "c")]
 
 
-async def test_a_watch_whose_machine_jumped_catches_up_from_the_history() -> None:
+async def test_watch_catches_up_after_a_snapshot_restore() -> None:
     state = InstantState()
     variables = Variables(state, {}, "anna")
     await variables.register("retries", int, 0)
     watch = variables.watch("retries")
     listeners, state._listeners = state._listeners, []
-    await variables.set("retries", 1)  # not told: as if it came within a snapshot
+    await variables.set("retries", 1)  # no notification, as with a snapshot
     await variables.set("retries", 2)
     for listener in listeners:
         listener([])
@@ -150,7 +150,7 @@ async def test_declared_variables_are_written_before_the_node_has_registered_the
         await variables.set("temprature", 0.3)
 
 
-async def test_where_the_mesh_has_a_variable_declared_otherwise_it_keeps_its_own(
+async def test_mesh_declaration_wins_a_conflict(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     declared = {"temperature": declare("temperature", float, 0.5), "top": declare("top", float, 0.9)}

@@ -1,4 +1,4 @@
-"""What a watch could not give, it tells with the next change."""
+"""A watch reports gaps with the next change."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.meshnode.instant_state import InstantState
 
 
 class Sleeper:
-    """A node that falls behind: what others write reaches it only when it wakes, by a snapshot."""
+    """A lagging node that receives others' writes only as a snapshot when it wakes."""
 
     def __init__(self) -> None:
         self.state, self._others = InstantState(), InstantState()
@@ -27,7 +27,7 @@ class Sleeper:
 
 @pytest.fixture
 async def sleeper() -> Sleeper:
-    """It and the others know the variable `n`, at version 2."""
+    """A lagging node that shares variable `n`, at version 2, with its peers."""
     sleeper = Sleeper()
     await sleeper.others.register("n", int, 0)
     sleeper.wake()
@@ -38,7 +38,7 @@ def told(changes: list[watching.VariableChange]) -> list[tuple[str, Any, tuple[i
     return [(change.what, change.value, change.missed) for change in changes]
 
 
-async def test_a_node_that_fell_behind_tells_what_it_missed(sleeper: Sleeper) -> None:
+async def test_lagging_node_reports_missed_changes(sleeper: Sleeper) -> None:
     watch = sleeper.variables.watch("n")
     for value in range(1, 31):
         version = await sleeper.others.set("n", value)
@@ -49,7 +49,7 @@ async def test_a_node_that_fell_behind_tells_what_it_missed(sleeper: Sleeper) ->
     assert others[-1].version == version
 
 
-async def test_a_jump_that_left_nothing_out_tells_nothing(sleeper: Sleeper) -> None:
+async def test_restore_without_a_gap_reports_none(sleeper: Sleeper) -> None:
     watch = sleeper.variables.watch("n")
     for value in (1, 2):
         await sleeper.others.set("n", value)
@@ -59,7 +59,7 @@ async def test_a_jump_that_left_nothing_out_tells_nothing(sleeper: Sleeper) -> N
     assert told(watch.take()) == [("set", 1, None), ("set", 2, None)]
 
 
-async def test_a_variable_that_was_removed_meanwhile_is_told_to_be_gone(sleeper: Sleeper) -> None:
+async def test_removal_during_a_gap_is_reported(sleeper: Sleeper) -> None:
     watches = sleeper.variables.watch("n"), sleeper.variables.watch()
     await sleeper.others.set("n", 1)
     await sleeper.others.unregister("n")
@@ -69,7 +69,7 @@ async def test_a_variable_that_was_removed_meanwhile_is_told_to_be_gone(sleeper:
         assert (change.what, change.value, change.version, change.missed is None) == ("removed", 0, 4, False)
 
 
-async def test_a_variable_that_was_registered_anew_meanwhile_had_changes_before(sleeper: Sleeper) -> None:
+async def test_reregistered_variable_reports_a_gap(sleeper: Sleeper) -> None:
     watch = sleeper.variables.watch("n")
     await sleeper.others.unregister("n")
     await sleeper.others.register("n", int, 7)
@@ -77,7 +77,7 @@ async def test_a_variable_that_was_registered_anew_meanwhile_had_changes_before(
     assert told(watch.take()) == [("registered", 7, (3, 3))]
 
 
-async def test_a_watch_of_all_is_told_that_variables_may_have_come_and_gone(sleeper: Sleeper) -> None:
+async def test_unnamed_watch_reports_a_gap_after_a_restore(sleeper: Sleeper) -> None:
     watch = sleeper.variables.watch()
     await sleeper.others.register("short", int, 0)
     sleeper.wake()
@@ -90,7 +90,7 @@ async def test_a_watch_of_all_is_told_that_variables_may_have_come_and_gone(slee
     assert told(watch.take()) == [("removed", 0, (4, 6)), ("set", 5, None)]
 
 
-async def test_what_was_missed_in_two_jumps_is_told_as_one(sleeper: Sleeper) -> None:
+async def test_consecutive_gaps_are_merged(sleeper: Sleeper) -> None:
     watch = sleeper.variables.watch()
     for _ in range(2):
         await sleeper.others.register("short", int, 0)
@@ -111,7 +111,7 @@ async def test_a_node_that_has_just_joined_missed_nothing() -> None:
     assert {change.missed for change in watch.take()} == {None}
 
 
-async def test_a_cursor_that_the_history_does_not_reach_back_to_says_so(sleeper: Sleeper) -> None:
+async def test_cursor_older_than_the_history_reports_a_gap(sleeper: Sleeper) -> None:
     versions = [await sleeper.others.set("n", value) for value in range(1, 31)]
     old, new = (sleeper.others.watch(name, after=versions[0]) for name in ("n", None))
     assert old.take()[0].missed == (versions[0] + 1, versions[14] - 1)
@@ -121,7 +121,7 @@ async def test_a_cursor_that_the_history_does_not_reach_back_to_says_so(sleeper:
         assert change.missed is None
 
 
-async def test_a_slow_reader_keeps_what_fits_and_is_told_of_the_rest(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slow_reader_drops_old_changes_and_reports_the_gap(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watching, "MAX_WAITING_BYTES", 10 * watching.CHANGE_BYTES)
     variables = Variables(InstantState(), {}, "anna")
     await variables.register("n", int, 0)

@@ -1,4 +1,4 @@
-"""The core alone, step by step: a transcript of what one node hears and what it then wants done."""
+"""Step-by-step tests of the SWIM core's inputs and effects."""
 
 from __future__ import annotations
 
@@ -51,14 +51,14 @@ def answered(swim: Swim, ping: Send) -> list[Effect]:
     return swim.step(Ack(message.sequence, message.target, 1000, (0, 0, 0)), ping.address)
 
 
-def test_a_newcomer_is_told_and_passed_on() -> None:
+def test_new_member_is_published_and_gossiped() -> None:
     swim = knowing(A)
     assert changes(hear(swim, Alive(B))) == [("b", None, "alive")]
     gossip = sent(run(swim, 4), Gossip)
     assert any(encode(Alive(B)) in send.message.updates for send in gossip)  # type: ignore[union-attr]  # all are Gossip
 
 
-def test_a_suspicion_of_oneself_is_refuted_by_a_higher_incarnation_and_at_once() -> None:
+def test_suspicion_of_self_is_refuted_immediately() -> None:
     swim = knowing(A)
     effects = hear(swim, Suspect(ME.node_id, ME.incarnation, A.node_id))
     assert swim.me.incarnation == ME.incarnation + 1
@@ -94,13 +94,13 @@ def test_a_suspect_that_refutes_is_alive_again() -> None:
     assert changes(hear(swim, Alive(make_record("b", started=B.incarnation + 1)))) == [("b", "suspect", "alive")]
 
 
-def test_an_accusation_of_a_stranger_changes_nothing() -> None:
+def test_claim_about_an_unknown_member_is_ignored() -> None:
     swim = knowing(A)
     assert not changes(hear(swim, Suspect(B.node_id, 1, A.node_id), Dead(B.node_id, 1, A.node_id)))
     assert state(swim, B) is None
 
 
-def test_a_member_that_does_not_answer_is_asked_for_by_others_then_suspected_then_dead() -> None:
+def test_silent_member_is_probed_indirectly_then_suspected_then_dead() -> None:
     swim = knowing(A, B, C)
     effects: list[Effect] = []
     while state(swim, B) != "dead":
@@ -119,19 +119,19 @@ def test_a_member_that_does_not_answer_is_asked_for_by_others_then_suspected_the
     assert swim.health.score == 0, "its helpers sent nacks: the fault isn't here"
 
 
-def test_a_probe_without_even_a_nack_makes_a_node_doubt_itself() -> None:
+def test_missing_nacks_worsen_local_health() -> None:
     swim = knowing(A, B, C)
     run(swim, 25)
     assert swim.health.score > 0
 
 
-def test_having_to_refute_makes_a_node_doubt_itself() -> None:
+def test_refuting_worsens_local_health() -> None:
     swim = knowing(A)
     hear(swim, Suspect(ME.node_id, ME.incarnation, A.node_id))
     assert swim.health.score == 1
 
 
-def test_an_answered_probe_restores_confidence() -> None:
+def test_successful_probe_improves_local_health() -> None:
     swim = knowing(A)
     swim.health.worse(3)
     (ping,) = sent(swim.doubt(A.node_id), Ping)
@@ -139,20 +139,20 @@ def test_an_answered_probe_restores_confidence() -> None:
     assert swim.health.score == 2
 
 
-def test_a_ping_for_somebody_else_is_answered_as_a_stranger() -> None:
+def test_misaddressed_ping_gets_a_wrong_target_response() -> None:
     swim = knowing(A)
     (reply,) = sent(swim.step(Ping(7, "who was here before", A.node_id, (0, 0, 0)), A.address), Stranger)
     assert reply.message.sequence == 7  # type: ignore[union-attr]  # it is a Stranger
 
 
-def test_a_stranger_at_a_members_address_accuses_that_member_at_once() -> None:
+def test_wrong_target_response_causes_immediate_suspicion() -> None:
     swim = knowing(A, B)
     (ping,) = sent(swim.doubt(A.node_id), Ping)
     assert isinstance(ping.message, Ping)
     assert changes(swim.step(Stranger(ping.message.sequence, "new"), A.address)) == [("a", "alive", "suspect")]
 
 
-def test_an_older_process_that_nobody_knows_by_its_address_is_told_of_the_younger_with_its_identity() -> None:
+def test_older_duplicate_is_notified_of_the_newer_one() -> None:
     swim = knowing(make_record("a", started=2000))
     effects = swim.step(Ping(7, ME.node_id, A.node_id, (1500, 0, 0)), "older:1")
     (told,) = sent(effects, Twin)
@@ -161,7 +161,7 @@ def test_an_older_process_that_nobody_knows_by_its_address_is_told_of_the_younge
     assert not sent(swim.step(Ping(8, ME.node_id, A.node_id, (2000, 0, 0)), "nat:1"), Twin)
 
 
-def test_who_hears_of_a_younger_process_with_its_identity_finds_it_and_tells_it_to_stop() -> None:
+def test_newer_duplicate_is_verified_and_asked_to_stop() -> None:
     older, younger = knowing(A), Swim(make_record("me", started=5000, address="you:1"), LAN, random.Random(2))
     messages: list[tuple[str, Message]] = [("me:7700", Twin("me", "you:1", 5000))]
     stopped: list[Effect] = []
@@ -174,7 +174,7 @@ def test_who_hears_of_a_younger_process_with_its_identity_finds_it_and_tells_it_
     assert stopped == [Duplicated(Holder("me", "me:7700", ME.started))]
 
 
-def test_a_suspect_is_told_of_its_suspicion_with_the_ping_that_checks_it() -> None:
+def test_ping_to_a_suspect_carries_the_suspicion() -> None:
     swim = knowing(A, B)
     claim = Suspect(B.node_id, B.incarnation, A.node_id)
     (ping,) = sent(hear(swim, claim), Ping)
@@ -182,7 +182,7 @@ def test_a_suspect_is_told_of_its_suspicion_with_the_ping_that_checks_it() -> No
     assert ping.message.updates[0] == encode(claim)  # type: ignore[union-attr]  # it is a Ping
 
 
-def test_a_ping_for_others_is_relayed_and_its_answer_brought_back() -> None:
+def test_indirect_ping_and_its_ack_are_relayed() -> None:
     swim = knowing(A, B)
     request = PingRequest(77, B.node_id, B.address, A.node_id)
     (ping,) = sent(swim.step(request, A.address), Ping)
@@ -190,7 +190,7 @@ def test_a_ping_for_others_is_relayed_and_its_answer_brought_back() -> None:
     assert (back.address, back.message.sequence, back.message.source) == (A.address, 77, B.node_id)  # type: ignore[union-attr]  # it is an Ack
 
 
-def test_a_ping_request_for_somebody_unknown_sends_nothing_to_the_address_it_names() -> None:
+def test_ping_request_for_an_unknown_member_is_ignored() -> None:
     swim = knowing(A)
     assert not swim.step(PingRequest(77, "unknown", "victim:53", A.node_id), A.address)
 
@@ -212,7 +212,7 @@ def test_a_relayed_ping_without_answer_is_nacked() -> None:
     assert [(nack.address, nack.message) for nack in nacks] == [(A.address, Nack(77, ME.node_id))]
 
 
-def test_who_leaves_says_so_and_refutes_nothing() -> None:
+def test_leaving_node_announces_it_and_stops_refuting() -> None:
     swim = knowing(A, B)
     effects = swim.leave()
     goodbyes = sent(effects, Ping)
@@ -223,7 +223,7 @@ def test_who_leaves_says_so_and_refutes_nothing() -> None:
     assert state(swim, ME) == "left"
 
 
-def test_who_leaves_may_go_as_soon_as_all_others_answered_its_goodbye() -> None:
+def test_leave_completes_once_all_peers_ack() -> None:
     swim = knowing(A, B)
     first, second = sent(swim.leave(), Ping)
     answered(swim, first)
@@ -234,7 +234,7 @@ def test_who_leaves_may_go_as_soon_as_all_others_answered_its_goodbye() -> None:
     assert swim.parted
 
 
-def test_who_leaves_a_large_mesh_may_go_when_three_answered_its_goodbye() -> None:
+def test_leave_from_a_large_mesh_completes_after_three_acks() -> None:
     swim = knowing(*(make_record(f"m{at}") for at in range(20)))
     goodbyes = sent(swim.leave(), Ping)
     for goodbye in goodbyes[:2]:
@@ -244,7 +244,7 @@ def test_who_leaves_a_large_mesh_may_go_when_three_answered_its_goodbye() -> Non
     assert swim.parted
 
 
-def test_who_leaves_stays_until_its_events_are_out() -> None:
+def test_leave_waits_for_pending_user_events() -> None:
     swim = knowing(A)
     swim.shout("news", b"")
     answered(swim, *sent(swim.leave(), Ping))
@@ -253,7 +253,7 @@ def test_who_leaves_stays_until_its_events_are_out() -> None:
     assert swim.parted
 
 
-def test_who_leaves_goes_though_nobody_answers() -> None:
+def test_leave_completes_without_acks() -> None:
     swim = knowing(A, B)
     swim.leave()
     assert not swim.parted
@@ -261,7 +261,7 @@ def test_who_leaves_goes_though_nobody_answers() -> None:
     assert swim.parted
 
 
-def test_a_goodbye_of_a_node_with_the_largest_record_fits_a_datagram() -> None:
+def test_leave_with_the_largest_record_fits_a_datagram() -> None:
     short = msgspec.structs.replace(ME, name="")
     swim = Swim(
         msgspec.structs.replace(ME, name="x" * (RECORD_BYTES - 2 - len(encode(Alive(short))))), LAN, random.Random(1)
@@ -273,7 +273,7 @@ def test_a_goodbye_of_a_node_with_the_largest_record_fits_a_datagram() -> None:
     assert len(encode(goodbye.message)) <= DATAGRAM_BYTES - SEAL_BYTES
 
 
-def test_who_left_is_not_probed_and_not_called_dead() -> None:
+def test_departed_member_is_not_probed_or_declared_dead() -> None:
     swim = knowing(A)
     hear(swim, Left(A.node_id, A.incarnation))
     effects = run(swim, 200)
@@ -281,7 +281,7 @@ def test_who_left_is_not_probed_and_not_called_dead() -> None:
     assert state(swim, A) == "left"
 
 
-def test_clients_who_left_are_forgotten_within_minutes_and_nodes_are_not() -> None:
+def test_departed_clients_are_removed_sooner_than_nodes() -> None:
     clients = [msgspec.structs.replace(make_record(f"client{number}"), role="client") for number in range(100)]
     swim = knowing(A, B, *clients)
     hear(swim, *(Left(one.node_id, one.incarnation) for one in (B, *clients)))
@@ -292,7 +292,7 @@ def test_clients_who_left_are_forgotten_within_minutes_and_nodes_are_not() -> No
 
 
 @pytest.mark.parametrize(("age_s", "believed"), [(240, "left"), (360, None)])
-def test_of_a_client_that_left_long_ago_nobody_is_told_by_who_remembers_it(age_s: int, believed: str | None) -> None:
+def test_expired_client_is_not_reintroduced_by_a_peer(age_s: int, believed: str | None) -> None:
     client = msgspec.structs.replace(B, role="client")
     entry = Entry(encode(Alive(client)), encode(Left(client.node_id, client.incarnation)), age_s, NO_LOAD)
     swim = knowing(A)
@@ -300,7 +300,7 @@ def test_of_a_client_that_left_long_ago_nobody_is_told_by_who_remembers_it(age_s
     assert state(swim, client) == believed
 
 
-def test_an_old_death_in_an_exchange_is_a_suspicion_to_who_knows_the_member_alive() -> None:
+def test_dead_claim_in_an_exchange_becomes_a_suspicion() -> None:
     giver, taker = knowing(A, B), knowing(A, B)
     hear(giver, Dead(B.node_id, B.incarnation, A.node_id))
     answer, _ = giver.answer_exchange(taker.offer())
@@ -337,7 +337,7 @@ def test_load_goes_out_on_probes_and_by_gossip_at_a_limited_rate() -> None:
     assert ack.message.load[1:] == (8, 199)  # type: ignore[union-attr]  # it is an Ack
 
 
-def test_a_load_that_was_overtaken_changes_nothing() -> None:
+def test_stale_load_report_is_ignored() -> None:
     swim = knowing(A)
     swim.step(Ping(1, ME.node_id, A.node_id, (9, 8, 2)), A.address)
     swim.step(Ping(2, ME.node_id, A.node_id, (7, 8, 5)), A.address)
@@ -346,14 +346,14 @@ def test_a_load_that_was_overtaken_changes_nothing() -> None:
     assert (member.slots, member.busy) == (8, 2)
 
 
-def test_garbage_among_the_updates_is_counted_and_the_rest_taken() -> None:
+def test_malformed_updates_are_counted_and_skipped() -> None:
     swim = knowing(A)
     swim.step(Gossip(A.node_id, [b"", b"\xff\x00", encode(Alive(B)), bytes(2000)]), A.address)
     assert state(swim, B) == "alive"
     assert swim.statistics()["claims_refused"] == 3
 
 
-def test_invented_members_are_refused_beyond_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_member_table_size_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("meshnode.cluster.membership.member_view._MEMBERS_MAX", 5)
     swim = knowing(*(make_record(f"m{at}") for at in range(20)))
     assert len(swim.members()) == 5
@@ -361,14 +361,14 @@ def test_invented_members_are_refused_beyond_a_bound(monkeypatch: pytest.MonkeyP
 
 
 class OnlyA(Unsigned):
-    """An authority that believes A alone."""
+    """An authority that trusts only A."""
 
     def genuine(self, claim: Claim) -> bool:
         said_by = claim.record.node_id if isinstance(claim, Alive) else getattr(claim, "accuser", claim.node_id)
         return said_by == A.node_id
 
 
-def test_what_the_authority_does_not_vouch_for_is_neither_believed_nor_passed_on() -> None:
+def test_unverified_claims_are_not_applied_or_gossiped() -> None:
     swim = Swim(ME, LAN, random.Random(1), OnlyA())
     hear(swim, Alive(A), Alive(B), Suspect(A.node_id, A.incarnation, B.node_id), Dead(ME.node_id, 5000, B.node_id))
     assert state(swim, A) == "alive"
@@ -417,7 +417,7 @@ def test_each_update_is_sent_as_often_as_the_limit_says(limit: int, count: int) 
     assert sorted(given_out) == sorted(at.to_bytes(4, "big") for at in range(count) for _ in range(limit))
 
 
-def test_what_others_pass_on_as_well_is_sent_less_often() -> None:
+def test_received_duplicates_reduce_retransmissions() -> None:
     queue = Queue()
     queue.put("a", b"news of a")
     queue.put("b", b"news of b")
@@ -431,7 +431,7 @@ def test_what_others_pass_on_as_well_is_sent_less_often() -> None:
 
 
 @pytest.mark.parametrize("size", [200, 600])
-def test_users_events_have_their_share_however_much_membership_and_load_have_to_say(size: int) -> None:
+def test_user_events_are_not_starved(size: int) -> None:
     broadcasts = Broadcasts()
     for at in range(1000):
         broadcasts.membership.put(at, bytes(200))
@@ -467,7 +467,7 @@ def test_no_datagram_is_larger_than_allowed_under_a_flood_of_long_records(profil
     assert max(sizes) <= DATAGRAM_BYTES - SEAL_BYTES
 
 
-def test_an_event_that_was_heard_before_is_not_heard_again() -> None:
+def test_duplicate_event_is_delivered_once() -> None:
     swim = knowing(A)
     shout = encode(Shout(A.node_id, 1, "deploy", b""))
     first = swim.step(Gossip(A.node_id, [shout]), A.address)
@@ -476,7 +476,7 @@ def test_an_event_that_was_heard_before_is_not_heard_again() -> None:
     assert not swim.step(Gossip(A.node_id, [shout]), A.address)
 
 
-def test_time_is_only_ticks_and_chance_only_the_generator() -> None:
+def test_core_is_deterministic_given_ticks_and_seed() -> None:
     def trace() -> list[Effect]:
         swim = knowing(A, B, C, settings=msgspec.structs.replace(LAN), seed=5)
         return run(swim, 100)
@@ -485,7 +485,7 @@ def test_time_is_only_ticks_and_chance_only_the_generator() -> None:
 
 
 @pytest.mark.parametrize("answers", [True, False])
-def test_one_that_rests_does_the_same_at_the_same_ticks_and_seldom_wakes_up(answers: bool) -> None:
+def test_skipping_idle_ticks_preserves_behaviour(answers: bool) -> None:
     def life(*, resting: bool) -> tuple[list[tuple[int, Effect]], int]:
         swim, now, wakes = knowing(*(make_record(f"n{i}") for i in range(20))), 0, 0
         done: list[tuple[int, Effect]] = []

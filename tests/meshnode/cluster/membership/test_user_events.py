@@ -1,4 +1,4 @@
-"""Users' events and queries, kept peers, and gossip over TCP: real sockets on loopback."""
+"""User events and queries, the peers file and TCP gossip, on loopback sockets."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.ports import free_base
 from tests.waiting import until
 
 
-async def test_every_member_hears_an_event_once() -> None:
+async def test_every_member_receives_an_event_once() -> None:
     async with Mesh() as mesh:
         seed = await mesh.start("a")
         for name in "bcd":
@@ -47,7 +47,7 @@ async def test_a_query_gathers_an_answer_from_every_member() -> None:
         assert answers == {peer.node_id: f"at {peer.name}".encode() for peer in mesh.peers}
 
 
-async def test_who_has_just_joined_gets_all_answers_to_its_first_query() -> None:
+async def test_first_query_of_a_new_member_gets_all_responses() -> None:
     async with Mesh() as mesh:
         seed = await mesh.start("a")
         for name in "bcdefgh":
@@ -62,7 +62,7 @@ async def test_who_has_just_joined_gets_all_answers_to_its_first_query() -> None
             assert await asyncio.wait_for(query, 30) == members
 
 
-async def test_a_query_ends_at_its_deadline_with_what_came() -> None:
+async def test_query_returns_partial_results_on_timeout() -> None:
     async with Mesh() as mesh:
         seed = await mesh.start("a")
         other = await mesh.start("b", seed)
@@ -72,7 +72,7 @@ async def test_a_query_ends_at_its_deadline_with_what_came() -> None:
         assert await seed.membership.events.query("load", timeout_s=0.3) == {seed.node_id: b"1"}
 
 
-async def test_a_query_waits_for_nobody_who_has_no_answer() -> None:
+async def test_query_does_not_wait_for_members_without_a_result() -> None:
     def fails(source: str, payload: bytes) -> bytes:
         raise RuntimeError("a user's mistake")
 
@@ -81,7 +81,7 @@ async def test_a_query_waits_for_nobody_who_has_no_answer() -> None:
 
     answerers = {"b": lambda *_: b"1", "c": lambda *_: None, "d": fails, "e": fails_later, "f": lambda *_: bytes(1001)}
     async with Mesh() as mesh:
-        seed = await mesh.start("a")  # it knows nothing of such a query
+        seed = await mesh.start("a")  # has no handler for the query
         for name, answerer in answerers.items():
             (await mesh.start(name, seed)).membership.events.on_query("load", answerer)
         await until(mesh.converged)
@@ -149,7 +149,7 @@ async def test_a_node_that_restarts_before_its_peers_finds_them_when_they_come_b
 
 
 @pytest.mark.parametrize("content", [b'{"mesh_id": "', b'{"mesh_id": "\xff", "peers": []}'])
-async def test_a_damaged_peers_file_is_as_good_as_none(tmp_path: Path, content: bytes) -> None:
+async def test_corrupt_peers_file_is_ignored(tmp_path: Path, content: bytes) -> None:
     kept = tmp_path / "peers.json"
     kept.write_bytes(content)
     async with Mesh() as mesh:
@@ -166,7 +166,7 @@ async def test_a_mesh_works_without_udp() -> None:
         await until(lambda: all(peer.state_of(mesh.peers[2].name) == "dead" for peer in mesh.peers if peer.running))
 
 
-async def test_without_udp_a_seed_that_does_not_listen_is_named_and_garbage_survived() -> None:
+async def test_tcp_gossip_reports_a_dead_seed_and_survives_garbage() -> None:
     async with Mesh(transport="tcp") as mesh:
         with open_socket("127.0.0.1", 0, transport="tcp") as nobody:
             port = nobody.getsockname()[1]

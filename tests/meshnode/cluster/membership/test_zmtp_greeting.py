@@ -1,4 +1,4 @@
-"""What a socket tells before any key is asked for."""
+"""Detecting a socket's security mechanism from its ZMTP greeting."""
 
 import asyncio
 
@@ -9,7 +9,7 @@ from meshnode.cluster.membership.zmtp_greeting import mechanism_at
 
 
 @pytest.mark.parametrize("mechanism", ["NULL", "CURVE"])
-async def test_a_socket_tells_what_it_wants(mechanism):
+async def test_greeting_reveals_the_mechanism(mechanism):
     with zmq.Context() as context, context.socket(zmq.ROUTER) as listener:
         if mechanism == "CURVE":
             listener.curve_publickey, listener.curve_secretkey = zmq.curve_keypair()
@@ -18,7 +18,7 @@ async def test_a_socket_tells_what_it_wants(mechanism):
         assert await mechanism_at("127.0.0.1", port) == mechanism
 
 
-async def test_others_and_nobody_tell_nothing():
+async def test_other_protocols_and_closed_ports_give_no_mechanism():
     async def other(reader, writer):
         writer.write(b"HTTP/1.1 400 Bad Request\r\n" + bytes(100))
         writer.close()

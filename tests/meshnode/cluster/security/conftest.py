@@ -1,4 +1,4 @@
-"""Key files and whole nodes that hold them, in one process, on real sockets."""
+"""Fixtures for key files and in-process keyed nodes on real sockets."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def new_key_file(path: Path) -> Path:
 
 
 class Nodes:
-    """Starts nodes, and ends all at once, without a goodbye."""
+    """Starts nodes and stops them all together, without a graceful leave."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -44,7 +44,7 @@ class Nodes:
             "http": False,
             "role": "client" if seeds else "node",
             "gossip_profile": "local",
-            "join_timeout_s": 120.0,  # many start at once in this process, whatever else the machine does
+            "join_timeout_s": 120.0,  # many nodes start together, possibly on a busy machine
             "key_file": self.key_file(),
             "seeds": tuple(seed if isinstance(seed, str) else seed.ready["gossip"] for seed in seeds),
             **settings,
@@ -56,7 +56,7 @@ class Nodes:
 
     async def close(self) -> None:
         for node in self._started:
-            node._left.set()  # it does not leave: that takes time, and is not what these tests are about
+            node._left.set()  # skip the slow graceful leave
         await asyncio.gather(*(node.stop() for node in self._started))
 
 

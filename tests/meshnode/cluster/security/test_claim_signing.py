@@ -1,4 +1,4 @@
-"""Signed claims: who may say what, in the core that believes them."""
+"""Verification of signed claims in the SWIM core."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def record(identity: Identity, name: str, incarnation: int = 1) -> Record:
 
 
 class Someone:
-    """A node as its claims show it."""
+    """A test node that signs and receives claims."""
 
     def __init__(
         self, name: str, *, keys: KeyFile = KEYS, ca: CertificateAuthority | None = None, certified: bool = True
@@ -70,7 +70,7 @@ class Someone:
         return member.state if member else None
 
 
-def test_what_is_signed_by_the_one_who_may_say_it_is_believed() -> None:
+def test_claims_signed_by_their_author_are_accepted() -> None:
     a, b, c = Someone("a"), Someone("b"), Someone("c")
     a.hears(b.alive(), c.alive())
     assert (a.believes(b), a.believes(c)) == ("alive", "alive")
@@ -85,7 +85,7 @@ def test_what_is_signed_by_the_one_who_may_say_it_is_believed() -> None:
     assert a.swim.statistics()["claims_refused"] == 0
 
 
-def test_a_claim_in_anothers_name_is_refused_and_passed_on_by_nobody() -> None:
+def test_impersonated_claim_is_rejected_and_not_gossiped() -> None:
     a, b, c, mallory = Someone("a"), Someone("b"), Someone("c"), Someone("mallory")
     a.hears(b.alive(), c.alive())
     queued = a.swim.statistics()["queued"]
@@ -105,7 +105,7 @@ def test_a_claim_in_anothers_name_is_refused_and_passed_on_by_nobody() -> None:
 
 
 @pytest.mark.parametrize("field", ["name", "address", "key", "tags", "incarnation", "admission", "http", "role"])
-def test_no_field_of_a_record_can_be_changed_on_the_way(field: str) -> None:
+def test_tampering_with_any_record_field_is_detected(field: str) -> None:
     a, b = Someone("a"), Someone("b")
     said = b.alive(5)
     other = {"tags": {"gpu": "yes"}, "incarnation": 6, "key": bytes(32), "admission": b"", "role": "client"}
@@ -126,7 +126,7 @@ def test_a_forged_accusation_does_not_raise_ones_incarnation() -> None:
     assert a.swim.me.incarnation == 78
 
 
-def test_no_claim_is_put_beyond_refutation() -> None:
+def test_irrefutable_incarnation_is_rejected() -> None:
     a, b = Someone("a"), Someone("b")
     a.hears(b.alive(REVOKED))
     assert a.believes(b) is None
@@ -134,13 +134,13 @@ def test_no_claim_is_put_beyond_refutation() -> None:
     assert a.swim.me.incarnation == 1
 
 
-def test_whoever_lacks_the_mesh_key_is_not_believed_to_be_of_the_mesh() -> None:
+def test_record_without_the_mesh_key_is_rejected() -> None:
     a, stranger = Someone("a"), Someone("stranger", keys=KeyFile((make_key(),)))
     a.hears(stranger.alive())
     assert a.believes(stranger) is None
 
 
-def test_a_key_that_is_removed_takes_with_it_who_has_no_other() -> None:
+def test_removing_a_key_evicts_members_without_another() -> None:
     old, new = KEYS.keys[0], make_key()
     a, b, c = (Someone(name, keys=KeyFile((old, new))) for name in "abc")
     c.ring.replace(KeyFile((new, old)))
@@ -154,7 +154,7 @@ def test_a_key_that_is_removed_takes_with_it_who_has_no_other() -> None:
     assert a.authority.belongs(a.swim.record(b.node_id))  # type: ignore[arg-type]
 
 
-def test_a_claim_is_checked_once_however_often_it_is_heard() -> None:
+def test_duplicate_claims_are_verified_once() -> None:
     a, b, c = Someone("a"), Someone("b"), Someone("c")
     suspicion = c.authority.sign(Suspect(b.node_id, 1, c.node_id))
     for _ in range(5):
@@ -163,7 +163,7 @@ def test_a_claim_is_checked_once_however_often_it_is_heard() -> None:
     assert a.authority.checks == 3
 
 
-def test_with_an_authority_only_the_certified_belong() -> None:
+def test_certificate_mode_admits_only_certified_nodes() -> None:
     ca = new_authority()
     a, b, bare = Someone("a", ca=ca), Someone("b", ca=ca), Someone("bare", ca=ca, certified=False)
     foreign = Someone("foreign", ca=new_authority())
@@ -172,11 +172,11 @@ def test_with_an_authority_only_the_certified_belong() -> None:
     borrowed = msgspec.structs.replace(bare.alive().record, certificate=b.alive().record.certificate)
     a.hears(Alive(borrowed))
     assert a.believes(bare) is None
-    a.hears(bare.authority.sign(Dead(b.node_id, 1, bare.node_id)))  # who isn't certified accuses nobody
+    a.hears(bare.authority.sign(Dead(b.node_id, 1, bare.node_id)))  # an uncertified node cannot accuse
     assert a.believes(b) == "alive"
 
 
-def test_a_certificate_ends() -> None:
+def test_certificate_expires() -> None:
     ca = new_authority()
     a, b = Someone("a", ca=ca), Someone("b", ca=ca)
     said = b.alive()
@@ -185,7 +185,7 @@ def test_a_certificate_ends() -> None:
     assert not a.authority.genuine(said)
 
 
-def test_the_revoked_are_out_for_good_and_late_comers_hear_of_it() -> None:
+def test_revocation_is_permanent_and_reaches_later_joiners() -> None:
     ca = new_authority()
     a, b, late = Someone("a", ca=ca), Someone("b", ca=ca), Someone("late", ca=ca)
     a.hears(b.alive())
@@ -213,7 +213,7 @@ def test_a_revocation_by_anyone_but_the_authority_is_refused() -> None:
     assert a.believes(b) == "alive"
     keyless.hears(b.alive())
     keyless.swim.hear(ca.revoke(b.node_id))
-    assert keyless.believes(b) == "alive"  # a mesh without an authority is told nothing by one
+    assert keyless.believes(b) == "alive"  # a mesh without a CA ignores revocations
 
 
 def test_a_node_that_is_revoked_stops_and_does_not_refute() -> None:

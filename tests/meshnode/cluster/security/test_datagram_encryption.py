@@ -1,4 +1,4 @@
-"""Sealed datagrams: what opens, what doesn't, and that each counts once."""
+"""Datagram encryption and replay protection."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def reason(receiver: SealedEnvelope, datagram: bytes, mesh_id: str | None = MESH
     return str(dropped.value)
 
 
-def test_what_is_sealed_opens_within_the_room_that_is_left_for_it() -> None:
+def test_datagram_round_trips_within_the_reserved_overhead() -> None:
     a, b = envelope(A), envelope(B)
     for peer in ("", B):
         sealed = a.seal(b"body", MESH, peer)
@@ -49,17 +49,17 @@ def test_what_is_sealed_opens_within_the_room_that_is_left_for_it() -> None:
     assert b.open(a.seal(b"join", None), MESH) == (b"join", True)
 
 
-def test_a_datagram_counts_once() -> None:
+def test_replayed_datagram_is_dropped() -> None:
     a, b = envelope(A), envelope(B)
     first, second, third = (a.seal(b"%d" % n, MESH) for n in range(3))
     assert b.open(third, MESH)[0] == b"2"
-    assert b.open(first, MESH)[0] == b"0"  # overtaken, but new
+    assert b.open(first, MESH)[0] == b"0"  # reordered, not replayed
     for datagram in (first, third, first):
         assert reason(b, datagram) == "replayed"
     assert b.open(second, MESH)[0] == b"1"
 
 
-def test_a_join_request_counts_once() -> None:
+def test_replayed_join_request_is_dropped() -> None:
     a, b = envelope(A), envelope(B)
     request = a.seal(b"let me in", None)
     b.open(request, MESH)
@@ -78,7 +78,7 @@ def test_a_datagram_to_one_node_does_nothing_at_another() -> None:
     assert reason(envelope(C), sealed) == "forged"
 
 
-def test_an_open_datagram_is_not_taken_by_a_sealed_mesh_nor_the_other_way_round() -> None:
+def test_plain_and_encrypted_envelopes_reject_each_other() -> None:
     assert reason(envelope(B), Plain().seal(b"body" * 20, MESH)) == "not_sealed"
     with pytest.raises(Dropped):
         Plain().open(envelope(A).seal(b"body", MESH), MESH)
@@ -100,17 +100,17 @@ def test_garbage_is_dropped(junk: bytes) -> None:
     for datagram in (junk, b"mn\x02" + junk, b"mn\x02" + bytes.fromhex(KEY.key_id) + junk):
         with pytest.raises(Dropped):
             receiver.open(datagram, MESH)
-    assert len(receiver._lives) == 0  # strangers leave nothing behind
+    assert len(receiver._lives) == 0  # invalid datagrams create no state
 
 
-def test_a_sender_that_restarts_is_heard_at_once() -> None:
+def test_restarted_sender_is_accepted_immediately() -> None:
     b = envelope(B)
     for _ in range(3):
-        a = envelope(A)  # a new life: sequence numbers begin again
+        a = envelope(A)  # a new epoch restarts the sequence numbers
         assert b.open(a.seal(b"I am back", MESH), MESH)[0] == b"I am back"
 
 
-def test_what_was_recorded_before_a_restart_does_nothing_after_it() -> None:
+def test_replay_after_a_receiver_restart_is_dropped() -> None:
     clock = Clock()
     a, b = envelope(A, clock=clock), envelope(B, clock=clock)
     recorded = [a.seal(b"%d" % n, MESH) for n in range(3)]
@@ -122,11 +122,11 @@ def test_what_was_recorded_before_a_restart_does_nothing_after_it() -> None:
         assert reason(restarted, datagram) == "untimely"
     clock.now_s += 0.1
     assert restarted.open(a.seal(b"new", MESH), MESH)[0] == b"new"
-    for datagram in recorded:  # the life is known now, but these were sent before it was begun here
+    for datagram in recorded:  # these predate the first accepted datagram of the epoch
         assert reason(restarted, datagram) == "untimely"
 
 
-def test_a_clock_that_is_far_off_is_not_heard_but_a_life_under_way_goes_on() -> None:
+def test_large_clock_skew_blocks_only_new_epochs() -> None:
     ours, theirs = Clock(), Clock()
     a, b = envelope(A, clock=theirs), envelope(B, clock=ours)
     theirs.now_s -= SKEW_S + 1
@@ -137,7 +137,7 @@ def test_a_clock_that_is_far_off_is_not_heard_but_a_life_under_way_goes_on() -> 
     assert b.open(a.seal(b"set back", MESH), MESH)[0] == b"set back"
 
 
-def test_who_asks_first_hears_the_answer_however_far_its_clock_is_ahead() -> None:
+def test_requester_with_a_fast_clock_accepts_the_response() -> None:
     ahead, seeds = Clock(1_000_000 + SKEW_S - 1), Clock()
     joiner, seed, third = envelope(A, clock=ahead), envelope(B, clock=seeds), envelope(C, clock=seeds)
     assert reason(joiner, seed.seal(b"unasked", MESH)) == "untimely"
@@ -147,7 +147,7 @@ def test_who_asks_first_hears_the_answer_however_far_its_clock_is_ahead() -> Non
     assert reason(joiner, third.seal(b"from one it has not spoken to", MESH, address="joiner:1")) == "untimely"
 
 
-def test_what_was_meant_for_an_earlier_life_does_nothing_in_a_later_one_whatever_the_clocks_say() -> None:
+def test_datagram_for_an_earlier_epoch_is_dropped() -> None:
     ahead, ours = Clock(0), Clock()
     a, b = envelope(A, clock=ahead), envelope(B, clock=ours)
     ahead.now_s = ours.now_s + SKEW_S - 1
@@ -156,12 +156,12 @@ def test_what_was_meant_for_an_earlier_life_does_nothing_in_a_later_one_whatever
     restarted = envelope(B, clock=ours)
     assert reason(restarted, recorded) == "earlier_life"
     assert b.open(recorded, MESH)[0] == b"for the first life"
-    a.moved("b:1")  # membership heard of the restart
+    a.moved("b:1")  # membership detected the restart
     assert restarted.open(a.seal(b"for the second", MESH, address="b:1"), MESH)[0] == b"for the second"
     assert reason(restarted, recorded) == "earlier_life"
 
 
-def test_a_life_that_was_forgotten_is_not_begun_again_by_what_named_this_life() -> None:
+def test_evicted_epoch_cannot_be_reopened_by_an_echo() -> None:
     a, b = envelope(A), envelope(B)
     b._lives._most = 1
     a.open(b.seal(b"hello", MESH), MESH, "b:1")
@@ -184,10 +184,10 @@ MOVES = st.lists(
 def test_no_datagram_counts_twice_however_clocks_differ_and_nodes_restart(
     moves: list[tuple[int, int, str]], skews: list[float]
 ) -> None:
-    """All that was ever sent is played to everybody after each move; only first contacts depend on clocks."""
+    """Replay every datagram to every node after each step. Only first contacts depend on clocks."""
     clocks = [Clock(1_000_000 + skew) for skew in skews]
     nodes = [envelope(node_id, clock=clock) for node_id, clock in zip((A, B, C), clocks, strict=True)]
-    recorded: list[tuple[bytes, int, bool]] = []  # datagram, receiver, whether it names a life of the receiver
+    recorded: list[tuple[bytes, int, bool]] = []  # datagram, receiver, whether it echoes the receiver's epoch
     opened: dict[tuple[bytes, int], int] = {}
     for at, to, move in moves:
         for clock in clocks:
@@ -228,14 +228,14 @@ def test_keys_are_rotated_without_a_datagram_lost() -> None:
     assert reason(b, recorded) == "other_key"
 
 
-def test_a_window_takes_each_sequence_once_however_they_come() -> None:
+def test_window_accepts_each_sequence_once_in_any_order() -> None:
     window = Window()
     taken = [5, 1, WINDOW + 3, WINDOW + 2, 4]
     for sequence in taken:
         assert window.is_new(sequence)
         window.take(sequence, 0)
     assert not any(window.is_new(sequence) for sequence in taken)
-    assert not window.is_new(3)  # fell out of the window: it can't be told, so it counts as taken
+    assert not window.is_new(3)  # older than the window, so treated as seen
     assert window.is_new(WINDOW + 1)
 
 
@@ -251,7 +251,7 @@ def test_a_window_agrees_with_a_set(sequences: list[int]) -> None:
             highest = max(highest, sequence)
 
 
-def test_forgetting_a_life_lets_none_of_its_datagrams_begin_it_again() -> None:
+def test_evicted_epoch_cannot_be_replayed() -> None:
     lives: Lives[None] = Lives(1_000_000, most=2)
     for n in range(3):
         window = Window()

@@ -1,4 +1,4 @@
-"""The mesh key file: what it holds, who may read it, what is said when it is wrong."""
+"""The mesh key file's contents, permissions and error messages."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def test_a_key_file_is_never_overwritten_by_a_new_one(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("mode", [0o640, 0o604, 0o660])
-def test_a_file_that_others_can_read_is_refused_with_the_way_out(tmp_path: Path, mode: int) -> None:
+def test_loose_permissions_are_rejected_with_a_fix(tmp_path: Path, mode: int) -> None:
     path = tmp_path / "mesh.key"
     save_keys(path, KeyFile((make_key(),)))
     path.chmod(mode)
@@ -44,7 +44,7 @@ def test_a_missing_file_says_how_to_make_one(tmp_path: Path) -> None:
         load_keys(tmp_path / "none.key")
 
 
-def test_what_is_wrong_is_named_by_its_line_and_never_shown() -> None:
+def test_parse_error_gives_the_line_number_but_no_content() -> None:
     key = make_key()
     lines = "meshnode-mesh-key 1\nkey {} {}\n"
     secret = "c2VjcmV0" * 5
@@ -63,7 +63,7 @@ def test_a_key_with_one_changed_character_is_refused(tmp_path: Path) -> None:
     text = path.read_text()
     at = text.rindex("key ") + 20
     changed = text[:at] + ("A" if text[at] != "A" else "B") + text[at + 1 :]
-    with pytest.raises(ConfigError, match="copy the file anew"):
+    with pytest.raises(ConfigError, match="copy the file again"):
         parse_keys(changed.encode(), "mesh.key")
 
 

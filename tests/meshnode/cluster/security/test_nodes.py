@@ -1,4 +1,4 @@
-"""Whole nodes that hold a mesh key, and what those get who don't: on real sockets, in one process."""
+"""In-process nodes with and without the mesh key, on real sockets."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def dropped(node: Node) -> int:
 
 
 def record_datagrams(node: Node) -> list[bytes]:
-    """What arrives at a node from now on, as it arrives."""
+    """Record the raw datagrams that a node receives from now on."""
     carrier: Any = membership(node)._carrier
     recorded: list[bytes] = []
     receive = carrier._receive
@@ -75,7 +75,7 @@ async def test_nodes_with_the_key_talk_on_every_channel_at_once(nodes: Nodes) ->
     a = await nodes.start("a")
     b = await nodes.start("b", a)
     c = await nodes.start("c", a)
-    # Without waiting: neither of these two need have heard of the other's key by gossip yet.
+    # Do not wait: gossip may not have delivered their keys to each other yet.
     assert await c.call("b" if "b" in states(c) else b.node_id, "echo", 1, timeout_s=20) == 1
     for one, other in ((a, b), (b, c), (c, a)):
         await until(lambda one=one, other=other: other.node_id in {m.node_id for m in one.members()})  # type: ignore[misc]
@@ -85,12 +85,12 @@ async def test_nodes_with_the_key_talk_on_every_channel_at_once(nodes: Nodes) ->
         assert statistics(node).get("claims_refused", 0) == 0
 
 
-async def test_who_lacks_the_key_or_has_one_too_many_is_told_so_at_once(nodes: Nodes) -> None:
+async def test_join_between_keyed_and_keyless_nodes_fails_fast(nodes: Nodes) -> None:
     keyed = await nodes.start("keyed", port=free_base())
-    with pytest.raises(JoinError, match="of a mesh with a key; start this one with --mesh-key"):
+    with pytest.raises(JoinError, match="uses a mesh key; start this one with --mesh-key"):
         await nodes.start("without", keyed, key_file=None, join_timeout_s=60)
     bare = await nodes.start("bare", port=free_base(), key_file=None)
-    with pytest.raises(JoinError, match="of a mesh without a key; start this one without"):
+    with pytest.raises(JoinError, match="runs without a key; start both nodes with the same key"):
         await nodes.start("with", bare, join_timeout_s=60)
 
 
@@ -105,7 +105,7 @@ async def test_a_joiner_without_the_key_gets_no_answer_and_leaves_nothing(nodes:
     assert links(a) == 0
 
 
-async def test_strangers_get_not_one_byte_by_gossip(nodes: Nodes) -> None:
+async def test_outsiders_get_no_gossip_response(nodes: Nodes) -> None:
     a = await nodes.start("a")
     assert a.mesh_id
     sent_before = statistics(a).get("sent", 0)
@@ -127,8 +127,8 @@ async def test_strangers_get_not_one_byte_by_gossip(nodes: Nodes) -> None:
     assert states(a) == {"a": "alive"}
 
 
-async def test_a_stranger_gets_no_channel(nodes: Nodes) -> None:
-    """Neither in the clear, nor with a CURVE key of its own, nor even knowing the node's."""
+async def test_outsiders_cannot_connect_to_a_channel(nodes: Nodes) -> None:
+    """Covers plaintext, an unknown CURVE key, and knowing the node's public key."""
     a = await nodes.start("a")
     assert a._parts is not None
     public, secret = zmq.curve_keypair()
@@ -160,7 +160,7 @@ async def test_a_stranger_gets_no_channel(nodes: Nodes) -> None:
         await asyncio.get_running_loop().run_in_executor(None, context.term)
 
 
-async def test_a_recorded_packet_does_nothing_a_second_time_nor_elsewhere(nodes: Nodes, tmp_path: Path) -> None:
+async def test_replayed_packets_have_no_effect(nodes: Nodes, tmp_path: Path) -> None:
     a = await nodes.start("a")
     recorded = record_datagrams(a)
     b = await nodes.start("b", a)
@@ -185,7 +185,7 @@ async def test_a_recorded_packet_does_nothing_a_second_time_nor_elsewhere(nodes:
                 assert answers(port) == []
 
 
-async def test_keys_are_rotated_while_nodes_talk_and_who_missed_it_is_shut_out_at_once(nodes: Nodes) -> None:
+async def test_live_key_rotation_disconnects_nodes_that_missed_it(nodes: Nodes) -> None:
     files = {name: nodes.folder / f"{name}.key" for name in "abc"}
     old, new = make_key(), make_key()
     for path in files.values():
@@ -203,7 +203,7 @@ async def test_keys_are_rotated_while_nodes_talk_and_who_missed_it_is_shut_out_a
     assert await a.call(c.node_id, "echo", 1, timeout_s=20) == 1
     for step in (KeyFile((old, new)), KeyFile((new, old)), KeyFile((new,))):
         if step.keys[0] is new and len(step.keys) == 1:
-            # Everybody's record must prove the new key before the old one goes.
+            # Every record must use the new key before the old one is removed.
             await until(
                 lambda: all(
                     (found := membership(one).record(other.node_id)) and found.admission[:4].hex() == new.key_id
@@ -225,7 +225,7 @@ async def test_keys_are_rotated_while_nodes_talk_and_who_missed_it_is_shut_out_a
     assert await late.call(a.node_id, "echo", 3, timeout_s=20) == 3
 
 
-async def test_who_is_shut_out_by_a_rotation_in_haste_is_let_in_when_its_new_proof_arrives(nodes: Nodes) -> None:
+async def test_node_is_readmitted_after_a_hasty_rotation(nodes: Nodes) -> None:
     old, new = make_key(), make_key()
     files = [nodes.folder / f"{name}.key" for name in "ab"]
     for path in files:
@@ -234,7 +234,7 @@ async def test_who_is_shut_out_by_a_rotation_in_haste_is_let_in_when_its_new_pro
     b = await nodes.start("b", a, key_file=files[1])
     await until(lambda: all(len(node.members()) == 2 for node in (a, b)))
     for step in (KeyFile((old, new)), KeyFile((new, old)), KeyFile((new,))):
-        # Without a pause: what the one says by the new key has not reached the other when the old one goes.
+        # Do not wait, so the old key is removed before the new record arrives.
         told = []
         for node, path in zip((a, b), files, strict=True):
             save_keys(path, step)
@@ -285,7 +285,7 @@ async def test_only_certified_nodes_join_and_the_revoked_are_disconnected_at_onc
     await until(lambda: (found := membership(a).record(c.node_id)) and found.certificate == renewed)
     assert a._parts is not None
     assert a._parts.secured is not None
-    a._parts.secured.authority._clock = lambda: 4_050_000_000.0  # b's has ended, c's has not
+    a._parts.secured.authority._clock = lambda: 4_050_000_000.0  # b's certificate has expired, c's has not
     assert a._parts.secured.doors.review() == [b.node_id]
     with pytest.raises(MeshError):
         await a.call(b.node_id, "echo", 1, timeout_s=1)
@@ -301,17 +301,17 @@ async def test_only_certified_nodes_join_and_the_revoked_are_disconnected_at_onc
         await asyncio.wait_for(b.wait_left(), 60)
     assert await a.call(c.node_id, "echo", 1, timeout_s=20) == 1
     await b.stop()
-    with pytest.raises(MeshError):  # its certificate is as it was, but it is known to be out
+    with pytest.raises(MeshError):  # the certificate is unchanged but revoked
         await nodes.start("b", a, data_dir=nodes.folder / "b", join_timeout_s=0.7)
-    # It is remembered over restarts of those who heard it.
+    # The revocation survives restarts.
     await c.stop()
     again = await nodes.start("c", a, data_dir=nodes.folder / "c")
     assert again.security()["revoked"] == [b.node_id]
-    with pytest.raises(ConfigError, match="no revocation"):
+    with pytest.raises(ConfigError, match="not a valid revocation"):
         a.revoke(new_authority().revoke(c.node_id))
 
 
-def test_a_mesh_without_a_key_is_told_of_by_its_nodes_and_not_by_each_script() -> None:
+def test_only_nodes_warn_about_a_missing_key() -> None:
     def told(**settings: Any) -> list[str]:
         with capture_logs() as logs:
             warn_if_open(Config(port=0, seeds=["127.0.0.1:7700"], **settings), None)
@@ -342,7 +342,7 @@ def test_without_a_key_only_loopback_addresses_may_be_bound(tmp_path: Path) -> N
     assert asked(bind="127.0.0.1", insecure=1, key_file=key_file) is None
 
 
-async def test_a_node_that_restarts_at_its_address_is_met_by_its_new_key(nodes: Nodes) -> None:
+async def test_restarted_node_is_reached_with_its_new_key(nodes: Nodes) -> None:
     a = await nodes.start("a")
     base = free_base()
     b = await nodes.start("b", a, port=base, data_dir=nodes.folder / "b")
@@ -375,7 +375,7 @@ async def test_twelve_nodes_with_a_key_join_one_seed_at_once(nodes: Nodes) -> No
 
 
 async def answered(one: Node, other: Node) -> Any:
-    """Asked until it answers: 13 nodes in one process may take longer to connect than a call waits for that."""
+    """Retry the call, since 13 nodes in one process may exceed the connect timeout."""
     async with asyncio.timeout(120):
         while True:
             with contextlib.suppress(Unreachable):

@@ -1,4 +1,4 @@
-"""Two processes with one identity: started together, so that nobody knew either when they asked to join."""
+"""Two processes with one identity that join before either is known."""
 
 from __future__ import annotations
 
@@ -15,9 +15,7 @@ from tests.waiting import until
 
 
 @pytest.mark.parametrize("keyed", [True, False])
-async def test_of_two_copies_of_a_data_directory_started_at_once_one_is_refused_and_told_which(
-    nodes: Nodes, keyed: bool
-) -> None:
+async def test_one_of_two_concurrent_duplicates_is_rejected(nodes: Nodes, keyed: bool) -> None:
     key_file = nodes.key_file() if keyed else None
     node_id = load_identity(nodes.folder / "one").node_id
     shutil.copytree(nodes.folder / "one", nodes.folder / "two")
@@ -43,7 +41,7 @@ async def test_of_two_copies_of_a_data_directory_started_at_once_one_is_refused_
             await ended
         refused = [caught.value]
         running.remove(ends[ended])
-        await ends[ended].stop()  # as whoever started it does; as long as it runs, it is what the others know
+        await ends[ended].stop()  # peers keep its record until it is stopped
     (stays,) = running
     told = str(refused[0])
     assert f"identity {node_id} already runs as {stays.name!r} at {stays.ready['gossip']}" in told
@@ -58,5 +56,5 @@ async def call(node: Node, peer: str) -> object:
         while True:
             try:
                 return await node.call(peer, "echo", 1, timeout_s=30)
-            except Unreachable:  # as long as the copy's address was the last one heard
+            except Unreachable:  # until the duplicate's address is superseded
                 await asyncio.sleep(0.05)

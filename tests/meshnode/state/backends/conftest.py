@@ -1,4 +1,4 @@
-"""Each home of shared variables, with two who use it from different processes or as if they did."""
+"""Fixtures that give two independent users of each state backend."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.meshnode.nodes import Nodes
 
 @dataclass
 class User:
-    """Who uses a home: its variables, its sessions, and the state they stand on."""
+    """One user of a backend, with its variables, sessions and state."""
 
     variables: Variables
     session: Callable[..., Session]
@@ -33,7 +33,7 @@ def user_of(state: LogState, name: str) -> User:
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module", params=["mesh", "memory", "redis"])
 async def users(request: pytest.FixtureRequest) -> AsyncIterator[tuple[User, User]]:
-    """Two on one home."""
+    """Two users of one backend."""
     if request.param == "mesh":
         nodes = Nodes()
         try:

@@ -1,4 +1,4 @@
-"""What holds for shared variables wherever they are kept: in the mesh, in this process, in Redis."""
+"""The contract of shared variables on every backend: mesh, memory and Redis."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ async def coming(watch: Watch, count: int) -> list[VariableChange]:
         return [await anext(watch) for _ in range(count)]
 
 
-async def test_what_one_writes_the_other_reads(users: tuple[User, User]) -> None:
+async def test_write_is_visible_to_another_user(users: tuple[User, User]) -> None:
     here, there = (user.variables for user in users)
     await here.register("read.t", float, 0.7, ge=0.0, le=2.0, description="how wild")
     version = await here.set("read.t", 0.3)
@@ -43,7 +43,7 @@ async def test_a_bad_value_is_refused_naming_variable_and_rule(users: tuple[User
     assert await here.get("rule.t", consistency="linearizable") == 0.7
 
 
-async def test_what_is_unknown_is_said_to_be(users: tuple[User, User]) -> None:
+async def test_unknown_variable_is_reported(users: tuple[User, User]) -> None:
     here = users[0].variables
     for attempt in (here.get("nowhere"), here.set("nowhere", 1), here.cas("nowhere", 1, 2)):
         with pytest.raises(meshnode.InvalidInput, match="nowhere"):
@@ -58,7 +58,7 @@ async def test_another_declaration_of_a_name_is_refused(users: tuple[User, User]
         await there.register("twice", int, 0, le=10)
 
 
-async def test_no_change_is_lost_where_many_compare_and_set(users: tuple[User, User]) -> None:
+async def test_concurrent_compare_and_set_loses_no_update(users: tuple[User, User]) -> None:
     await users[0].variables.register("count", int, 0)
     await users[1].variables.get("count", consistency="linearizable")
 
@@ -88,7 +88,7 @@ async def test_a_watch_elsewhere_sees_every_change_once_and_in_order(users: tupl
         each.close()
 
 
-async def test_a_history_is_the_same_everywhere_and_a_cursor_goes_on_from_it(users: tuple[User, User]) -> None:
+async def test_history_is_shared_and_a_cursor_resumes_from_it(users: tuple[User, User]) -> None:
     here, there = (user.variables for user in users)
     await here.register("kept", str, "")
     for text in ("ünïcode 💡", "line\nline", "x" * 5000):
@@ -101,7 +101,7 @@ async def test_a_history_is_the_same_everywhere_and_a_cursor_goes_on_from_it(use
     assert [change.value for change in with_cursor.take()] == ["line\nline", "x" * 5000]
 
 
-async def test_a_cursor_older_than_the_history_tells_what_is_missing(users: tuple[User, User]) -> None:
+async def test_old_cursor_reports_the_gap(users: tuple[User, User]) -> None:
     here = users[0].variables
     await here.register("long", int, 0)
     versions = [await here.set("long", value) for value in range(30)]
@@ -109,7 +109,7 @@ async def test_a_cursor_older_than_the_history_tells_what_is_missing(users: tupl
     assert first.missed == (versions[0] + 1, first.version - 1)
 
 
-async def test_what_is_registered_in_a_session_goes_with_it(users: tuple[User, User]) -> None:
+async def test_session_variables_end_with_the_session(users: tuple[User, User]) -> None:
     here, there = users
     async with here.session(ttl_s=60) as session:
         await session.variables.register("attempt", int, 0)

@@ -1,4 +1,4 @@
-"""A copy of the shared state and a home that fails: answers are lost, the home forgets, the copy sleeps."""
+"""Log-backed state under lost responses, backend data loss and lagging copies."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.waiting import until
 
 
 class Link(Log):
-    """A way to a log that others use as well; `is_cut` while it leads nowhere. lose: the share of answers lost."""
+    """A faulty connection to a shared log. `is_cut` disconnects it; `lose` is the fraction of responses lost."""
 
     name = "a link"
 
@@ -93,7 +93,7 @@ async def test_a_write_whose_answer_was_lost_applies_once(lab: Lab) -> None:
     assert [change.value for change in watch.take()] == list(range(41)), f"seed {seed}"
 
 
-async def test_a_copy_that_slept_jumps_and_tells_what_it_missed(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_lagging_copy_restores_a_snapshot_and_reports_the_gap(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(states, "KEEP_EVERY", 20)
     link = Link(lab.log, random.Random(0))
     sleeper, others = await lab.open("sleeper", link), await lab.open("others")
@@ -112,7 +112,7 @@ async def test_a_copy_that_slept_jumps_and_tells_what_it_missed(lab: Lab, monkey
     assert {change.missed for change in rest} == {None}
 
 
-async def test_who_comes_late_has_all_from_the_snapshot(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_late_joiner_loads_the_snapshot(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(states, "KEEP_EVERY", 10)
     first = await lab.open("first")
     await first.register("n", int, 0)
@@ -124,9 +124,7 @@ async def test_who_comes_late_has_all_from_the_snapshot(lab: Lab, monkeypatch: p
 
 
 @pytest.mark.parametrize("lost", ["all", "the newest"])
-async def test_a_home_that_lost_changes_has_them_again_from_who_saw_them(
-    lab: Lab, monkeypatch: pytest.MonkeyPatch, lost: str
-) -> None:
+async def test_lost_changes_are_restored_from_a_copy(lab: Lab, monkeypatch: pytest.MonkeyPatch, lost: str) -> None:
     look_soon(monkeypatch)
     keeper = await lab.open("keeper")
     await keeper.register("n", int, 0)
@@ -141,7 +139,7 @@ async def test_a_home_that_lost_changes_has_them_again_from_who_saw_them(
     assert [change.value for change in watch.take()] == [8]
 
 
-async def test_who_begins_anew_at_an_emptied_home_does_not_end_what_others_know(lab: Lab) -> None:
+async def test_reinitialized_backend_does_not_erase_other_copies(lab: Lab) -> None:
     link = Link(lab.log, random.Random(0))
     keeper = await lab.open("keeper", link)
     await keeper.register("n", int, 0)
@@ -159,7 +157,7 @@ async def test_who_begins_anew_at_an_emptied_home_does_not_end_what_others_know(
     assert await keeper.get("n", consistency="linearizable") == 8
 
 
-async def test_another_history_is_followed_and_what_it_lacks_is_told(lab: Lab) -> None:
+async def test_diverged_history_is_adopted_and_reported(lab: Lab) -> None:
     link = Link(lab.log, random.Random(0))
     slow = await lab.open("slow", link)
     for name in ("same", "changed", "gone"):
@@ -167,7 +165,7 @@ async def test_another_history_is_followed_and_what_it_lacks_is_told(lab: Lab) -
     await slow.set("changed", 5)
     watch, newest = slow.watch(), slow.describe()[0]["version"]
     link.is_cut = True
-    lab.log._whole, lab.log._entries = None, []  # and somebody who knows nothing of it comes first
+    lab.log._whole, lab.log._entries = None, []  # a fresh process then connects first
     newcomer = await lab.open("newcomer")
     for name in ("same", "changed", "new"):
         await newcomer.register(name, int, 0)
@@ -180,7 +178,7 @@ async def test_another_history_is_followed_and_what_it_lacks_is_told(lab: Lab) -
     assert [change.value for change in watch.take()] == [9]
 
 
-async def test_a_home_that_can_not_be_reached_is_said_to_be(lab: Lab) -> None:
+async def test_unreachable_backend_is_reported(lab: Lab) -> None:
     link = Link(lab.log, random.Random(0))
     variables = await lab.open("anna", link)
     await variables.register("n", int, 3)
@@ -192,7 +190,7 @@ async def test_a_home_that_can_not_be_reached_is_said_to_be(lab: Lab) -> None:
     assert await variables.get("n") == 3
 
 
-async def test_what_a_newer_release_wrote_is_refused_with_advice(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_newer_state_format_is_rejected_with_advice(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     newer = await lab.open("newer")
     newer._state.machine.format = 99
     lab.log._whole = None
@@ -201,7 +199,7 @@ async def test_what_a_newer_release_wrote_is_refused_with_advice(lab: Lab, monke
         await lab.open("older")
 
 
-async def test_nothing_stays_once_it_is_closed() -> None:
+async def test_close_leaves_nothing_behind() -> None:
     before = asyncio.all_tasks()
     state = LogState(MemoryLog())
     await state.synced()

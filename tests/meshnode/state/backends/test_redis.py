@@ -1,4 +1,4 @@
-"""Redis as it fails: killed, emptied, full, guarded, a replica, or with something else at our keys."""
+"""Redis failures: crashes, flushes, memory limits, authentication, replicas and key collisions."""
 
 from __future__ import annotations
 
@@ -96,7 +96,7 @@ async def test_histories_are_linearizable_while_redis_is_killed_and_links_break(
                         done.result = await variables.get("x", consistency="linearizable")
                     done.returned = time.monotonic()
                 except meshnode.NoLeader:
-                    continue  # nothing was done: the checker takes it at its word
+                    continue  # not applied, which the checker verifies
                 except meshnode.OutcomeUnknown:
                     pass
                 history.append(done)
@@ -113,7 +113,7 @@ async def test_histories_are_linearizable_while_redis_is_killed_and_links_break(
     assert is_linearizable(history, initial=0), f"seed {seed}: {history}"
 
 
-async def test_what_was_flushed_is_there_again_and_said(own_redis: RedisServer, connect: Open) -> None:
+async def test_flushed_data_is_restored_and_logged(own_redis: RedisServer, connect: Open) -> None:
     import redis.asyncio as client
 
     variables = await connect(own_redis.url)
@@ -160,9 +160,7 @@ async def test_a_link_that_breaks_loses_nothing(redis_server: RedisServer, conne
         assert [change.value for change in watch.take()] == list(range(1, 50))
 
 
-async def test_prefixes_are_worlds_of_their_own_and_a_socket_leads_to_the_same(
-    redis_server: RedisServer, connect: Open
-) -> None:
+async def test_prefixes_are_isolated_and_unix_sockets_work(redis_server: RedisServer, connect: Open) -> None:
     one, other = (f"{redis_server.url}?prefix={secrets.token_hex(4)}" for _ in range(2))
     here, apart = await connect(one), await connect(other)
     await here.register("n", int, 5)
@@ -171,7 +169,7 @@ async def test_prefixes_are_worlds_of_their_own_and_a_socket_leads_to_the_same(
     assert await by_socket.get("n") == 5
 
 
-async def test_a_full_redis_says_so_and_goes_on_when_it_has_room(own_redis: RedisServer, connect: Open) -> None:
+async def test_full_redis_is_reported_and_recovers(own_redis: RedisServer, connect: Open) -> None:
     import redis.asyncio as client
 
     variables = await connect(own_redis.url)
@@ -205,7 +203,7 @@ async def test_a_replica_is_refused_until_it_is_the_primary(
             async with meshnode.variables_at(replica.url, timeout_s=0.5):
                 pass
         async with client.Redis.from_url(own_redis.url) as old, client.Redis.from_url(replica.url) as new:
-            await old.set("written", 1)  # WAIT counts who has what this very connection wrote, and all before it
+            await old.set("written", 1)  # WAIT covers writes up to this connection's last one
             assert await old.wait(1, 30_000) == 1
             await new.execute_command("REPLICAOF", "NO", "ONE")
             await old.execute_command("REPLICAOF", "127.0.0.1", str(replica.port))
@@ -216,7 +214,7 @@ async def test_a_replica_is_refused_until_it_is_the_primary(
         replica.stop()
 
 
-async def test_wrong_credentials_are_said_without_being_shown(own_redis: RedisServer, capfd: Any) -> None:
+async def test_wrong_credentials_are_reported_but_not_shown(own_redis: RedisServer, capfd: Any) -> None:
     import redis.asyncio as client
 
     async with client.Redis.from_url(own_redis.url) as server:
@@ -246,7 +244,7 @@ async def test_keys_that_hold_something_else_are_left_as_they_are(redis_server: 
         assert await server.get(f"{{{prefix}}}:state") == b"mine"
 
 
-async def test_a_log_of_which_a_part_was_evicted_is_no_empty_one(
+async def test_partly_evicted_log_is_not_treated_as_empty(
     redis_server: RedisServer, connect: Open, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     import redis.asyncio as client
@@ -258,20 +256,20 @@ async def test_a_log_of_which_a_part_was_evicted_is_no_empty_one(
     async with client.Redis.from_url(redis_server.url) as server:
         await server.delete(f"{{{prefix}}}:log")
     for value in (1, 2):  # the log is gone; the log begins in the middle
-        with pytest.raises(meshnode.ConfigError, match="lacks a part of the variables' log; let it evict nothing"):
+        with pytest.raises(meshnode.ConfigError, match="is missing part of the variables' log; disable eviction"):
             await connect(url, "late")
         assert await variables.set("n", value) > 0
     monkeypatch.setattr(states, "KEEP_EVERY", 1)
     await variables.set("n", 3)
-    async with asyncio.timeout(60):  # the next snapshot mends it
+    async with asyncio.timeout(60):  # the next snapshot repairs it
         while True:
             with contextlib.suppress(meshnode.ConfigError):
                 assert await (await connect(url, "late")).get("n") == 3
                 break
 
 
-def test_a_child_process_shares_them(redis_server: RedisServer) -> None:
-    """Blocking code, and a process that knows nothing but the address."""
+def test_child_process_shares_variables(redis_server: RedisServer) -> None:
+    """The child uses the blocking API and knows only the URL."""
     import subprocess
     import sys
 

@@ -19,7 +19,7 @@ from tests.redis_server import RedisServer, need_redis
 
 
 def write_certificate(folder: Path) -> tuple[Path, Path]:
-    """A certificate for 127.0.0.1 that stands for itself, and its key."""
+    """Create a self-signed certificate for 127.0.0.1 and its key."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "redis of a test")])
     now = datetime.datetime.now(datetime.UTC)
@@ -50,7 +50,7 @@ def certificate(tmp_path: Path) -> tuple[Path, Path]:
 
 @pytest.fixture
 def address(tmp_path: Path, certificate: tuple[Path, Path]) -> Iterator[str]:
-    """Of a server that speaks TLS there."""
+    """Start a Redis server with TLS."""
     need_redis()
     public, private = certificate
     port = free_base()
@@ -63,7 +63,7 @@ def address(tmp_path: Path, certificate: tuple[Path, Path]) -> Iterator[str]:
         server.stop()
 
 
-async def test_variables_live_behind_tls(address: str, certificate: tuple[Path, Path]) -> None:
+async def test_variables_work_over_tls(address: str, certificate: tuple[Path, Path]) -> None:
     url = f"rediss://{address}/0?ssl_ca_certs={certificate[0]}"
     async with meshnode.variables_at(url) as one, meshnode.variables_at(url) as other:
         watch = other.watch("temperature")
@@ -82,9 +82,7 @@ async def test_variables_live_behind_tls(address: str, certificate: tuple[Path, 
         ("redis://{0}/0", "if it uses TLS, write rediss://"),
     ],
 )
-async def test_what_is_wrong_with_tls_is_told(
-    address: str, certificate: tuple[Path, Path], url: str, said: str
-) -> None:
+async def test_tls_errors_are_reported(address: str, certificate: tuple[Path, Path], url: str, said: str) -> None:
     with pytest.raises(meshnode.MeshError, match=said):
         async with meshnode.variables_at(url.format(address, address.partition(":")[2], certificate[0]), timeout_s=2):
             pass

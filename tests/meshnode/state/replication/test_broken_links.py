@@ -1,4 +1,4 @@
-"""The nodes hear of a dead leader by its links, not by its silence."""
+"""Nodes detect a dead leader from its closed connections, without a timeout."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ async def test_the_next_leader_is_elected_without_waiting_out_the_timeout(
     await nodes.elected()
 
 
-async def test_a_link_of_another_channel_says_nothing_of_the_leader(nodes: Nodes) -> None:
+async def test_losing_another_channel_does_not_affect_the_leader(nodes: Nodes) -> None:
     await nodes.start_voters(3)
     leader, follower = await nodes.elected(), (await nodes.rest())[0]
     state = follower.mesh.state

@@ -1,4 +1,4 @@
-"""The committed stream as a replica gives it: all of it, once, in order, in parts of bounded size."""
+"""The change feed delivers every command once, in order, in bounded parts."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def indexes(parts: list[Part]) -> list[int]:
 
 async def test_everything_comes_once_in_order_and_no_part_is_too_large() -> None:
     feed = Feed(Machine(), lambda: "leader")
-    # What is not the machine's, as a new leader's first entry at 1501, leaves a gap.
+    # Non-command entries, such as a new leader's no-op at 1501, leave a gap.
     feed.add(1500, [(1, [b"x"] * 1500)])
     feed.add(4000, [(1502, [b"y"] * 2499)])
     parts, stream = [], feed.stream(7)
@@ -33,7 +33,7 @@ async def test_everything_comes_once_in_order_and_no_part_is_too_large() -> None
     assert max(sum(len(commands) for _, commands in part.stretches) for part in parts) <= module.COMMANDS_A_PART
 
 
-async def test_who_is_not_followed_keeps_no_commands() -> None:
+async def test_feed_without_followers_buffers_nothing() -> None:
     feed = Feed(Machine(), lambda: "leader")
     feed.is_followed = False
     feed.add(1500, [(1, [b"x"] * 1500)])
@@ -43,7 +43,7 @@ async def test_who_is_not_followed_keeps_no_commands() -> None:
     await stream.aclose()  # type: ignore[attr-defined]  # a generator
 
 
-async def test_commands_that_come_one_by_one_take_no_more_than_many_at_once() -> None:
+async def test_single_commands_are_grouped_to_save_memory() -> None:
     feed = Feed(Machine(), lambda: "leader")
     given = [(index, [b"x"]) for index in range(1, 1001)]
     for index, commands in given:
@@ -55,7 +55,7 @@ async def test_commands_that_come_one_by_one_take_no_more_than_many_at_once() ->
     await stream.aclose()  # type: ignore[attr-defined]  # a generator
 
 
-async def test_groups_hold_no_more_bytes_than_they_may() -> None:
+async def test_groups_respect_the_byte_limit() -> None:
     feed = Feed(Machine(), lambda: "leader")
     for index in range(1, 11):
         feed.add(index, [(index, [bytes(module.GROUPED_BYTES // 2)])])
@@ -70,7 +70,7 @@ async def test_groups_hold_no_more_bytes_than_they_may() -> None:
     ]
 
 
-async def test_large_commands_travel_in_more_parts() -> None:
+async def test_large_commands_are_split_across_parts() -> None:
     feed = Feed(Machine(), lambda: "leader")
     feed.add(5, [(1, [bytes(module.PART_BYTES // 2 + 1)] * 5)])
     parts, stream = [], feed.stream(0)
@@ -82,7 +82,7 @@ async def test_large_commands_travel_in_more_parts() -> None:
     assert [len(part.stretches[0][1]) for part in parts] == [1] * 5
 
 
-async def test_a_pause_ends_when_somebody_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_waiting_reader_ends_the_batching_delay(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "PAUSE_S", 3600.0)
     feed = Feed(Machine(), lambda: "leader")
     feed.add(1, [(1, [b"x"])])
@@ -97,7 +97,7 @@ async def test_a_pause_ends_when_somebody_waits(monkeypatch: pytest.MonkeyPatch)
     await stream.aclose()  # type: ignore[attr-defined]  # a generator
 
 
-async def test_what_makes_room_during_a_pause_comes_by_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_commands_evicted_during_a_delay_arrive_by_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "PAUSE_S", 3600.0)
     monkeypatch.setattr(module, "KEPT", 4)
     monkeypatch.setattr(module, "GROUPED", 1)
@@ -120,7 +120,7 @@ def reached(feed: Feed, index: int, number: int = 3) -> None:
     feed.reached("me", msgspec.msgpack.encode(Reached(number, index)))
 
 
-async def test_what_a_follower_has_by_itself_is_left_out() -> None:
+async def test_entries_the_follower_has_are_skipped() -> None:
     feed = Feed(Machine(), lambda: "leader")
     stream = feed.stream(0, ("me", 3))
     feed.add(2, [(1, [b"x", b"y"])])
@@ -131,7 +131,7 @@ async def test_what_a_follower_has_by_itself_is_left_out() -> None:
     await stream.aclose()  # type: ignore[attr-defined]  # a generator
 
 
-async def test_what_another_stream_reached_or_nobody_understands_counts_for_nothing() -> None:
+async def test_foreign_and_malformed_progress_reports_are_ignored() -> None:
     feed = Feed(Machine(), lambda: "leader")
     stream = feed.stream(0, ("me", 3))
     feed.add(1, [(1, [b"x"])])
@@ -143,7 +143,7 @@ async def test_what_another_stream_reached_or_nobody_understands_counts_for_noth
     await stream.aclose()  # type: ignore[attr-defined]  # a generator
 
 
-async def test_who_is_ahead_of_the_source_gets_the_rest_once_that_has_it() -> None:
+async def test_follower_ahead_of_its_source_resumes_later() -> None:
     feed = Feed(Machine(), lambda: "leader")
     stream = feed.stream(0, ("me", 3))
     feed.add(1, [(1, [b"x"])])

@@ -1,4 +1,4 @@
-"""What becomes of a machine's answers, also of those that no machine gives."""
+"""Decoding valid and malformed state machine responses."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def settled(answer: bytes) -> tuple[asyncio.Future[object], list[tuple[int, int]
     return future, wrote
 
 
-async def test_an_answer_is_the_result_or_the_rule_that_refused_it() -> None:
+async def test_response_decodes_to_a_result_or_rejection() -> None:
     future, wrote = settled(encode(Written(7)))
     assert await future == Written(7)
     assert wrote == [(9, 7)]
@@ -34,14 +34,14 @@ async def test_an_answer_is_the_result_or_the_rule_that_refused_it() -> None:
 
 
 @pytest.mark.parametrize("answer", [b"", b"\xc1", b"\x91\xa1\xff", b"\x91" * 5000, encode(WrittenAll(1, 2))])
-async def test_an_answer_that_says_nothing_leaves_nobody_waiting(answer: bytes) -> None:
+async def test_malformed_response_fails_the_write(answer: bytes) -> None:
     future, wrote = settled(answer)
-    with pytest.raises(OutcomeUnknown, match="can't be understood"):
+    with pytest.raises(OutcomeUnknown, match="cannot be decoded"):
         await future
     assert wrote == []
 
 
-def test_only_plain_sets_of_plain_values_go_together() -> None:
+def test_only_plain_sets_are_packed() -> None:
     commands = OwnCommands(lambda *_: None)
     for value in (1, 0.5, True, "text", 1 - (1 << 63)):
         assert commands.size(Set("n", value, {}, "me", 1)) is not None

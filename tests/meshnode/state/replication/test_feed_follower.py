@@ -1,4 +1,4 @@
-"""What a node without a log knows of what it wrote itself, before the stream brings it."""
+"""A feed follower applies its own writes before the feed delivers them."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def following(told: list[Reached], applied: list[int]) -> Following:
     )
 
 
-async def test_what_it_wrote_is_applied_once_all_before_it_is_there() -> None:
+async def test_local_writes_apply_after_their_predecessors() -> None:
     told: list[Reached] = []
     applied: list[int] = []
     follower = following(told, applied)
@@ -43,10 +43,10 @@ async def test_what_it_wrote_is_applied_once_all_before_it_is_there() -> None:
     follower.wrote(5, [OPEN])
     follower._apply(Part(5, "leader", stretches=[(3, [OPEN] * 3)]))
     assert applied == [2, 4, 5, 5]
-    assert told == []  # it follows nobody yet
+    assert told == []  # no source yet
 
 
-async def test_it_tells_its_source_how_far_it_came_but_not_each_time(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_progress_reports_are_rate_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "OWN_PAUSE_S", 3600.0)
     told: list[Reached] = []
     follower = following(told, [])
@@ -59,9 +59,7 @@ async def test_it_tells_its_source_how_far_it_came_but_not_each_time(monkeypatch
 
 
 @pytest.mark.parametrize(("limit", "value"), [("KEPT_OWN", 2), ("KEPT_OWN_BYTES", 2 * len(OPEN))])
-async def test_of_what_waits_for_what_comes_before_it_keeps_so_much(
-    monkeypatch: pytest.MonkeyPatch, limit: str, value: int
-) -> None:
+async def test_local_write_buffer_is_bounded(monkeypatch: pytest.MonkeyPatch, limit: str, value: int) -> None:
     monkeypatch.setattr(module, limit, value)
     applied: list[int] = []
     follower = following([], applied)

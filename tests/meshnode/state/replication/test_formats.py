@@ -1,4 +1,4 @@
-"""While one voter is of an earlier release, the shared state stays as that one reads it; after it, all move on."""
+"""The state format is upgraded only once every voter supports it."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.waiting import until
 OLD, NEW = formats.FIRST, formats.FIRST + 1
 
 
-async def test_the_format_rises_once_the_last_voter_is_upgraded_and_later_ones_get_no_vote(
+async def test_format_upgrades_with_the_last_voter_and_excludes_older_nodes(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(formats, "NEWEST", NEW)

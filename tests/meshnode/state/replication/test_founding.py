@@ -1,4 +1,4 @@
-"""Who begins a mesh and its log: exactly one node, whatever the order of starts and whenever one is killed."""
+"""Exactly one node bootstraps a mesh and its log, regardless of start order and crashes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def make(name: str, **settings: Any) -> meshnode.Node:
     return meshnode.Node(meshnode.Config(name=name, **config))
 
 
-async def test_nodes_that_expect_each_other_begin_one_mesh_together() -> None:
+async def test_expected_nodes_bootstrap_one_mesh() -> None:
     ports = [free_base() for _ in range(3)]
     seeds = tuple(f"127.0.0.1:{port}" for port in ports)
     nodes = [make(f"n{port}", port=port, seeds=seeds, bootstrap_expect=3) for port in ports]
@@ -36,22 +36,22 @@ async def test_nodes_that_expect_each_other_begin_one_mesh_together() -> None:
         await crash(*nodes)
 
 
-async def test_too_few_of_the_expected_begin_nothing_and_say_how_many_are_there() -> None:
+async def test_too_few_expected_nodes_fail_with_a_count() -> None:
     ports = [free_base() for _ in range(3)]
     seeds = tuple(f"127.0.0.1:{port}" for port in ports)
     nodes = [make(f"n{port}", port=port, seeds=seeds, bootstrap_expect=3, join_timeout_s=1.4) for port in ports[:2]]
     outcomes = await asyncio.gather(*(node.start() for node in nodes), return_exceptions=True)
     assert [type(outcome) for outcome in outcomes] == [JoinError] * 2
-    # The one that gave up first is missed by the other at its last look.
+    # The last node to time out no longer counts the first.
     assert any("2 of the 3 nodes expected are there, start the others" in str(outcome) for outcome in outcomes)
 
 
-async def test_to_expect_others_takes_their_addresses() -> None:
+async def test_bootstrap_expect_requires_seeds() -> None:
     with pytest.raises(ConfigError, match="bootstrap_expect 3, but no seeds; name the other nodes as seeds"):
         await make("alone", port=0, bootstrap_expect=3).start()
 
 
-async def test_with_one_list_of_seeds_for_all_the_first_of_it_begins_mesh_and_log() -> None:
+async def test_first_of_a_shared_seed_list_bootstraps() -> None:
     ports = [free_base() for _ in range(2)]
     seeds = tuple(f"127.0.0.1:{port}" for port in ports)
     nodes = [make(f"n{port}", port=port, seeds=seeds) for port in ports]
@@ -64,7 +64,7 @@ async def test_with_one_list_of_seeds_for_all_the_first_of_it_begins_mesh_and_lo
         await crash(*nodes)
 
 
-async def test_a_founder_killed_before_its_log_was_there_founds_it_at_the_next_start(
+async def test_founder_killed_before_creating_its_log_creates_it_on_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def killed(*_: Any, **__: Any) -> None:

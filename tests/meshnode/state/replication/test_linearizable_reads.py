@@ -1,4 +1,4 @@
-"""Linearizable reads that wait for one question: answered together, each with its own time."""
+"""Linearizable reads share read index requests but have their own deadlines."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from meshnode.state.replication.messages import SUBMIT, Submit, Submitted
 
 
 class Asking:
-    """Barriers whose questions this test answers."""
+    """Read barriers whose index requests the test answers."""
 
     def __init__(self) -> None:
         self.questions: list[asyncio.Future[int | None]] = []
@@ -49,7 +49,7 @@ async def test_reads_that_come_during_a_round_wait_for_the_next(asking: Asking) 
     await late
 
 
-async def test_where_many_read_the_next_question_leaves_while_the_first_is_on_its_way(asking: Asking) -> None:
+async def test_rounds_are_pipelined_under_load(asking: Asking) -> None:
     first = [asking.barriers.wait(60) for _ in range(FEW)]
     assert len(asking.questions) == 1, "it leaves at once"
     second = [asking.barriers.wait(60) for _ in range(FEW)]
@@ -81,7 +81,7 @@ async def test_a_read_waits_until_its_index_is_applied(asking: Asking) -> None:
 async def test_each_read_fails_when_its_own_time_is_up(asking: Asking) -> None:
     patient, hasty = asking.barriers.wait(60), asking.barriers.wait(0.01)
     await asking.asked(1)
-    behind = asking.barriers.wait(0.01)  # not even asked for
+    behind = asking.barriers.wait(0.01)  # still queued
     for read in (hasty, behind):
         with pytest.raises(NoLeader):
             await read
@@ -93,7 +93,7 @@ async def test_each_read_fails_when_its_own_time_is_up(asking: Asking) -> None:
     await patient
 
 
-async def test_closing_fails_what_waits_and_what_comes(asking: Asking) -> None:
+async def test_close_fails_pending_and_later_reads(asking: Asking) -> None:
     waiting = [asking.barriers.wait(60), asking.barriers.reach(9, 60)]
     await asking.asked(1)
     waiting.append(asking.barriers.wait(60))
@@ -104,7 +104,7 @@ async def test_closing_fails_what_waits_and_what_comes(asking: Asking) -> None:
 
 
 class Peer:
-    """Whom questions go to. `asked`: their numbers."""
+    """A fake peer that records request numbers."""
 
     def __init__(self) -> None:
         self.asked: list[int] = []
@@ -120,7 +120,7 @@ class Peer:
         self.questions.answered(source, Submitted(number, [], "leader", index))
 
 
-async def test_a_question_gets_its_own_answer_from_whom_it_was_asked() -> None:
+async def test_response_must_match_the_request_and_peer() -> None:
     peer = Peer()
     first, second = peer.questions.ask("leader"), peer.questions.ask("leader")
     assert first is not None
@@ -132,11 +132,11 @@ async def test_a_question_gets_its_own_answer_from_whom_it_was_asked() -> None:
     peer.answer(peer.asked[0], 7)
     assert await first == 7
     assert await second == 8
-    peer.answer(peer.asked[0], 9)  # once more: nobody waits
+    peer.answer(peer.asked[0], 9)  # a duplicate is ignored
 
 
 @pytest.mark.parametrize("how", ["an earlier release", "lost", "silent"])
-async def test_who_can_not_tell_is_not_asked_again_at_once(how: str) -> None:
+async def test_peer_without_an_index_gets_a_cooldown(how: str) -> None:
     peer = Peer()
     asked = peer.questions.ask("leader")
     assert asked is not None
@@ -154,7 +154,7 @@ async def test_who_can_not_tell_is_not_asked_again_at_once(how: str) -> None:
     assert len(peer.asked) == 1
 
 
-async def test_reads_whose_round_broke_off_are_asked_for_again(asking: Asking) -> None:
+async def test_reads_of_a_failed_round_are_retried(asking: Asking) -> None:
     read = asking.barriers.wait(60)
     await asking.asked(1)
     asking.questions[0].cancel()

@@ -1,4 +1,4 @@
-"""What becomes of proposals: applied, lost to a later term, or jumped over by a snapshot."""
+"""Proposal outcomes: applied, lost to a later term, or skipped by a snapshot."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ async def test_a_batch_is_answered_once_all_of_it_is_applied() -> None:
     assert len(batches) == 0
 
 
-async def test_entries_where_a_later_term_stands_are_lost_for_good() -> None:
+async def test_entries_overwritten_by_a_later_term_are_lost() -> None:
     batches = Batches()
     future = accepted(batches, 5, 3, 2)
     apply(batches, 5, 2, 3, 3)
@@ -47,7 +47,7 @@ async def test_entries_not_reached_are_lost_once_a_later_term_is_applied_before_
     assert future.result() == [LOST]
 
 
-async def test_what_a_snapshot_jumped_over_is_unknown_and_the_rest_waits_in_the_same_term() -> None:
+async def test_entries_skipped_by_a_snapshot_are_unknown() -> None:
     batches = Batches()
     future = accepted(batches, 5, 3, 2)
     batches.restored(Snapshot(6, 2))
@@ -65,7 +65,7 @@ async def test_closing_answers_all_as_unknown() -> None:
     assert second.result() == [b"2", UNKNOWN]
 
 
-async def test_an_entry_of_a_later_term_says_that_all_behind_it_are_lost_up_to_those_of_that_term() -> None:
+async def test_later_term_loses_only_batches_of_earlier_terms() -> None:
     batches = Batches()
     first, second, third = accepted(batches, 3, 3, 2), accepted(batches, 6, 1, 2), accepted(batches, 5, 1, 4)
     apply(batches, 3, 2, 3)

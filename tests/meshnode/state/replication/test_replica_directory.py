@@ -1,4 +1,4 @@
-"""How a node without the state finds those that keep it."""
+"""Replica discovery by a node without a log."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ VOTERS = ("n1", "n2", "n3")
 
 
 class Others:
-    """Three hundred nodes, of which three keep the state, and all know that."""
+    """A mesh of 300 nodes that all know its three replicas."""
 
     def __init__(self, *, told: Located | None = None, silent: tuple[str, ...] = ()) -> None:
         self.me = SimpleNamespace(node_id="me")
@@ -38,7 +38,7 @@ class Others:
         return self.told
 
 
-async def test_a_newcomer_asks_one_that_it_has_a_link_to_who_keeps_the_state() -> None:
+async def test_lookup_prefers_a_connected_peer() -> None:
     mesh = Others()
     found = await mesh.keepers.find()
     assert set(found[:3]) == set(VOTERS)
@@ -47,7 +47,7 @@ async def test_a_newcomer_asks_one_that_it_has_a_link_to_who_keeps_the_state() -
     assert mesh.leaders == ["n1"]
 
 
-async def test_it_asks_again_only_once_all_it_knows_were_of_no_use() -> None:
+async def test_lookup_repeats_only_after_all_replicas_fail() -> None:
     mesh = Others()
     await mesh.keepers.find()
     for voter in VOTERS[:2]:
@@ -59,7 +59,7 @@ async def test_it_asks_again_only_once_all_it_knows_were_of_no_use() -> None:
     assert set((await mesh.keepers.find())[:3]) == {"n5", "n8", "n9"}
 
 
-async def test_who_keeps_the_state_is_asked_again_before_those_who_do_not() -> None:
+async def test_failed_replica_ranks_before_non_replicas() -> None:
     mesh = Others()
     await mesh.keepers.find()
     for voter in reversed(VOTERS):
@@ -67,13 +67,13 @@ async def test_who_keeps_the_state_is_asked_again_before_those_who_do_not() -> N
     assert (await mesh.keepers.find())[:3] == ["n3", "n2", "n1"]
 
 
-async def test_a_keeper_that_may_be_dead_is_asked_after_the_others_but_before_those_who_have_nothing() -> None:
+async def test_suspect_replica_ranks_between_live_replicas_and_other_nodes() -> None:
     mesh = Others()
     mesh.doubted = ("n2", "n200")
     assert (await mesh.keepers.find())[2] == "n2"
 
 
-async def test_of_many_that_do_not_answer_it_asks_some() -> None:
+async def test_lookup_attempts_are_bounded() -> None:
     mesh = Others(silent=tuple(NODES))
     async with asyncio.timeout(5):
         assert len(await mesh.keepers.find()) == 300

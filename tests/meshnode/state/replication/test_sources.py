@@ -1,4 +1,4 @@
-"""Whom a node without a log follows, when its sources are slow, silent or gone."""
+"""Feed source selection when sources are slow, silent or gone."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from meshnode.state.replication.feed_follower import AGAIN_MAX_S, ASKED, HURRY_S
 from meshnode.state.replication.messages import Part
 from tests.simulation.replication.loop import VirtualLoop, run
 
-#: What a source says: after how many seconds, under which leader. None at the end: it is gone then, else silent.
+#: A source's messages as (delay in seconds, leader). A final None disconnects; otherwise it goes silent.
 Words = list[tuple[float, str | None] | None]
 
 
 class Sources:
-    """A mesh of sources by name. `asked` and `left` tell when."""
+    """A mesh of named sources that records when streams open and close."""
 
     def __init__(self, words: dict[str, Words]) -> None:
         self.words = words
@@ -76,27 +76,27 @@ def beats(every_s: float, count: int) -> Words:
     return [(0.0, "leader"), *[(every_s, "leader")] * count]
 
 
-def test_who_speaks_is_followed_and_nobody_else_asked() -> None:
+def test_responsive_source_is_the_only_one_used() -> None:
     mesh = Sources({"a": beats(1.0, 100), "b": beats(1.0, 100)})
     mesh.follow(90)
     assert mesh.asked == [("a", 0)]
 
 
-def test_who_falls_silent_is_left_once_another_speaks() -> None:
+def test_silent_source_is_dropped_once_another_responds() -> None:
     mesh = Sources({"a": beats(1.0, 10), "b": beats(1.0, 100)})
     mesh.follow(90)
     assert mesh.asked == [("a", 0), ("b", 10 + SILENCE_S)]
     assert mesh.left[0] == ("a", 10 + SILENCE_S)
 
 
-def test_who_is_gone_is_replaced_at_once() -> None:
+def test_disconnected_source_is_replaced_immediately() -> None:
     mesh = Sources({"a": [*beats(1.0, 10), None], "b": beats(1.0, 100)})
     mesh.follow(90)
     assert mesh.asked == [("a", 0), ("b", 10)]
     assert mesh.lost == ["a"]
 
 
-def test_where_all_are_slow_nobody_runs_from_one_to_the_next() -> None:
+def test_slow_sources_cause_no_reconnect_storm() -> None:
     slow = [(5.0, "leader")] * 100
     mesh = Sources(dict.fromkeys("abcdefgh", slow))
     mesh.follow(400)
@@ -104,13 +104,13 @@ def test_where_all_are_slow_nobody_runs_from_one_to_the_next() -> None:
     assert mesh.lost == []
 
 
-def test_who_was_slow_once_may_not_be_silent_for_ever() -> None:
+def test_silence_timeout_stays_bounded_after_a_slow_source() -> None:
     mesh = Sources({"a": [(5.0, "leader"), *beats(1.0, 90)], "b": [(10.0, "leader"), *beats(1.0, 100)]})
     mesh.follow(150)
     assert mesh.asked == [("a", 0), ("b", SILENCE_S), ("b", 5 + 90 + SILENCE_S)]
 
 
-def test_of_the_silent_only_some_are_kept() -> None:
+def test_silent_streams_are_limited() -> None:
     mesh = Sources({name: [] for name in "abcdefgh"})
     running: list[int] = []
     mesh.follow(100, lambda: running.append(len(mesh.asked) - len(mesh.left)))
@@ -119,21 +119,21 @@ def test_of_the_silent_only_some_are_kept() -> None:
     assert mesh.asked[7][1] == 7 * SILENCE_S
 
 
-def test_who_knows_no_leader_is_left_though_it_speaks() -> None:
+def test_leaderless_source_is_dropped() -> None:
     mesh = Sources({"a": [(1.0, None)] * 100, "b": beats(1.0, 100)})
     mesh.follow(90)
     assert mesh.asked == [("a", 0), ("b", LEADERLESS_S + 1)]
 
 
 @pytest.mark.parametrize("words", [[None], [(0.0, "leader"), None]], ids=["says nothing", "speaks once"])
-def test_who_is_gone_each_time_is_asked_ever_less_often(words: Words) -> None:
+def test_failing_source_is_retried_with_backoff(words: Words) -> None:
     mesh = Sources(dict.fromkeys("abcdefgh", words))
     mesh.follow(1000)
     assert len([at for _, at in mesh.asked if at < 2]) >= 5
     assert 1000 / AGAIN_MAX_S < len(mesh.asked) < 2 * 1000 / AGAIN_MAX_S + 10
 
 
-def test_while_somebody_waits_it_asks_more_often() -> None:
+def test_waiting_reader_shortens_the_backoff() -> None:
     mesh = Sources({name: [None] for name in "abcdefgh"})
 
     async def work() -> None:
@@ -149,13 +149,13 @@ def test_while_somebody_waits_it_asks_more_often() -> None:
     mesh.run(work())
 
 
-def test_who_is_alone_looks_for_others_each_second() -> None:
+def test_lone_node_checks_for_sources_every_second() -> None:
     mesh = Sources({})
     mesh.follow(100)
     assert 100 < mesh.looked < 220
 
 
-def test_what_no_source_is_to_blame_for_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_local_errors_propagate(monkeypatch: pytest.MonkeyPatch) -> None:
     def broken(*_: Any) -> None:
         raise ZeroDivisionError
 

@@ -27,7 +27,7 @@ async def is_out(gone: meshnode.Node, at: meshnode.Node) -> None:
     await until(lambda: gone.node_id not in at.status()["voters"], f"{gone.name} to be out at {at.name}")
 
 
-async def test_what_one_writes_all_read_at_once_linearizably(nodes: Nodes) -> None:
+async def test_write_is_linearizably_readable_on_all_nodes(nodes: Nodes) -> None:
     await nodes.start_voters(3)
     await nodes.start("client", role="client")
     await nodes["n1"].variables.register("t", int, 0)
@@ -45,14 +45,12 @@ async def test_a_lease_read_on_the_leader_and_elsewhere_sees_the_last_write(node
     assert [await node.variables.get("t", consistency="lease") for node in nodes.running.values()] == [7, 7, 7]
 
 
-async def test_a_lease_is_out_at_once_where_the_clock_went_on_while_the_loop_did_not(
-    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_lease_expires_across_a_system_suspend(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
     await nodes.start_voters(3)
     replica = (await nodes.elected())._parts.replication._replica
     await until(replica.holds_lease, "a lease")
     clock = replica_module._clock
-    monkeypatch.setattr(replica_module, "_clock", lambda: clock() + 1.0)  # the machine has slept
+    monkeypatch.setattr(replica_module, "_clock", lambda: clock() + 1.0)  # simulate a suspend
     assert not replica.holds_lease()
 
 
@@ -86,7 +84,7 @@ async def test_writes_go_on_when_the_leader_crashes_and_none_is_lost(nodes: Node
     assert history == sorted(set(history)), "a retried write applied twice, or late"
 
 
-async def test_writes_under_way_at_a_crash_are_all_answered(nodes: Nodes) -> None:
+async def test_writes_in_flight_at_a_crash_all_resolve(nodes: Nodes) -> None:
     await nodes.start_voters(3)
     writer = await nodes.start("writer", role="client")
     await nodes["n1"].variables.register("t", int, 0)
@@ -117,7 +115,7 @@ async def test_a_watcher_misses_and_repeats_nothing_across_a_crash_of_the_leader
     assert set(acknowledged) <= set(values)
 
 
-async def test_without_a_majority_a_write_ends_in_time_and_says_what_is_known(nodes: Nodes) -> None:
+async def test_write_without_a_quorum_times_out_with_its_outcome(nodes: Nodes) -> None:
     await nodes.start_voters(3)
     await nodes["n1"].variables.register("t", int, 0)
     survivor = (await nodes.rest())[0]
@@ -151,7 +149,7 @@ async def test_a_value_that_is_too_large_fails_alone(nodes: Nodes) -> None:
     assert "t" in str(bad)
 
 
-async def test_what_nests_deeper_than_replicas_read_is_refused_before_it_is_written(nodes: Nodes) -> None:
+async def test_deeply_nested_entry_is_rejected_before_it_is_written(nodes: Nodes) -> None:
     node = await nodes.start("n1")
     await node.variables.register("t", int, 0)
     index = node.status()["commit_index"]
@@ -193,7 +191,7 @@ async def test_a_late_node_gets_a_snapshot_and_then_the_rest(
     await nodes.start("n1", data_dir=tmp_path / "n1")
     writer = nodes["n1"].variables
     await writer.register("t", int, 0)
-    # More than the log keeps behind a snapshot, so that the joiner can't have it entry by entry.
+    # Exceed the log retained after a snapshot, so that the joiner needs the snapshot.
     for base in range(0, 300, 100):
         await asyncio.gather(*(writer.set("t", base + number) for number in range(100)))
     await writer.set("t", -1)
@@ -224,9 +222,7 @@ async def test_large_values_are_compacted_long_before_many_commands(
     assert list((tmp_path / "n1" / "raft" / "snapshots").iterdir())
 
 
-async def test_where_little_is_written_the_log_is_short_all_the_same(
-    nodes: Nodes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_log_is_compacted_under_light_load(nodes: Nodes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(replica_module, "CALM_EVERY", 20)
     monkeypatch.setattr(replica_module, "CALM_S", 0.0)
     await nodes.start("n1", data_dir=tmp_path / "n1")
@@ -272,7 +268,7 @@ async def test_a_leader_that_leaves_hands_over_and_is_out_of_the_configuration(n
 
 
 async def test_all_may_leave_at_once(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(service, "RETIRE_S", 0.5)  # the last ones wait in vain to be let go
+    monkeypatch.setattr(service, "RETIRE_S", 0.5)  # the last nodes time out waiting for removal
     await nodes.start_voters(3)
     await nodes["n1"].variables.register("t", int, 0)
     await asyncio.wait_for(asyncio.gather(*(node.stop() for node in nodes.running.values())), 60)
@@ -288,7 +284,7 @@ async def test_joiners_beyond_the_voters_follow_and_write_through_those_that_vot
     await until(lambda: fourth.status()["leader"] == nodes.leader().node_id, "the fourth to know who leads")
 
 
-async def test_a_dead_voter_is_replaced_by_a_node_that_waits(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_dead_voter_is_replaced_by_a_standby(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
     from meshnode.state.replication import voter_manager
 
     monkeypatch.setattr(voter_manager, "DEAD_AFTER_S", 0.2)
@@ -316,9 +312,7 @@ async def test_leadership_is_transferred_on_request(nodes: Nodes) -> None:
     await target.variables.register("t", int, 0)
 
 
-async def test_a_backlog_is_said_to_be_one_and_nothing_is_written(
-    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_backlog_is_reported_and_nothing_is_written(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
     await nodes.start_voters(1)
     await nodes["n1"].variables.register("t", int, 0)
     replica = nodes["n1"]._running().replication._replica
@@ -334,7 +328,7 @@ async def test_a_backlog_is_said_to_be_one_and_nothing_is_written(
     assert await nodes["n1"].variables.get("t", consistency="linearizable") == 0
 
 
-async def test_a_client_session_that_made_room_for_others_is_renewed(nodes: Nodes) -> None:
+async def test_evicted_client_session_is_reopened(nodes: Nodes) -> None:
     await nodes.start_voters(1)
     await nodes["n1"].variables.register("t", int, 0)
     machine = nodes["n1"].mesh.state.machine

@@ -50,7 +50,7 @@ def test_joiners_learn_then_vote_in_odd_numbers(situation: dict[str, str], wante
     assert decide(**situation) == wanted  # type: ignore[arg-type]
 
 
-def test_a_dead_voter_is_replaced_by_one_that_is_level() -> None:
+def test_dead_voter_is_replaced_by_a_caught_up_learner() -> None:
     assert decide("abc", living="abd", dead="c", target=3) == ("abc", "d")
     assert decide("abc", "d", living="abd", dead="c", target=3) is None
     assert decide("abc", "d", living="abd", dead="c", level="d", target=3) == ("abd", "")
@@ -68,7 +68,7 @@ def test_the_last_voter_hands_over_before_it_leaves() -> None:
     assert decide("a", "b", living="ab", leaving="a", level="b") == ("b", "")
 
 
-def test_nothing_changes_while_a_change_is_under_way() -> None:
+def test_nothing_changes_during_a_configuration_change() -> None:
     joint = Configuration(("a", "b", "c"), (), ("a",))
     assert place(joint, me="a", living={"a"}, dead=set(), leaving=set(), level=set(), target=5) is None
 
@@ -81,7 +81,7 @@ def test_nothing_changes_while_a_change_is_under_way() -> None:
     st.sets(st.sampled_from(NODES)),
     st.sampled_from([1, 3, 5, 7]),
 )
-def test_whatever_happens_voters_are_odd_and_a_repeated_decision_settles(
+def test_policy_converges_to_an_odd_number_of_voters(
     voters: set[str], learners: set[str], dead: set[str], leaving: set[str], level: set[str], target: int
 ) -> None:
     ordered = sorted(voters)

@@ -1,4 +1,4 @@
-"""Writes on their way to a leader: told, answered, lost and told again, over a channel that this test is."""
+"""Batching and retrying of writes, against a fake leader."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ LEADER = "leader"
 
 
 class Asking:
-    """A submission whose leader is this test: `told` is what it was told and has not answered."""
+    """A write submitter with a fake leader that records unanswered requests."""
 
     def __init__(self) -> None:
         self.told: list[Submit] = []
@@ -70,11 +70,11 @@ class Asking:
             await asyncio.sleep(0.001)
 
     def commands(self) -> list[list[bytes]]:
-        """What waits for an answer, by request."""
+        """Return the pending commands, grouped by request."""
         return [list(chain.from_iterable(map(told, each.entries))) for each in self.told]
 
     def answer(self, outcomes: list[Any] | None = None, *, source: str = LEADER, fault: Fault | None = None) -> None:
-        """Answer the oldest: each command with itself, unless told otherwise."""
+        """Respond to the oldest request, echoing each command by default."""
         asked = self.told.pop(0)
         outcomes = list(map(echo, asked.entries)) if outcomes is None else outcomes
         answer = Submitted(asked.number, outcomes, LEADER, 5, fault)
@@ -102,7 +102,7 @@ class Asking:
 
 
 class Echo:
-    """Commands are bytes, and their own answers. `settled_results`: of those that were answered together."""
+    """A codec that echoes byte commands. `settled_results` records the results of packed ones."""
 
     def __init__(self) -> None:
         self.settled_results: list[bytes] = []
@@ -136,7 +136,7 @@ def command_of(entry: bytes) -> clients.Run | clients.Runs:
 
 
 def echo(entry: bytes) -> bytes:
-    """The answer to all that an entry holds."""
+    """Build the response to all commands in an entry."""
     held = command_of(entry)
     return held.command if isinstance(held, clients.Run) else held.commands
 
@@ -155,7 +155,7 @@ async def asking() -> Any:
     await asking.submission.close()
 
 
-async def test_one_write_alone_leaves_at_once(asking: Asking) -> None:
+async def test_single_write_is_sent_immediately(asking: Asking) -> None:
     future = asking.submit(b"a")
     assert asking.commands() == [[b"a"]]
     asking.answer()
@@ -164,7 +164,7 @@ async def test_one_write_alone_leaves_at_once(asking: Asking) -> None:
     assert asking.applied == [5, 5]
 
 
-async def test_who_wrote_goes_on_before_this_nodes_copy_takes_the_write_in(asking: Asking) -> None:
+async def test_caller_resumes_before_the_local_apply(asking: Asking) -> None:
     seen: list[list[int]] = []
 
     async def writer() -> None:
@@ -180,7 +180,7 @@ async def test_who_wrote_goes_on_before_this_nodes_copy_takes_the_write_in(askin
     assert asking.applied == [5, 5]
 
 
-async def test_a_write_is_taken_in_soon_though_others_are_written_in_every_turn(asking: Asking) -> None:
+async def test_continuous_writes_do_not_starve_the_local_apply(asking: Asking) -> None:
     first = asking.submit(b"a")
     asking.answer()
     assert await first == b"a"
@@ -191,7 +191,7 @@ async def test_a_write_is_taken_in_soon_though_others_are_written_in_every_turn(
     assert asking.applied == [5, 5]
 
 
-async def test_what_comes_while_few_are_on_their_way_goes_together(asking: Asking) -> None:
+async def test_writes_are_batched_while_a_request_is_in_flight(asking: Asking) -> None:
     first, *others = [asking.submit(b"%d" % number) for number in range(4)]
     await asyncio.sleep(0)
     assert asking.commands() == [[b"0"]]
@@ -202,7 +202,7 @@ async def test_what_comes_while_few_are_on_their_way_goes_together(asking: Askin
     assert await asyncio.gather(first, *others) == [b"%d" % number for number in range(4)]
 
 
-async def test_many_writes_go_in_several_requests_at_a_time(asking: Asking) -> None:
+async def test_many_writes_use_concurrent_requests(asking: Asking) -> None:
     futures = [asking.submit(b"%d" % number) for number in range(600)]
     await asking.until_told(3)
     while not all(future.done() for future in futures):
@@ -211,12 +211,12 @@ async def test_many_writes_go_in_several_requests_at_a_time(asking: Asking) -> N
     assert [await future for future in futures] == [b"%d" % number for number in range(600)]
 
 
-async def test_a_request_takes_its_part_of_all_though_another_was_just_answered(asking: Asking) -> None:
+async def test_batch_size_counts_recently_answered_writers(asking: Asking) -> None:
     await asking.open()
     for number in range(1 + 4 * FEW):
         asking.submit(b"%d" % number)
     await asyncio.sleep(0)
-    asking.answer()  # the one that went alone, before the others
+    asking.answer()  # the first write was sent alone
     assert sum(map(len, asking.commands())) == 4 * FEW
     first = len(asking.commands()[0])
     asking.answer()
@@ -230,9 +230,7 @@ async def test_a_request_takes_its_part_of_all_though_another_was_just_answered(
         asking.answer()
 
 
-async def test_what_a_dead_leader_was_asked_goes_to_the_next_without_a_pause(
-    asking: Asking, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_writes_move_to_a_new_leader_without_backoff(asking: Asking, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(write_submission, "PAUSE_S", 1000.0)
     monkeypatch.setattr(write_submission, "PAUSE_MAX_S", 1000.0)
     asking.has_link, asking.is_silent = False, True
@@ -246,7 +244,7 @@ async def test_what_a_dead_leader_was_asked_goes_to_the_next_without_a_pause(
     assert await write == b"x"
 
 
-async def test_a_lost_link_has_the_write_told_again_as_it_was(asking: Asking) -> None:
+async def test_write_is_resent_unchanged_after_a_lost_link(asking: Asking) -> None:
     future = asking.submit(b"a")
     before = asking.told.pop()
     asking.submission.lost("somebody else")
@@ -258,16 +256,16 @@ async def test_a_lost_link_has_the_write_told_again_as_it_was(asking: Asking) ->
     assert await future == b"a"
 
 
-async def test_what_is_not_answered_in_time_is_told_again(asking: Asking, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_write_is_resent_after_a_timeout(asking: Asking, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(write_submission, "TRY_S", 0.0)
     future = asking.submit(b"a")
     await asking.until_told(2)
-    asking.told.reverse()  # the newest is waited for
+    asking.told.reverse()  # only the newest request is pending
     asking.answer()
     assert await future == b"a"
 
 
-async def test_only_the_leader_asked_answers_and_only_once(asking: Asking) -> None:
+async def test_foreign_and_duplicate_responses_are_ignored(asking: Asking) -> None:
     future = asking.submit(b"a")
     asked = asking.told[0]
     asking.answer([b"a lie"], source="somebody else")
@@ -280,7 +278,7 @@ async def test_only_the_leader_asked_answers_and_only_once(asking: Asking) -> No
     assert await future == b"a"
 
 
-async def test_what_was_lost_goes_again_and_what_is_refused_fails(asking: Asking) -> None:
+async def test_lost_writes_retry_and_rejected_writes_fail(asking: Asking) -> None:
     lost = asking.submit(b"a")
     asking.answer([LOST])
     await asking.until_told(1)
@@ -293,7 +291,7 @@ async def test_what_was_lost_goes_again_and_what_is_refused_fails(asking: Asking
         await refused
 
 
-async def test_without_a_link_the_write_is_asked_instead_of_told(asking: Asking) -> None:
+async def test_write_falls_back_to_a_request_without_a_link(asking: Asking) -> None:
     asking.has_link = False
     assert await asking.submit(b"a") == b"a"
     assert list(map(told, asking.asked[0].entries)) == [[b"a"]]
@@ -319,7 +317,7 @@ async def test_several_writes_are_one_entry_and_have_one_answer(asking: Asking) 
     assert await asyncio.gather(*futures) == [b"a", b"b", b"c"]
 
 
-async def test_one_that_goes_alone_parts_those_before_from_those_behind(asking: Asking) -> None:
+async def test_unpackable_write_splits_the_packed_entries(asking: Asking) -> None:
     futures = await pack(asking, b"a", b"b", b"alone", b"c", b"alone again", b"d", b"e")
     assert list(map(told, asking.told[0].entries)) == [
         [b"a", b"b"],
@@ -334,7 +332,7 @@ async def test_one_that_goes_alone_parts_those_before_from_those_behind(asking: 
     assert await asyncio.gather(*futures) == [b"a", b"b", b"alone", b"c", b"alone again", b"d", b"e"]
 
 
-async def test_an_entry_holds_so_many_bytes(asking: Asking) -> None:
+async def test_packed_entry_size_is_bounded(asking: Asking) -> None:
     large = [bytes([at]) * (100 << 10) for at in range(5)]
     futures = await pack(asking, *large)
     assert [len(told(entry)) for entry in asking.told[0].entries] == [2, 2, 1]
@@ -345,7 +343,7 @@ async def test_an_entry_holds_so_many_bytes(asking: Asking) -> None:
 @pytest.mark.parametrize(
     "outcome", [LOST, UNKNOWN, [LOST, UNKNOWN, UNACKNOWLEDGED], b"\xc1", [b"one"], b"\x91\xc4\x01x"]
 )
-async def test_what_went_together_goes_again_each_for_itself(asking: Asking, outcome: Any) -> None:
+async def test_packed_writes_are_retried_individually(asking: Asking, outcome: Any) -> None:
     futures = await pack(asking, b"a", b"b", b"c")
     asking.answer([outcome])
     await asking.until_told(1)
@@ -355,7 +353,7 @@ async def test_what_went_together_goes_again_each_for_itself(asking: Asking, out
     assert await asyncio.gather(*futures) == [b"a", b"b", b"c"]
 
 
-async def test_of_an_answer_that_is_malformed_in_part_nothing_is_counted_twice(asking: Asking) -> None:
+async def test_partly_malformed_response_counts_nothing_twice(asking: Asking) -> None:
     futures = await pack(asking, b"a", b"b", b"alone", b"c", b"d")
     first, alone, _ = map(echo, asking.told[0].entries)
     asking.answer([first, alone, b"\xc1"])
@@ -366,7 +364,7 @@ async def test_of_an_answer_that_is_malformed_in_part_nothing_is_counted_twice(a
     assert asking.echo.settled_results == []  # each was settled by itself
 
 
-async def test_some_that_went_together_may_be_answered_and_others_not(asking: Asking) -> None:
+async def test_packed_writes_may_have_different_outcomes(asking: Asking) -> None:
     futures = await pack(asking, b"a", b"b", b"c")
     asking.answer([[b"a", LOST, b"c"]])
     assert await futures[0] == b"a"
@@ -377,7 +375,7 @@ async def test_some_that_went_together_may_be_answered_and_others_not(asking: As
     assert await futures[1] == b"b"
 
 
-async def test_one_given_up_leaves_the_others_that_went_together(asking: Asking) -> None:
+async def test_abandoning_one_packed_write_spares_the_others(asking: Asking) -> None:
     futures = await pack(asking, b"a", b"b", b"c")
     futures[1].cancel()
     asking.answer()
@@ -390,7 +388,7 @@ async def test_one_given_up_leaves_the_others_that_went_together(asking: Asking)
     assert await last == b"d"
 
 
-async def test_a_session_that_is_gone_takes_nothing_in_doubt_with_it(asking: Asking) -> None:
+async def test_in_doubt_write_does_not_move_to_a_new_session(asking: Asking) -> None:
     futures = await pack(asking, b"a", b"b")
     asking.answer([[UNKNOWN, LOST]])
     await asking.until_told(1)
@@ -403,7 +401,7 @@ async def test_a_session_that_is_gone_takes_nothing_in_doubt_with_it(asking: Ask
     assert await futures[1] == b"b"
 
 
-async def test_a_write_that_the_leader_can_not_read_says_so(asking: Asking) -> None:
+async def test_write_the_leader_cannot_decode_fails(asking: Asking) -> None:
     write = asking.submit(b"x")
     asking.answer([MALFORMED])
     with pytest.raises(MeshError, match="run one version of meshnode on all nodes"):

@@ -18,7 +18,7 @@ class PowerLoss(OSError):
 
 
 class Content:
-    """One file's bytes, as the page cache and as the platter have them."""
+    """One file's cached and durable contents."""
 
     def __init__(self) -> None:
         self.cached = bytearray()
@@ -81,7 +81,7 @@ class SimulatedFile:
 
 
 class SimulatedDisk:
-    """`fail` is asked before each step; what it returns is raised, a PowerLoss once the step's bytes are cached."""
+    """Calls `fail` before each step and raises its result. PowerLoss is raised after the step's bytes are cached."""
 
     def __init__(self) -> None:
         self.fail: Callable[[str], OSError | None] = lambda step: None

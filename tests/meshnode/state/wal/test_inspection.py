@@ -1,4 +1,4 @@
-"""What `meshnode wal inspect` prints: each entry in words, what is torn, what is damaged."""
+"""The output of `meshnode wal inspect` for intact, torn and damaged logs."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def meshnode(*arguments: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-def test_a_log_is_told_in_words(directory: Path) -> None:
+def test_log_is_dumped_in_readable_form(directory: Path) -> None:
     lines = list(inspect(directory))
     assert [(line.what, line.index, line.term) for line in lines] == [
         ("segment", 1, None),
@@ -84,7 +84,7 @@ def test_a_log_is_told_in_words(directory: Path) -> None:
         ),
     ],
 )
-def test_each_command_of_a_client_session_is_told(data: bytes, said: str) -> None:
+def test_client_session_commands_are_described(data: bytes, said: str) -> None:
     assert describe((1, 1, messages.COMMAND, data)) == said
 
 
@@ -103,14 +103,14 @@ def test_torn_and_damaged_are_told_apart_and_nothing_is_changed(directory: Path)
     assert path.read_bytes() == data
 
 
-def test_a_path_without_a_log_is_said(tmp_path: Path) -> None:
+def test_path_without_a_log_is_reported(tmp_path: Path) -> None:
     with pytest.raises(DirectoryUnusable, match="there is no log here"):
         list(inspect(tmp_path))
     with pytest.raises(DirectoryUnusable, match="No such file"):
         list(inspect(tmp_path / "00000001.wal"))
 
 
-def test_the_command_prints_people_a_line_each_and_scripts_one_json_value(directory: Path) -> None:
+def test_command_prints_text_or_json(directory: Path) -> None:
     outcome = meshnode(str(directory))
     assert (outcome.returncode, outcome.stderr) == (0, "")
     assert "temperature" in outcome.stdout

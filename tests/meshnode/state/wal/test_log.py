@@ -1,4 +1,4 @@
-"""The log as its users see it: what was synced is there, grouped, compacted, refused when it is someone else's."""
+"""The log's public behaviour: durability, group commit, compaction and ownership checks."""
 
 from __future__ import annotations
 
@@ -73,12 +73,12 @@ async def test_entries_are_replaced_from_the_first_new_one_on(tmp_path: Path) ->
     assert (await reopen(tmp_path)).entries == entries(1, 1) + entries(2, 2, term=4)
 
 
-async def test_what_is_replaced_while_its_write_is_under_way_is_not_durable(tmp_path: Path) -> None:
+async def test_entries_replaced_during_their_write_are_not_durable(tmp_path: Path) -> None:
     log, _ = open_log(tmp_path, "mesh", "node")
     log.append(entries(1, 9))
     first = asyncio.ensure_future(log.sync())
     await asyncio.sleep(0)
-    await asyncio.sleep(0)  # the write is under way, its batch is out of our hands
+    await asyncio.sleep(0)  # the batch is now in flight
     log.append(entries(4, 4, term=2))
     await first
     assert log.durable_index == 3
@@ -128,7 +128,7 @@ async def test_sync_without_anything_new_returns_at_once(tmp_path: Path) -> None
     await log.close()
 
 
-async def test_entries_that_do_not_follow_are_a_broken_promise(tmp_path: Path) -> None:
+async def test_non_contiguous_entries_fail_an_assertion(tmp_path: Path) -> None:
     log, _ = open_log(tmp_path, "mesh", "node")
     with pytest.raises(AssertionError, match="entries 2 to 2"):
         log.append(entries(2, 2))
@@ -159,7 +159,7 @@ async def test_a_log_spans_segments_and_compacting_removes_those_below_a_snapsho
         await reopen(tmp_path, snapshot_index=3)
 
 
-async def test_entries_voided_below_a_segments_begin_survive_compaction(tmp_path: Path) -> None:
+async def test_truncation_into_an_earlier_segment_survives_compaction(tmp_path: Path) -> None:
     log, _ = open_log(tmp_path, "mesh", "node", segment_bytes=600)
     await write(log, *(entries(index, index, data=b"y" * 100) for index in range(1, 21)))
     await write(log, entries(12, 30, term=2))
@@ -192,7 +192,7 @@ async def test_a_crash_between_saving_a_snapshot_and_replacing_the_log_is_repair
     assert (await reopen(tmp_path, snapshot_index=1000)).entries == entries(1001, 1001)
 
 
-async def test_a_log_that_a_snapshot_of_another_term_should_have_replaced_begins_anew(tmp_path: Path) -> None:
+async def test_log_that_conflicts_with_the_snapshot_term_is_reset(tmp_path: Path) -> None:
     log, _ = open_log(tmp_path, "mesh", "node")
     await write(log, entries(1, 9, term=2))  # never committed; a leader of term 5 sent a snapshot up to 7 instead
     await log.close()

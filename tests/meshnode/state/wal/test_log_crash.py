@@ -54,7 +54,7 @@ def test_a_killed_process_loses_nothing_it_acknowledged(tmp_path: Path) -> None:
     for _ in range(4):
         child = subprocess.Popen([sys.executable, "-c", CHILD, str(tmp_path)], stdout=subprocess.PIPE)
         assert child.stdout is not None
-        # The moment is a number of acknowledgements, then some microseconds of busy waiting: no sleep is so short.
+        # Kill after some acks plus microseconds of busy waiting, since sleep is too coarse.
         acknowledged = [int.from_bytes(os.read(child.stdout.fileno(), 8)) for _ in range(rng.randrange(1, 300))]
         for _ in range(rng.randrange(20_000)):
             pass
@@ -69,14 +69,14 @@ def test_a_killed_process_loses_nothing_it_acknowledged(tmp_path: Path) -> None:
         ]
         assert recovered.entries == expected
         assert recovered.next_index > max(acknowledged)
-        assert min(acknowledged) > last  # it went on where the one before it was killed
+        assert min(acknowledged) > last  # it resumed where the previous process was killed
         assert recovered.hard_state.term == recovered.next_index - 1
         last = max(acknowledged)
 
 
 @dataclass
 class Model:
-    """What the log should hold: entries from first_index on, and the hard state."""
+    """The expected log: entries from first_index on, and the hard state."""
 
     entries: list[Entry] = field(default_factory=list)
     first_index: int = 1
@@ -149,7 +149,7 @@ class LogUnderPowerLoss(RuleBasedStateMachine):
     @rule(ahead=st.integers(1, 50))
     def take_a_leaders_snapshot(self, ahead: int) -> None:
         self.snapshot_index = self.now.next_index - 1 + ahead
-        # The snapshot itself is durable now: were the power lost here, the old log would count for nothing.
+        # The snapshot is durable now, so a power loss here would discard the old log.
         self.acknowledged.entries, self.acknowledged.first_index = [], self.snapshot_index + 1
         self.log.begin_at(self.snapshot_index + 1)
         self.now.entries, self.now.first_index = [], self.snapshot_index + 1
@@ -240,8 +240,8 @@ LogUnderPowerLoss.TestCase.settings = settings(
 TestLogUnderPowerLoss = pytest.mark.filterwarnings("default")(LogUnderPowerLoss.TestCase)
 
 
-def test_power_lost_while_a_segment_begins_after_a_leaders_snapshot_leaves_a_log_that_opens_twice() -> None:
-    """Found by the machine above: the new segment's header told where the log went on, not where it had ended."""
+def test_power_loss_during_rotation_after_a_snapshot_is_recoverable() -> None:
+    """Regression: the new segment's header had the index after the snapshot instead of the old log's end."""
     log = LogUnderPowerLoss()
     log.append(back=0, count=1, size=1400, term=0)  # fills the first segment
     log.stop_and_start()

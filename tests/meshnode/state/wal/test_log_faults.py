@@ -1,4 +1,4 @@
-"""Torn tails, flipped bits, lost files, full and failing disks: cut and said so, or refused by name; never silent."""
+"""Torn tails, bit flips, lost files, and full or failing disks are always reported."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def batch(first: int, last: int, data: bytes = b"value") -> Batch:
 def write_batches(
     directory: Path, *batches: Batch, segment_bytes: int = 1 << 20, disk: Disk | None = None
 ) -> list[int]:
-    """Write each batch as one frame; returns the offsets behind the header and behind each batch."""
+    """Write each batch as one frame and return the end offsets of the header and each batch."""
     disk = disk or OsDisk()
     files = LogFiles(disk, directory, OWNER, recover(disk, directory, OWNER), segment_bytes)
     ends = [files._offset]
@@ -54,7 +54,7 @@ def indexes(recovered: Recovered) -> list[int]:
 
 
 def reopen(directory: Path, disk: Disk | None = None) -> Recovered:
-    """Open as a node would: what is torn is cut."""
+    """Open the log as a node would, truncating a torn tail."""
     disk = disk or OsDisk()
     recovered = recover(disk, directory, OWNER)
     LogFiles(disk, directory, OWNER, recovered, 1 << 20).close()
@@ -77,7 +77,7 @@ class Three:
         return reopen(self.path.parent, self.disk)
 
     def torn(self) -> bytes:
-        """The last write was under way when the power went: some of its sectors are still zeros."""
+        """Simulate a power loss during the last write, leaving some of its sectors zero."""
         return self.whole[: self.ends[2] + 700] + bytes(4096)
 
     def last_end(self, position: int) -> int:
@@ -90,7 +90,7 @@ def three() -> Three:
     return Three()
 
 
-def test_a_log_cut_within_a_frame_is_damaged_for_zeros_reached_beyond_it_before_it_was_written(three: Three) -> None:
+def test_file_truncated_inside_a_frame_is_damage(three: Three) -> None:
     assert len(three.whole) == three.ends[-1]
     for size in range(len(three.whole)):
         kept = sum(end <= size for end in three.ends[1:])
@@ -104,7 +104,7 @@ def test_a_log_cut_within_a_frame_is_damaged_for_zeros_reached_beyond_it_before_
         assert three.disk.read(three.path) == three.whole[:size]
 
 
-async def test_a_log_that_was_closed_in_order_can_lose_nothing_unnoticed(tmp_path: Path) -> None:
+async def test_any_loss_after_a_clean_close_is_detected(tmp_path: Path) -> None:
     log, _ = open_log(tmp_path, *OWNER)
     ends = []
     for index in range(1, 4):
@@ -154,7 +154,7 @@ def test_a_torn_write_that_lost_any_of_its_sectors_is_cut(three: Three) -> None:
         assert (recovered.torn is None) == (kept == 0)
 
 
-def test_garbage_behind_the_log_is_cut_and_reported(three: Three) -> None:
+def test_trailing_garbage_is_truncated_and_reported(three: Three) -> None:
     recovered = three.reopen(three.whole + os.urandom(100))
     assert indexes(recovered) == [1, 2, 3, 4, 5, 6]
     assert recovered.torn is not None
@@ -165,10 +165,10 @@ def test_entries_follow_after_a_torn_tail_was_cut(three: Three) -> None:
     three.reopen(three.torn())
     write_batches(three.path.parent, batch(5, 5), disk=three.disk)
     assert indexes(reopen(three.path.parent, three.disk)) == [1, 2, 3, 4, 5]
-    assert len(three.disk.read(three.path)) < len(three.torn())  # and what was cut is not behind it
+    assert len(three.disk.read(three.path)) < len(three.torn())  # the truncated bytes are gone
 
 
-def test_what_was_cut_is_off_the_disk_before_anything_is_written_there(three: Three) -> None:
+def test_truncation_is_durable_before_new_writes(three: Three) -> None:
     three.disk.overwrite(three.path, three.torn())
     directory, disk = three.path.parent, three.disk
     LogFiles(disk, directory, OWNER, recover(disk, directory, OWNER), 1 << 20)
@@ -226,7 +226,7 @@ def test_a_last_segment_that_was_emptied_cut_short_or_removed_is_damage() -> Non
             recover(disk, directory, OWNER)
         assert (caught.value.file, caught.value.whole_index) == (newest, first - 1)
     disk.remove(newest)
-    with pytest.raises(LogDamaged, match="this segment was begun, and is missing") as caught:
+    with pytest.raises(LogDamaged, match="this segment was created, but is missing") as caught:
         recover(disk, directory, OWNER)
     assert caught.value.file == newest
 
@@ -260,8 +260,8 @@ def test_the_only_segment_of_a_compacted_log_without_its_header_is_damage(tmp_pa
 async def test_a_torn_tail_is_logged_when_a_node_opens_its_log(tmp_path: Path) -> None:
     ends = write_batches(tmp_path, batch(1, 1), batch(2, 2, data=bytes(range(1, 256)) * 9))
     path, size = segment_path(tmp_path, 1), 4096
-    os.truncate(path, ends[2] - 1000)  # and the rest is
-    os.truncate(path, size)  # as it was: zeros
+    os.truncate(path, ends[2] - 1000)  # drop the end of the frame
+    os.truncate(path, size)  # and refill it with zeros
     with capture_logs() as logs:
         log, recovered = open_log(tmp_path, *OWNER)
     await log.close()
@@ -271,7 +271,7 @@ async def test_a_torn_tail_is_logged_when_a_node_opens_its_log(tmp_path: Path) -
 
 
 class FailingFile(OsFile):
-    """Its syncs fail, or wait, when the test says so."""
+    """A disk whose syncs fail or block on demand."""
 
     error: OSError | None = None
     gate: threading.Event | None = None
@@ -325,9 +325,7 @@ async def test_a_failed_sync_fails_the_log_for_good_and_is_not_tried_again(
     await log.close()
 
 
-async def test_a_failure_reaches_those_who_wait_for_the_next_write_too(
-    tmp_path: Path, failing: type[FailingFile]
-) -> None:
+async def test_failure_also_reaches_queued_waiters(tmp_path: Path, failing: type[FailingFile]) -> None:
     log = await start(tmp_path)
     failing.gate = threading.Event()
     failing.error = OSError(errno.EIO, os.strerror(errno.EIO))
@@ -350,7 +348,7 @@ async def test_a_slow_disk_shows_in_the_statistics_while_and_after_it_hangs(
     failing.gate = threading.Event()
     log.append([(2, 1, 0, b"second")])
     done = asyncio.ensure_future(log.sync())
-    # The loop is not held up by the disk: it gets to ask.
+    # The stalled disk does not block the event loop.
     while log.sync_age_s() < 0.03:  # noqa: ASYNC110 - what is waited for is time itself
         await asyncio.sleep(0)
     failing.gate.set()
@@ -363,7 +361,7 @@ async def test_a_slow_disk_shows_in_the_statistics_while_and_after_it_hangs(
     await log.close()
 
 
-async def test_a_full_disk_is_said_and_what_was_acknowledged_is_kept(tmp_path: Path) -> None:
+async def test_full_disk_is_reported_and_acknowledged_entries_survive(tmp_path: Path) -> None:
     # RLIMIT_FSIZE is the kernel's own way to refuse bytes: a short write first, then EFBIG.
     log, _ = open_log(tmp_path, *OWNER)
 
@@ -393,20 +391,18 @@ async def test_a_full_disk_is_said_and_what_was_acknowledged_is_kept(tmp_path: P
 
 
 @pytest.mark.parametrize("step", ["open", "create"])
-async def test_permission_lost_is_said_with_the_path(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
-) -> None:
+async def test_permission_error_names_the_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str) -> None:
     if step == "open":
         write_batches(tmp_path, batch(1, 1))
 
     def refuse(self: OsDisk, path: Path) -> OsFile:
         raise PermissionError(errno.EACCES, os.strerror(errno.EACCES))
 
-    monkeypatch.setattr(OsDisk, step, refuse)  # root may do anything: the refusal has to be made up
+    monkeypatch.setattr(OsDisk, step, refuse)  # simulated, since root bypasses permissions
     with pytest.raises(DirectoryUnusable, match="Permission denied"):
         open_log(tmp_path, *OWNER)
     monkeypatch.undo()
-    log, _ = open_log(tmp_path, *OWNER)  # and the lock was let go
+    log, _ = open_log(tmp_path, *OWNER)  # the lock was released
     await log.close()
 
 
@@ -451,7 +447,7 @@ def test_a_directory_that_can_not_be_written_is_refused_by_name() -> None:
 
 
 def locked_up(root: Path, part: str) -> Path:
-    """A log's directory below `root` of which this part may not be written."""
+    """Create a log directory under `root` with the given part read-only."""
     root.mkdir()
     root.chmod(0o755)
     directory = root / "data"

@@ -33,7 +33,7 @@ async def test_entries_appended_while_the_log_closes_are_written(tmp_path: Path)
     await log.close()
 
 
-async def test_what_can_not_be_encoded_is_told_instead_of_leaving_everyone_waiting(tmp_path: Path) -> None:
+async def test_encoding_error_fails_the_waiters(tmp_path: Path) -> None:
     log, _ = open_log(tmp_path, "mesh", "node")
     for index in range(1, 4):
         log.append([(index, 1, 0, b"x")])
@@ -44,7 +44,7 @@ async def test_what_can_not_be_encoded_is_told_instead_of_leaving_everyone_waiti
     await log.close()
 
 
-def test_a_log_goes_on_in_another_loop_than_it_began_in(tmp_path: Path) -> None:
+def test_log_can_move_to_another_event_loop(tmp_path: Path) -> None:
     log, _ = open_log(tmp_path, "mesh", "node")
 
     async def write() -> None:
@@ -61,10 +61,10 @@ def test_a_log_goes_on_in_another_loop_than_it_began_in(tmp_path: Path) -> None:
     assert log.durable_index == 6
 
 
-def test_a_file_closed_twice_closes_nobody_elses(tmp_path: Path) -> None:
+def test_double_close_spares_a_reused_descriptor(tmp_path: Path) -> None:
     file = OsDisk().create(tmp_path / "file")
     file.close()
-    other = os.open(tmp_path / "file", os.O_RDONLY)  # gets the number that was free again
+    other = os.open(tmp_path / "file", os.O_RDONLY)  # reuses the descriptor number
     file.close()
     os.close(other)
 
@@ -82,7 +82,7 @@ async def test_a_closed_log_leaves_no_descriptor_open(tmp_path: Path) -> None:
 
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
-    """A file system of its own, to be frozen."""
+    """A dedicated file system that can be frozen."""
     image, folder = tmp_path / "image", tmp_path / "disk"
     folder.mkdir()
     image.write_bytes(bytes(32 << 20))
@@ -97,7 +97,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
 
 @contextmanager
 def frozen(folder: Path) -> Iterator[subprocess.Popen[bytes]]:
-    """No write to the file system there is carried out meanwhile; yields who ends that if the test can't."""
+    """Freeze the file system, and yield a watchdog that thaws it if the test hangs."""
     subprocess.run(["fsfreeze", "--freeze", folder], check=True, timeout=30)
     rescue = subprocess.Popen(["sh", "-c", 'sleep 20; fsfreeze --unfreeze "$0"', folder], start_new_session=True)
     try:

@@ -1,4 +1,4 @@
-"""A node's state as version 0.x wrote it, before segments told how far they had come, opens whole and goes on."""
+"""Logs written before segment headers had `reached` still open intact and accept writes."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def directory(tmp_path: Path) -> Path:
     return tmp_path
 
 
-async def test_all_of_it_is_there_and_what_is_written_now_follows(directory: Path) -> None:
+async def test_old_log_opens_intact_and_accepts_writes(directory: Path) -> None:
     commands = [Entry(index // 2, b"v%d" % index) for index in range(7, 12)]
     for count in range(3):
         store = open_raft_store(directory, "mesh", "a")
@@ -50,7 +50,7 @@ async def test_all_of_it_is_there_and_what_is_written_now_follows(directory: Pat
         await store.close()
 
 
-async def test_a_segment_that_the_older_version_was_about_to_begin_is_begun(directory: Path) -> None:
+async def test_interrupted_rotation_of_an_old_log_is_completed(directory: Path) -> None:
     (directory / "log" / "00000003.wal").write_bytes(b"")
     store = open_raft_store(directory, "mesh", "a")
     assert len(store.stored.entries) == 5

@@ -141,7 +141,7 @@ async def test_a_streamed_snapshot_replaces_the_log_and_what_follows_waits_for_i
     await target.close()
 
 
-async def test_a_coming_snapshot_does_not_push_aside_one_that_waits_to_be_adopted(tmp_path: Path) -> None:
+async def test_incoming_snapshot_does_not_overwrite_a_pending_adoption(tmp_path: Path) -> None:
     """Found by seeds 1305 and 1709 of the simulation."""
     store = open_raft_store(tmp_path, "mesh", "b")
     first, second, third = (Snapshot(index, 5, ALONE) for index in (100, 200, 300))
@@ -160,7 +160,7 @@ async def test_a_crash_right_after_a_snapshot_was_adopted_is_repaired(tmp_path: 
     store = open_raft_store(tmp_path, "mesh", "b")
     await store.persist(Persist(1, HardState(5, None), 1, entries(*[2] * 200)))
     store.store_chunk(StoreChunk(snapshot, 0, b"state"))
-    await store._in_thread(store._adopt_received, snapshot)  # and here the power goes: the log knows nothing yet
+    await store._in_thread(store._adopt_received, snapshot)  # power fails before the log is reset
     await store.close()
     store = open_raft_store(tmp_path, "mesh", "b")
     assert (store.stored.snapshot, store.stored.entries) == (snapshot, [])
@@ -168,7 +168,7 @@ async def test_a_crash_right_after_a_snapshot_was_adopted_is_repaired(tmp_path: 
     await store.close()
 
 
-async def test_a_chunk_that_could_not_be_kept_fails_the_adoption_and_all_behind_it(
+async def test_failed_chunk_fails_the_adoption_and_later_writes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     snapshot = Snapshot(100, 5, ALONE)
@@ -194,7 +194,7 @@ async def test_a_second_process_touches_nothing_of_the_first(tmp_path: Path) -> 
     store = open_raft_store(tmp_path, "mesh", "b")
     snapshots = Snapshots(tmp_path / "snapshots", "mesh", "b")
     store.store_chunk(StoreChunk(Snapshot(100, 5, ALONE), 0, b"half"))
-    await store._in_thread(int)  # the chunk is kept by now
+    await store._in_thread(int)  # the chunk is written by now
     with pytest.raises(DirectoryInUse):
         open_raft_store(tmp_path, "mesh", "b")
     assert [name for name in OsDisk().names(tmp_path / "snapshots") if name.endswith(".part")]

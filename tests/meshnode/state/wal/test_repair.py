@@ -1,4 +1,4 @@
-"""A damaged log where others vote, and where nobody does; and what a person is told."""
+"""Repairing a damaged log, with and without other voters."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def cut(path: Path, count: int) -> None:
     os.truncate(path, path.stat().st_size - count)
 
 
-async def test_where_others_vote_the_whole_part_is_kept_and_the_node_begins_another_life(tmp_path: Path) -> None:
+async def test_repair_keeps_the_intact_prefix_and_starts_a_new_epoch(tmp_path: Path) -> None:
     path = await write(tmp_path, THREE)
     cut(path, 3)
     damaged = path.read_bytes()
@@ -53,7 +53,7 @@ async def test_where_others_vote_the_whole_part_is_kept_and_the_node_begins_anot
     assert store.stored == found, "and that is all there is to it"
 
 
-async def test_damage_in_the_middle_costs_what_follows_and_an_emptied_log_all(tmp_path: Path) -> None:
+async def test_repair_drops_everything_after_the_damage(tmp_path: Path) -> None:
     path = await write(tmp_path, THREE)
     data = bytearray(path.read_bytes())
     data[len(data) // 2] ^= 1
@@ -63,8 +63,8 @@ async def test_damage_in_the_middle_costs_what_follows_and_an_emptied_log_all(tm
     kept = len(store.stored.entries)
     assert 2 < kept < 6
     path.write_bytes(b"")
-    with pytest.raises(LogDamaged, match="the log was begun, and is empty or missing"):
-        open_or_repair(tmp_path, "mesh", "a", others=False, is_first=False)  # nobody says who else votes
+    with pytest.raises(LogDamaged, match="the log was initialized, but is now empty or missing"):
+        open_or_repair(tmp_path, "mesh", "a", others=False, is_first=False)  # no other voters are known
     store = open_or_repair(tmp_path, "mesh", "a", others=True, is_first=False)
     await store.close()
     assert (store.stored.entries, store.stored.hard_state.term) == ([], 0)
@@ -85,7 +85,7 @@ async def test_a_removed_log_behind_a_snapshot_is_noticed_and_the_snapshot_kept(
     assert store.stored.hard_state.life not in (0, 5)
 
 
-async def test_a_removed_directory_is_another_life_and_a_first_start_of_a_founder_none(tmp_path: Path) -> None:
+async def test_empty_directory_gets_a_new_epoch_except_for_a_founder(tmp_path: Path) -> None:
     store = open_or_repair(tmp_path, "mesh", "a", others=True, is_first=False)
     await store.close()
     assert store.stored.hard_state.life
@@ -121,13 +121,13 @@ def meshnode(*words: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run([sys.executable, "-m", "meshnode", *words], capture_output=True, text=True)
 
 
-async def test_alone_a_node_refuses_and_names_what_is_lost_and_the_command_that_accepts_it(tmp_path: Path) -> None:
+async def test_sole_voter_reports_the_loss_and_the_repair_command(tmp_path: Path) -> None:
     node = load_identity(tmp_path).node_id
     keep_mesh_id(tmp_path, "mesh")
     path = await write(tmp_path / "raft", Configuration((node,)), node)
     cut(path, 3)
     with pytest.raises(LogDamaged, match=r"all entries after 7.*meshnode raft repair") as caught:
-        open_or_repair(tmp_path / "raft", "mesh", node, others=True, is_first=False)  # others, who do not vote
+        open_or_repair(tmp_path / "raft", "mesh", node, others=True, is_first=False)  # the other nodes are not voters
     assert caught.value.whole_index == 7
     told = meshnode("raft", "repair", str(tmp_path))
     assert told.returncode == 1

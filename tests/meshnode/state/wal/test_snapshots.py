@@ -1,4 +1,4 @@
-"""Snapshots: whole or absent, verified piece by piece, the newest valid one counts."""
+"""Snapshots are atomic and checksummed, and the newest valid one is used."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_any_part_can_be_read_for_streaming() -> None:
             assert snapshot.read(offset, length) == data[offset : offset + length]
 
 
-def test_one_of_our_own_that_a_leaders_has_overtaken_does_not_take_its_place() -> None:
+def test_older_local_snapshot_does_not_replace_the_leaders() -> None:
     snapshots = store(SimulatedDisk())
     coming = Description(9, 2, b"voters")
     snapshots.receive(coming, 0, b"newer")
@@ -91,7 +91,7 @@ def test_old_snapshots_and_those_left_half_written_are_removed() -> None:
     snapshots = store(disk)
     for index in range(1, 6):
         snapshots.save(Description(index, 1), [b"x" * index])
-        assert snapshots.oldest_index() == index - 1  # the log must lead on from there
+        assert snapshots.oldest_index() == index - 1  # the log must be retained from there
     snapshots.receive(Description(9, 1), 0, b"never finished")
     assert len(disk.names(DIRECTORY)) == 3
     assert content(store(disk).load()) == b"xxxxx"
@@ -152,7 +152,7 @@ def test_power_lost_at_any_step_leaves_the_old_or_the_new_snapshot() -> None:
     assert outcomes == {(False, 1), (False, 2), (True, 2)}
 
 
-def test_a_full_disk_is_said_and_the_older_snapshot_stays() -> None:
+def test_full_disk_is_reported_and_the_older_snapshot_survives() -> None:
     disk = SimulatedDisk()
     snapshots = store(disk)
     older = snapshots.save(Description(1, 1), [b"older"])
@@ -182,7 +182,7 @@ def test_a_snapshot_of_another_mesh_or_node_is_refused(tmp_path: Path) -> None:
         Snapshots(tmp_path, "mesh", "other").load()
 
 
-def test_a_directory_that_can_not_be_made_is_said(tmp_path: Path) -> None:
+def test_directory_creation_failure_is_reported(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(DirectoryUnusable):
         Snapshots(tmp_path / "file" / "snapshots", "mesh", "node", disk=OsDisk()).load()
