@@ -193,7 +193,7 @@ def test_a_container_without_the_key_gets_nothing(mesh: Mesh, which: str, tmp_pa
     finally:
         mesh.drop(stranger)
     assert ended["StatusCode"] == 1
-    told = ("is of a mesh with a key; start this one with --mesh-key", "does a node with the same mesh key run there")
+    told = ("uses a mesh key; start this one with --mesh-key", "is a node with the same mesh key running there")
     assert told[which == "another"] in said or "no answer" in said, said
     assert mesh_id not in said
     assert all("stranger" not in node.states() for node in mesh.nodes)

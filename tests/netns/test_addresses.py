@@ -67,7 +67,7 @@ def test_a_seed_that_advertises_loopback_is_refused_with_what_to_do(hosts: Lab) 
     hosts.wait_started("a")
     refused = hosts.meshnode("b", "start", "--bind", "0.0.0.0", "--seed", f"{ADDRESS['a']}:{PORT}")
     assert refused.returncode == 1
-    assert "it tells others to reach it at 127.0.0.1" in refused.stderr
+    assert "advertises the loopback address 127.0.0.1" in refused.stderr
     assert "--advertise HOST" in refused.stderr
 
 
@@ -77,7 +77,9 @@ def test_a_seed_that_hears_only_its_own_machine_is_thought_of(hosts: Lab) -> Non
     seed = f"{ADDRESS['a']}:{PORT}"
     refused = hosts.meshnode("b", "start", "--bind", "0.0.0.0", "--seed", seed, "--join-timeout", "1")
     assert refused.returncode == 1
-    assert f"no answer from {seed}; does a node with the same mesh key run there with --bind 0.0.0.0" in refused.stderr
+    assert (
+        f"no answer from {seed}; is a node with the same mesh key running there with --bind 0.0.0.0" in refused.stderr
+    )
 
 
 def test_hosts_with_ipv6_addresses_alone_meet_and_agree(hosts: Lab) -> None:

@@ -133,4 +133,4 @@ async def test_a_slow_join_reports_progress(meshnode: CommandLine, tmp_path: Pat
         done = await meshnode.run(*asked, MESHNODE_JOIN_TIMEOUT_S="3")
     told, error = done.err.splitlines()
     assert told == f"{seed} has not accepted the join yet; trying for 1 s more"
-    assert error.startswith("error: no seed let us in")
+    assert error.startswith("error: cannot join through any seed")

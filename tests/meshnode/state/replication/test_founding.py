@@ -43,7 +43,7 @@ async def test_too_few_expected_nodes_fail_with_a_count() -> None:
     outcomes = await asyncio.gather(*(node.start() for node in nodes), return_exceptions=True)
     assert [type(outcome) for outcome in outcomes] == [JoinError] * 2
     # The last node to time out no longer counts the first.
-    assert any("2 of the 3 nodes expected are there, start the others" in str(outcome) for outcome in outcomes)
+    assert any("2 of the 3 expected nodes are running, start the others" in str(outcome) for outcome in outcomes)
 
 
 async def test_bootstrap_expect_requires_seeds() -> None:

@@ -111,7 +111,7 @@ def test_a_flip_or_cut_anywhere_is_found_and_the_older_snapshot_counts() -> None
             disk.overwrite(path, damaged)
             with capture_logs() as logs:
                 assert content(store(disk).load()) == b"older"
-            assert logs[0]["event"] == "a snapshot is damaged, an older one is tried"
+            assert logs[0]["event"] == "a snapshot is damaged; trying an older one"
             assert logs[0]["file"] == str(path)
     disk.overwrite(path, whole)
     assert content(store(disk).load()) == bytes(range(256)) * 3
