@@ -67,4 +67,4 @@ async def test_a_watcher_is_told_what_it_slept_through_and_the_command_line_what
         first, second = (command.stdout.readline() for _ in range(2))
         command.kill()
     assert f"(missed earlier changes, versions 2 to {history[0].version - 1})" in first
-    assert "missing" not in second
+    assert "missed" not in second
