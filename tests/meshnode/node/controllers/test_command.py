@@ -43,8 +43,8 @@ async def test_advice_is_read_taken_and_undone(
         )
         assert "was already undone" in (await meshnode.run("advice", "undo", "1")).error
         for wrong, rule in (
-            (["--max", "many"], "a whole number, at least 1, got 'many'"),
-            (["--max", "nan"], "a whole number, at least 1, got 'nan'"),
+            (["--max", "many"], "an integer, at least 1, got 'many'"),
+            (["--max", "nan"], "an integer, at least 1, got 'nan'"),
             ([], "specify a mode"),
         ):
             assert rule in (await meshnode.run("advice", "set", "workers", *wrong)).error
