@@ -42,7 +42,7 @@ def test_the_cheapest_and_quickest_above_the_floor_is_chosen() -> None:
     assert isinstance(chosen, Proposal)
     assert chosen.after == "large"
     assert chosen.reason == (
-        "large takes 1 s, costs 0.003 USD, answers 95% well; small takes 9 s, costs 0.0002 USD, answers 90% well"
+        "large takes 1 s, costs 0.003 USD, scores 95%; small takes 9 s, costs 0.0002 USD, scores 90%"
     )
     assert observed(None, small=(9.0, 0.0002, None), large=(8.5, 0.0002, None)) is None, "not worth a change"
 

@@ -57,9 +57,9 @@ def app(text):
     [
         ({"key_file": None}, "requires a mesh with a key"),
         ({"insecure": 1}, "requires a mesh with a key"),
-        ({"app": None}, "say which app to load"),
-        ({"app": "/srv/app.py:app"}, "say which app to load"),
-        ({"app": "../app.py:app"}, "say which app to load"),
+        ({"app": None}, "set which app to load"),
+        ({"app": "/srv/app.py:app"}, "set which app to load"),
+        ({"app": "../app.py:app"}, "set which app to load"),
         ({"role": "client"}, "runs no programs"),
         ({"workers": 0}, "runs no programs"),
     ],

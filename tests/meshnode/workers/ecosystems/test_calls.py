@@ -329,7 +329,7 @@ async def test_infinite_role_recursion_is_aborted():
         return await roles.ask("coordinator", n=inputs["n"] + 1)
 
     mesh = Mesh({"e.coordinator": again})
-    with pytest.raises(InvalidInput, match="asked 1000 times"):
+    with pytest.raises(InvalidInput, match="calling roles 1000 times"):
         await answered(mesh, PLAIN, {"n": 0})
 
 
