@@ -1,7 +1,7 @@
-"""A cluster in a test's hand: nothing happens unless the test says so, and all that happens is written down.
+"""A manually driven Raft cluster that records every effect.
 
-Each node's effects are sorted into what a test asks about; messages and writes wait until they are delivered or
-finished by name. `Cluster(...).elect("a")` and `settle()` do the usual in one go.
+Messages and writes stay pending until the test delivers or completes them.
+`Cluster(...).elect("a")` and `settle()` run the common sequences.
 """
 
 from __future__ import annotations
