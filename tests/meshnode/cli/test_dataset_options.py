@@ -72,7 +72,7 @@ def test_a_state_is_read_as_notepad_saves_it(tmp_path: Path, monkeypatch: pytest
         assert read_object(FILE.convert("~/state.json", None, None), "", ConfigError) == {"instructions": "kürzer"}
     for wrong, told in (
         ('{"a": NaN}', "NaN is not valid JSON"),
-        ('{"a": 1, "a": 2}', "'a' stands twice"),
+        ('{"a": 1, "a": 2}', "'a' appears twice"),
         ("{", "must hold one"),
     ):
         (tmp_path / "state.json").write_text(wrong)

@@ -50,7 +50,7 @@ def test_a_single_name_or_no_names_are_accepted() -> None:
         ("style", "plain,reich", "must be one of 'plain', 'rich', not 'reich'"),
         ("prompt", "Be brief, please.", "write a JSON list"),
         ("temprature", "0.5", "there is no variable 'temprature'; did you mean 'temperature'?"),
-        ("cold", None, "there is no variable 'cold'; there is: prompt, style, temperature, verbose"),
+        ("cold", None, "there is no variable 'cold'; available: prompt, style, temperature, verbose"),
     ],
 )
 def test_invalid_variable_values_are_rejected(name: str, given: Any, told: str) -> None:
