@@ -4,7 +4,6 @@ Commands from one event loop iteration share a request, a proposal and a respons
 has a sequence number in this node's client session, so a retry applies at most once.
 
 A write ends in one of these ways:
-
     a result          applied exactly once
     MeshError         not applied: the leader runs another version and cannot decode it
     NoLeader          never applied: it was not sent, or every attempt definitely failed

@@ -136,10 +136,10 @@ def test_a_variable_checks_type_bounds_and_choices() -> None:
 @pytest.mark.parametrize(
     ("kind", "initial", "options", "message"),
     [
-        (float, 3.0, {"le": 2.0}, "its initial value: variable 'v' must be at most 2.0"),
+        (float, 3.0, {"le": 2.0}, "invalid initial value: variable 'v' must be at most 2.0"),
         (int, 0, {"ge": 2, "le": 1}, "ge=2 is above le=1"),
         (str, "x", {"ge": 1}, "apply only to numbers"),
-        ("choice", "x", {}, "a choice needs its choices"),
+        ("choice", "x", {}, "a choice requires choices"),
         ("module", "x", {"choices": ["x"]}, "a dict of name to builder"),
         (list, [], {}, "the type must be one of"),
     ],
