@@ -91,7 +91,7 @@ async def test_a_client_uses_the_key_of_a_local_member(
     seed = str(node.ready["gossip"])
     values = {"key_file": str(tmp_path / "mesh.key"), "bind": "0.0.0.0", "gossip_transport": "udp", "insecure": 0}
     monkeypatch.setattr(
-        "meshnode.cli.http_client.get", lambda node, path: {"values": values} if path == "/config" else []
+        "meshnode.cli.temporary_node.get", lambda node, path: {"values": values} if path == "/config" else []
     )
     joined = await asyncio.to_thread(own_config, None, (seed,), None)
     assert (joined.key_file, joined.bind, joined.role) == (tmp_path / "mesh.key", "0.0.0.0", "client")

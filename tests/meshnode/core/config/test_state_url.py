@@ -44,5 +44,5 @@ def test_an_invalid_url_is_rejected_with_an_example(url: str) -> None:
 def test_a_misspelt_option_is_named_before_anything_connects(option: str) -> None:
     from meshnode.integrations.redis_log import RedisLog
 
-    with pytest.raises(ConfigError, match=f"'{option.partition('=')[0]}' behind the"):
+    with pytest.raises(ConfigError, match=f"'{option.partition('=')[0]}' in the URL"):
         RedisLog(read_url(f"redis://:secret@127.0.0.1:1/0?{option}"))

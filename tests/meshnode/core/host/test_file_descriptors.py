@@ -7,7 +7,7 @@ import sys
 
 PROGRAM = """
 import asyncio, os, resource
-from meshnode.core.host import descriptors
+from meshnode.core.host import file_descriptors as descriptors
 descriptors.LOOK_S = 0.01
 resource.setrlimit(resource.RLIMIT_NOFILE, (64, {hard}))
 kept = [os.dup(1) for _ in range(52)]
