@@ -2,7 +2,7 @@
 
 `python -m benchmarks.encryption [ROUNDS] [DOCUMENT]`: one call and many through the full stack, bodies of 1 MiB, the
 first call to a peer (a new connection: CURVE's handshake and, in a mesh, the knock before it), and the pieces by
-themselves. Half a minute a round; the table goes into DOCUMENT, too (docs/channels.md has a place for it).
+themselves. Half a minute a round; the table goes into DOCUMENT, too (docs/benchmarks.md has a place for it).
 """
 
 from __future__ import annotations

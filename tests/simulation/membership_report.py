@@ -1,6 +1,6 @@
 """Measures membership's production core under the virtual clock: `python -m tests.simulation.membership_report`.
 
-Prints one table, a row for each size and condition, as it stands in docs/membership.md. Everything follows from the
+Prints one table, a row for each size and condition, as it stands in docs/benchmarks.md. Everything follows from the
 seed. All of it takes about a quarter of an hour of CPU; rows are measured side by side on as many cores as there are.
 """
 
