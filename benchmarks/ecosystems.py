@@ -18,7 +18,7 @@ import uvloop
 
 import meshnode
 from benchmarks.measure import Rate, Stolen, drive, median, quiet
-from meshnode.workers.process_stats import read_vitals
+from meshnode.workers.process_stats import read_process_stats
 
 app = meshnode.App()
 CALLS = {1: 200, 16: 600}  # in flight: calls a run
@@ -62,7 +62,7 @@ async def back_after_a_kill() -> tuple[float, float]:
     async with node() as here:
         await here.ecosystems.call("asks_1", {})
         helper = next(one for one in here.ecosystems.describe() if one["role"] == "asks_1.helper")
-        vitals = read_vitals(helper["pids"][0])
+        vitals = read_process_stats(helper["pids"][0])
         os.kill(helper["pids"][0], signal.SIGKILL)
         began = time.perf_counter()
         await asyncio.sleep(0)

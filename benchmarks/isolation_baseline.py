@@ -16,7 +16,7 @@ from benchmarks.cpu_steal import Canaries
 from benchmarks.isolation import capacity, client
 from benchmarks.isolation_outcomes import FLOODS, IDLE, Flood, Outcome, times_idle
 from benchmarks.measure import process
-from channels.thread_priority import hurry
+from channels.thread_priority import set_time_slice
 
 EVERY_S = 0.005
 #: The shortest time slice that Linux grants: as a channel's urgent threads ask for.
@@ -28,7 +28,7 @@ def echo() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         print(server.getsockname()[1], flush=True)
         connection, _ = server.accept()
-    hurry(0, SLICE_S)
+    set_time_slice(0, SLICE_S)
     with connection:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         while data := connection.recv(64):
@@ -60,7 +60,7 @@ def measure(rounds: int, seconds: float) -> dict[Flood, Outcome]:
         ThreadPoolExecutor(1) as beside,
     ):
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        hurry(0, SLICE_S)
+        set_time_slice(0, SLICE_S)
         telemetry = capacity(flooding, seconds)
         for _ in range(rounds):
             for flood, outcome in outcomes.items():

@@ -21,7 +21,7 @@ import httpx
 
 from benchmarks import limits_cost
 from tests.e2e.conftest import Cluster, RunningNode
-from tests.meshnode.models.stub import Stub, said
+from tests.meshnode.models.stub import Stub, completion
 from tests.simulation.ledger.world import most_within
 
 KILL_S, CUT_S, FOR_S = 20.0, 50.0, 20.0
@@ -33,7 +33,7 @@ async def measure(count: int, calls: int, limit: int) -> None:
 
     async def counted(asked: Any, write: Any) -> None:
         arrived.append((time.monotonic(), 1))
-        await said("hello")(asked, write)
+        await completion("hello")(asked, write)
 
     with tempfile.TemporaryDirectory() as folder:
         cluster = Cluster(Path(folder))

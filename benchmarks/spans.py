@@ -19,7 +19,7 @@ from pathlib import Path
 from statistics import median
 
 import meshnode
-from meshnode.core.tracing import Spans
+from meshnode.core.tracing import SpanRecorder
 
 IN_FLIGHT = 256
 ARM_S = 1.0
@@ -50,7 +50,7 @@ async def measure(seed: str) -> None:
         for _ in range(ROUNDS):
             node.dispatch.spans = None
             off = await calls_per_cpu_s(node)
-            spans = node.dispatch.spans = Spans("client")
+            spans = node.dispatch.spans = SpanRecorder("client")
             on = await calls_per_cpu_s(node)
             ratios.append(on / off)
         ordered = sorted(ratios)

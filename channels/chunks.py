@@ -30,16 +30,16 @@ MAX_TRANSFERS = 256
 #: Maximum window per peer, in chunks (16 MiB).
 MAX_WINDOW = 16
 #: Chunks sent from one body before moving on to the next.
-TURN = 2
+CHUNKS_PER_TURN = 2
 #: Bodies up to this size are reassembled on the event loop (0.1 ms per MiB), larger ones in a thread. The thread needs
 #: `bytes` pieces, because only then does joining release the GIL.
-JOIN_HERE = 2 * 1024 * 1024
+MAX_INLINE_JOIN_BYTES = 2 * 1024 * 1024
 #: Number of small chunks (under a quarter of the full size) that count as one full chunk, on normal and high-latency
 #: links. A small chunk costs as many calls as a large one, so more in flight only helps at high latency.
 SMALL, SMALL_FAR = 2, 4
 
 
-class Outgoing:
+class OutgoingTransfer:
     """A body being sent in chunks."""
 
     __slots__ = ("abandoned", "body", "chunks", "message", "next", "transfer")
@@ -53,15 +53,15 @@ class Outgoing:
         self.abandoned = False  # removed from `PeerTransfers.waiting` when it reaches the front
 
 
-class Pace:
+class ChunkWindow:
     """The chunk window for one peer, adapted to measured round-trip times."""
 
     __slots__ = ("_least", "_most", "_round", "_rounds", "_shortest", "_slow", "base_s", "window")
 
-    def __init__(self, least: int, most: int = MAX_WINDOW) -> None:
-        self.window = least
-        self._least = least
-        self._most = most
+    def __init__(self, minimum: int, maximum: int = MAX_WINDOW) -> None:
+        self.window = minimum
+        self._least = minimum
+        self._most = maximum
         self.base_s = math.inf  # estimated round-trip time without queuing
         self._shortest = math.inf  # recent minimum; becomes the base, as the route may change
         self._round = 0  # acknowledgements in this window
@@ -86,7 +86,7 @@ class Pace:
             self.base_s, self._shortest, self._rounds = self._shortest, math.inf, 0
 
 
-class Lane:
+class PeerTransfers:
     """The incoming and outgoing chunked transfers of one peer."""
 
     __slots__ = (
@@ -103,18 +103,18 @@ class Lane:
     )
 
     def __init__(self, window: int) -> None:
-        self.pace = Pace(window)
+        self.pace = ChunkWindow(window)
         self.turn_ends: float | None = None  # None: nothing sent in this loop iteration
         self.sent_at: deque[tuple[float, int]] = deque()  # send time and size of each chunk in flight
         self.under_way = 0  # bytes in flight
-        self.waiting: deque[Outgoing] = deque()
+        self.waiting: deque[OutgoingTransfer] = deque()
         self.waiting_bytes = 0
-        self.requests: dict[int, Outgoing] = {}  # queued requests by id
+        self.requests: dict[int, OutgoingTransfer] = {}  # queued requests by id
         self.incoming: dict[int, list[Bytes]] = {}
         self.incoming_bytes = 0
         self.refused: deque[int] = deque(maxlen=MAX_TRANSFERS)
 
-    def waits_no_more(self, out: Outgoing) -> None:
+    def release(self, out: OutgoingTransfer) -> None:
         """Release the queue space of a body that was sent or abandoned."""
         self.waiting_bytes -= len(out.body)
         if type(out.message) is Request:
@@ -146,7 +146,7 @@ class Chunks:
         self._send = send
         self._refuse = refuse
         self._drops = drops
-        self._lanes: dict[str, Lane] = {}
+        self._lanes: dict[str, PeerTransfers] = {}
         self._count = 0
 
     def room(self, peer: Peer, size: int) -> bool:
@@ -167,7 +167,7 @@ class Chunks:
         """Send `message`, whose body field is empty, with `body`."""
         self._count += 1
         lane = self._lane(peer)
-        out = Outgoing(self._count, message, body, self._spec.chunk_bytes)
+        out = OutgoingTransfer(self._count, message, body, self._spec.chunk_bytes)
         lane.waiting.append(out)
         lane.waiting_bytes += len(body)
         if type(message) is Request:
@@ -207,8 +207,8 @@ class Chunks:
             lane.under_way += weight
             if out.next == out.chunks:
                 lane.waiting.popleft()
-                lane.waits_no_more(out)
-            elif out.next % TURN == 0:
+                lane.release(out)
+            elif out.next % CHUNKS_PER_TURN == 0:
                 lane.waiting.rotate(-1)
 
     def _next_turn(self, peer: Peer) -> None:
@@ -222,7 +222,7 @@ class Chunks:
         lane = self._lanes.get(peer.id)
         out = lane.requests.get(request_id) if lane is not None else None
         if lane is not None and out is not None:
-            lane.waits_no_more(out)
+            lane.release(out)
             out.abandoned, out.body = True, memoryview(b"")
             if out.next:
                 self._post(peer, Whole(out.transfer, 0, out.message), 0)
@@ -244,11 +244,11 @@ class Chunks:
         if pieces is None:
             pieces = lane.incoming[chunk.transfer] = []
         if body is not None and chunk.index == len(pieces):
-            pieces.append(body if chunk.size <= JOIN_HERE else bytes(body))
+            pieces.append(body if chunk.size <= MAX_INLINE_JOIN_BYTES else bytes(body))
             lane.incoming_bytes += len(body)
             self._post(peer, ChunkAck(chunk.transfer, chunk.index), 0)
 
-    def _check(self, lane: Lane, pieces: list[Bytes] | None, chunk: Chunk, body: Bytes | None) -> Fault | None:
+    def _check(self, lane: PeerTransfers, pieces: list[Bytes] | None, chunk: Chunk, body: Bytes | None) -> Fault | None:
         if chunk.size > self._spec.body_bytes:
             return Fault("too_large", f"a body of {chunk.size} bytes exceeds the limit of {self._spec.body_bytes}")
         if body is None or len(body) > self._spec.chunk_bytes:
@@ -270,7 +270,7 @@ class Chunks:
             for out in lane.waiting:
                 if out.transfer == ack.transfer and not out.abandoned:
                     lane.waiting.remove(out)
-                    lane.waits_no_more(out)
+                    lane.release(out)
                     self._refuse(peer, out.message, ack.fault)
                     break
         self.pump(peer)
@@ -291,13 +291,13 @@ class Chunks:
         if lane is not None:
             self._drops.count("unreachable", sum(1 for out in lane.waiting if not out.abandoned))
 
-    def _forget(self, lane: Lane, transfer: int) -> None:
+    def _forget(self, lane: PeerTransfers, transfer: int) -> None:
         lane.incoming_bytes -= sum(map(len, lane.incoming.pop(transfer, ())))
 
-    def _lane(self, peer: Peer) -> Lane:
+    def _lane(self, peer: Peer) -> PeerTransfers:
         lane = self._lanes.get(peer.id)
         if lane is None:
-            lane = self._lanes[peer.id] = Lane(self._spec.chunk_window)
+            lane = self._lanes[peer.id] = PeerTransfers(self._spec.chunk_window)
         return lane
 
 

@@ -8,7 +8,7 @@ from collections.abc import Callable
 AFTER_S = 0.025
 
 
-class Alarm:
+class CoarseTimer:
     """Calls `ring()` once, shortly after being set. Assign `ring` before yielding to the event loop."""
 
     ring: Callable[[], None]

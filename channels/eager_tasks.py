@@ -13,12 +13,12 @@ from contextvars import Context, copy_context
 from typing import Any
 
 
-def starts_here(loop: asyncio.AbstractEventLoop) -> bool:
+def can_step_task(loop: asyncio.AbstractEventLoop) -> bool:
     """Whether a task can be stepped synchronously, which is impossible inside another task."""
     return asyncio.current_task(loop) is None
 
 
-class Pause:
+class ResumePoint:
     """An awaitable whose task runs synchronously inside `resume()`. Reusable, by a single task.
 
     It implements only the part of the Future interface that `asyncio.Task` uses.
@@ -29,11 +29,11 @@ class Pause:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._asyncio_future_blocking = False
-        self._callback: Callable[[Pause], object] | None = None
+        self._callback: Callable[[ResumePoint], object] | None = None
         self._context: Context | None = None
         self._cancelled = False
 
-    def __await__(self) -> Generator[Pause, None, None]:
+    def __await__(self) -> Generator[ResumePoint, None, None]:
         self._asyncio_future_blocking = True
         yield self
 
@@ -43,7 +43,7 @@ class Pause:
         if callback is not None and self._context is not None:
             self._context.run(callback, self)
 
-    def add_done_callback(self, callback: Callable[[Pause], object], *, context: Context) -> None:
+    def add_done_callback(self, callback: Callable[[ResumePoint], object], *, context: Context) -> None:
         """Store the task's wake-up callback."""
         self._callback, self._context = callback, context
 
@@ -76,12 +76,12 @@ else:
 
         Emulates Python 3.12's `eager_start` by patching the loop's `call_soon` while the task schedules its first step.
         """
-        if not starts_here(loop):
+        if not can_step_task(loop):
             return loop.create_task(coroutine)
         own, call_soon = copy_context(), loop.call_soon
         step: Callable[[], object] | None = None
 
-        def keep(callback: Callable[..., object], *args: Any, context: Context | None = None) -> None:
+        def intercept(callback: Callable[..., object], *args: Any, context: Context | None = None) -> None:
             # Signal handlers and the garbage collector may also schedule callbacks now. On Ctrl-C asyncio cancels the
             # main task, which hangs if its wake-up is lost. Only the new task has this context.
             nonlocal step
@@ -90,12 +90,12 @@ else:
             else:
                 call_soon(callback, *args, context=context)
 
-        covered: Any = loop
-        covered.call_soon = keep
+        patched: Any = loop
+        patched.call_soon = intercept
         try:
             task = asyncio.Task(coroutine, loop=loop, name="serve", context=own)
         finally:
-            del covered.call_soon
+            del patched.call_soon
         assert step is not None
         own.run(step)
         return task

@@ -11,15 +11,18 @@ from typing import Any
 
 from channels.envelope import Event, Reliable, Whole
 from channels.errors import Fault, Malformed
-from channels.reliable_delivery import Order
+from channels.reliable_delivery import DeliveryState
 from channels.text import message_of, with_readable_text
 
 #: Replaces a message whose wrapper must still be sent.
-_NOTHING = Event("", b"", 0.0, 0.0)
+_PLACEHOLDER = Event("", b"", 0.0, 0.0)
 
 
-def sift(
-    messages: list[Any], encode: Callable[[Any], object], refuse: Callable[[Any, Fault], None], order: Order | None
+def make_encodable(
+    messages: list[Any],
+    encode: Callable[[Any], object],
+    refuse: Callable[[Any, Fault], None],
+    order: DeliveryState | None,
 ) -> list[Any]:
     """Return the messages in order, with unencodable ones repaired or removed.
 
@@ -31,38 +34,38 @@ def sift(
         try:
             encode(message)
         except Exception as error:
-            mended = _mend(message, encode, refuse, order, error)
-            if mended is not None:
-                sendable.append(mended)
+            repaired = _repair(message, encode, refuse, order, error)
+            if repaired is not None:
+                sendable.append(repaired)
         else:
             sendable.append(message)
     return sendable
 
 
-def _mend(
+def _repair(
     message: Any,
     encode: Callable[[Any], object],
     refuse: Callable[[Any, Fault], None],
-    order: Order | None,
+    order: DeliveryState | None,
     error: Exception,
 ) -> Any:
     """Return a replacement for an unencodable message, or None to drop it."""
     wrapped = isinstance(message, Reliable | Whole)
     inner: Any = message.message if wrapped else message
     try:
-        mended = with_readable_text(inner)
-        encode(mended)
+        repaired = with_readable_text(inner)
+        encode(repaired)
     except Exception:
         refuse(inner, Fault(Malformed.code, f"the message can't be sent: {message_of(error)}"))
         if not wrapped:
             return None
-        mended = _NOTHING
+        repaired = _PLACEHOLDER
     if isinstance(message, Whole):
         # A chunk count of 0 makes the receiver discard the partial body.
-        return Whole(message.transfer, message.chunks if mended is not _NOTHING else 0, mended)
+        return Whole(message.transfer, message.chunks if repaired is not _PLACEHOLDER else 0, repaired)
     if isinstance(message, Reliable):
         # The sequence number must still arrive, or the peer would wait for it.
-        if order is not None and (kept := order.waiting.get(message.sequence)) is not None:
-            kept.message = mended
-        return Reliable(message.sequence, message.first, mended)
-    return mended
+        if order is not None and (unacked := order.waiting.get(message.sequence)) is not None:
+            unacked.message = repaired
+        return Reliable(message.sequence, message.first, repaired)
+    return repaired

@@ -17,7 +17,7 @@ from typing import Protocol
 
 from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 
-from channels.socket import hear_first, hear_no_more
+from channels.socket import mark_urgent, unmark_urgent
 
 #: A longer frame is a protocol error.
 MAX_FRAME_BYTES = 8 << 20
@@ -83,7 +83,7 @@ class FramedConnection:
             self._loop.add_reader(self._descriptor, self._read)
             if urgent:
                 self._read_most = _READ_MUCH
-                hear_first(self._loop, self._descriptor)
+                mark_urgent(self._loop, self._descriptor)
 
     def send(self, kind: int, body: bytes) -> bool:
         """Send immediately. Returns False if the send buffer is full or the connection is closed."""
@@ -115,7 +115,7 @@ class FramedConnection:
         """Close the connection."""
         if not self._is_closed:
             self._is_closed = True
-            hear_no_more(self._loop, self._descriptor)
+            unmark_urgent(self._loop, self._descriptor)
             self._loop.remove_reader(self._descriptor)
             self._loop.remove_writer(self._descriptor)
             self._connection.close()

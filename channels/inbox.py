@@ -14,8 +14,8 @@ from collections.abc import Awaitable, Callable
 from types import CoroutineType
 from typing import Any
 
-from channels.chunks import JOIN_HERE, with_body
-from channels.coarse_timer import Alarm
+from channels.chunks import MAX_INLINE_JOIN_BYTES, with_body
+from channels.coarse_timer import CoarseTimer
 from channels.direct_link_pool import DirectLinkPool
 from channels.envelope import (
     Ack,
@@ -37,20 +37,20 @@ from channels.envelope import (
     Window,
 )
 from channels.errors import Fault, Malformed
-from channels.link_events import Links
+from channels.link_events import LinkEvents
 from channels.outbox import OVERHEAD, Outbox
 from channels.peers import Peer
-from channels.pending_requests import Asked
-from channels.request_handling import Begun, Service
-from channels.sending import Sending
+from channels.pending_requests import PendingRequests
+from channels.request_handling import HandlerCall, RequestServer
+from channels.sending import ChannelSender
 from channels.spec import ChannelSpec
-from channels.statistics import MANY, Drops
+from channels.statistics import SAMPLE_BATCH, Drops
 from channels.topics import Topics
 from channels.transport import Handler, Incoming
 from channels.wire import Bytes, Path
 
 #: Minimum interval between clock probes to a peer whose messages look expired.
-DOUBT_S = 1.0
+CLOCK_PROBE_S = 1.0
 
 
 class Inbox:
@@ -64,33 +64,33 @@ class Inbox:
         *,
         ask: Callable[[str], Awaitable[bytes]],
         outbox: Outbox,
-        sending: Sending,
+        sending: ChannelSender,
         topics: Topics,
-        asked: Asked,
-        service: Service,
-        links: Links,
+        asked: PendingRequests,
+        service: RequestServer,
+        links: LinkEvents,
         direct_links: DirectLinkPool,
-        alarm: Alarm,
+        alarm: CoarseTimer,
         drops: Drops,
     ) -> None:
         self._handler = handler
         self._decode = decode
         self._name = spec.name
         self._window = spec.in_flight
-        self._ask = ask
+        self._send_probe = ask
         self._outbox = outbox
         self._sending = sending
         self._delivery = sending.delivery
         self._chunks = sending.chunks
         self._topics = topics
-        self._asked = asked
+        self._pending = asked
         self._calls = asked.calls
         self._service = service
         self._links = links
         self._direct_links = direct_links
         self._alarm = alarm
         self._drops = drops
-        self._take: dict[type, Callable[[Peer, Any], None]] = {
+        self._handlers: dict[type, Callable[[Peer, Any], None]] = {
             Part: asked.on_part,
             End: asked.on_end,
             Cancel: self._on_cancel,
@@ -113,7 +113,7 @@ class Inbox:
     def on_packet(self, path: Path, frame: Bytes, body: Bytes | None) -> None:
         """Decode a packet and deliver its messages."""
         outbox, peer = self._outbox, path.owner
-        outbox.waits = True  # on_drained flushes the responses to this whole batch
+        outbox.is_receiving = True  # on_drained flushes the responses to this whole batch
         now = time.monotonic()
         traffic = peer.traffic
         traffic.packets_received += 1
@@ -141,16 +141,16 @@ class Inbox:
             if peer.direct_link is not None:
                 peer.direct_link.acknowledge(last.taken)
             ready = arrivals.add(last.place, (packet, body), size)
-            for one, its_body in ready:
-                self._deliver(peer, one, its_body, now)
+            for one, packet_body in ready:
+                self._deliver(peer, one, packet_body, now)
             if not ready and arrivals.is_overfull():
                 outbox.gone(peer)
             return
         if last is None and peer.direct_link is not None:
             # The peer closed its end. If a firewall drops the link, our end would need a second timeout to notice.
             self._direct_links.end(peer, peer.direct_link)
-        for early, its_body in arrivals.flush():
-            self._deliver(peer, early, its_body, now)
+        for early, packet_body in arrivals.flush():
+            self._deliver(peer, early, packet_body, now)
         self._deliver(peer, packet, body, now)
 
     def _deliver(self, peer: Peer, packet: Packet, body: Bytes | None, now: float) -> None:
@@ -162,9 +162,9 @@ class Inbox:
             peer.lag = lag
         is_single = len(messages) == 1
         delivery = None if is_single and type(messages[0]) is Event else self._delivery  # an event is not numbered
-        if is_single and delivery is None and outbox.lonely:
+        if is_single and delivery is None and outbox.is_unbatched:
             # Send the response immediately: there is probably nothing to batch it with.
-            outbox.waits, outbox.comes_by = False, True
+            outbox.is_receiving, outbox.drain_will_flush = False, True
         try:
             if delivery is not None:
                 messages = delivery.unwrap(peer, messages)
@@ -173,7 +173,7 @@ class Inbox:
             self._drops.count("failed")  # a bug on our side, but keep receiving
         if delivery is not None and peer.delivery is not None:
             delivery.acknowledge(peer)
-            if delivery.owes(peer):
+            if delivery.has_delayed_ack(peer):
                 self._alarm.set()
 
     def dispatch(self, peer: Peer, messages: list[Any]) -> None:
@@ -184,10 +184,10 @@ class Inbox:
         self._now = now
         self._body = body
         calls, handler, name, lag = self._calls, self._handler, self._name, peer.lag
-        answered = 0.0
+        requested_at = 0.0
         outbox, service = self._outbox, self._service
-        whole_below, ordered = self._sending.whole_below, self._delivery is not None
-        begun: deque[Begun] = deque()  # coroutines to be run, in order
+        whole_below, ordered = self._sending.max_unchunked_bytes, self._delivery is not None
+        begun: deque[HandlerCall] = deque()  # coroutines to be run, in order
         for message in messages:
             kind = type(message)
             if kind is Response:
@@ -197,18 +197,18 @@ class Inbox:
                     continue
                 del calls[message.id]
                 peer.in_flight -= 1
-                answered = call[3]
+                requested_at = call[3]
                 future = call[0]
                 if not future.done():
                     if message.success:
                         future.set_result(message.result)
                     else:
-                        future.set_exception(self._asked.refused(message.result))
+                        future.set_exception(self._pending.refused(message.result))
             elif kind is Request:
                 deadline = message.deadline + lag
                 if not deadline > now:
                     self._drops.count("expired")
-                    self._doubt(peer, message.deadline)
+                    self._probe_clock(peer, message.deadline)
                     continue
                 try:
                     args, stream = message.args, message.stream
@@ -224,27 +224,27 @@ class Inbox:
                     elif type(reply) is CoroutineType and not stream:
                         begun.append((message, deadline, reply))
                         if ordered:
-                            service.take_turns(peer, begun)
+                            service.run_handlers(peer, begun)
                     else:
                         service.start(peer, message, reply, deadline)
                 except Exception as error:
                     service.fail(peer, message, service.fault(error))
             else:
                 if begun:
-                    service.take_turns(peer, begun)  # this message may refer to one of them
+                    service.run_handlers(peer, begun)  # this message may refer to one of them
                 try:
-                    self._take[kind](peer, message)
+                    self._handlers[kind](peer, message)
                 except Exception:
                     # Handler errors are dealt with above; this message itself could not be processed.
                     self._drops.count("failed")
         if begun:
-            service.take_turns(peer, begun)
-        if answered:
-            peer.rtt_s = now - answered
+            service.run_handlers(peer, begun)
+        if requested_at:
+            peer.rtt_s = now - requested_at
             (new := peer.rtt.new).append(peer.rtt_s)
-            if len(new) >= MANY:
-                peer.rtt.sort_in()
-            if peer.lag < answered - peer.sent_at:  # the response predates the request: the peer's clock paused
+            if len(new) >= SAMPLE_BATCH:
+                peer.rtt.flush()
+            if peer.lag < requested_at - peer.sent_at:  # the response predates the request: the peer's clock paused
                 peer.lag = now - peer.sent_at
 
     def _new_epoch(self, peer: Peer, epoch: int, path: Path) -> bool:
@@ -263,7 +263,7 @@ class Inbox:
             self._links.restarted(peer, path)
         return True
 
-    def _doubt(self, peer: Peer, deadline: float) -> None:
+    def _probe_clock(self, peer: Peer, deadline: float) -> None:
         """Probe the clock of a peer whose message looks expired; a suspended machine's clock falls behind.
 
         A response cannot predate its request, so the timestamp of any response, even an error, reveals the offset.
@@ -271,11 +271,11 @@ class Inbox:
         """
         now = time.monotonic()
         left_late = deadline <= peer.sent_at
-        if left_late or peer.here or now < peer.doubted_at + DOUBT_S:
+        if left_late or peer.here or now < peer.doubted_at + CLOCK_PROBE_S:
             return
         peer.doubted_at = now
-        answer = asyncio.ensure_future(self._ask(peer.id))
-        answer.add_done_callback(lambda done: done.cancelled() or done.exception())
+        response = asyncio.ensure_future(self._send_probe(peer.id))
+        response.add_done_callback(lambda done: done.cancelled() or done.exception())
 
     def _on_cancel(self, peer: Peer, cancel: Cancel) -> None:
         joining = self._joining.pop((peer.id, cancel.id), None)
@@ -291,7 +291,7 @@ class Inbox:
         deadline = event.deadline + peer.lag
         if not deadline > self._now:
             self._drops.count("stale")
-            self._doubt(peer, event.deadline)
+            self._probe_clock(peer, event.deadline)
             return
         try:
             reply = self._handler(Incoming(self._name, peer.id, event.command, event.args, deadline))
@@ -304,7 +304,7 @@ class Inbox:
     def _on_publish(self, peer: Peer, message: Publish) -> None:
         fresh = message.deadline + peer.lag > self._now
         if not fresh:
-            self._doubt(peer, message.deadline)
+            self._probe_clock(peer, message.deadline)
         self._topics.on_publish(peer, message, fresh)
 
     def _on_ack(self, peer: Peer, ack: Ack) -> None:
@@ -315,12 +315,12 @@ class Inbox:
         pieces = self._chunks.on_whole(peer, whole)
         if pieces is None:
             return
-        if sum(map(len, pieces)) <= JOIN_HERE:
+        if sum(map(len, pieces)) <= MAX_INLINE_JOIN_BYTES:
             self.dispatch(peer, [with_body(whole.message, b"".join(pieces))])
             return
         joining = self._loop.run_in_executor(None, b"".join, pieces)
         if type(whole.message) is Response and whole.message.success:
-            self._asked.resolve_later(peer, whole.message.id, joining)
+            self._pending.resolve_later(peer, whole.message.id, joining)
             return
         epoch = peer.epoch
         request = (peer.id, whole.message.id) if type(whole.message) is Request else None
@@ -345,4 +345,4 @@ class Inbox:
     def _on_goodbye(self, peer: Peer, goodbye: Goodbye) -> None:
         """Fail all requests to a peer that cannot decode our packets."""
         self._drops.count("refused_by_peer")
-        self._asked.fail_all(goodbye.fault, peer)
+        self._pending.fail_all(goodbye.fault, peer)

@@ -5,22 +5,22 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-from channels.coarse_timer import Alarm
+from channels.coarse_timer import CoarseTimer
 from channels.direct_link import ReorderBuffer
 from channels.direct_link_pool import DirectLinkPool
 from channels.envelope import Subscribe
 from channels.errors import Fault
 from channels.outbox import Outbox
 from channels.peers import Peer, Peers
-from channels.pending_requests import Asked
-from channels.request_handling import Service
-from channels.sending import Sending
+from channels.pending_requests import PendingRequests
+from channels.request_handling import RequestServer
+from channels.sending import ChannelSender
 from channels.topics import Topics
 from channels.transport import ChannelName
 from channels.wire import Path
 
 
-class Links:
+class LinkEvents:
     """Handles link events for one channel. `left(peer)` is called when a peer becomes unreachable."""
 
     def __init__(
@@ -28,11 +28,11 @@ class Links:
         name: ChannelName,
         peers: Peers,
         outbox: Outbox,
-        sending: Sending,
+        sending: ChannelSender,
         topics: Topics,
-        asked: Asked,
-        service: Service,
-        alarm: Alarm,
+        pending: PendingRequests,
+        service: RequestServer,
+        alarm: CoarseTimer,
         direct_links: DirectLinkPool,
         left: Callable[[str], None] | None,
     ) -> None:
@@ -41,7 +41,7 @@ class Links:
         self._outbox = outbox
         self._sending = sending
         self._topics = topics
-        self._asked = asked
+        self._pending = pending
         self._service = service
         self._alarm = alarm
         self._direct_links = direct_links
@@ -66,9 +66,9 @@ class Links:
         if self._sending.delivery is None or is_gone:
             # Requests already sent may or may not have run; queued ones did not.
             fault = Fault("unreachable", f"{peer.id} is unreachable on {self._name}: {why}", 0.1)
-            self._asked.fail_all(fault, peer)
+            self._pending.fail_all(fault, peer)
             self._service.cancel_all(peer)
-            self._sending.give_up(peer, lambda: self._asked.error(fault))
+            self._sending.give_up(peer, lambda: self._pending.error(fault))
         else:
             self._alarm.set()
         if self._left is not None:
@@ -83,12 +83,12 @@ class Links:
         peer.arrivals = ReorderBuffer()
         peer.topics.clear()
         delivery = self._sending.delivery
-        kept = delivery.requests(peer) if delivery is not None else ()
-        moved = self._peers.settle(peer, path)
+        unacked = delivery.requests(peer) if delivery is not None else ()
+        moved = self._peers.switch_path(peer, path)
         if moved or delivery is not None:
             # Requests sent on this path, and unacknowledged ones, will reach the new process.
             fault = Fault("unreachable", f"{peer.id} restarted before responding; the request may have run")
-            self._asked.fail_all(fault, peer, but=kept)
+            self._pending.fail_all(fault, peer, but=unacked)
         if delivery is not None:
             delivery.restarted(peer)
         if moved:
@@ -96,7 +96,7 @@ class Links:
             self._sending.chunks.reset(peer)
             self.ready(peer)
 
-    def tell_subscriptions(self, since: float | None = None) -> None:
+    def send_subscriptions(self, since: float | None = None) -> None:
         """Send our subscriptions to all peers, or only to those not updated after `since`."""
         now = time.monotonic()
         for peer in self._peers:

@@ -16,7 +16,7 @@ from typing import Any
 from channels import overflow_policy
 from channels.direct_link import DirectLink
 from channels.direct_link_pool import DirectLinkPool
-from channels.encode_failures import sift
+from channels.encode_failures import make_encodable
 from channels.envelope import VERSION, Event, Packet, Part, Place, Publish, Reliable, Request, Response, Subscribe
 from channels.errors import Fault
 from channels.peers import Peer, Peers
@@ -27,7 +27,7 @@ from channels.wire import Path, Wire
 #: Approximate envelope bytes per message, so that small messages also count towards the packet limit.
 OVERHEAD = 48
 #: A full queue is trimmed in batches of its limit divided by this number.
-SHORTEN = 16
+TRIM_DIVISOR = 16
 #: A direct link pays off at this many unbatched packets to a peer within a second. Such a packet holds one request,
 #: response or event (as Raft sends), and perhaps an acknowledgement; other traffic is not bound by latency.
 FREQUENT_PACKETS, UNBATCHED_MESSAGES = 20, 2
@@ -65,11 +65,11 @@ class Outbox:
         self._loop = asyncio.get_running_loop()
         self._dirty: list[Peer] = []
         self.flushing = False  # a flush is pending in this tick
-        self.lonely = False  # no peer was sent more than one message in the last tick
+        self.is_unbatched = False  # no peer was sent more than one message in the last tick
         self._turn_s = spec.drain_s
         self._count = 0  # of messages sent in this tick
-        self.waits = False  # a receive batch is in progress; on_drained will flush
-        self.comes_by = False  # on_drained will flush in this iteration, but sending earlier is allowed
+        self.is_receiving = False  # a receive batch is in progress; on_drained will flush
+        self.drain_will_flush = False  # on_drained will flush in this iteration, but sending earlier is allowed
         self.on_frequent: Callable[[Peer], None] | None = None  # None: direct links are disabled
         self.peers: Peers  # set by the router
         self.direct_links: DirectLinkPool
@@ -85,19 +85,19 @@ class Outbox:
         if len(peer.outbox) > self._spec.queue_messages or peer.out_bytes > self._spec.queue_bytes:
             if not peer.blocked:
                 self.send(peer)  # a burst is not an overload while the wire accepts it
-            elif len(peer.outbox) > self._spec.queue_messages + self._spec.queue_messages // SHORTEN:
-                self._shorten(peer)
+            elif len(peer.outbox) > self._spec.queue_messages + self._spec.queue_messages // TRIM_DIVISOR:
+                self._trim(peer)
 
     def mark(self, peer: Peer) -> None:
         """Schedule a flush of this peer's queue in the current tick."""
         if not self.flushing:
             self.flushing = True
             self._count = 0
-            if not (self.waits or self.comes_by):
+            if not (self.is_receiving or self.drain_will_flush):
                 self._loop.call_soon(self.flush)
         peer.dirty = True
         self._dirty.append(peer)
-        if self.lonely and not self.waits:
+        if self.is_unbatched and not self.is_receiving:
             path = peer.path
             if path is not None and path.link is not None and not peer.blocked:
                 # The last tick had nothing to batch, so send immediately. Further messages wait for the end of the
@@ -106,7 +106,7 @@ class Outbox:
 
     def flush(self) -> None:
         """Send the messages queued during this tick."""
-        if self.waits or not self.flushing or self.closed:
+        if self.is_receiving or not self.flushing or self.closed:
             return
         self.flushing = False
         dirty, self._dirty = self._dirty, []
@@ -114,7 +114,7 @@ class Outbox:
             peer.dirty = False
             if peer.outbox and not peer.blocked:  # `unblock` retries blocked peers; avoid re-encoding every tick
                 self.send(peer)
-        self.lonely = self._count <= len(dirty)
+        self.is_unbatched = self._count <= len(dirty)
         self._wire.flushed()
 
     def close(self) -> None:
@@ -131,7 +131,7 @@ class Outbox:
         if path is None:
             self.peers.open(peer, time.monotonic())
             self._busy()
-            self._shorten(peer)
+            self._trim(peer)
             return
         if path.link is None:
             peer.outbox, peer.out_bytes = [], 0
@@ -144,38 +144,38 @@ class Outbox:
         until = now + self._turn_s
         while outbox:
             whole = peer.out_bytes <= self._spec.packet_bytes
-            some, size = (outbox, 0) if whole else _packetful(outbox, self._spec.packet_bytes)
+            batch, size = (outbox, 0) if whole else _next_batch(outbox, self._spec.packet_bytes)
             link = self._direct_link(peer, path)
             try:
-                frame = self._packed(now, some, peer, link)
+                frame = self._packed(now, batch, peer, link)
             except Exception:
                 # One message cannot be encoded; it must not block the others.
                 outbox, peer.outbox = peer.outbox, []
-                outbox = peer.outbox = self._sift(peer, outbox) + peer.outbox
+                outbox = peer.outbox = self._make_encodable(peer, outbox) + peer.outbox
                 peer.out_bytes = _bytes(outbox)
                 continue
-            sent = self._wire.send(path, frame) if link is None else link.send(frame, len(some))
+            sent = self._wire.send(path, frame) if link is None else link.send(frame, len(batch))
             if sent == "sent":
                 traffic = peer.traffic
-                traffic.sent += len(some)
-                self._count += len(some)
+                traffic.sent += len(batch)
+                self._count += len(batch)
                 traffic.packets_sent += 1
                 traffic.bytes_sent += len(frame)
                 if whole:
-                    if self.on_frequent and link is None and _is_unbatched(some):
+                    if self.on_frequent and link is None and _is_unbatched(batch):
                         peer.alone += 1
                         if peer.alone == FREQUENT_PACKETS:
                             self.on_frequent(peer)
                     peer.outbox, peer.out_bytes = [], 0
                     return
-                del outbox[: len(some)]
+                del outbox[: len(batch)]
                 peer.out_bytes -= size
                 if outbox and time.monotonic() > until:
-                    self._go_on(peer)
+                    self._continue_later(peer)
                     return
             elif sent == "full":
                 self._blocked(peer)
-                self._shorten(peer)
+                self._trim(peer)
                 return
             else:
                 self.gone(peer)
@@ -206,15 +206,17 @@ class Outbox:
                 peer.traffic.bytes_sent += len(frame)
             self._wire.flushed()
 
-    def _sift(self, peer: Peer, messages: list[Any]) -> list[Any]:
+    def _make_encodable(self, peer: Peer, messages: list[Any]) -> list[Any]:
         """Repair or remove the messages that cannot be encoded."""
 
         def encode(message: Any) -> None:
             self._encode(Packet(VERSION, self._epoch, 0.0, [message]))
 
-        return sift(messages, encode, lambda message, fault: self._refuse(peer, message, fault), peer.delivery)
+        return make_encodable(
+            messages, encode, lambda message, fault: self._refuse(peer, message, fault), peer.delivery
+        )
 
-    def _go_on(self, peer: Peer) -> None:
+    def _continue_later(self, peer: Peer) -> None:
         """Send the rest of the queue in the next loop iteration."""
         if not peer.dirty:
             peer.dirty = True
@@ -234,7 +236,7 @@ class Outbox:
         try:
             frame = self._packed(now, messages, peer, link)
         except Exception:
-            messages = self._sift(peer, messages)
+            messages = self._make_encodable(peer, messages)
             frame = self._packed(now, messages, peer, link)
         sent = self._wire.send(path, frame, piece) if link is None else link.send(frame, len(messages), piece)
         if sent != "sent":
@@ -274,16 +276,16 @@ class Outbox:
             self._wire.disconnect(path)
             self.peers.on_down(path, time.monotonic(), "the connection was lost")
 
-    def _shorten(self, peer: Peer) -> None:
+    def _trim(self, peer: Peer) -> None:
         """Apply the loss rule to a peer's queue."""
-        waiting, rule, most = peer.outbox, self._spec.loss_rule, self._spec.queue_messages
+        waiting, rule, limit = peer.outbox, self._spec.loss_rule, self._spec.queue_messages
         if rule == "oldest":
-            dropped = overflow_policy.drop_oldest(waiting, most)
+            dropped = overflow_policy.drop_oldest(waiting, limit)
             self._drops.count("overflow", len(dropped))
         elif rule == "newest":
             dropped = overflow_policy.drop_stale(waiting, time.monotonic() + self._wall)
             self._drops.count("stale", len(dropped))
-            old = overflow_policy.drop_older(waiting, most)
+            old = overflow_policy.drop_older(waiting, limit)
             self._drops.count("superseded", len(old))
             dropped += old
         else:
@@ -311,12 +313,12 @@ def _bytes(messages: list[Any]) -> int:
     return sum(map(size_of, messages)) + OVERHEAD * len(messages)
 
 
-def _packetful(messages: list[Any], most: int) -> tuple[list[Any], int]:
+def _next_batch(messages: list[Any], limit: int) -> tuple[list[Any], int]:
     """Return the leading messages that fit in one packet (at least one) and their total size."""
     total = 0
     for n, message in enumerate(messages):
         size = size_of(message) + OVERHEAD
-        if total + size > most and n:
+        if total + size > limit and n:
             return messages[:n], total
         total += size
     return messages, total

@@ -13,9 +13,9 @@ from channels.envelope import Event, Publish
 _LOSSY = (Event, Publish)
 
 
-def drop_oldest(waiting: list[Any], most: int) -> list[Any]:
+def drop_oldest(waiting: list[Any], limit: int) -> list[Any]:
     """Drop the oldest messages in excess of `limit` (the telemetry rule)."""
-    over = len(waiting) - most
+    over = len(waiting) - limit
     if over <= 0:
         return []
     dropped = waiting[:over]
@@ -23,10 +23,10 @@ def drop_oldest(waiting: list[Any], most: int) -> list[Any]:
         del waiting[:over]
         return dropped
     lossy = [n for n, message in enumerate(waiting) if isinstance(message, _LOSSY)]
-    return _take_out(waiting, set(lossy[:over]))
+    return _remove(waiting, set(lossy[:over]))
 
 
-def drop_older(waiting: list[Any], most: int) -> list[Any]:
+def drop_older(waiting: list[Any], limit: int) -> list[Any]:
     """Keep only the newest message per key, then apply `drop_oldest` (the real_time rule)."""
     seen: set[tuple[type, str]] = set()
     older: set[int] = set()
@@ -37,17 +37,17 @@ def drop_older(waiting: list[Any], most: int) -> list[Any]:
             if key in seen:
                 older.add(n)
             seen.add(key)
-    return _take_out(waiting, older) + drop_oldest(waiting, most)
+    return _remove(waiting, older) + drop_oldest(waiting, limit)
 
 
 def drop_stale(waiting: list[Any], now: float) -> list[Any]:
     """Drop expired messages. `now` is on the sender's wall clock."""
     stale = {n for n, message in enumerate(waiting) if isinstance(message, _LOSSY) and message.deadline <= now}
-    return _take_out(waiting, stale)
+    return _remove(waiting, stale)
 
 
-def _take_out(waiting: list[Any], places: set[int]) -> list[Any]:
-    taken = [message for n, message in enumerate(waiting) if n in places]
-    if taken:
-        waiting[:] = [message for n, message in enumerate(waiting) if n not in places]
-    return taken
+def _remove(waiting: list[Any], indexes: set[int]) -> list[Any]:
+    removed = [message for n, message in enumerate(waiting) if n in indexes]
+    if removed:
+        waiting[:] = [message for n, message in enumerate(waiting) if n not in indexes]
+    return removed

@@ -22,13 +22,13 @@ from channels.statistics import Histogram, Traffic
 from channels.wire import Path, Wire
 
 #: How long a peer that was never introduced is remembered after its link was lost.
-STRANGER_S = 120.0
+UNREGISTERED_TTL_S = 120.0
 #: An inbound path is retired this fraction of the idle timeout before the peer closes it.
-GIVEN_UP = 0.1
+RETIRE_EARLY_FRACTION = 0.1
 #: A briefly used path is closed after this fraction of `idle_s`.
-BRIEF = 0.25
+MIN_IDLE_FRACTION = 0.25
 #: Longest normal gap between sweeps. Any excess counts as an event loop stall.
-LOOKED_S = 0.5
+MAX_SWEEP_GAP_S = 0.5
 #: How much faster than ours a peer's clock may run before its deadlines look late.
 DRIFT_PER_S = 1e-4
 
@@ -116,7 +116,7 @@ class Peer:
         self.direct_link: DirectLink | None = None
         self.arrivals: ReorderBuffer[Any] = ReorderBuffer()  # orders packets while there is a direct link
 
-    def stranger(self) -> bool:
+    def is_evictable(self) -> bool:
         """Whether the peer is disconnected and was never registered with `set_peer`."""
         return not self.introduced and self.path is None and self.opening is None
 
@@ -124,7 +124,7 @@ class Peer:
         """Return the number of unsent or, with reliable delivery, unacknowledged messages."""
         return len(self.delivery.waiting) if self.delivery else len(self.outbox)
 
-    def rests(self) -> bool:
+    def is_dormant(self) -> bool:
         """Whether the peer has no connection and no pending work in either direction."""
         joined = self.paths or self.path is not None or self.opening is not None or not self.introduced
         return not (joined or self.in_flight or self.serving or self.queued())
@@ -161,7 +161,7 @@ class Peers:
         wire: Wire,
         timing: Timing,
         window: int,
-        most: int,
+        max_peers: int,
         *,
         ready: Callable[[Peer], None],
         lost: Callable[[Peer, str], None],
@@ -169,7 +169,7 @@ class Peers:
         self._wire = wire
         self._timing = timing
         self._window = window
-        self._most = most
+        self._max_peers = max_peers
         self._ready = ready
         self._lost = lost
         self._peers: dict[str, Peer] = {}
@@ -194,12 +194,12 @@ class Peers:
             peer.drift(now)
             self.woken()
 
-    def known(self, node_id: str) -> Peer:
+    def get_or_create(self, node_id: str) -> Peer:
         """Get or create a peer. At the limit, evict the oldest disconnected, unregistered one."""
         peer = self._peers.get(node_id)
         if peer is None:
-            if len(self._peers) >= self._most:
-                absent = [one for one in self._peers.values() if one.stranger()]
+            if len(self._peers) >= self._max_peers:
+                absent = [one for one in self._peers.values() if one.is_evictable()]
                 if absent:
                     self.forget(min(absent, key=lambda one: one.used_at).id, "it was evicted as inactive")
             peer = self._peers[node_id] = self._awake[node_id] = Peer(node_id, self._window)
@@ -208,7 +208,7 @@ class Peers:
 
     def introduce(self, node_id: str, address: str, key: bytes | None, now: float) -> Peer:
         """Set or update a peer's address, closing links to the previous one."""
-        peer = self.known(node_id)
+        peer = self.get_or_create(node_id)
         if peer.introduced:
             if (peer.address, peer.key) == (address, key):
                 return peer
@@ -241,7 +241,7 @@ class Peers:
             if peer.path is not None:
                 self._ready(peer)
 
-    def settle(self, peer: Peer, path: Path) -> bool:
+    def switch_path(self, peer: Peer, path: Path) -> bool:
         """Switch to `path` and close all others. Returns whether the sending path changed."""
         others = [other for other in peer.paths if other is not path]
         moved = peer.path is not path
@@ -263,10 +263,10 @@ class Peers:
 
     def on_up(self, path: Path, now: float) -> None:
         """Register a new path, and send on it if the peer has no other."""
-        peer = self.known(path.peer)
+        peer = self.get_or_create(path.peer)
         self._wake(peer, now)
         path.owner = peer
-        if peer.path is not None and peer.path.outbound and self._rests(peer, now, 2 * GIVEN_UP):
+        if peer.path is not None and peer.path.outbound and self._is_idle(peer, now, 2 * RETIRE_EARLY_FRACTION):
             self._close(peer, peer.path)  # the peer retired the old path and opened this one
         peer.used_at = now
         if peer.opening is path:
@@ -297,8 +297,8 @@ class Peers:
     def _failed(self, peer: Peer, now: float, why: str) -> None:
         peer.opening = None
         peer.failures += 1
-        pause = min(self._timing.retry_max_s, self._timing.retry_s * 2 ** min(peer.failures - 1, 10))
-        peer.try_at = now + pause
+        backoff_s = min(self._timing.retry_max_s, self._timing.retry_s * 2 ** min(peer.failures - 1, 10))
+        peer.try_at = now + backoff_s
         if peer.path is None:
             self._lost(peer, why)
 
@@ -312,13 +312,13 @@ class Peers:
             path = peer.opening
             if path is None:
                 continue
-            path.opened_at += max(0.0, now - max(before, path.opened_at) - LOOKED_S)
-            patience_s = self._timing.connect_s if path.source < 0 else self._timing.handshake_s
-            if now - path.opened_at > patience_s:
+            path.opened_at += max(0.0, now - max(before, path.opened_at) - MAX_SWEEP_GAP_S)
+            timeout_s = self._timing.connect_s if path.source < 0 else self._timing.handshake_s
+            if now - path.opened_at > timeout_s:
                 self._wire.disconnect(path)
-                self._failed(peer, now, f"no connection to {path.address} within {patience_s:g} s")
+                self._failed(peer, now, f"no connection to {path.address} within {timeout_s:g} s")
 
-    def keep_house(self, now: float) -> bool:
+    def housekeep(self, now: float) -> bool:
         """Close idle paths, mark dormant peers and adjust for clock drift. Returns whether to run again."""
         self.close_idle(now)
         needed = False
@@ -326,7 +326,7 @@ class Peers:
             peer.alone = 0
             peer.drift(now)
             is_narrowed = peer.granted < self._window
-            if peer.rests() and not is_narrowed:
+            if peer.is_dormant() and not is_narrowed:
                 del self._awake[peer.id]
             elif is_narrowed or not peer.here:
                 needed = True
@@ -341,17 +341,17 @@ class Peers:
         """
         for peer in self.awake():
             path = peer.path
-            if peer.stranger() and now - peer.used_at > STRANGER_S:
+            if peer.is_evictable() and now - peer.used_at > UNREGISTERED_TTL_S:
                 self.forget(peer.id, "it did not reconnect")
             if path is None:
                 continue
             if path.outbound:
-                if self._rests(peer, now, 0.0):
+                if self._is_idle(peer, now, 0.0):
                     self._close(peer, path)
-            elif peer.address and self._rests(peer, now, GIVEN_UP):
+            elif peer.address and self._is_idle(peer, now, RETIRE_EARLY_FRACTION):
                 peer.path = None
 
-    def _rests(self, peer: Peer, now: float, early: float) -> bool:
+    def _is_idle(self, peer: Peer, now: float, early: float) -> bool:
         """Whether the peer's path has no pending work and has exceeded its idle timeout, less the fraction `early`.
 
         The timeout equals the time the path was in use, within bounds: a path that served one request rarely serves
@@ -359,10 +359,12 @@ class Peers:
         """
         if peer.in_flight or peer.serving or peer.queued():
             return False
-        kept_s = self._timing.idle_s
+        idle_timeout_s = self._timing.idle_s
         if peer.path is not None:
-            kept_s = min(kept_s, max(BRIEF * kept_s, peer.used_at - peer.path.opened_at))
-        return now - peer.used_at > kept_s * (1 - early)
+            idle_timeout_s = min(
+                idle_timeout_s, max(MIN_IDLE_FRACTION * idle_timeout_s, peer.used_at - peer.path.opened_at)
+            )
+        return now - peer.used_at > idle_timeout_s * (1 - early)
 
     def _close(self, peer: Peer, path: Path) -> None:
         self._wire.disconnect(path)

@@ -17,7 +17,7 @@ from channels.transport import MakeError
 Call: TypeAlias = tuple["asyncio.Future[bytes]", Peer, float, float]  # (future, peer, deadline, started)
 
 
-class Asked:
+class PendingRequests:
     """Pending calls and streams, which share one id space. `error(fault)` creates the exception for the caller."""
 
     def __init__(self, error: MakeError, drops: Drops) -> None:
@@ -71,13 +71,13 @@ class Asked:
 
     def fail_all(self, fault: Fault, peer: Peer | None = None, but: Container[int] = ()) -> None:
         """Fail all requests to `peer` (default: all peers), except the ids in `but`."""
-        asked = [(call[1], call_id) for call_id, call in self.calls.items()]
-        asked += [(stream.peer, stream.id) for stream in self.streams.values()]
-        for of, call_id in asked:
-            if (peer is None or of is peer) and call_id not in but:
-                self.fail(of, call_id, fault)
+        pending = [(call[1], call_id) for call_id, call in self.calls.items()]
+        pending += [(stream.peer, stream.id) for stream in self.streams.values()]
+        for target, call_id in pending:
+            if (peer is None or target is peer) and call_id not in but:
+                self.fail(target, call_id, fault)
 
-    def over(self, now: float) -> list[tuple[int, Peer, bool]]:
+    def abandoned(self, now: float) -> list[tuple[int, Peer, bool]]:
         """Return (id, peer, was_cancelled) for each cancelled or expired request."""
         calls = [
             (call_id, peer, future.done())

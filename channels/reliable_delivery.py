@@ -33,10 +33,10 @@ from channels.statistics import Drops
 RESEND = 64
 
 #: No caller waits for the acknowledgement of these types, so it can be delayed.
-_ANSWERED = (Request, Response)
+_DELAYED_ACK_TYPES = (Request, Response)
 
 
-class Kept:
+class UnackedMessage:
     """A message that is not yet acknowledged."""
 
     __slots__ = ("deadline", "future", "message", "sent", "size")
@@ -49,14 +49,14 @@ class Kept:
         self.sent = False
 
 
-class Order:
+class DeliveryState:
     """Send and receive state for one peer. Sequence numbers in `waiting` ascend and are below `next`."""
 
     __slots__ = ("ack_due", "ack_late", "early", "expected", "next", "pause", "retry_at", "waiting", "waiting_bytes")
 
     def __init__(self, first: int) -> None:
         self.next = first
-        self.waiting: dict[int, Kept] = {}
+        self.waiting: dict[int, UnackedMessage] = {}
         self.waiting_bytes = 0
         self.retry_at = 0.0
         self.pause = 0.0
@@ -66,7 +66,7 @@ class Order:
         self.ack_late = False  # a delayed acknowledgement goes with the next message or sweep
 
 
-class Delivery:
+class ReliableDelivery:
     """Reliable delivery for one channel.
 
     `epoch` identifies this process. `push(peer, message, size)` queues a message for this tick's packet. `give_up(peer,
@@ -79,7 +79,7 @@ class Delivery:
         timing: Timing,
         epoch: int,
         push: Callable[[Peer, Any, int], None],
-        give_up: Callable[[Peer, Kept], None],
+        give_up: Callable[[Peer, UnackedMessage], None],
         drops: Drops,
     ) -> None:
         self._spec = spec
@@ -106,27 +106,27 @@ class Delivery:
         order = self._order(peer)
         sequence = order.next
         order.next += 1
-        kept = order.waiting[sequence] = Kept(message, size, deadline, future)
+        unacked = order.waiting[sequence] = UnackedMessage(message, size, deadline, future)
         order.waiting_bytes += size
         if len(order.waiting) == 1:
             order.pause = self._timing.retry_s
             order.retry_at = now + order.pause
         if peer.path is not None:
-            kept.sent = True
+            unacked.sent = True
             if order.ack_late:
                 self._acknowledge(peer, order)
             self._push(peer, Reliable(sequence, next(iter(order.waiting)), message), size)
 
-    def resend(self, peer: Peer, now: float, most: int | None = None) -> None:
+    def resend(self, peer: Peer, now: float, limit: int | None = None) -> None:
         """Retransmit unacknowledged messages, oldest first, after a reconnect or timeout."""
         order = self._order(peer)
         if not order.waiting:
             return
         first = next(iter(order.waiting))
-        for sequence, kept in islice(order.waiting.items(), most):
-            self.retried += kept.sent
-            kept.sent = True
-            self._push(peer, Reliable(sequence, first, kept.message), kept.size)
+        for sequence, unacked in islice(order.waiting.items(), limit):
+            self.retried += unacked.sent
+            unacked.sent = True
+            self._push(peer, Reliable(sequence, first, unacked.message), unacked.size)
         order.retry_at = now + order.pause
 
     def on_ack(self, peer: Peer, ack: Ack, now: float) -> None:
@@ -139,11 +139,11 @@ class Delivery:
             sequence = next(iter(order.waiting))
             if sequence > ack.sequence:
                 break
-            kept = order.waiting.pop(sequence)
-            order.waiting_bytes -= kept.size
+            unacked = order.waiting.pop(sequence)
+            order.waiting_bytes -= unacked.size
             progress = True
-            if kept.future is not None and not kept.future.done():
-                kept.future.set_result(None)
+            if unacked.future is not None and not unacked.future.done():
+                unacked.future.set_result(None)
         if progress:
             order.pause = self._timing.retry_s
             order.retry_at = now + order.pause
@@ -159,16 +159,16 @@ class Delivery:
             if message.sequence == order.expected and not order.early:
                 order.expected += 1
                 ready.append(message.message)
-                if type(message.message) in _ANSWERED:
+                if type(message.message) in _DELAYED_ACK_TYPES:
                     order.ack_late = True
                 else:
                     order.ack_due = True
             else:
                 order.ack_due = True
-                ready += self._sort_in(order, message)
+                ready += self._reorder(order, message)
         return ready
 
-    def _sort_in(self, order: Order, reliable: Reliable) -> list[Any]:
+    def _reorder(self, order: DeliveryState, reliable: Reliable) -> list[Any]:
         """Buffer an out-of-order message and return those that become deliverable."""
         if order.expected < reliable.first:
             # A new epoch, or the sender dropped the message we expected.
@@ -193,12 +193,12 @@ class Delivery:
         if order.ack_due:
             self._acknowledge(peer, order)
 
-    def _acknowledge(self, peer: Peer, order: Order) -> None:
+    def _acknowledge(self, peer: Peer, order: DeliveryState) -> None:
         order.ack_due = order.ack_late = False
         self._push(peer, Ack(peer.epoch, order.expected - 1), 0)
 
     @staticmethod
-    def owes(peer: Peer) -> bool:
+    def has_delayed_ack(peer: Peer) -> bool:
         """Whether a delayed acknowledgement is pending."""
         return peer.delivery is not None and peer.delivery.ack_late
 
@@ -222,11 +222,11 @@ class Delivery:
             self._acknowledge(peer, order)
         if not order.waiting:
             return False
-        for sequence in [s for s, kept in order.waiting.items() if now >= kept.deadline]:
-            kept = order.waiting.pop(sequence)
-            order.waiting_bytes -= kept.size
+        for sequence in [s for s, unacked in order.waiting.items() if now >= unacked.deadline]:
+            unacked = order.waiting.pop(sequence)
+            order.waiting_bytes -= unacked.size
             self._drops.count("expired")
-            self._give_up(peer, kept)
+            self._give_up(peer, unacked)
         if order.waiting and peer.path is not None and not peer.blocked and now >= order.retry_at:
             order.pause = min(order.pause * 2, self._timing.retry_max_s)
             self.resend(peer, now, RESEND)
@@ -235,16 +235,16 @@ class Delivery:
     def fail(self, peer: Peer, error: Callable[[], Exception]) -> None:
         """Fail all unacknowledged messages to a peer that is permanently gone."""
         order = self._order(peer)
-        for kept in order.waiting.values():
-            if kept.future is not None and not kept.future.done():
-                kept.future.set_exception(error())
+        for unacked in order.waiting.values():
+            if unacked.future is not None and not unacked.future.done():
+                unacked.future.set_exception(error())
         self._drops.count("unreachable", len(order.waiting))
         order.waiting.clear()
         order.waiting_bytes = 0
         self._first = max(self._first, order.next)
 
-    def _order(self, peer: Peer) -> Order:
-        order: Order | None = peer.delivery
+    def _order(self, peer: Peer) -> DeliveryState:
+        order: DeliveryState | None = peer.delivery
         if order is None:
-            order = peer.delivery = Order(self._first)
+            order = peer.delivery = DeliveryState(self._first)
         return order

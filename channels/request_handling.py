@@ -18,13 +18,13 @@ from contextvars import Context, copy_context
 from inspect import isawaitable
 from typing import Any
 
-from channels.coarse_timer import Alarm
-from channels.eager_tasks import Pause, start
+from channels.coarse_timer import CoarseTimer
+from channels.eager_tasks import ResumePoint, start
 from channels.envelope import End, Part, Request, Response, Window
 from channels.errors import ChannelError, Fault
 from channels.outbox import OVERHEAD
 from channels.peers import Peer, Peers
-from channels.sending import Sending
+from channels.sending import ChannelSender
 from channels.spec import ChannelSpec, Limits
 from channels.statistics import Drops
 from channels.streams import CREDIT
@@ -34,12 +34,12 @@ from channels.transport import FaultError
 #: Returned by a task that has already responded or needs no response.
 _ANSWERED = object()
 #: Maximum reuses of a runner, so that code waiting for a handler's task to finish does not wait forever.
-TURN = 256
+MAX_RUNNER_REUSES = 256
 #: Upper bound on a request's run time, regardless of its deadline.
-LONGEST_S = 86400.0
+MAX_RUN_TIME_S = 86400.0
 
 
-class Work:
+class ActiveRequest:
     """One request that is being served."""
 
     __slots__ = ("credit", "deadline", "peer", "refilled", "request", "task")
@@ -47,30 +47,30 @@ class Work:
     def __init__(self, peer: Peer, request: Request, deadline: float) -> None:
         self.peer = peer
         self.request = request
-        self.deadline = min(deadline, time.monotonic() + LONGEST_S)
+        self.deadline = min(deadline, time.monotonic() + MAX_RUN_TIME_S)
         self.credit = CREDIT
         self.refilled: asyncio.Event | None = None
         self.task: asyncio.Future[Any] | None = None
 
 
 #: A request whose handler returned a coroutine: (request, deadline, coroutine).
-Begun = tuple[Request, float, Coroutine[Any, Any, Any]]
+HandlerCall = tuple[Request, float, Coroutine[Any, Any, Any]]
 
 
-class Turn:
+class HandlerRunner:
     """The state of a task that runs handler coroutines: the current one, the queue and the resume point."""
 
     __slots__ = ("at", "begun", "pause", "peer", "work")
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, peer: Peer, begun: deque[Begun]) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, peer: Peer, begun: deque[HandlerCall]) -> None:
         self.peer = peer
         self.begun = begun
-        self.at: Begun | None = None
-        self.work: Work | None = None  # set once the current coroutine suspends
-        self.pause = Pause(loop)
+        self.at: HandlerCall | None = None
+        self.work: ActiveRequest | None = None  # set once the current coroutine suspends
+        self.pause = ResumePoint(loop)
 
 
-class Service:
+class RequestServer:
     """Serves the incoming requests of one channel."""
 
     def __init__(
@@ -79,63 +79,63 @@ class Service:
         spec: ChannelSpec,
         limits: Limits,
         peers: Peers,
-        sending: Sending,
-        alarm: Alarm,
+        sending: ChannelSender,
+        alarm: CoarseTimer,
         drops: Drops,
     ) -> None:
         self._node_id = node_id
         self._name = spec.name
         self._in_flight = spec.in_flight
-        self._most = limits.serving
+        self._max_serving = limits.serving
         self._peers = peers
         self._push = sending.push
         self._mark = sending.mark
         self._post = sending.post
-        self._short_below = sending.short_below
+        self._short_below = sending.max_fast_path_bytes
         self._alarm = alarm
         self._drops = drops
         self._casts = 0
         self._loop = asyncio.get_running_loop()
-        self.works: dict[tuple[str, int], Work] = {}
-        self._idle: tuple[Turn, asyncio.Task[None]] | None = None
+        self.works: dict[tuple[str, int], ActiveRequest] = {}
+        self._idle: tuple[HandlerRunner, asyncio.Task[None]] | None = None
         self._closed = False
 
-    def take_turns(self, peer: Peer, begun: deque[Begun]) -> None:
+    def run_handlers(self, peer: Peer, begun: deque[HandlerCall]) -> None:
         """Run each coroutine in `begun` until it finishes or suspends, emptying the queue."""
         if asyncio.current_task(self._loop) is not None:
             for one in begun:
-                turn = Turn(self._loop, peer, deque((one,)))
-                turn.at = one
-                self._wait(turn, task := self._loop.create_task(self._turn(turn)))
+                runner = HandlerRunner(self._loop, peer, deque((one,)))
+                runner.at = one
+                self._wait(runner, task := self._loop.create_task(self._turn(runner)))
                 task.add_done_callback(_closes(one))
             begun.clear()
         while begun:
             if (idle := self._idle) is not None:
-                turn, task = idle
-                turn.peer, turn.begun, self._idle = peer, begun, None
-                turn.pause.resume()
+                runner, task = idle
+                runner.peer, runner.begun, self._idle = peer, begun, None
+                runner.pause.resume()
             else:
-                turn = Turn(self._loop, peer, begun)
-                task = start(self._turn(turn), self._loop)
-            if turn.at is not None and not task.done():
-                self._wait(turn, task)
+                runner = HandlerRunner(self._loop, peer, begun)
+                task = start(self._turn(runner), self._loop)
+            if runner.at is not None and not task.done():
+                self._wait(runner, task)
 
-    def _wait(self, turn: Turn, task: asyncio.Task[Any]) -> None:
-        assert turn.at is not None
-        request, deadline, _ = turn.at
-        turn.work = Work(turn.peer, request, deadline)
-        self._enter(turn.work, task)
+    def _wait(self, runner: HandlerRunner, task: asyncio.Task[Any]) -> None:
+        assert runner.at is not None
+        request, deadline, _ = runner.at
+        runner.work = ActiveRequest(runner.peer, request, deadline)
+        self._enter(runner.work, task)
 
-    async def _turn(self, turn: Turn) -> None:
+    async def _turn(self, runner: HandlerRunner) -> None:
         """Run coroutines in sequence; exit after one that suspends or changes the task's state."""
         task, context = asyncio.current_task(), copy_context()
         assert task is not None
         mark, short_below, works = self._mark, self._short_below, self.works
-        for _ in range(TURN):
-            peer, begun = turn.peer, turn.begun
+        for _ in range(MAX_RUNNER_REUSES):
+            peer, begun = runner.peer, runner.begun
             while begun:
-                turn.at = request, _, coroutine = begun.popleft()
-                if (peer.serving >= self._in_flight or len(works) >= self._most) and turn.work is None:
+                runner.at = request, _, coroutine = begun.popleft()
+                if (peer.serving >= self._in_flight or len(works) >= self._max_serving) and runner.work is None:
                     coroutine.close()
                     self._refuse(peer, request)
                     continue
@@ -153,71 +153,71 @@ class Service:
                 except Exception as error:
                     self.fail(peer, request, self.fault(error))
                 finally:
-                    if turn.work is not None:
-                        self._leave(turn.work)
-                if turn.work is not None or task.cancelling() or not _is_still(context):
+                    if runner.work is not None:
+                        self._leave(runner.work)
+                if runner.work is not None or task.cancelling() or not _is_context_unchanged(context):
                     return
-            turn.at = None
+            runner.at = None
             if self._idle is not None or self._closed:
                 return
-            self._idle = turn, task
+            self._idle = runner, task
             try:
-                await turn.pause
+                await runner.pause
             finally:
-                if self._idle is not None and self._idle[0] is turn:
+                if self._idle is not None and self._idle[0] is runner:
                     self._idle = None
 
     def start(self, peer: Peer, request: Request, reply: Any, deadline: float) -> None:
         """Handle a handler result that missed the fast paths, such as a stream, future or large body."""
         if reply is None or isinstance(reply, bytes):
-            self._answer(peer, request, reply or b"")
-        elif peer.serving >= self._in_flight or len(self.works) >= self._most:
+            self._respond(peer, request, reply or b"")
+        elif peer.serving >= self._in_flight or len(self.works) >= self._max_serving:
             if asyncio.iscoroutine(reply):
                 reply.close()
             self._refuse(peer, request)
         elif hasattr(reply, "__aiter__"):
             if request.stream:
-                work = Work(peer, request, deadline)
+                work = ActiveRequest(peer, request, deadline)
                 self._register(work, self._loop.create_task(self._stream(work, aiter(reply))))
             else:
                 self.fail(peer, request, Fault("internal", f"{request.command} returns a stream; use stream()"))
         elif isawaitable(reply):
-            self._register(Work(peer, request, deadline), asyncio.ensure_future(reply))
+            self._register(ActiveRequest(peer, request, deadline), asyncio.ensure_future(reply))
         else:
             raise _no_bytes(request, reply)
 
     def _refuse(self, peer: Peer, request: Request) -> None:
         self._drops.count("overloaded")
-        what = f"{self._node_id} is at its limit of {len(self.works)} concurrent requests on {self._name}"
-        self.fail(peer, request, Fault("overloaded", what, 0.05))
+        reason = f"{self._node_id} is at its limit of {len(self.works)} concurrent requests on {self._name}"
+        self.fail(peer, request, Fault("overloaded", reason, 0.05))
 
-    def _enter(self, work: Work, task: asyncio.Future[Any]) -> None:
+    def _enter(self, work: ActiveRequest, task: asyncio.Future[Any]) -> None:
         peer = work.peer
         work.task = task
         peer.serving += 1
         self.works[peer.id, work.request.id] = work
         self._alarm.set()
         serving = len(self.works)
-        if serving > self._most // 2:
+        if serving > self._max_serving // 2:
             # Under load, shrink each active peer's window to a fair share of the capacity.
-            share = max(1, self._most // max(1, sum(1 for one in self._peers.awake() if one.serving)))
+            share = max(1, self._max_serving // max(1, sum(1 for one in self._peers.awake() if one.serving)))
             if share < peer.granted:
                 peer.granted = share
                 self._push(peer, Window(share), 0)
 
-    def widen(self) -> None:
+    def restore_windows(self) -> None:
         """Restore the peers' full windows once the load has dropped."""
-        if len(self.works) < self._most // 4:
+        if len(self.works) < self._max_serving // 4:
             for peer in self._peers.awake():
                 if peer.granted < self._in_flight:
                     peer.granted = self._in_flight
                     self._push(peer, Window(peer.granted), 0)
 
-    def _leave(self, work: Work) -> None:
+    def _leave(self, work: ActiveRequest) -> None:
         if self.works.pop((work.peer.id, work.request.id), None) is not None:
             work.peer.serving -= 1
 
-    def _register(self, work: Work, task: asyncio.Future[Any]) -> None:
+    def _register(self, work: ActiveRequest, task: asyncio.Future[Any]) -> None:
         def done(task: asyncio.Future[Any]) -> None:
             self._leave(work)
             self._finish(work.peer, work.request, task)
@@ -234,7 +234,7 @@ class Service:
             if error is not None:
                 self.fail(peer, request, self.fault(error))
             elif type(reply := task.result()) is bytes or reply is None:
-                self._answer(peer, request, reply or b"")
+                self._respond(peer, request, reply or b"")
             elif reply is not _ANSWERED:
                 raise _no_bytes(request, reply)
         except Exception as unsendable:
@@ -246,7 +246,7 @@ class Service:
         if not task.done():
             self._casts += 1
             # Negative ids cannot collide with request ids.
-            self._register(Work(peer, Request(-self._casts, "", b"", 0.0, 0.0), deadline), task)
+            self._register(ActiveRequest(peer, Request(-self._casts, "", b"", 0.0, 0.0), deadline), task)
 
     async def _run(self, awaitable: Awaitable[Any]) -> object:
         try:
@@ -301,14 +301,14 @@ class Service:
         self._drops.count("handler_failed")
         return Fault("internal", f"{kind_of(error)}: {message_of(error)}")
 
-    def _answer(self, peer: Peer, request: Request, reply: bytes) -> None:
+    def _respond(self, peer: Peer, request: Request, reply: bytes) -> None:
         if request.stream:
             self._post(peer, Part(request.id, 0, reply), len(reply))
             self._post(peer, End(request.id, 1), 0)
         else:
             self._post(peer, Response(request.id, True, reply), len(reply))
 
-    async def _stream(self, work: Work, parts: AsyncIterator[bytes]) -> object:
+    async def _stream(self, work: ActiveRequest, parts: AsyncIterator[bytes]) -> object:
         request, count, fault = work.request, 0, None
         try:
             async for part in parts:
@@ -334,7 +334,7 @@ def _no_bytes(request: Request, reply: Any) -> TypeError:
     return TypeError(f"the handler of {request.command} returned {type(reply).__name__}, not bytes")
 
 
-def _is_still(before: Context) -> bool:
+def _is_context_unchanged(before: Context) -> bool:
     """Whether the context variables are unchanged."""
     try:
         return copy_context() == before
@@ -342,6 +342,6 @@ def _is_still(before: Context) -> bool:
         return False
 
 
-def _closes(begun: Begun) -> Callable[[object], None]:
+def _closes(begun: HandlerCall) -> Callable[[object], None]:
     """Return a callback that closes the coroutine, avoiding a "never awaited" warning on early cancellation."""
     return lambda _: begun[2].close()

@@ -14,24 +14,24 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Mappi
 from typing import Any
 
 from channels.chunks import Chunks
-from channels.coarse_timer import Alarm
+from channels.coarse_timer import CoarseTimer
 from channels.codec import Codec, MessagePackCodec
 from channels.direct_link_pool import DirectLinkPool
 from channels.envelope import Cancel, Credit, End, Event, Part, Request, Response
 from channels.errors import Fault, TooLarge, error_from_fault
 from channels.framed_tcp import Cipher
-from channels.inbox import DOUBT_S, Inbox
-from channels.link_events import Links
+from channels.inbox import CLOCK_PROBE_S, Inbox
+from channels.link_events import LinkEvents
 from channels.outbox import OVERHEAD, Outbox
 from channels.peers import Peer, Peers
-from channels.pending_requests import Asked
-from channels.reliable_delivery import Delivery, Kept
-from channels.request_handling import Service
-from channels.sending import Sending
+from channels.pending_requests import PendingRequests
+from channels.reliable_delivery import ReliableDelivery, UnackedMessage
+from channels.request_handling import RequestServer
+from channels.sending import ChannelSender
 from channels.spec import ChannelSpec, Limits, Timing
 from channels.statistics import Drops, Traffic
 from channels.streams import CREDIT, Stream
-from channels.timeout_sweep import Sweep
+from channels.timeout_sweep import TimeoutSweep
 from channels.topics import Topics
 from channels.transport import ChannelName, Handler, MakeError, Subscriber
 from channels.wire import Bytes, Path, Wire
@@ -79,8 +79,8 @@ class Router:
         limits, timing, codec = limits or Limits(), timing or Timing(), codec or MessagePackCodec()
 
         # Each component references only earlier ones, and reaches later ones through callbacks.
-        self._alarm = alarm = Alarm()
-        self._asked = asked = Asked(make_error, drops)
+        self._alarm = alarm = CoarseTimer()
+        self._asked = pending = PendingRequests(make_error, drops)
         self.peers = peers = Peers(
             wire,
             timing,
@@ -106,26 +106,30 @@ class Router:
         )
         self.chunks = Chunks(spec, outbox.push, outbox.send_chunk, self._refused, drops, self._loop.call_soon)
         self._delivery = (
-            Delivery(spec, timing, epoch, outbox.push, self._gave_up, drops) if spec.loss_rule == "retry" else None
+            ReliableDelivery(spec, timing, epoch, outbox.push, self._on_expired, drops)
+            if spec.loss_rule == "retry"
+            else None
         )
-        self._sending = sending = Sending(spec, peers, outbox, self.chunks, self._delivery, alarm, drops)
+        self._sending = sending = ChannelSender(spec, peers, outbox, self.chunks, self._delivery, alarm, drops)
         # Published messages are never chunked, so only reliable delivery needs more than a push.
         post = outbox.push if self._delivery is None else sending.post
         self._topics = topics = Topics(spec, limits, peers, post, drops)
-        self._service = service = Service(node_id, spec, limits, peers, sending, alarm, drops)
-        self._links = links = Links(
-            spec.name, peers, outbox, sending, topics, asked, service, alarm, direct_links, left
+        self._service = service = RequestServer(node_id, spec, limits, peers, sending, alarm, drops)
+        self._links = links = LinkEvents(
+            spec.name, peers, outbox, sending, topics, pending, service, alarm, direct_links, left
         )
-        self._sweep = Sweep(spec.name, timing, alarm, peers, sending, topics, asked, service, links, direct_links)
+        self._sweep = TimeoutSweep(
+            spec.name, timing, alarm, peers, sending, topics, pending, service, links, direct_links
+        )
         self._inbox = Inbox(
             spec,
             handler,
             codec.decode,
-            ask=lambda peer: self.request(peer, "", b"", timeout_s=DOUBT_S),
+            ask=lambda peer: self.request(peer, "", b"", timeout_s=CLOCK_PROBE_S),
             outbox=outbox,
             sending=sending,
             topics=topics,
-            asked=asked,
+            asked=pending,
             service=service,
             links=links,
             direct_links=direct_links,
@@ -136,14 +140,14 @@ class Router:
         direct_links.take, direct_links.drained = self.on_packet, self.on_drained
         self.on_writable: Callable[[], None] = sending.on_writable  # for wires that signal writability
 
-        self._me = peers.known(node_id)
+        self._me = peers.get_or_create(node_id)
         self._me.here = True
         # Its link is None: what we send to ourselves never reaches the wire.
         self._me.path = Path(node_id, None, outbound=False, address="", opened_at=0.0)
         self._me.lag = -self._wall
         # Cached for the request fast path.
-        self._calls, self._next_id = asked.calls, asked.next_id
-        self._mark, self._short_below = outbox.mark, sending.short_below
+        self._calls, self._next_id = pending.calls, pending.next_id
+        self._mark, self._short_below = outbox.mark, sending.max_fast_path_bytes
 
     # Public API
 
@@ -159,7 +163,7 @@ class Router:
         """Send a request and await its response. Errors are raised on await; cancellation reaches the peer."""
         to = self.peers.get(peer)
         if to is None or to.path is None or to.in_flight >= to.window or len(body) > self._short_below:
-            return self._request_slowly(peer, command, body, timeout_s, context)
+            return self._request_slow_path(peer, command, body, timeout_s, context)
         call_id = self._next_id()
         now = time.monotonic()
         deadline = now + timeout_s
@@ -175,7 +179,7 @@ class Router:
             self._alarm.set()
         return future
 
-    def _request_slowly(
+    def _request_slow_path(
         self, peer: str, command: str, body: bytes, timeout_s: float, context: Mapping[str, str] | None
     ) -> Awaitable[bytes]:
         future: asyncio.Future[bytes] = self._loop.create_future()
@@ -190,7 +194,9 @@ class Router:
         now = time.monotonic()
         self._calls[call_id] = (future, to, now + timeout_s, now)
         to.in_flight += 1
-        self._ask(to, Request(call_id, command, body, *self._times(now, timeout_s), False, _plain(context)), now)
+        self._send_request(
+            to, Request(call_id, command, body, *self._times(now, timeout_s), False, _plain(context)), now
+        )
         return future
 
     def stream(
@@ -216,7 +222,9 @@ class Router:
         stream.peer = to
         self._asked.streams[stream_id] = stream
         to.in_flight += 1
-        self._ask(to, Request(stream_id, command, body, *self._times(now, timeout_s), True, _plain(context)), now)
+        self._send_request(
+            to, Request(stream_id, command, body, *self._times(now, timeout_s), True, _plain(context)), now
+        )
         return stream
 
     def cast(self, peer: str, command: str, body: bytes, *, timeout_s: float = 30.0, key: str = "") -> Awaitable[None]:
@@ -238,7 +246,7 @@ class Router:
             event.key = key or command
         if self._delivery is not None and not to.here:
             future: asyncio.Future[None] = self._loop.create_future()
-            self._sending.keep(to, event, len(body), now, now + timeout_s, future)
+            self._sending.send_reliably(to, event, len(body), now, now + timeout_s, future)
             return future
         self._sending.post(to, event, len(body))
         return _DONE
@@ -249,7 +257,12 @@ class Router:
         For protocols that do their own retries. Returns whether a link accepted it, which does not guarantee delivery.
         """
         now, to = time.monotonic(), self.peers.get(peer)
-        if self._closed or to is None or len(body) > self._sending.whole_below or to.out_bytes > self._spec.queue_bytes:
+        if (
+            self._closed
+            or to is None
+            or len(body) > self._sending.max_unchunked_bytes
+            or to.out_bytes > self._spec.queue_bytes
+        ):
             self._drops.count("untold")
             return False
         if to.path is not None:
@@ -276,8 +289,8 @@ class Router:
 
     def publish(self, topic: str, body: bytes, *, key: str = "") -> None:
         """Send to all subscribed peers. For slow peers, the loss rule drops and counts the excess."""
-        if len(body) > self._sending.whole_below:
-            raise self._too_large(len(body), self._sending.whole_below)
+        if len(body) > self._sending.max_unchunked_bytes:
+            raise self._too_large(len(body), self._sending.max_unchunked_bytes)
         if self._closed:
             raise self.error("closed", f"the {self.name} channel is closed")
         try:
@@ -293,21 +306,21 @@ class Router:
         receive its own publications.
         """
         stop = self._topics.subscribe(topic, subscriber, replay)
-        self._links.tell_subscriptions()
+        self._links.send_subscriptions()
 
-        def stop_and_tell() -> None:
+        def unsubscribe() -> None:
             stop()
             if not self._closed:
-                self._links.tell_subscriptions()
+                self._links.send_subscriptions()
 
-        return stop_and_tell
+        return unsubscribe
 
     # Sending
 
-    def _ask(self, peer: Peer, request: Request, now: float) -> None:
+    def _send_request(self, peer: Peer, request: Request, now: float) -> None:
         size = len(request.args)
         if self._delivery is not None and not peer.here:
-            self._sending.keep(peer, request, size, now, request.deadline - self._wall)
+            self._sending.send_reliably(peer, request, size, now, request.deadline - self._wall)
         else:
             self._sending.post(peer, request, size)
         self._alarm.set()
@@ -324,9 +337,9 @@ class Router:
         elif isinstance(message, End):
             self.outbox.push(peer, End(message.id, message.count, fault), 0)
         elif isinstance(message, Event) and peer.delivery is not None:
-            for kept in peer.delivery.waiting.values():
-                if kept.message is message and kept.future is not None and not kept.future.done():
-                    kept.future.set_exception(self._asked.error(fault))
+            for unacked in peer.delivery.waiting.values():
+                if unacked.message is message and unacked.future is not None and not unacked.future.done():
+                    unacked.future.set_exception(self._asked.error(fault))
         else:
             self._drops.count(fault.code)
 
@@ -343,8 +356,8 @@ class Router:
     def on_drained(self, again: bool = False) -> None:
         """Flush the responses to the packets just received, without waiting for the next tick."""
         outbox = self.outbox
-        outbox.waits = False
-        outbox.comes_by = again
+        outbox.is_receiving = False
+        outbox.drain_will_flush = again
         if outbox.flushing:
             outbox.flush()
         if outbox.blocked:
@@ -354,11 +367,11 @@ class Router:
         """Count input that could not be attributed to a peer."""
         self._drops.count(reason)
 
-    def _gave_up(self, peer: Peer, kept: Kept) -> None:
-        if kept.future is not None and not kept.future.done():
-            code = "deadline_exceeded" if kept.sent else "unreachable"
-            what = "no acknowledgement from" if kept.sent else "no link to"
-            kept.future.set_exception(self.error(code, f"{what} {peer.id} on {self.name} before the timeout"))
+    def _on_expired(self, peer: Peer, unacked: UnackedMessage) -> None:
+        if unacked.future is not None and not unacked.future.done():
+            code = "deadline_exceeded" if unacked.sent else "unreachable"
+            reason = "no acknowledgement from" if unacked.sent else "no link to"
+            unacked.future.set_exception(self.error(code, f"{reason} {peer.id} on {self.name} before the timeout"))
 
     def _give_credit(self, stream: Stream, parts: int) -> None:
         self._sending.post(stream.peer, Credit(stream.id, min(parts, CREDIT)), 0)
@@ -378,7 +391,7 @@ class Router:
             return
         self.peers.introduce(peer, address, key, time.monotonic())
         if self._topics.wanted():
-            self._links.tell_subscriptions(0.0)
+            self._links.send_subscriptions(0.0)
 
     def drop_peer(self, peer: str) -> None:
         """Remove a peer and close its inbound and outbound links."""
@@ -444,13 +457,13 @@ class Router:
         """Create an exception with the configured `make_error`."""
         return self._asked.error(Fault(code, message, retry_after_s))
 
-    def _overloaded(self, peer: Peer, what: str) -> Exception:
+    def _overloaded(self, peer: Peer, reason: str) -> Exception:
         self._drops.count("refused")
-        return self.error("overloaded", f"{what}; retry later or elsewhere", max(0.001, peer.rtt_s))
+        return self.error("overloaded", f"{reason}; retry later or elsewhere", max(0.001, peer.rtt_s))
 
-    def _too_large(self, size: int, most: int) -> Exception:
+    def _too_large(self, size: int, limit: int) -> Exception:
         self._drops.count("too_large")
-        return self.error("too_large", f"a body of {size} bytes exceeds the limit of {most} on {self.name}; split it")
+        return self.error("too_large", f"a body of {size} bytes exceeds the limit of {limit} on {self.name}; split it")
 
     def _admit(self, peer: str, size: int) -> Peer:
         """Return the peer, or raise if a message of `size` bytes cannot be sent to it now."""

@@ -17,7 +17,7 @@ from zmq.utils import z85
 from channels.socket import LoopSocket
 
 WAITING_MAX = 64  # concurrent handshakes with unknown keys; further ones are rejected immediately
-ASK_AGAIN_S = 0.02
+RECHECK_S = 0.02
 
 
 class Security(msgspec.Struct, frozen=True, kw_only=True):
@@ -48,7 +48,7 @@ def new_keys() -> tuple[bytes, bytes]:
     return z85.decode(public), z85.decode(secret)
 
 
-class Guard:
+class ZapHandler:
     """The ZAP handler of one context.
 
     A bounded number of handshakes with unknown keys are held and rechecked, without blocking other handshakes.
@@ -58,16 +58,16 @@ class Guard:
         self, context: zmq.Context[zmq.Socket[bytes]], loop: asyncio.AbstractEventLoop, security: Security
     ) -> None:
         self._allowed = security.allowed
-        self._patience_s = security.patience_s
+        self._timeout_s = security.patience_s
         self._loop = loop
         self._waiting: list[tuple[bytes, bytes, bytes, float]] = []  # sender, request id, key, until
         self._timer: asyncio.TimerHandle | None = None
         self._socket = context.socket(zmq.ROUTER)
         self._socket.linger = 0
         self._socket.bind("inproc://zeromq.zap.01")
-        self._loop_socket = LoopSocket(self._socket, loop, self._answer, lambda: None)
+        self._loop_socket = LoopSocket(self._socket, loop, self._handle, lambda: None)
 
-    def _answer(self, sender: bytes) -> None:
+    def _handle(self, sender: bytes) -> None:
         frames = self._socket.recv_multipart(zmq.NOBLOCK)
         # [empty, version, request id, domain, address, identity, mechanism, credentials...] (RFC 27)
         if len(frames) < 7:
@@ -76,14 +76,14 @@ class Guard:
         node_id = None
         if version == b"1.0" and mechanism == b"CURVE" and len(credentials) == 1:
             node_id = self._holder(credentials[0])
-            if node_id is None and self._patience_s > 0 and len(self._waiting) < WAITING_MAX:
-                until = self._loop.time() + self._patience_s
+            if node_id is None and self._timeout_s > 0 and len(self._waiting) < WAITING_MAX:
+                until = self._loop.time() + self._timeout_s
                 self._waiting.append((sender, request_id, credentials[0], until))
-                self._timer = self._timer or self._loop.call_later(ASK_AGAIN_S, self._ask_again)
+                self._timer = self._timer or self._loop.call_later(RECHECK_S, self._recheck)
                 return
         self._reply(sender, request_id, node_id)
 
-    def _ask_again(self) -> None:
+    def _recheck(self) -> None:
         now, waiting = self._loop.time(), self._waiting
         self._waiting = []
         for sender, request_id, key, until in waiting:
@@ -92,7 +92,7 @@ class Guard:
                 self._waiting.append((sender, request_id, key, until))
             else:
                 self._reply(sender, request_id, node_id)
-        self._timer = self._loop.call_later(ASK_AGAIN_S, self._ask_again) if self._waiting else None
+        self._timer = self._loop.call_later(RECHECK_S, self._recheck) if self._waiting else None
 
     def _holder(self, key: bytes) -> str | None:
         try:

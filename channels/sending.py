@@ -9,11 +9,11 @@ from collections.abc import Callable
 from typing import Any
 
 from channels.chunks import Chunks, without_body
-from channels.coarse_timer import Alarm
+from channels.coarse_timer import CoarseTimer
 from channels.errors import TooLarge
 from channels.outbox import Outbox
 from channels.peers import Peer, Peers
-from channels.reliable_delivery import Delivery
+from channels.reliable_delivery import ReliableDelivery
 from channels.spec import ChannelSpec
 from channels.statistics import Drops
 
@@ -21,7 +21,7 @@ from channels.statistics import Drops
 UNBLOCK_S = 0.001
 
 
-class Sending:
+class ChannelSender:
     """Sends messages for one channel. `delivery` is None on channels without acknowledgements."""
 
     def __init__(
@@ -30,8 +30,8 @@ class Sending:
         peers: Peers,
         outbox: Outbox,
         chunks: Chunks,
-        delivery: Delivery | None,
-        alarm: Alarm,
+        delivery: ReliableDelivery | None,
+        alarm: CoarseTimer,
         drops: Drops,
     ) -> None:
         self._spec = spec
@@ -45,27 +45,27 @@ class Sending:
         self.chunks = chunks
         self.delivery = delivery
         #: Largest body sent without chunking.
-        self.whole_below = spec.chunk_from or spec.body_bytes
+        self.max_unchunked_bytes = spec.chunk_from or spec.body_bytes
         # Largest body for the fast path, which reliable channels never use.
-        self.short_below = -1 if delivery is not None else self.whole_below
+        self.max_fast_path_bytes = -1 if delivery is not None else self.max_unchunked_bytes
 
     def post(self, peer: Peer, message: Any, size: int) -> None:
         """Send a message with a body of `size` bytes. Raises TooLarge, before anything is sent."""
-        if size > self.whole_below and not peer.here:
+        if size > self.max_unchunked_bytes and not peer.here:
             if size > self._spec.body_bytes or not self._spec.chunk_from:
                 self._drops.count("too_large")
                 raise TooLarge(
                     f"a body of {size} bytes exceeds the limit of {self._spec.body_bytes} on {self._spec.name}"
                 )
             self.chunks.start(peer, *without_body(message))
-            self._reach(peer, time.monotonic())
+            self._ensure_link(peer, time.monotonic())
         elif self.delivery is not None and not peer.here:
             now = time.monotonic()
-            self.keep(peer, message, size, now, now + self._spec.stale_s)
+            self.send_reliably(peer, message, size, now, now + self._spec.stale_s)
         else:
             self.push(peer, message, size)
 
-    def keep(
+    def send_reliably(
         self,
         peer: Peer,
         message: Any,
@@ -77,10 +77,10 @@ class Sending:
         """Send a message with reliable delivery."""
         assert self.delivery is not None
         self.delivery.send(peer, message, size, now, deadline, future)
-        self._reach(peer, now)
+        self._ensure_link(peer, now)
         self._alarm.set()
 
-    def _reach(self, peer: Peer, now: float) -> None:
+    def _ensure_link(self, peer: Peer, now: float) -> None:
         if peer.path is None:
             self._peers.open(peer, now)
             self._alarm.set()
@@ -95,7 +95,7 @@ class Sending:
             return True
         if self.delivery is not None and not peer.here:
             return not self.delivery.room(peer, size)
-        return size > self.whole_below and not self.chunks.room(peer, size)
+        return size > self.max_unchunked_bytes and not self.chunks.room(peer, size)
 
     def resume(self, peer: Peer, now: float) -> None:
         """Send a peer's queued messages after its link comes up."""

@@ -22,16 +22,16 @@ from typing import ClassVar
 import zmq
 from zmq.backend import Socket, zmq_poll
 
-from channels.timer_alignment import next_beat
+from channels.timer_alignment import next_aligned_time
 
 SAFETY_S = 0.5
 #: Beyond this many urgent descriptors, polling them costs more than prioritization gains.
-MOST_URGENT = 64
+MAX_URGENT = 64
 #: Pause after a socket has used its share of loop time; also its burst allowance.
-REST_S = 0.001
+THROTTLE_S = 0.001
 _NOBLOCK = int(zmq.NOBLOCK)
 # A poll costs a third of a raised `Again`, so poll before the first reads: most wake-ups have one packet.
-ASK_FIRST = 2
+POLLED_READS = 2
 # Bypass pyzmq's wrapper class, whose overhead exceeds the call itself.
 receive = Socket.recv
 
@@ -61,30 +61,30 @@ class LoopSocket:
         self._budget = budget
         self._budget_s = budget_s
         self._share = share
-        self._left_s = REST_S  # remaining loop time budget
+        self._left_s = THROTTLE_S  # remaining loop time budget
         self._counted_at = 0.0  # when `_left_s` was last brought up to date
         self._again = False
-        self._fruitful = False
+        self._had_input = False
         self._single = True  # the last wake-up brought one packet at most
         self._after_one = False  # this wake-up follows up on a single-packet read
         self.has_sent = False  # set by the owner after a send; it must call `check` soon
         self._closed = False
-        self._beside: LoopSocket | None = None
+        self._paired: LoopSocket | None = None
         self._rounds = 0  # rounds read while both sockets had input
         self._in_round: set[bytes] = set()  # peers read in this round
-        self._rest: asyncio.TimerHandle | None = None
-        self._wake: Callable[[], None] = self._drain if share >= 1.0 else self._drain_its_share
+        self._throttle: asyncio.TimerHandle | None = None
+        self._wake: Callable[[], None] = self._drain if share >= 1.0 else self._drain_throttled
         # zmq_poll reads the events as getsockopt(EVENTS) does, at a third of what that costs in pyzmq.
         self._items = [(socket, zmq.POLLIN)]
         self.fd: int = socket.FD
         loop.add_reader(self.fd, self._wake)
-        look = _Look.after(self, urgent=urgent)
-        self._is_urgent_elsewhere = _never if urgent else look.is_urgent
+        watcher = _SocketWatcher.register(self, urgent=urgent)
+        self._is_urgent_elsewhere = _never if urgent else watcher.is_urgent
         loop.call_soon(self._wake)
 
-    def keep_step_with(self, beside: LoopSocket) -> None:
+    def pair_with(self, paired: LoopSocket) -> None:
         """Read fairly across the peers of both sockets. Neither may have a `share` below 1."""
-        self._beside, beside._beside = beside, self
+        self._paired, paired._paired = paired, self
 
     def check(self) -> None:
         """Poll for input. Call this after sending, because a send can consume the read notification."""
@@ -99,33 +99,33 @@ class LoopSocket:
         if not self._closed:
             self._closed = True
             self._budget = 0  # stops the current drain if called from `take`
-            _Look.no_more_after(self)
-            if self._rest is not None:
-                self._rest.cancel()
+            _SocketWatcher.unregister(self)
+            if self._throttle is not None:
+                self._throttle.cancel()
             self.loop.remove_reader(self.fd)
 
-    def _drain_its_share(self) -> None:
+    def _drain_throttled(self) -> None:
         if self._closed:
             return
-        if self._rest is not None:
+        if self._throttle is not None:
             zmq_poll(self._items, 0)  # clear the descriptor's readiness
         else:
             began = time.monotonic()
-            self._left_s = min(REST_S, self._left_s + (began - self._counted_at) * self._share)
+            self._left_s = min(THROTTLE_S, self._left_s + (began - self._counted_at) * self._share)
             self._counted_at = began
             self._drain()
             self._left_s -= time.monotonic() - began
             if self._left_s <= 0 and self._budget:
                 self._again = True
-                self._rest = self.loop.call_later(max(REST_S, -self._left_s / self._share), self._rested)
+                self._throttle = self.loop.call_later(max(THROTTLE_S, -self._left_s / self._share), self._unthrottle)
 
-    def _rested(self) -> None:
-        self._rest = None
+    def _unthrottle(self) -> None:
+        self._throttle = None
         self._wake()
 
-    def _gives_way(self, beside: LoopSocket) -> bool:
+    def _yield_to(self, paired: LoopSocket) -> bool:
         """Defer to the next loop iteration if the paired socket is rounds behind. Returns whether it did."""
-        if self._rounds <= beside._rounds:
+        if self._rounds <= paired._rounds:
             return False
         zmq_poll(self._items, 0)  # clear the descriptor's readiness
         self._again = True
@@ -136,10 +136,10 @@ class LoopSocket:
         self._again = False
         if self._closed:
             return
-        beside = self._beside
-        if beside is not None and (not beside._again or beside._after_one):
-            beside = None  # the paired socket has no known input
-        if beside is not None and self._gives_way(beside):
+        paired = self._paired
+        if paired is not None and (not paired._again or paired._after_one):
+            paired = None  # the paired socket has no known input
+        if paired is not None and self._yield_to(paired):
             return
         after_one, self._after_one = self._after_one, False
         socket, take, clock = self.socket, self._take, time.monotonic
@@ -148,19 +148,19 @@ class LoopSocket:
         taken = 0
         while taken < self._budget:
             # Skip the first poll if the last wake-up had input, as this one probably does too.
-            ask = taken < ASK_FIRST and (taken or after_one or not self._fruitful)
-            if ask and not zmq_poll(self._items, 0):
+            should_poll = taken < POLLED_READS and (taken or after_one or not self._had_input)
+            if should_poll and not zmq_poll(self._items, 0):
                 self.has_sent = False
-                self._fruitful = after_one or taken > 0
+                self._had_input = after_one or taken > 0
                 self._single = taken <= 1 and not (after_one and taken)
                 self.drained()
                 return
             try:
                 first: bytes = receive(socket, _NOBLOCK)
             except zmq.Again:
-                self._fruitful = taken > 0
+                self._had_input = taken > 0
                 break
-            if beside is not None:
+            if paired is not None:
                 if first in self._in_round:
                     self._in_round.clear()
                     self._rounds += 1
@@ -187,47 +187,47 @@ class LoopSocket:
         self.check()
 
 
-def hear_first(loop: asyncio.AbstractEventLoop, descriptor: int) -> None:
+def mark_urgent(loop: asyncio.AbstractEventLoop, descriptor: int) -> None:
     """Make bulk sockets yield to input on this descriptor, unless too many are already urgent."""
-    if (look := _Look.of(loop)) is not None and look.count < MOST_URGENT:
-        look.add(descriptor)
+    if (watcher := _SocketWatcher.of(loop)) is not None and watcher.count < MAX_URGENT:
+        watcher.add(descriptor)
 
 
-def hear_no_more(loop: asyncio.AbstractEventLoop, descriptor: int) -> None:
+def unmark_urgent(loop: asyncio.AbstractEventLoop, descriptor: int) -> None:
     """Remove a descriptor from the urgent set before it is closed."""
-    if (look := _Look.of(loop)) is not None:
-        look.remove(descriptor)
+    if (watcher := _SocketWatcher.of(loop)) is not None:
+        watcher.remove(descriptor)
 
 
 def _never() -> bool:
     return False
 
 
-class _Look:
+class _SocketWatcher:
     """State shared by the sockets of one loop: a poll of the urgent ones, and one slow timer instead of sixteen."""
 
-    _of: ClassVar[dict[asyncio.AbstractEventLoop, _Look]] = {}
+    _of: ClassVar[dict[asyncio.AbstractEventLoop, _SocketWatcher]] = {}
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._sockets: dict[LoopSocket, None] = {}
         self._urgent = select.poll()
         self._urgent_fds: set[int] = set()
-        self._timer = loop.call_at(next_beat(loop, SAFETY_S), self._look)
+        self._timer = loop.call_at(next_aligned_time(loop, SAFETY_S), self._poll)
 
     @classmethod
-    def after(cls, socket: LoopSocket, *, urgent: bool) -> _Look:
+    def register(cls, socket: LoopSocket, *, urgent: bool) -> _SocketWatcher:
         """Register a socket with its loop's watcher."""
-        look = cls._of.get(socket.loop)
-        if look is None:
-            look = cls._of[socket.loop] = cls(socket.loop)
-        look._sockets[socket] = None
+        watcher = cls._of.get(socket.loop)
+        if watcher is None:
+            watcher = cls._of[socket.loop] = cls(socket.loop)
+        watcher._sockets[socket] = None
         if urgent:
-            look.add(socket.fd)
-        return look
+            watcher.add(socket.fd)
+        return watcher
 
     @classmethod
-    def of(cls, loop: asyncio.AbstractEventLoop) -> _Look | None:
+    def of(cls, loop: asyncio.AbstractEventLoop) -> _SocketWatcher | None:
         """Return the loop's watcher, or None if it has no sockets."""
         return cls._of.get(loop)
 
@@ -248,21 +248,21 @@ class _Look:
             self._urgent.unregister(descriptor)
 
     @classmethod
-    def no_more_after(cls, socket: LoopSocket) -> None:
+    def unregister(cls, socket: LoopSocket) -> None:
         """Unregister a closed socket."""
-        look = cls._of[socket.loop]
-        del look._sockets[socket]
-        look.remove(socket.fd)
-        if not look._sockets:
-            look._timer.cancel()
+        watcher = cls._of[socket.loop]
+        del watcher._sockets[socket]
+        watcher.remove(socket.fd)
+        if not watcher._sockets:
+            watcher._timer.cancel()
             del cls._of[socket.loop]
 
     def is_urgent(self) -> bool:
         """Whether any urgent socket has input."""
         return bool(self._urgent_fds) and bool(self._urgent.poll(0))
 
-    def _look(self) -> None:
-        self._timer = self._loop.call_at(next_beat(self._loop, SAFETY_S), self._look)
+    def _poll(self) -> None:
+        self._timer = self._loop.call_at(next_aligned_time(self._loop, SAFETY_S), self._poll)
         # One combined poll is several times cheaper than one per socket, which matters on an idle node.
         missed = {socket for socket, _ in zmq_poll([(one.socket, zmq.POLLIN) for one in self._sockets], 0)}
         for one in tuple(self._sockets) if missed else ():

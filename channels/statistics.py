@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Any
 
 #: Number of samples buffered before they are added to the buckets.
-MANY = 256
+SAMPLE_BATCH = 256
 
 
 class Histogram:
@@ -29,15 +29,15 @@ class Histogram:
     def record(self, seconds: float) -> None:
         """Record one sample."""
         self.new.append(seconds)
-        if len(self.new) >= MANY:
-            self.sort_in()
+        if len(self.new) >= SAMPLE_BATCH:
+            self.flush()
 
     @property
     def count(self) -> int:
         """The number of recorded samples."""
         return self._sorted + len(self.new)
 
-    def sort_in(self) -> None:
+    def flush(self) -> None:
         """Move the buffered samples into their buckets."""
         counts = self._counts
         for seconds in self.new:
@@ -50,7 +50,7 @@ class Histogram:
 
     def quantile(self, q: float) -> float:
         """Return the upper edge, in seconds, of the bucket containing quantile `q`; 0.0 without samples."""
-        self.sort_in()
+        self.flush()
         if not self.count:
             return 0.0
         left = q * self.count

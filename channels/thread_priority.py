@@ -37,16 +37,16 @@ def is_io_thread(thread: int) -> bool:
         return False  # the thread has exited
 
 
-def give_way(thread: int, nice: int) -> None:
+def lower_priority(thread: int, nice: int) -> None:
     """Increase a thread's niceness by `nice`."""
     with suppress(OSError):  # best effort: a container may forbid it
         os.setpriority(os.PRIO_PROCESS, thread, os.getpriority(os.PRIO_PROCESS, thread) + nice)
 
 
-def hurry(thread: int, slice_s: float) -> None:
+def set_time_slice(thread: int, slice_s: float) -> None:
     """Request a time slice for a thread (0: the calling thread). A slice of 0.0 restores the default."""
     with suppress(OSError):
         if sys.platform == "linux" and _SETATTR is not None and os.sched_getscheduler(thread) == os.SCHED_OTHER:
             nice = os.getpriority(os.PRIO_PROCESS, thread)
-            wish = _ATTRIBUTES.pack(_ATTRIBUTES.size, os.SCHED_OTHER, 0, nice, 0, int(slice_s * 1e9), 0, 0)
-            ctypes.CDLL(None).syscall(_SETATTR, thread, ctypes.create_string_buffer(wish), 0)  # best effort
+            attributes = _ATTRIBUTES.pack(_ATTRIBUTES.size, os.SCHED_OTHER, 0, nice, 0, int(slice_s * 1e9), 0, 0)
+            ctypes.CDLL(None).syscall(_SETATTR, thread, ctypes.create_string_buffer(attributes), 0)  # best effort

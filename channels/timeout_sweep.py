@@ -10,37 +10,37 @@ from __future__ import annotations
 import asyncio
 import time
 
-from channels.coarse_timer import Alarm
+from channels.coarse_timer import CoarseTimer
 from channels.direct_link_pool import DirectLinkPool
 from channels.envelope import Cancel
 from channels.errors import Fault
-from channels.link_events import Links
+from channels.link_events import LinkEvents
 from channels.peers import Peer, Peers
-from channels.pending_requests import Asked
-from channels.request_handling import Service
-from channels.sending import Sending
+from channels.pending_requests import PendingRequests
+from channels.request_handling import RequestServer
+from channels.sending import ChannelSender
 from channels.spec import Timing
-from channels.timer_alignment import next_beat
+from channels.timer_alignment import next_aligned_time
 from channels.topics import Topics
 from channels.transport import ChannelName
 
 LATER_S = 1.0
 
 
-class Sweep:
+class TimeoutSweep:
     """Runs the timeout sweep and housekeeping of one channel."""
 
     def __init__(
         self,
         name: ChannelName,
         timing: Timing,
-        alarm: Alarm,
+        alarm: CoarseTimer,
         peers: Peers,
-        sending: Sending,
+        sending: ChannelSender,
         topics: Topics,
-        asked: Asked,
-        service: Service,
-        links: Links,
+        pending: PendingRequests,
+        service: RequestServer,
+        links: LinkEvents,
         direct_links: DirectLinkPool,
     ) -> None:
         self._name = name
@@ -48,7 +48,7 @@ class Sweep:
         self._peers = peers
         self._sending = sending
         self._topics = topics
-        self._asked = asked
+        self._pending = pending
         self._service = service
         self._links = links
         self._direct_links = direct_links
@@ -56,7 +56,7 @@ class Sweep:
         alarm.ring = self._sweep
         self._loop = asyncio.get_running_loop()
         self._housekeeping: asyncio.TimerHandle | None = None
-        peers.woken = self._keep_house_later
+        peers.woken = self._schedule_housekeeping
 
     def stop(self) -> None:
         """Cancel all timers."""
@@ -65,19 +65,19 @@ class Sweep:
             self._housekeeping.cancel()
         self._alarm.close()
 
-    def _keep_house_later(self) -> None:
+    def _schedule_housekeeping(self) -> None:
         if self._housekeeping is None:
             self._housekeeping = self._loop.call_at(
-                next_beat(self._loop, self._timing.housekeeping_s), self._keep_house
+                next_aligned_time(self._loop, self._timing.housekeeping_s), self._housekeep
             )
 
     def _sweep(self) -> None:
         now, delivery = time.monotonic(), self._sending.delivery
-        for call_id, peer, was_cancelled in self._asked.over(now):
+        for call_id, peer, was_cancelled in self._pending.abandoned(now):
             self._stop_waiting(call_id, peer, cancelled=was_cancelled)
         self._service.sweep(now)
         self._peers.sweep(now)
-        busy = bool(self._asked.calls)
+        busy = bool(self._pending.calls)
         for peer in self._peers.awake():
             waits = bool(peer.outbox)
             if delivery is not None and delivery.sweep(peer, now):
@@ -89,7 +89,7 @@ class Sweep:
         if busy:
             self._alarm.set()
             return
-        ends = [one.deadline for waiting in (self._asked.streams, self._service.works) for one in waiting.values()]
+        ends = [one.deadline for waiting in (self._pending.streams, self._service.works) for one in waiting.values()]
         if ends:
             self._alarm.set_later(min(min(ends) - now, LATER_S))
 
@@ -97,22 +97,22 @@ class Sweep:
         """End a cancelled or expired call and send a cancellation to the peer."""
         self._sending.chunks.abandon(peer, call_id)
         if cancelled:
-            self._asked.fail(peer, call_id, None)
+            self._pending.fail(peer, call_id, None)
         else:
             never_seen = peer.path is None and not peer.epoch
-            code, what = ("unreachable", "no link to") if never_seen else ("deadline_exceeded", "no reply from")
-            self._asked.fail(peer, call_id, Fault(code, f"{what} {peer.id} on {self._name} before the timeout"))
+            code, reason = ("unreachable", "no link to") if never_seen else ("deadline_exceeded", "no reply from")
+            self._pending.fail(peer, call_id, Fault(code, f"{reason} {peer.id} on {self._name} before the timeout"))
         if peer.path is not None:
             self._sending.post(peer, Cancel(call_id), 0)
 
-    def _keep_house(self) -> None:
+    def _housekeep(self) -> None:
         now = time.monotonic()
         self._housekeeping = None
-        needed = self._peers.keep_house(now)
+        needed = self._peers.housekeep(now)
         self._direct_links.sweep(now)
-        self._service.widen()
+        self._service.restore_windows()
         if self._topics.wanted():
-            self._links.tell_subscriptions(now - self._timing.refresh_s)
+            self._links.send_subscriptions(now - self._timing.refresh_s)
             needed = True
         if needed:
-            self._keep_house_later()
+            self._schedule_housekeeping()

@@ -10,6 +10,6 @@ from channels.rng import chance
 _PHASE_S = chance.randrange(1000) / 1000
 
 
-def next_beat(loop: asyncio.AbstractEventLoop, every_s: float) -> float:
+def next_aligned_time(loop: asyncio.AbstractEventLoop, every_s: float) -> float:
     """Return the next aligned loop time for period `every_s`, between 0.5 and 1.5 periods from now."""
     return (round((loop.time() - _PHASE_S) / every_s) + 1) * every_s + _PHASE_S

@@ -12,7 +12,7 @@ from channels.errors import error_from_fault
 from channels.router import Router
 from channels.security import Security
 from channels.spec import CHANNELS, ChannelSpec, Limits, Timing
-from channels.thread_priority import LOOP_SLICE_S, hurry
+from channels.thread_priority import LOOP_SLICE_S, set_time_slice
 from channels.transport import ChannelName, Handler, MakeError
 from channels.zmq_wire import ZmqWire
 
@@ -77,7 +77,7 @@ async def open_channels(
         await asyncio.gather(*(wire.terminated for wire in wires))
         raise
 
-    hurry(0, LOOP_SLICE_S)
+    set_time_slice(0, LOOP_SLICE_S)
 
     async def terminated() -> None:
         await asyncio.gather(*(wire.terminated for wire in wires))

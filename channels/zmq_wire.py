@@ -29,10 +29,10 @@ from zmq.backend import Socket
 
 from channels.envelope import VERSION
 from channels.errors import AddressInUse, ChannelError
-from channels.security import Guard, Security
+from channels.security import Security, ZapHandler
 from channels.socket import LoopSocket, receive
 from channels.spec import ChannelSpec, Limits, Timing
-from channels.thread_priority import give_way, hurry, is_io_thread, threads
+from channels.thread_priority import is_io_thread, lower_priority, set_time_slice, threads
 from channels.wire import Path, Receiver, Sent
 
 CLOSE_LINGER_MS = 200
@@ -82,7 +82,7 @@ class ZmqWire:
         self._loop = asyncio.get_running_loop()
         others = threads()
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context(io_threads=1)
-        self._guard = Guard(self._context, self._loop, security) if security else None
+        self._guard = ZapHandler(self._context, self._loop, security) if security else None
         self._inbound: dict[bytes, Path] = {}
         self._by_source: dict[int, Path] = {}
         self._outbound: dict[bytes, Path] = {}
@@ -103,10 +103,10 @@ class ZmqWire:
             raise
         self._threads = threads() - others
         self._prioritizing = self._loop.call_later(PRIORITIZE_AFTER_S, self._prioritize)
-        self._bound_loop = self._drive(self._bound, self._take_bound)
-        self._connecting_loop = self._drive(self._connecting, self._take_connecting)
+        self._bound_loop = self._drive(self._bound, self._receive_bound)
+        self._connecting_loop = self._drive(self._connecting, self._receive_connecting)
         if spec.share >= 1.0 and not spec.slice_s:  # urgent channels skip fair scheduling
-            self._bound_loop.keep_step_with(self._connecting_loop)
+            self._bound_loop.pair_with(self._connecting_loop)
 
     @property
     def receiver(self) -> Receiver:
@@ -128,9 +128,9 @@ class ZmqWire:
             self._prioritizing = self._loop.call_later(PRIORITIZE_AFTER_S, self._prioritize)
         for thread in found:
             if self._spec.slice_s:
-                hurry(thread, self._spec.slice_s)
+                set_time_slice(thread, self._spec.slice_s)
             if self._spec.nice:
-                give_way(thread, self._spec.nice)
+                lower_priority(thread, self._spec.nice)
 
     def _router(self, timing: Timing) -> zmq.Socket[bytes]:
         socket = self._context.socket(zmq.ROUTER)
@@ -181,13 +181,13 @@ class ZmqWire:
         self._monitors.append(monitor)
         event = self._on_out_event if socket is self._connecting else self._on_in_event
         self._monitors.append(monitor)
-        self._loops.append(LoopSocket(monitor, self._loop, lambda head: event(monitor, head), _nothing))
+        self._loops.append(LoopSocket(monitor, self._loop, lambda head: event(monitor, head), _noop))
         spec = self._spec
         loop_socket = LoopSocket(
             socket,
             self._loop,
             take,
-            _nothing,  # until there is a receiver
+            _noop,  # until there is a receiver
             budget=spec.drain,
             budget_s=spec.drain_s,
             share=spec.share,
@@ -275,19 +275,19 @@ class ZmqWire:
                     self._connecting.disconnect(path.address)
         elif self._inbound.pop(path.link, None) is not None and self._by_source.get(path.source) is path:
             del self._by_source[path.source]
-            shut(path.source, self.address)
+            shut_down_inbound(path.source, self.address)
 
     # Receiving
 
     # Receive packets as zmq.Frame: its `more` flag is cheaper than querying the socket. The frame is used directly as a
     # buffer, because creating a memoryview costs as much as decoding a small packet.
 
-    def _take_connecting(self, link: bytes) -> None:
+    def _receive_connecting(self, link: bytes) -> None:
         socket = self._connecting
         message: Any = receive(socket, _NOBLOCK, False)
         body = self._body(socket) if message.more else None
         if self._finished:
-            self._hand_on()
+            self._deliver_prefetched()
         path = self._outbound.get(link)
         if path is not None:
             self._on_packet(path, message, body)
@@ -302,20 +302,20 @@ class ZmqWire:
             link = receive(socket, _NOBLOCK)
             message: Any = receive(socket, _NOBLOCK, False)
             self._finished.append((link, message, self._body(socket) if message.more else None))
-            self._loop.call_soon(self._hand_on)
+            self._loop.call_soon(self._deliver_prefetched)
 
-    def _hand_on(self) -> None:
+    def _deliver_prefetched(self) -> None:
         while self._finished and not self._connecting.closed:
             link, message, body = self._finished.popleft()
             path = self._outbound.get(link)
             if path is not None:
                 self._on_packet(path, message, body)
 
-    def _take_bound(self, link: bytes) -> None:
+    def _receive_bound(self, link: bytes) -> None:
         socket = self._bound
         path = self._inbound.get(link)
         if path is None:
-            self._take_first(link)
+            self._receive_first(link)
             return
         message: Any = receive(socket, _NOBLOCK, False)
         self._on_packet(path, message, self._body(socket) if message.more else None)
@@ -332,7 +332,7 @@ class ZmqWire:
             return None
         return message.buffer
 
-    def _take_first(self, link: bytes) -> None:
+    def _receive_first(self, link: bytes) -> None:
         """Handle the first packet of an inbound connection: identify the peer or close the connection."""
         socket = self._bound
         if not socket.getsockopt(zmq.RCVMORE):
@@ -346,12 +346,12 @@ class ZmqWire:
             # ZeroMQ mistakes some garbage for ZMTP 1 messages, which have no metadata.
             self.receiver.on_garbage("stranger")
             return
-        why, peer = self._whose(link, message)
+        why, peer = self._identify(link, message)
         if why is not None:
             self.receiver.on_garbage(why)
-            shut(source, self.address)
+            shut_down_inbound(source, self.address)
             return
-        self._hear_of_the_lost()
+        self._process_disconnects()
         path = Path(peer, link, outbound=False, address="", opened_at=self._loop.time())
         path.source = source
         self._inbound[link] = self._by_source[source] = path
@@ -359,14 +359,14 @@ class ZmqWire:
         if path.up:
             self._on_packet(path, message, body)
 
-    def _hear_of_the_lost(self) -> None:
+    def _process_disconnects(self) -> None:
         """Process pending disconnect events, so that none is attributed to a new connection reusing the descriptor."""
         monitor = self._monitors[0]
         with suppress(zmq.Again):
             while True:
                 self._on_in_event(monitor, receive(monitor, _NOBLOCK))
 
-    def _whose(self, link: bytes, message: zmq.Frame) -> tuple[str | None, str]:
+    def _identify(self, link: bytes, message: zmq.Frame) -> tuple[str | None, str]:
         try:
             announced = msgspec.msgpack.decode(link, type=Announcement)
         except (msgspec.DecodeError, UnicodeDecodeError):
@@ -432,7 +432,7 @@ class ZmqWire:
         self.terminated = self._loop.run_in_executor(None, self._context.term)
 
 
-def shut(descriptor: int, address: str) -> None:
+def shut_down_inbound(descriptor: int, address: str) -> None:
     """Shut down an inbound connection by descriptor; ZeroMQ then notices and closes it.
 
     The descriptor may have been closed and reused, for example by an HTTP client or a listener (which would make ZeroMQ
@@ -454,5 +454,5 @@ def shut(descriptor: int, address: str) -> None:
             connection.shutdown(sockets.SHUT_RDWR)
 
 
-def _nothing() -> None:
+def _noop() -> None:
     """No-op drain callback for monitor sockets."""

@@ -74,7 +74,7 @@ __version__ = "0.2.0"
 
 sys.meta_path.insert(0, MovedModules())
 
-_HOME = {
+_DEFINED_IN = {
     "App": "meshnode.programs.app",
     "BlockingMesh": "meshnode.node.blocking_client",
     "Config": "meshnode.core.config.node",
@@ -133,10 +133,10 @@ __all__ = [
 def __getattr__(name: str) -> Any:
     if name in _MODULES or name in MOVED:
         return import_module(f"{__name__}.{name}")
-    home = _HOME.get(name) or ("meshnode.errors" if name in __all__ else None)
-    if home is None:
+    module = _DEFINED_IN.get(name) or ("meshnode.errors" if name in __all__ else None)
+    if module is None:
         raise AttributeError(f"module 'meshnode' has no attribute {name!r}")
-    value = globals()[name] = getattr(import_module(home), name)
+    value = globals()[name] = getattr(import_module(module), name)
     return value
 
 

@@ -46,7 +46,7 @@ class Keeping:
         self._steps: list[Step] = []
         self._left_out = 0
         counted_also.set(self._models)
-        _kept.set(self)
+        _recorder.set(self)
 
     def add(self, step: Step) -> None:
         """Record a step, or only count it if the limit is reached."""
@@ -61,18 +61,18 @@ class Keeping:
         return Account(uses, self._steps, self._left_out) if uses or self._steps else None
 
 
-_kept: ContextVar[Keeping | None] = ContextVar("meshnode_account", default=None)
+_recorder: ContextVar[Keeping | None] = ContextVar("meshnode_account", default=None)
 
 
 def step(name: str, inputs: Any = None, outputs: Any = None) -> None:
     """Record a step of the running program. Does nothing unless the run is being recorded."""
-    if (keeping := _kept.get()) is not None:
-        keeping.add(step_of(name, inputs, outputs))
+    if (recorder := _recorder.get()) is not None:
+        recorder.add(step_of(name, inputs, outputs))
 
 
 def steps(found: Iterable[tuple[str, Any, Any]]) -> None:
     """Record several (name, inputs, outputs) steps."""
-    if _kept.get() is not None:
+    if _recorder.get() is not None:
         for one in found:
             step(*one)
 

@@ -126,7 +126,7 @@ class Pipeline:
         InvalidInput for an invalid graph.
         """
         self.check()
-        run = _Run(self, mesh, inputs, distributed, on_step, span or _no_span)
+        run = _PipelineRun(self, mesh, inputs, distributed, on_step, span or _no_span)
         with run.span(f"pipeline {self.name}", {"pipeline": self.name}):
             return await run.all(self._sorter())
 
@@ -147,7 +147,7 @@ class Pipeline:
         return TopologicalSorter({step.name: step.after for step in self.steps.values()})
 
 
-class _Run:
+class _PipelineRun:
     """One run of a pipeline."""
 
     def __init__(

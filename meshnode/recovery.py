@@ -71,15 +71,15 @@ class Category(enum.StrEnum):
     @property
     def helps(self) -> Helps:
         """The retry advice for this category."""
-        return _MEANS[self][0]
+        return _POLICIES[self][0]
 
     @property
     def severity(self) -> Severity:
         """The severity of this category."""
-        return _MEANS[self][1]
+        return _POLICIES[self][1]
 
 
-_MEANS: Mapping[Category, tuple[Helps, Severity]] = {
+_POLICIES: Mapping[Category, tuple[Helps, Severity]] = {
     Category.PROGRAM: (Helps.NEVER, Severity.WARNING),
     Category.REQUEST: (Helps.NEVER, Severity.WARNING),
     Category.SETTING: (Helps.PERSON, Severity.ERROR),
@@ -288,7 +288,7 @@ OURS: Mapping[str, Known] = {
 
 #: Exception class names from DSPy, OpenAI, Anthropic, LiteLLM, HTTP clients and Python, followed by the codes that our
 #: model clients use for server failures.
-_THEIRS: Mapping[str, Category] = {
+_THIRD_PARTY: Mapping[str, Category] = {
     name: category
     for category, names in {
         Category.REQUEST: (
@@ -314,7 +314,7 @@ _THEIRS: Mapping[str, Category] = {
 _BY_CODE: Mapping[str, Known] = {known.code: known for known in OURS.values() if known.code}
 _BY_NAME: Mapping[str, Category] = {
     **{name: known.category for table in (_BY_CODE, OURS) for name, known in table.items()},
-    **_THEIRS,
+    **_THIRD_PARTY,
 }
 
 

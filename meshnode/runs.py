@@ -24,9 +24,9 @@ from meshnode.evaluation.comparison import Comparison, compare, diff_of
 from meshnode.evaluation.journal import SPAN
 from meshnode.evaluation.results import percent
 from meshnode.evaluation.store import default_url, open_runs
-from meshnode.evaluation.store.run_liveness import standing
-from meshnode.evaluation.store.runs import LAST, Finished, Point, Run, Runs, Scored, run_called
-from meshnode.evaluation.stored_row import KeptRow, account_of, to_kept
+from meshnode.evaluation.store.run_liveness import run_status
+from meshnode.evaluation.store.runs import LAST, Finished, Point, Run, Runs, Scored, resolve_run
+from meshnode.evaluation.stored_row import KeptRow, account_of, to_stored_row
 from meshnode.evaluation.table_export import frame, html_table
 from meshnode.optimisation.history import KIND, load_trials
 from meshnode.usage import Tally, Use
@@ -61,7 +61,7 @@ def newest(limit: int = 20, *, runs: str | None = None) -> list[Run]:
 
 def find(store: Runs, run: str) -> KeptRun:
     """Find a run in an open store. "last" means the newest, unless a run has that name."""
-    return KeptRun(store, run_called(store, run))
+    return KeptRun(store, resolve_run(store, run))
 
 
 class KeptRun:
@@ -94,9 +94,9 @@ class KeptRun:
     @property
     def score(self) -> float:
         """The mean score of the completed examples, times 100. For an optimisation, the best trial's score."""
-        told = (self.run.summary or {}).get("score")
-        if told is not None:
-            return float(told)
+        stored_score = (self.run.summary or {}).get("score")
+        if stored_score is not None:
+            return float(stored_score)
         scores = self.scores()
         return percent(sum(one.score for one in scores), len(scores))
 
@@ -105,10 +105,10 @@ class KeptRun:
         """The evaluated program state, or an optimisation's best state. None means the initial state."""
         if (best := (self.run.summary or {}).get("state")) is not None:
             return dict(best)
-        if self.run.kind != "evaluation" or (kept := self._store.load_checkpoint(self.run_id)) is None:
+        if self.run.kind != "evaluation" or (checkpoint := self._store.load_checkpoint(self.run_id)) is None:
             return None
         try:
-            return from_json(kept.state, dict[str, Any])
+            return from_json(checkpoint.state, dict[str, Any])
         except UNDECODABLE:
             return None
 
@@ -137,7 +137,7 @@ class KeptRun:
         for at in range(0, len(chosen), PAGE):
             page = [first + one.index for one in chosen[at : at + PAGE]]
             found = {row.index: row for row in self._store.load_rows(self.run_id, page)}
-            yield from (to_kept(found[index], first) for index in page if index in found)
+            yield from (to_stored_row(found[index], first) for index in page if index in found)
 
     def predicted(self) -> Collection[str]:
         """Return the output field names of the first successful row; empty if all rows failed."""
@@ -210,7 +210,7 @@ class KeptRun:
 
     def __repr__(self) -> str:
         score = f", score {self.score:.2f}" if self.is_scored else ""
-        return f"<run {self.run_id}: {self.run.kind} of {self.program}, {standing(self.run)}{score}>"
+        return f"<run {self.run_id}: {self.run.kind} of {self.program}, {run_status(self.run)}{score}>"
 
     def _repr_html_(self) -> str:
         return html_table(repr(self)[1:-1], self.rows(worst=10))

@@ -67,25 +67,25 @@ class Tally:
         """Count one request. `error` is None on success. `money` is as in `Use`, or None if unknown."""
         failed = error is not None
         tokens = (int(prompt_tokens), int(completion_tokens))
-        said = hide_in_text(error)[:MAX_ERROR] if error else ""
+        message = hide_in_text(error)[:MAX_ERROR] if error else ""
         priced = (int(money is not None), money or 0)
-        self.add([Use(readable(model), not failed, failed, *tokens, int(failed), said, *priced)])
+        self.add([Use(readable(model), not failed, failed, *tokens, int(failed), message, *priced)])
 
     def add(self, uses: Iterable[Use]) -> None:
         """Merge usage records into the counters."""
         with self._lock:
-            for told in uses:
-                known = told.model in self._uses or len(self._uses) < MAX_MODELS
-                name = told.model if known else OTHER
+            for record in uses:
+                known = record.model in self._uses or len(self._uses) < MAX_MODELS
+                name = record.model if known else OTHER
                 use = self._uses.setdefault(name, Use(name))
-                use.answered += told.answered
-                use.failed += told.failed
-                use.prompt_tokens += told.prompt_tokens
-                use.completion_tokens += told.completion_tokens
-                use.priced += told.priced
-                use.money += told.money
-                use.failing = told.failing if told.answered else use.failing + told.failing
-                use.error = told.error if told.failing else "" if told.answered else use.error
+                use.answered += record.answered
+                use.failed += record.failed
+                use.prompt_tokens += record.prompt_tokens
+                use.completion_tokens += record.completion_tokens
+                use.priced += record.priced
+                use.money += record.money
+                use.failing = record.failing if record.answered else use.failing + record.failing
+                use.error = record.error if record.failing else "" if record.answered else use.error
 
     def take(self) -> list[Use]:
         """Return the counters and reset them."""
@@ -102,9 +102,9 @@ class Tally:
 
 
 def _plain(use: Use) -> dict[str, Any]:
-    told = msgspec.structs.asdict(use)
-    priced, money = told.pop("priced"), told.pop("money")
-    return {**told, "cost_usd": money / 1e9} if priced else told
+    record = msgspec.structs.asdict(use)
+    priced, money = record.pop("priced"), record.pop("money")
+    return {**record, "cost_usd": money / 1e9} if priced else record
 
 
 def use_of(told: Mapping[str, Any]) -> Use:
@@ -114,7 +114,7 @@ def use_of(told: Mapping[str, Any]) -> Use:
     return Use(**values) if usd is None else Use(**values, priced=1, money=round(usd * 1e9))
 
 
-_of_this_process = Tally()
+_process_tally = Tally()
 #: The current run's tally, which also counts each request; see `meshnode.account`.
 counted_also: ContextVar[Tally | None] = ContextVar("meshnode_counted_also", default=None)
 
@@ -137,10 +137,10 @@ def count(
     """
     if error is not None and TASK_CANCELLED in error:
         return
-    for tally in (_of_this_process, counted_also.get() or run):
+    for tally in (_process_tally, counted_also.get() or run):
         if tally is not None:
             tokens = {"prompt_tokens": prompt_tokens, "completion_tokens": completion_tokens}
             tally.count(model, **tokens, error=error, money=money)
 
 
-take = _of_this_process.take
+take = _process_tally.take

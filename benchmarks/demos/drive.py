@@ -28,15 +28,15 @@ from meshnode.evaluation import metrics
 from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
 from meshnode.mesh import Member, Mesh, State
 from meshnode.optimisation.demos import Selection
-from meshnode.optimisation.demos.journal import Kept
-from meshnode.optimisation.demos.program_runner import Bench
+from meshnode.optimisation.demos.journal import SignedMessageLog
+from meshnode.optimisation.demos.program_runner import CandidateRunner
 from meshnode.optimisation.demos.result import selection_of
-from meshnode.optimisation.demos.round_spec import Task
+from meshnode.optimisation.demos.round_spec import RoundSpec
 from meshnode.optimisation.demos.validator import Said, Validator
 from tests.meshnode.instant_state import InstantState
 
 DEADLINE_S = 3600.0  # never reached: no step is cut short, so what is chosen does not hang on this machine's speed
-MakeBench = Callable[[Mesh, Task], Bench]
+MakeBench = Callable[[Mesh, RoundSpec], CandidateRunner]
 
 
 @lru_cache(maxsize=256)  # some demos are shown with several examples
@@ -85,7 +85,7 @@ class Held:
 
     state: RoundState
     chosen: Selection
-    benches: dict[str, Bench]
+    benches: dict[str, CandidateRunner]
 
 
 def keys_of(seed: int, nodes: int) -> dict[str, Ed25519PrivateKey]:
@@ -94,16 +94,18 @@ def keys_of(seed: int, nodes: int) -> dict[str, Ed25519PrivateKey]:
     return {node_id_of(key.public_key().public_bytes_raw()): key for key in keys}
 
 
-def task_of(round_id: str, train: Sequence[Example]) -> Task:
+def task_of(round_id: str, train: Sequence[Example]) -> RoundSpec:
     """What the validators of a round are told."""
     state = msgspec.json.encode(teacher(train))
-    return Task(round_id, PROGRAM, "exact", pack([dict(one) for one in train]), DEADLINE_S, state=state)
+    return RoundSpec(round_id, PROGRAM, "exact", pack([dict(one) for one in train]), DEADLINE_S, state=state)
 
 
 async def hold(
-    task: Task, keys: Mapping[str, Ed25519PrivateKey], k: int, liars: Mapping[str, MakeBench] | None = None
+    task: RoundSpec, keys: Mapping[str, Ed25519PrivateKey], k: int, liars: Mapping[str, MakeBench] | None = None
 ) -> Held:
-    """Hold a round; `liars`: node ids with what they run in place of a `Bench`. Raises RuntimeError if undecided."""
+    """Hold a round; `liars`: node ids with what they run in place of a `CandidateRunner`. Raises RuntimeError if
+    undecided.
+    """
     log = InstantState()
     log.machine = Machine(verify=verify)  # one that takes part in rounds
     log.machine.apply(1, clients.encode(clients.Open()))
@@ -111,14 +113,14 @@ async def hold(
     await log.propose(OpenRound(task.round_id, "study", public, Rules(task.program, k)))
     desks: dict[str, Desk] = {}
     validators: list[Validator] = []
-    benches: dict[str, Bench] = {}
+    benches: dict[str, CandidateRunner] = {}
     for name, key in keys.items():
         me = Member(name=name, node_id=name, state="alive", address="", programs=frozenset({PROGRAM}), slots=4)
         desks[name] = Desk(me, log, desks)
         mesh = cast("Mesh", desks[name])  # as much of one as a validator uses
-        benches[name] = (liars or {}).get(name, Bench)(mesh, task)
-        validator = Validator(mesh, task, key.sign, Kept(None), bench=benches[name])
-        desks[name].hear = validator.hear
+        benches[name] = (liars or {}).get(name, CandidateRunner)(mesh, task)
+        validator = Validator(mesh, task, key.sign, SignedMessageLog(None), bench=benches[name])
+        desks[name].hear = validator.receive
         validators.append(validator)
     await asyncio.gather(*(validator.run() for validator in validators))
     state = log.machine.rounds.get(task.round_id)

@@ -17,14 +17,14 @@ import msgspec
 
 from consensus.selection.candidates import Merged
 from consensus.selection.scores import SCALE
-from meshnode.optimisation.demos.program_runner import Bench
-from meshnode.optimisation.demos.provenance import written
+from meshnode.optimisation.demos.program_runner import CandidateRunner
+from meshnode.optimisation.demos.provenance import encode_demo
 from meshnode.optimisation.demos.trace import LABELLED
 
 _TRACE = msgspec.json.encode([{"says": "a run that never was"}])
 
 
-class Clumsy(Bench):
+class Clumsy(CandidateRunner):
     """Praises its own candidates, which teach what is wrong, and damns the others'."""
 
     async def demos(self, indices: Iterable[int], most: int, seed: str, until: float) -> list[tuple[bytes, bytes]]:
@@ -43,7 +43,7 @@ class Clumsy(Bench):
     def _wrong(self, index: int, chance: random.Random) -> bytes:
         example = self.examples[index]
         others = sorted({one["answer"] for one in self.examples} - {example["answer"]})
-        return written({**example, "answer": chance.choice(others)})
+        return encode_demo({**example, "answer": chance.choice(others)})
 
 
 class Cunning(Clumsy):
@@ -54,5 +54,5 @@ class Cunning(Clumsy):
         share = sorted(indices)
         counted = Counter(self.examples[index]["answer"] for index in share)
         share.sort(key=lambda index: (-counted[self.examples[index]["answer"]], self.examples[index]["answer"]))
-        self.lies = list(dict.fromkeys(written(self.examples[index]) for index in share))[:most]
+        self.lies = list(dict.fromkeys(encode_demo(self.examples[index]) for index in share))[:most]
         return [(demo, LABELLED) for demo in self.lies]

@@ -35,8 +35,8 @@ from consensus.selection.candidates import Candidate, Merged, merge
 from consensus.selection.choice import Weights, choose
 from consensus.selection.scores import SCALE, qualities
 from examples.docstrings import Example
-from meshnode.optimisation.demos.program_runner import Bench
-from meshnode.optimisation.demos.round_spec import Task
+from meshnode.optimisation.demos.program_runner import CandidateRunner
+from meshnode.optimisation.demos.round_spec import RoundSpec
 
 NODES = 4
 DRAWS = 4
@@ -128,14 +128,14 @@ def tune_seed(seed: int, k: int) -> dict[int, float]:
     return _by_diversity(honest, k, dev)
 
 
-async def _bootstrapped(bench: Bench, task: Task, place: int, name: str, k: int) -> list[Any]:
+async def _bootstrapped(bench: CandidateRunner, task: RoundSpec, place: int, name: str, k: int) -> list[Any]:
     """The first k of a node's share that went well."""
     until = asyncio.get_running_loop().time() + task.deadline_s
     found = await bench.demos(bench.source[place::NODES], candidates_each(NODES), f"{task.round_id}/{name}", until)
     return [msgspec.json.decode(demo) for demo, _ in found[:k]]
 
 
-async def _alone(bench: Bench, task: Task, k: int) -> list[Any]:
+async def _alone(bench: CandidateRunner, task: RoundSpec, k: int) -> list[Any]:
     """As `meshnode.optimisation.demos.select` chooses without the mesh."""
     until = asyncio.get_running_loop().time() + task.deadline_s
     found = await bench.demos(bench.source, 4 * k, task.round_id, until)

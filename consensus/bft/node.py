@@ -147,7 +147,7 @@ class Simplex:
         # What we signed, by iteration and phase. Invariant: never two digests for one key, and never both DUMMY and
         # FINALIZE in one iteration.
         self._signed = {(ballot.iteration, ballot.phase): ballot.value_digest for ballot in signed}
-        self._mine: dict[tuple[int, int], Vote] = {}
+        self._own_votes: dict[tuple[int, int], Vote] = {}
         # The first vote of each validator for each iteration and phase: a second, different one is equivocation.
         self._votes: dict[tuple[int, int], dict[str, Vote]] = {}
         self._certificates: dict[tuple[int, int], Certificate] = {}
@@ -216,7 +216,7 @@ class Simplex:
                 self._on_proposal(message, effects)
         return effects
 
-    def heard(self) -> tuple[int, int]:
+    def vote_progress(self) -> tuple[int, int]:
         """Return progress for monitoring: the iteration, and the top vote count in its latest phase."""
         for iteration in (self.iteration, self.iteration - 1):
             for phase in (Phase.FINALIZE, Phase.NOTARIZE):
@@ -241,20 +241,20 @@ class Simplex:
     def _cast(self, iteration: int, phase: Phase, digest: bytes, effects: list[Effect]) -> Vote | None:
         if not self._may_sign(iteration, phase, digest) or self.me not in self.round.validators:
             return None
-        vote = self._mine.get((iteration, phase))
+        vote = self._own_votes.get((iteration, phase))
         if vote is None:
             if (iteration, phase) not in self._signed:
                 answered = self._certificates.get((iteration, Phase.NOTARIZE)) if phase is Phase.FINALIZE else None
-                effects.append(Persist(iteration, phase, digest, self._to_keep(phase, digest), answered))
+                effects.append(Persist(iteration, phase, digest, self._value_to_persist(phase, digest), answered))
                 self._signed[iteration, phase] = digest
             signature = self._sign(self.round.ballot(iteration, phase, digest).encode())
-            vote = self._mine[iteration, phase] = Vote(iteration, phase, digest, self.me, signature)
+            vote = self._own_votes[iteration, phase] = Vote(iteration, phase, digest, self.me, signature)
             if phase is not Phase.PROPOSE:
                 effects.append(Send(vote))
                 self._count(vote, effects)
         return vote
 
-    def _to_keep(self, phase: Phase, digest: bytes) -> bytes:
+    def _value_to_persist(self, phase: Phase, digest: bytes) -> bytes:
         if phase is not Phase.NOTARIZE or digest in self._durable:
             return b""
         self._durable.add(digest)
@@ -294,8 +294,8 @@ class Simplex:
         return next((i for i in range(before - 1, 0, -1) if (i, Phase.NOTARIZE) in self._certificates), 0)
 
     def _maybe_time_out(self, effects: list[Effect]) -> None:
-        patience = self._timing.timeout + self._timing.growth * (self.iteration - 1)
-        if self._ticks - self._entered_at >= patience:
+        timeout = self._timing.timeout + self._timing.growth * (self.iteration - 1)
+        if self._ticks - self._entered_at >= timeout:
             self._cast(self.iteration, Phase.DUMMY, DUMMY, effects)
 
     def _maybe_advance(self, effects: list[Effect]) -> None:
@@ -319,9 +319,9 @@ class Simplex:
         if not self._in_reach(iteration) or self.decision is not None:
             return
         vote = Vote(iteration, Phase.PROPOSE, digest, self.round.leader(iteration), proposal.signature)
-        if not self._holds(vote):
+        if not self._is_valid(vote):
             return
-        self._keep(vote, effects)
+        self._record_vote(vote, effects)
         first = self._votes[iteration, Phase.PROPOSE][vote.signer].value_digest == digest
         if not first and not certified:
             return  # a second proposal: only worth keeping if the others certified that one
@@ -360,12 +360,12 @@ class Simplex:
         if (vote.phase == Phase.DUMMY) != (vote.value_digest == DUMMY):
             return
         known = self._votes.get((vote.iteration, vote.phase), {}).get(vote.signer)
-        if known == vote or not self._holds(vote):
+        if known == vote or not self._is_valid(vote):
             return
         self._count(vote, effects)
 
     def _count(self, vote: Vote, effects: list[Effect]) -> None:
-        if not self._keep(vote, effects):
+        if not self._record_vote(vote, effects):
             return
         key = (vote.iteration, vote.phase)
         agreeing = sorted(
@@ -374,9 +374,9 @@ class Simplex:
             if other.value_digest == vote.value_digest
         )
         if len(agreeing) >= self.round.quorum:
-            self._take(Certificate(*key, vote.value_digest, tuple(agreeing)), effects)
+            self._accept_certificate(Certificate(*key, vote.value_digest, tuple(agreeing)), effects)
 
-    def _keep(self, vote: Vote, effects: list[Effect]) -> bool:
+    def _record_vote(self, vote: Vote, effects: list[Effect]) -> bool:
         votes = self._votes.setdefault((vote.iteration, vote.phase), {})
         first = votes.setdefault(vote.signer, vote)
         if first is not vote and first.value_digest != vote.value_digest:
@@ -402,9 +402,9 @@ class Simplex:
         if key in self._certificates or not (ends or self._in_reach(certificate.iteration)):
             return
         if certificate_error(certificate, self.round, self._verify) is None:
-            self._take(certificate, effects, sender)
+            self._accept_certificate(certificate, effects, sender)
 
-    def _take(self, certificate: Certificate, effects: list[Effect], sender: str = "") -> None:
+    def _accept_certificate(self, certificate: Certificate, effects: list[Effect], sender: str = "") -> None:
         key = (certificate.iteration, certificate.phase)
         if key in self._certificates:
             return
@@ -432,7 +432,7 @@ class Simplex:
     # Catch-up: any message may be lost, so state is resent periodically.
 
     def _resend(self, effects: list[Effect]) -> None:
-        for (iteration, phase), vote in self._mine.items():
+        for (iteration, phase), vote in self._own_votes.items():
             if iteration >= self.iteration - 1 and phase != Phase.PROPOSE:
                 effects.append(Send(vote))
         proposal = self._proposals.get(self.iteration)
@@ -480,7 +480,7 @@ class Simplex:
     def _in_reach(self, iteration: int) -> bool:
         return 1 <= iteration <= self.iteration + ITERATIONS_AHEAD
 
-    def _holds(self, vote: Vote) -> bool:
+    def _is_valid(self, vote: Vote) -> bool:
         key = self.round.validators.get(vote.signer)
         if key is None or len(vote.value_digest) != len(DUMMY) or len(vote.signature) != SIGNATURE_BYTES:
             return False
@@ -489,7 +489,7 @@ class Simplex:
         )
 
     def _reason(self) -> str:
-        heard = {signer for votes in self._votes.values() for signer in votes} | {self.me}
-        if len(heard) < self.round.quorum:
-            return f"heard from {len(heard)} of {self.round.n} validators, {self.round.quorum} are needed"
+        signers = {signer for votes in self._votes.values() for signer in votes} | {self.me}
+        if len(signers) < self.round.quorum:
+            return f"heard from {len(signers)} of {self.round.n} validators, {self.round.quorum} are needed"
         return f"no agreement after {self.iteration} iterations"

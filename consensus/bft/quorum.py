@@ -60,8 +60,8 @@ class Round:
         Like Chord's fingers (Stoica et al., 2001), this reaches everyone in ceil(log2 n) hops with as many sends each.
         A faulty relay breaks only some routes, and a validator that is missed catches up with `Status`.
         """
-        place = self.order.index(node_id)
-        return tuple(self.order[(place + (1 << step)) % self.n] for step in range((self.n - 1).bit_length()))
+        position = self.order.index(node_id)
+        return tuple(self.order[(position + (1 << step)) % self.n] for step in range((self.n - 1).bit_length()))
 
     def ballot(self, iteration: int, phase: int, value_digest: bytes) -> Ballot:
         """Build the ballot to sign for a vote in this round."""

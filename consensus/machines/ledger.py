@@ -41,7 +41,7 @@ WINDOW_MS = 60_000 + SLICE_MS + 700
 _CELL_MS = 500
 _PERIOD_BITS = 20  # enough for 2,871 years of days
 SILENT_MS = 15_000  # budget lease holders report three times per this interval
-AT_ONCE = 20  # minimum burst size, capped by the limit
+MIN_BURST = 20  # minimum burst size, capped by the limit
 NANO = 1_000_000_000  # money is counted in billionths
 
 Kind: TypeAlias = Literal["requests", "tokens", "parallel", "money"]
@@ -148,7 +148,7 @@ class Taken(msgspec.Struct, array_like=True, frozen=True, tag="taken"):
 Result: TypeAlias = Limited | Taken | Refusal
 
 
-class Purse(msgspec.Struct, array_like=True):
+class BudgetGrant(msgspec.Struct, array_like=True):
     """One node's budget lease and the log time of its last report. Invariant: spent <= held."""
 
     life: int
@@ -157,7 +157,7 @@ class Purse(msgspec.Struct, array_like=True):
     heard_ms: int = 0
 
 
-class Places(msgspec.Struct, array_like=True):
+class SlotGrant(msgspec.Struct, array_like=True):
     """One node's concurrency slots, leased until log time `lapses_ms`."""
 
     held: int
@@ -168,21 +168,21 @@ class Period(msgspec.Struct, array_like=True):
     """One budget period. `gone` is the amount held by node processes that have ended."""
 
     gone: int = 0
-    purses: dict[str, Purse] = {}
+    purses: dict[str, BudgetGrant] = {}
 
     def held(self) -> int:
         """Return the amount spent or leased."""
-        return self.gone + sum(purse.held for purse in self.purses.values())
+        return self.gone + sum(lease.held for lease in self.purses.values())
 
     def spent(self) -> int:
         """Return the amount that counts as spent."""
-        return self.gone + sum(purse.spent for purse in self.purses.values())
+        return self.gone + sum(lease.spent for lease in self.purses.values())
 
     def settled(self, log_ms: int) -> int:
         """Return the unrecoverable amount: spending plus the leases of unresponsive nodes."""
         silent_ms = log_ms - SILENT_MS
         return self.gone + sum(
-            purse.held if purse.heard_ms < silent_ms else purse.spent for purse in self.purses.values()
+            lease.held if lease.heard_ms < silent_ms else lease.spent for lease in self.purses.values()
         )
 
 
@@ -198,7 +198,7 @@ class Account(msgspec.Struct, array_like=True):
     ordered: Rules = NONE
     cells: dict[str, list[list[int]]] = {}
     paces: dict[str, tuple[int, int]] = {}
-    places: dict[str, Places] = {}
+    places: dict[str, SlotGrant] = {}
     periods: dict[int, Period] = {}
     number: int = 0
     learned: Rules = NONE
@@ -320,36 +320,36 @@ class Ledger:
         if len(nodes) >= MAX_NODES:
             del nodes[next(iter(nodes))]
         nodes[take.node] = (take.life, take.serial)
-        return Taken(tuple(self._give(log_ms, take, want) for want in take.wants))
+        return Taken(tuple(self._grant(log_ms, take, want) for want in take.wants))
 
-    def _give(self, log_ms: int, take: Take, want: Want) -> Given:
+    def _grant(self, log_ms: int, take: Take, want: Want) -> Given:
         account = self._state.accounts.get(want.account)
         if account is None:
             return Given(want.wants)  # the limit was just removed
         limit = getattr(account.rules, want.kind)
         if want.kind == "money":
-            return _money(account, limit, log_ms, take, want)
+            return _grant_budget(account, limit, log_ms, take, want)
         if not limit:
             return Given(want.wants)
         if want.kind == "parallel":
-            return _places(account, limit, log_ms, take, want)
-        return _window(account, limit, log_ms, want)
+            return _grant_slots(account, limit, log_ms, take, want)
+        return _grant_rate(account, limit, log_ms, want)
 
 
-def _window(account: Account, limit: int, log_ms: int, want: Want) -> Given:
+def _grant_rate(account: Account, limit: int, log_ms: int, want: Want) -> Given:
     """Grant as many requests or tokens as the sliding window and pacing allow."""
     cells = account.cells.setdefault(want.kind, [])
     while cells and (cells[0][0] + 1) * _CELL_MS <= log_ms - WINDOW_MS:
         del cells[0]
     room = limit - sum(amount for _, amount in cells)
     need = max(1, want.need)
-    at_once = 1000 * max(limit // 4, min(limit, AT_ONCE))
-    level, since_ms = account.paces.get(want.kind, (at_once, log_ms))
-    level = min(at_once, level + (log_ms - since_ms) * limit // 60)
+    burst = 1000 * max(limit // 4, min(limit, MIN_BURST))
+    level, since_ms = account.paces.get(want.kind, (burst, log_ms))
+    level = min(burst, level + (log_ms - since_ms) * limit // 60)
     if room < need:
         account.paces[want.kind] = (min(level, 0), log_ms)  # no burst when capacity frees up
-        return Given(0, _frees(cells, need - room, log_ms))
-    lacking = min(1000 * need, at_once) - level
+        return Given(0, _ms_until_free(cells, need - room, log_ms))
+    lacking = min(1000 * need, burst) - level
     if lacking > 0:
         account.paces[want.kind] = (level, log_ms)
         return Given(0, 1 + lacking * 60 // limit)
@@ -363,7 +363,7 @@ def _window(account: Account, limit: int, log_ms: int, want: Want) -> Given:
     return Given(amount)
 
 
-def _frees(cells: list[list[int]], missing: int, log_ms: int) -> int:
+def _ms_until_free(cells: list[list[int]], missing: int, log_ms: int) -> int:
     """Return the milliseconds until `missing` units have left the window."""
     for cell, amount in cells:
         missing -= amount
@@ -372,47 +372,47 @@ def _frees(cells: list[list[int]], missing: int, log_ms: int) -> int:
     return WINDOW_MS  # the request exceeds the limit itself
 
 
-def _places(account: Account, limit: int, log_ms: int, take: Take, want: Want) -> Given:
+def _grant_slots(account: Account, limit: int, log_ms: int, take: Take, want: Want) -> Given:
     """Grant, renew or release a node's concurrency slots."""
-    places = account.places
-    for node in [node for node, each in places.items() if each.lapses_ms <= log_ms]:
-        del places[node]
-    own = places.pop(take.node, None)
+    slots = account.places
+    for node in [node for node, each in slots.items() if each.lapses_ms <= log_ms]:
+        del slots[node]
+    own = slots.pop(take.node, None)
     before = own.held if own is not None else 0
-    room = max(0, limit - sum(each.held for each in places.values()))
+    room = max(0, limit - sum(each.held for each in slots.values()))
     held = min(want.wants, room)
     if held > before:  # take half of the free slots, leaving some for other nodes
         held = min(held, max(want.need, before + (room - before) // 2))
     held = max(held, want.used)
     if held:
-        places[take.node] = Places(held, log_ms + take.lapse_ms)
+        slots[take.node] = SlotGrant(held, log_ms + take.lapse_ms)
     return Given(held, 0 if held >= want.need else 1)
 
 
-def _money(account: Account, budget: int, log_ms: int, take: Take, want: Want) -> Given:
+def _grant_budget(account: Account, budget: int, log_ms: int, take: Take, want: Want) -> Given:
     """Resize a node's budget lease. Reported spending counts even if it exceeds the lease."""
     period = _period(account, want.period)
-    purse = period.purses.get(take.node)
-    if purse is None or purse.life != take.life:
-        if purse is not None:
-            period.gone += purse.held  # the previous process may have spent all of it
-        purse = period.purses[take.node] = Purse(take.life)
-    purse.spent = max(purse.spent, want.used)
-    purse.held = max(purse.held, purse.spent)
-    purse.heard_ms = log_ms
-    if want.wants <= purse.held:
-        purse.held = max(want.wants, purse.spent)
-        return Given(purse.held)
+    lease = period.purses.get(take.node)
+    if lease is None or lease.life != take.life:
+        if lease is not None:
+            period.gone += lease.held  # the previous process may have spent all of it
+        lease = period.purses[take.node] = BudgetGrant(take.life)
+    lease.spent = max(lease.spent, want.used)
+    lease.held = max(lease.held, lease.spent)
+    lease.heard_ms = log_ms
+    if want.wants <= lease.held:
+        lease.held = max(want.wants, lease.spent)
+        return Given(lease.held)
     if not budget:
-        purse.held = want.wants
-        return Given(purse.held)
+        lease.held = want.wants
+        return Given(lease.held)
     room = max(0, budget - period.held())
-    more = want.need - purse.held
+    more = want.need - lease.held
     if more <= room:
         # Leases shrink with the remaining budget, which limits the loss when a node dies.
-        purse.held += max(more, min(want.wants - purse.held, room // 8))
-        return Given(purse.held)
-    return Given(purse.held, 1, budget - (period.settled(log_ms) - purse.spent))
+        lease.held += max(more, min(want.wants - lease.held, room // 8))
+        return Given(lease.held)
+    return Given(lease.held, 1, budget - (period.settled(log_ms) - lease.spent))
 
 
 def _period(account: Account, index: int) -> Period:

@@ -214,13 +214,13 @@ class Rounds:
             state = self._next(index, command)
         except RefusedByRule as error:
             return error.refusal, None
-        answer = RoundAt(state.phase, state.spoken)
+        result = RoundAt(state.phase, state.spoken)
         if self._by_id.get(state.id) == state:
-            return answer, None
+            return result, None
         self._by_id[state.id] = state
         while len(self._by_id) > MAX_ROUNDS:
             del self._by_id[next(iter(self._by_id))]
-        return answer, RoundChange(state.id, state.phase, state.spoken, index)
+        return result, RoundChange(state.id, state.phase, state.spoken, index)
 
     def _next(self, index: int, command: Command) -> RoundState:
         if self._verify is None:
@@ -232,9 +232,9 @@ class Rounds:
             raise refuse(command.round, "unknown", "there is no such round (any more); open a new one")
         match command:
             case Submit():
-                return _go_on(_submit(state, command, self._verify))
+                return _advance_if_complete(_submit(state, command, self._verify))
             case Commit():
-                return _go_on(_commit(state, command.commitment, self._verify))
+                return _advance_if_complete(_commit(state, command.commitment, self._verify))
             case Show():
                 return _show(state, command.reveal, self._verify)
             case Proceed():
@@ -250,8 +250,8 @@ class Rounds:
             raise refuse(command.id, "validators", f"a round has 1 to {MAX_VALIDATORS} validators")
         if any(len(key) != KEY_BYTES or len(node) > MAX_NAME_LENGTH for node, key in command.validators.items()):
             raise refuse(command.id, "validators", f"a validator is a node's id and its key of {KEY_BYTES} bytes")
-        if (wrong := command.rules.error()) is not None:
-            raise refuse(command.id, "rules", wrong)
+        if (problem := command.rules.error()) is not None:
+            raise refuse(command.id, "rules", problem)
         known = self._by_id.get(command.id)
         if known is None:
             ordered = dict(sorted(command.validators.items()))
@@ -265,9 +265,9 @@ def _submit(state: RoundState, command: Submit, verify: Verify) -> RoundState:
     if command.node_id in state.submitted:
         return _repeated(state, [c for c in state.candidates if c.node_id == command.node_id], command.candidates)
     _expect(state, "candidates", command.node_id)
-    most = candidates_each(len(state.validators))
-    if len(command.candidates) > most or len({one.digest for one in command.candidates}) != len(command.candidates):
-        raise refuse(state.id, "limit", f"a validator submits at most {most} candidates, each once")
+    limit = candidates_each(len(state.validators))
+    if len(command.candidates) > limit or len({one.digest for one in command.candidates}) != len(command.candidates):
+        raise refuse(state.id, "limit", f"a validator submits at most {limit} candidates, each once")
     if sum(one.size for one in command.candidates) > MAX_SUBMISSION_BYTES:
         raise refuse(state.id, "limit", f"the candidates have more than {MAX_SUBMISSION_BYTES} bytes")
     the_round = state.round
@@ -276,8 +276,8 @@ def _submit(state: RoundState, command: Submit, verify: Verify) -> RoundState:
     for candidate in command.candidates:
         if candidate.node_id != command.node_id:
             raise refuse(state.id, "signature", "a validator submits its own candidates only")
-        if (wrong := candidate_error(candidate, the_round, verify)) is not None:
-            raise refuse(state.id, "signature", wrong)
+        if (problem := candidate_error(candidate, the_round, verify)) is not None:
+            raise refuse(state.id, "signature", problem)
     return msgspec.structs.replace(
         state,
         submitted=(*state.submitted, command.node_id),
@@ -304,9 +304,9 @@ def _show(state: RoundState, reveal: Reveal, verify: Verify) -> RoundState:
     _expect(state, "reveals", reveal.node_id)
     merged = state.merged
     promised = next((one for one in state.commitments if one.node_id == reveal.node_id), None)
-    wrong = reveal_error(reveal, promised, set_digest(merged), len(merged), state.round, verify)
-    if wrong is not None:
-        raise refuse(state.id, "reveal", wrong)
+    problem = reveal_error(reveal, promised, set_digest(merged), len(merged), state.round, verify)
+    if problem is not None:
+        raise refuse(state.id, "reveal", problem)
     return msgspec.structs.replace(state, reveals=(*state.reveals, reveal))
 
 
@@ -326,8 +326,8 @@ def _settle(state: RoundState, command: Settle, verify: Verify) -> RoundState:
         if command.value != state.value:
             raise refuse(state.id, "conflict", "the round has decided something else")
         return state
-    if (wrong := state.value_error(command.value, verify)) is not None:
-        raise refuse(state.id, "value", wrong)
+    if (problem := state.value_error(command.value, verify)) is not None:
+        raise refuse(state.id, "value", problem)
     if not proves(command.certificate, digest_of(command.value), state.round, verify):
         raise refuse(state.id, "certificate", "the certificate does not prove this value")
     return msgspec.structs.replace(state, phase="decided", value=command.value, certificate=command.certificate)
@@ -336,7 +336,7 @@ def _settle(state: RoundState, command: Settle, verify: Verify) -> RoundState:
 _AFTER: dict[Phase, Phase] = {"candidates": "commitments", "commitments": "reveals"}
 
 
-def _go_on(state: RoundState) -> RoundState:
+def _advance_if_complete(state: RoundState) -> RoundState:
     """Advance to the next phase if all validators have contributed."""
     if state.phase in _AFTER and state.spoken == len(state.validators):
         return msgspec.structs.replace(state, phase=_AFTER[state.phase])

@@ -38,7 +38,7 @@ _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_./:-]*", re.ASCII)
 _MODULE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*(\.[A-Za-z_][A-Za-z0-9_]*)*", re.ASCII)
 _TYPES: dict[str, type] = {"float": float, "int": int, "bool": bool, "str": str, "choice": str, "module": str}
 # Control characters, line separators, direction marks, zero-width characters and surrogates.
-_UNSEEN = re.compile("[\x00-\x1f\x7f-\xa0\u200b-\u200f\u2028-\u202e\u2060-\u206f\ud800-\udfff\ufeff]")
+_UNPRINTABLE = re.compile("[\x00-\x1f\x7f-\xa0\u200b-\u200f\u2028-\u202e\u2060-\u206f\ud800-\udfff\ufeff]")
 _INT_MIN, _INT_MAX = -(1 << 63), (1 << 63) - 1
 
 
@@ -95,7 +95,7 @@ def checked_value(declaration: Declaration, value: Any) -> Value:
         value = float(value)
     # Compare exact types, because isinstance would accept a bool as an int.
     if type(value) is not _TYPES[kind]:
-        raise refuse(name, "type", f"{_shown(value)} is a {type(value).__name__}, the variable is a {kind}")
+        raise refuse(name, "type", f"{_short_repr(value)} is a {type(value).__name__}, the variable is a {kind}")
     if isinstance(value, (float, int)):
         _check_number(declaration, value)
     elif isinstance(value, str):
@@ -130,10 +130,12 @@ def checked_declaration(declaration: Declaration) -> Declaration:
     name, kind = declaration.name, declaration.kind
     if len(name) > MAX_NAME_LENGTH or not _NAME.fullmatch(name):
         raise refuse(
-            _shown(name), "name", f"a name has at most {MAX_NAME_LENGTH} letters, digits and _ . / : -, a letter first"
+            _short_repr(name),
+            "name",
+            f"a name has at most {MAX_NAME_LENGTH} letters, digits and _ . / : -, a letter first",
         )
     if kind not in KINDS:
-        raise refuse(name, "declaration", f"{_shown(kind)} is none of the types {', '.join(KINDS)}")
+        raise refuse(name, "declaration", f"{_short_repr(kind)} is none of the types {', '.join(KINDS)}")
     ge, le = (_checked_bound(declaration, rule) for rule in ("ge", "le"))
     if ge is not None and le is not None and ge > le:
         raise refuse(name, "declaration", f"ge={ge} is above le={le}")
@@ -168,7 +170,7 @@ def checked_metadata(subject: str, metadata: Mapping[str, str]) -> dict[str, str
             raise refuse(
                 subject,
                 "metadata",
-                f"{_shown(key)} needs text of at most {MAX_METADATA_LENGTH} characters with its key",
+                f"{_short_repr(key)} needs text of at most {MAX_METADATA_LENGTH} characters with its key",
             )
         check_text(subject, key + value)
     return dict(sorted(metadata.items()))
@@ -177,7 +179,7 @@ def checked_metadata(subject: str, metadata: Mapping[str, str]) -> dict[str, str
 def difference(known: Declaration, given: Declaration) -> str | None:
     """Describe the differences between two declarations, or return None if they are equal."""
     differing = [
-        f"{field} is {_written(getattr(known, field))}, not {_written(getattr(given, field))}"
+        f"{field} is {_stable_repr(getattr(known, field))}, not {_stable_repr(getattr(given, field))}"
         for field in Declaration.__struct_fields__
         # Compared with their types: to a variable, 1 and 1.0 and True are different.
         if (type(getattr(known, field)), getattr(known, field)) != (type(getattr(given, field)), getattr(given, field))
@@ -206,9 +208,11 @@ def _check_string(declaration: Declaration, value: str) -> None:
             raise refuse(name, "max_length", f"{len(value)} characters are more than {limit}")
     elif declaration.choices:
         if value not in declaration.choices:
-            raise refuse(name, "choices", f"{_shown(value)} is none of {', '.join(map(_shown, declaration.choices))}")
+            raise refuse(
+                name, "choices", f"{_short_repr(value)} is none of {', '.join(map(_short_repr, declaration.choices))}"
+            )
     elif len(value) > MAX_NAME_LENGTH or not _MODULE.fullmatch(value):
-        raise refuse(name, "type", f"{_shown(value)} is no dotted name of a module")
+        raise refuse(name, "type", f"{_short_repr(value)} is no dotted name of a module")
 
 
 def _checked_bound(declaration: Declaration, rule: str) -> float | int | None:
@@ -221,7 +225,7 @@ def _checked_bound(declaration: Declaration, rule: str) -> float | int | None:
     try:
         checked_value(free, bound)
     except RefusedByRule as error:
-        raise refuse(declaration.name, "declaration", f"{rule}={_written(bound)}: {error}") from None
+        raise refuse(declaration.name, "declaration", f"{rule}={_stable_repr(bound)}: {error}") from None
     return float(bound) if declaration.kind == "float" else bound
 
 
@@ -235,17 +239,17 @@ def check_text(subject: str, text: str) -> None:
             raise refuse(subject, "type", "the text has a character that can't be encoded") from None
 
 
-def _shown(value: Any) -> str:
-    text = _written(value)
+def _short_repr(value: Any) -> str:
+    text = _stable_repr(value)
     return text if len(text) <= 60 else text[:57] + "..."
 
 
-def _written(value: Any) -> str:
+def _stable_repr(value: Any) -> str:
     """Like `repr`, but independent of which characters a Python version considers printable."""
     if type(value) is tuple:
-        return f"({', '.join(map(_written, value))}{',' if len(value) == 1 else ''})"
+        return f"({', '.join(map(_stable_repr, value))}{',' if len(value) == 1 else ''})"
     if type(value) is not str or value.isascii():
         return repr(value)
     quote = '"' if "'" in value and '"' not in value else "'"
     text = value.replace("\\", "\\\\").replace(quote, f"\\{quote}")
-    return f"{quote}{_UNSEEN.sub(lambda found: ascii(found[0])[1:-1], text)}{quote}"
+    return f"{quote}{_UNPRINTABLE.sub(lambda found: ascii(found[0])[1:-1], text)}{quote}"

@@ -293,9 +293,9 @@ class Variables:
         rows = sets.rows()
         if rows is None:
             return None
-        answered = [self.apply_set(version, log_ms, row) for version, row in enumerate(rows, first)]
-        results = [result for result, _ in answered]
-        changes = [change for _, change in answered if change is not None]
+        applied = [self.apply_set(version, log_ms, row) for version, row in enumerate(rows, first)]
+        results = [result for result, _ in applied]
+        changes = [change for _, change in applied if change is not None]
         if results == list(map(Written, range(first, first + len(rows)))):
             return WrittenAll(first, len(rows)), changes
         return results, changes
@@ -339,9 +339,9 @@ class Variables:
         added, history = sum(sizes), known.history
         if max(sizes) > known.longest or self._bytes + added > MAX_TOTAL_BYTES or not "".join(values).isascii():
             return -1
-        pushed_out = max(0, len(history) + len(values) - known.declaration.history)
-        old = sum(_size(change.value, change.metadata) for change in islice(history, pushed_out))
-        return self._bytes + added - old - sum(sizes[: max(0, pushed_out - len(history))])
+        evicted = max(0, len(history) + len(values) - known.declaration.history)
+        old = sum(_size(change.value, change.metadata) for change in islice(history, evicted))
+        return self._bytes + added - old - sum(sizes[: max(0, evicted - len(history))])
 
     def _plain_size(self, known: Variable, command: Set) -> int:
         """Return the total size after this Set, or -1 in the rare case that it needs full validation."""
@@ -405,7 +405,7 @@ class Variables:
         if command.writer:
             _check_writer(name, command.writer)
         if (metadata or type(value) is str) and self._bytes_with(known, value, metadata) > MAX_TOTAL_BYTES:
-            raise _too_much(name)
+            raise _size_limit_error(name)
         return known, value, metadata
 
     def _write(self, version: int, log_ms: int, command: Set | Compare) -> tuple[Result, Change | None]:
@@ -433,8 +433,8 @@ class Variables:
         size = self._bytes + _size(value, metadata)
         if len(history) < history.maxlen:  # type: ignore[operator]  # maxlen is always set
             return size
-        pushed_out = history[0]
-        return size - _size(pushed_out.value, pushed_out.metadata)
+        evicted = history[0]
+        return size - _size(evicted.value, evicted.metadata)
 
     def _register(self, version: int, log_ms: int, command: Register) -> tuple[Result, Change | None]:
         declaration = self._checked_declaration(command)
@@ -481,7 +481,7 @@ def _size(value: Value, metadata: dict[str, str]) -> int:
     return size + sum(len(key) + len(text) for key, text in metadata.items()) if metadata else size
 
 
-def _too_much(name: str) -> RefusedByRule:
+def _size_limit_error(name: str) -> RefusedByRule:
     return refuse(name, "limit", f"all variables together may hold {MAX_TOTAL_BYTES} bytes of text, no more")
 
 

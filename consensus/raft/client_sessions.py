@@ -147,7 +147,7 @@ class Table(msgspec.Struct, array_like=True):
     answers: dict[int, bytes] = {}
     packs: dict[int, tuple[int, bytes]] = {}
 
-    def remembered(self) -> int:
+    def cached_count(self) -> int:
         """Return the number of unacknowledged results."""
         if not self.packs:
             return len(self.answers)
@@ -251,7 +251,7 @@ class ClientSessions:
 
     def _apply_run(self, index: int, command: Run) -> bytes | Outcome:
         """Apply a Run and return its result, or the reason it did not run."""
-        table = self._used(command.session, command.acknowledged)
+        table = self._touch(command.session, command.acknowledged)
         if table is None:
             return _EXPIRED
         return self._run_once(index, table, command.sequence, command.command)
@@ -265,7 +265,7 @@ class ClientSessions:
             return known
         if table.packs and (known := self._packed_answer(table, sequence)) is not None:
             return known
-        if table.remembered() >= self._limit_answers:
+        if table.cached_count() >= self._limit_answers:
             return _UNACKNOWLEDGED
         answers[sequence] = result = self._run(index, command)
         return result
@@ -275,12 +275,12 @@ class ClientSessions:
         packing, first, count = self._packing, command.sequence, command.count
         if packing is None:
             return _MALFORMED
-        table = self._used(command.session, command.acknowledged)
+        table = self._touch(command.session, command.acknowledged)
         if table is None:
             return _EXPIRED
         if (
             first > table.acknowledged
-            and table.remembered() + count <= self._limit_answers
+            and table.cached_count() + count <= self._limit_answers
             and not table.knows_any(first, count)
         ):  # nearly always
             result = packing.run(index, command.commands, count)
@@ -296,7 +296,7 @@ class ClientSessions:
             return _MALFORMED
         return Each([self._run_once(index, table, at, each) for at, each in enumerate(commands, first)])
 
-    def _used(self, session: int, acknowledged: int) -> Table | None:
+    def _touch(self, session: int, acknowledged: int) -> Table | None:
         """Return the session's table and mark it as most recently used."""
         table = self._tables.pop(session, None)
         if table is None:

@@ -51,7 +51,7 @@ class Configuration(msgspec.Struct, array_like=True, frozen=True):
         return frozenset(self.voters + self.outgoing)
 
     @property
-    def life_of(self) -> dict[str, int]:
+    def epoch_of(self) -> dict[str, int]:
         """The log epoch of each current or outgoing voter."""
         return dict(voters_in(self.outgoing, self.outgoing_lives)) | dict(voters_in(self.voters, self.lives))
 
@@ -68,22 +68,22 @@ class Configuration(msgspec.Struct, array_like=True, frozen=True):
     def entering(self, voters: Iterable[str], learners: Iterable[str]) -> Configuration:
         """Return the next configuration towards the given membership: a joint one if the voters change."""
         target = tuple(sorted(set(voters)))
-        listening = tuple(sorted(set(learners)))
+        new_learners = tuple(sorted(set(learners)))
         if target == self.voters:
-            return Configuration(target, listening, (), self.lives)
-        return Configuration(target, listening, self.voters, self._lives_of(target), self.lives)
+            return Configuration(target, new_learners, (), self.lives)
+        return Configuration(target, new_learners, self.voters, self._epochs_of(target), self.lives)
 
-    def entering_lives(self, before: Configuration, lives: Mapping[str, int]) -> Configuration:
+    def with_epochs(self, before: Configuration, lives: Mapping[str, int]) -> Configuration:
         """Return this successor of `before` with updated log epochs; joint if any epoch changes."""
-        living = self._lives_of(self.voters, lives)
-        if living == self.lives:
+        epochs = self._epochs_of(self.voters, lives)
+        if epochs == self.lives:
             return self
-        return Configuration(self.voters, self.learners, before.voters, living, before.lives)
+        return Configuration(self.voters, self.learners, before.voters, epochs, before.lives)
 
-    def _lives_of(self, voters: tuple[str, ...], lives: Mapping[str, int] | None = None) -> tuple[int, ...]:
-        known = self.life_of | dict(lives or {})
-        living = tuple(known.get(voter, 0) for voter in voters)
-        return living if any(living) else ()
+    def _epochs_of(self, voters: tuple[str, ...], lives: Mapping[str, int] | None = None) -> tuple[int, ...]:
+        known = self.epoch_of | dict(lives or {})
+        epochs = tuple(known.get(voter, 0) for voter in voters)
+        return epochs if any(epochs) else ()
 
     def leaving(self) -> Configuration:
         """Return the configuration that follows this joint one."""

@@ -14,7 +14,7 @@ Deferring the send rather than the fsync also saves wake-ups: 11 to 20% of total
 
 from __future__ import annotations
 
-from consensus.raft.replication import office, send_entries
+from consensus.raft.replication import require_leadership, send_entries
 from consensus.raft.state import State
 
 
@@ -35,20 +35,20 @@ def review(state: State) -> None:
 
 def relax(state: State) -> None:
     """Drop the extra prompt voter, to test whether the leader's disk has recovered."""
-    if len(office(state).prompt) > len(state.configuration.voters) // 2:
+    if len(require_leadership(state).prompt) > len(state.configuration.voters) // 2:
         _choose(state, 0)
 
 
 def disband(state: State) -> None:
     """Stop deferring, because the membership or leader is about to change."""
     spread(state)
-    leadership = office(state)
+    leadership = require_leadership(state)
     leadership.prompt, leadership.reserve = (), frozenset()
 
 
 def spread(state: State) -> None:
     """Send pending entries to the deferred followers."""
-    leadership = office(state)
+    leadership = require_leadership(state)
     leadership.holding_since = None
     for node in sorted(leadership.reserve):
         send_entries(state, node, leadership.progress[node])
@@ -56,12 +56,12 @@ def spread(state: State) -> None:
 
 def _choose(state: State, more: int) -> None:
     """Make the voters with the longest logs prompt: enough for a majority with the leader, plus `more`."""
-    leadership, configuration = office(state), state.configuration
+    leadership, configuration = require_leadership(state), state.configuration
     is_changing = state.id not in configuration.voters or configuration.outgoing or leadership.handover is not None
     if is_changing or not state.settings.reserve_ticks:
         return
     spread(state)
-    life_of, progress = configuration.life_of, leadership.progress
+    life_of, progress = configuration.epoch_of, leadership.progress
     others = [node for node in configuration.voters if node != state.id]
     # skip voters that lost their log
     others = [node for node in others if progress[node].life in (None, life_of[node])]

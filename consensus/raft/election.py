@@ -11,15 +11,15 @@ from consensus.raft.effects import Role
 from consensus.raft.messages import NOOP, Entry, PreVote, PreVoteReply, TimeoutNow, Vote, VoteReply
 from consensus.raft.roles import (
     become_follower,
-    counts,
-    is_ill,
+    clear_role_state,
+    failure_timeout_ticks,
+    is_disk_stalled,
     is_sticky,
-    leave_office,
+    is_voter,
     may_campaign,
     note_lateness,
     patience,
     reset_countdown,
-    silence,
 )
 from consensus.raft.state import Leadership, State
 
@@ -42,13 +42,13 @@ def tick(state: State, elapsed: int) -> None:
     if state.countdown <= 0:
         reset_countdown(state)
         if may_campaign(state):
-            stand_first(state)
+            start_pre_vote(state)
         else:
             become_follower(state, state.term, None)  # forget the silent leader
     elif state.role is Role.PRE_CANDIDATE and (_is_early(state) or _is_time_to_retry(state)):
-        _ask_pre_votes(state)  # a rejecting voter's lease or rival campaign may have ended
+        _request_pre_votes(state)  # a rejecting voter's lease or rival campaign may have ended
     elif state.forwarded_reads and state.now % state.settings.retry_ticks == 0:
-        reads.ask_again(state)
+        reads.send_read_index(state)
 
 
 def _is_time_to_retry(state: State) -> bool:
@@ -68,11 +68,11 @@ def lost(state: State, node: str) -> None:
     if state.role is not Role.FOLLOWER or state.leader != node:
         return
     state.is_bereft = True
-    due = state.heard_at + patience(state) + 1 + _turn(state, node)
+    due = state.heard_at + patience(state) + 1 + _stagger_ticks(state, node)
     state.countdown = min(state.countdown, max(1, due - state.now))
 
 
-def _turn(state: State, gone: str) -> int:
+def _stagger_ticks(state: State, gone: str) -> int:
     """Return a delay in ticks that staggers candidates, since all survivors notice a crash together.
 
     It is zero if a majority needs every survivor, because `goes_first` then lets only one win the pre-vote.
@@ -92,7 +92,7 @@ def rest(state: State) -> int:
         is_idle = is_level and leadership.holding_since is None
         state.rest = leadership.heartbeat_at - state.now if is_idle else 1
     elif state.role is Role.FOLLOWER and not state.forwarded_reads:
-        if state.leader is None and not counts(state):
+        if state.leader is None and not is_voter(state):
             state.rest = OUTSIDE_TICKS
         else:  # capped, so that the countdown stays accurate and lost requests are retried soon
             state.rest = min(state.countdown - 1, state.settings.heartbeat_ticks)
@@ -106,9 +106,9 @@ def _tick_leader(state: State, leadership: Leadership) -> None:
     since = leadership.holding_since
     if since is not None and state.now - since >= state.settings.reserve_ticks:
         deferred_followers.spread(state)
-    if is_ill(state):
+    if is_disk_stalled(state):
         handover.resign(state)
-    elif _is_deserted(state, leadership):
+    elif _has_lost_quorum(state, leadership):
         become_follower(state, state.term, None)
     elif state.now >= leadership.heartbeat_at:
         handover.maybe_hand_over(state)
@@ -119,36 +119,36 @@ def _tick_leader(state: State, leadership: Leadership) -> None:
         replication.announce(state, state.commit_index)
 
 
-def _is_deserted(state: State, leadership: Leadership) -> bool:
+def _has_lost_quorum(state: State, leadership: Leadership) -> bool:
     """Check-quorum: whether a majority has been silent long enough to have elected another leader.
 
     A leader that was stalled itself first waits for a new heartbeat round, unless the stall was long.
     """
     settings = state.settings
     heard_at = replication.reached(state, state.now, _contact_at)
-    silent, most = state.now - heard_at, silence(state)
-    if silent <= most:
+    silent, timeout = state.now - heard_at, failure_timeout_ticks(state)
+    if silent <= timeout:
         return False
-    asked_at = next((began_at for began_at in leadership.rounds_begun.values() if began_at > heard_at), state.now)
-    return state.now - asked_at > most - settings.heartbeat_ticks or silent > 4 * most
+    probed_at = next((began_at for began_at in leadership.rounds_begun.values() if began_at > heard_at), state.now)
+    return state.now - probed_at > timeout - settings.heartbeat_ticks or silent > 4 * timeout
 
 
-def stand_first(state: State) -> None:
+def start_pre_vote(state: State) -> None:
     """Start a pre-vote, to check that an election can be won before incrementing the term."""
-    leave_office(state)
+    clear_role_state(state)
     state.role, state.stood_at = Role.PRE_CANDIDATE, state.now
     state.votes.add((state.id, state.life))
-    _ask_pre_votes(state)
+    _request_pre_votes(state)
     _count(state)
 
 
-def stand(state: State, *, transfer: bool = False) -> None:
+def start_election(state: State, *, transfer: bool = False) -> None:
     """Start a new term and request votes. The node's own vote counts once it is durable."""
-    leave_office(state)
+    clear_role_state(state)
     state.role = Role.CANDIDATE
     persist_hard_state(state, state.term + 1, state.id)
     reset_countdown(state)
-    _ask(state, Vote(state.term, state.log.last_index, state.log.last_term, transfer))
+    _broadcast(state, Vote(state.term, state.log.last_index, state.log.last_term, transfer))
 
 
 def own_vote_durable(state: State) -> None:
@@ -210,15 +210,15 @@ def receive_vote_reply(state: State, source: str, message: VoteReply) -> None:
 def receive_timeout_now(state: State, source: str, message: TimeoutNow) -> None:
     """Start an election at the leader's request, skipping the pre-vote because the leader is alive."""
     if message.term == state.term and source == state.leader and may_campaign(state):
-        stand(state, transfer=True)
+        start_election(state, transfer=True)
 
 
-def _ask_pre_votes(state: State) -> None:
+def _request_pre_votes(state: State) -> None:
     state.refusals.clear()
-    _ask(state, PreVote(state.term + 1, state.log.last_index, state.log.last_term))
+    _broadcast(state, PreVote(state.term + 1, state.log.last_index, state.log.last_term))
 
 
-def _ask(state: State, message: PreVote | Vote) -> None:
+def _broadcast(state: State, message: PreVote | Vote) -> None:
     for node in sorted(state.configuration.deciders - {state.id}):
         send(state, node, message)
 
@@ -226,16 +226,16 @@ def _ask(state: State, message: PreVote | Vote) -> None:
 def _count(state: State) -> None:
     if state.configuration.agreed(state.votes):
         if state.role is Role.PRE_CANDIDATE:
-            stand(state)
+            start_election(state)
         else:
-            _take_office(state)
+            _become_leader(state)
     elif state.configuration.agreed(state.refusals) and not (state.role is Role.PRE_CANDIDATE and _is_early(state)):
         become_follower(state, state.term, None)
 
 
-def _take_office(state: State) -> None:
+def _become_leader(state: State) -> None:
     """Become leader and append a no-op, so that entries from earlier terms can be committed (§5.4.2, §8)."""
-    leave_office(state)
+    clear_role_state(state)
     state.role, state.leader = Role.LEADER, state.id
     state.leadership = Leadership({}, first_index=state.log.last_index + 1)
     membership.watch_members(state)

@@ -17,7 +17,7 @@ from consensus.raft.messages import (
     Forgotten,
     configuration_of,
 )
-from consensus.raft.roles import become_follower, note_slowness, silence
+from consensus.raft.roles import become_follower, failure_timeout_ticks, note_slowness
 from consensus.raft.state import State
 
 _kind = attrgetter("kind")
@@ -35,7 +35,7 @@ def follow(state: State, source: str) -> None:
         note_slowness(state, state.now - state.heard_at)
     state.heard_at = state.now
     state.is_bereft = False
-    state.countdown = max(state.timeout, silence(state))
+    state.countdown = max(state.timeout, failure_timeout_ticks(state))
 
 
 def receive_append(state: State, source: str, message: Append) -> None:

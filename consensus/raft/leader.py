@@ -15,7 +15,7 @@ from consensus.raft.durability import send
 from consensus.raft.effects import Accepted, LostLog
 from consensus.raft.messages import AppendReject, AppendReply, Entry, Forgotten
 from consensus.raft.progress import Mode, Progress
-from consensus.raft.replication import announce, append, office, reached, send_entries, tell_commit
+from consensus.raft.replication import announce, append, reached, require_leadership, send_commit_index, send_entries
 from consensus.raft.roles import note_slowness
 from consensus.raft.state import State
 
@@ -27,7 +27,7 @@ ENTRY_OVERHEAD_BYTES = 100
 
 def propose(state: State, commands: Sequence[bytes]) -> None:
     """Append and replicate commands. Raises Refused."""
-    leadership = state.leadership or office(state)
+    leadership = state.leadership or require_leadership(state)
     if leadership.handover is not None:
         raise TransferUnderWay(leadership.handover.target)
     settings = state.settings
@@ -46,26 +46,26 @@ def propose(state: State, commands: Sequence[bytes]) -> None:
 
 def receive_append_reply(state: State, source: str, message: AppendReply) -> None:
     """Handle a follower's acknowledgement."""
-    peer = _hear(state, source, message)
+    peer = _record_response(state, source, message)
     if peer is None:
         return
     if message.match_index > state.log.last_index:
         raise ProtocolViolation(source, f"acknowledged {message.match_index}, past the end of the log")
-    is_news = peer.advance(message.match_index, message.round)
+    has_advanced = peer.advance(message.match_index, message.round)
     if peer.stream is None:
         if peer.mode is not Mode.REPLICATE:
             peer.replicate()
     elif peer.match_index >= peer.stream.snapshot.index:
         peer.probe_from(peer.match_index + 1)
         peer.replicate()
-    if is_news and peer.match_index > state.commit_index:
+    if has_advanced and peer.match_index > state.commit_index:
         maybe_commit(state)
-    _go_on(state, source, peer)
+    _continue(state, source, peer)
 
 
 def receive_append_reject(state: State, source: str, message: AppendReject) -> None:
     """Handle a rejected Append by backtracking to where the logs may match."""
-    peer = _hear(state, source, message)
+    peer = _record_response(state, source, message)
     if peer is None:
         return
     if message.hint_index < peer.match_index and message.round > peer.matched_round:
@@ -78,7 +78,7 @@ def receive_append_reject(state: State, source: str, message: AppendReject) -> N
     if not is_late and peer.mode is not Mode.SNAPSHOT and (peer.mode is Mode.REPLICATE or prev == peer.next_index - 1):
         hint = state.log.last_index_within_term(min(message.hint_index, prev - 1), message.hint_term)
         peer.probe_from(hint + 1)
-    _go_on(state, source, peer)
+    _continue(state, source, peer)
 
 
 def maybe_commit(state: State) -> None:
@@ -110,7 +110,7 @@ def may_count(state: State, index: int) -> bool:
     return state.log.term_at(index) == state.term
 
 
-def _hear(state: State, source: str, message: AppendReply | AppendReject) -> Progress | None:
+def _record_response(state: State, source: str, message: AppendReply | AppendReject) -> Progress | None:
     """Record a follower's response and return its progress, or None if this node is not its leader."""
     leadership = state.leadership
     peer = leadership.progress.get(source) if leadership else None
@@ -121,7 +121,7 @@ def _hear(state: State, source: str, message: AppendReply | AppendReject) -> Pro
     peer.contact_at = state.now
     if message.life != peer.life:
         peer.begin_life(message.life)
-        if state.configuration.life_of.get(source, message.life) != message.life:
+        if state.configuration.epoch_of.get(source, message.life) != message.life:
             state.out.append(LostLog(source))
     if message.round > peer.round:
         peer.round = message.round
@@ -131,7 +131,7 @@ def _hear(state: State, source: str, message: AppendReply | AppendReject) -> Pro
     return peer
 
 
-def _go_on(state: State, node: str, peer: Progress) -> None:
+def _continue(state: State, node: str, peer: Progress) -> None:
     """Continue the replication, reads and leadership transfer that a response may have unblocked."""
     leadership = state.leadership
     if leadership is None or node not in leadership.progress:
@@ -139,7 +139,7 @@ def _go_on(state: State, node: str, peer: Progress) -> None:
     if peer.next_index <= state.log.last_index and (leadership.holding_since is None or node not in leadership.reserve):
         send_entries(state, node, peer)
     if peer.commit_sent < leadership.announced_index and peer.next_index > state.log.last_index:
-        tell_commit(state, node, peer)  # it was lagging when the commit was announced
+        send_commit_index(state, node, peer)  # it was lagging when the commit was announced
     if leadership.asked_reads is not None:
         reads.confirm(state)
     if leadership.handover is not None:

@@ -9,13 +9,13 @@ from consensus.raft import deferred_followers, reads, replication, transfer
 from consensus.raft.configuration import Configuration
 from consensus.raft.effects import Accepted
 from consensus.raft.messages import configuration_entry
-from consensus.raft.progress import Progress, Window
+from consensus.raft.progress import AppendWindow, Progress
 from consensus.raft.state import State
 
 
 def change(state: State, voters: Iterable[str], learners: Iterable[str]) -> None:
     """Start a change to the given voters and learners. Raises Refused."""
-    leadership = replication.office(state)
+    leadership = replication.require_leadership(state)
     if leadership.handover is not None:
         raise TransferUnderWay(leadership.handover.target)
     if not reads.knows_commit(state):
@@ -24,7 +24,7 @@ def change(state: State, voters: Iterable[str], learners: Iterable[str]) -> None
     if state.history.index > state.commit_index or state.configuration.outgoing:
         raise ChangeRefused("another change is in progress")
     now = state.configuration
-    target = now.entering(voters, learners).entering_lives(now, _lives(state))
+    target = now.entering(voters, learners).with_epochs(now, _follower_epochs(state))
     if not target.voters:
         raise ChangeRefused("a cluster needs a voter")
     if set(target.voters) & set(target.learners):
@@ -41,30 +41,30 @@ def welcome(state: State) -> None:
     of the others, and their forgotten votes no longer matter. It starts before they catch up, because a second voter
     failure would make it impossible.
     """
-    leadership, now = replication.office(state), state.configuration
+    leadership, now = replication.require_leadership(state), state.configuration
     if state.history.index > state.commit_index or leadership.handover is not None or not reads.knows_commit(state):
         return
-    target = now.entering_lives(now, _lives(state))
+    target = now.with_epochs(now, _follower_epochs(state))
     if target != now:
         _append(state, target)
 
 
-def _lives(state: State) -> dict[str, int]:
+def _follower_epochs(state: State) -> dict[str, int]:
     """Return the log epochs of the followers that have responded to this leader."""
-    progress = replication.office(state).progress
+    progress = replication.require_leadership(state).progress
     return {node: peer.life for node, peer in progress.items() if peer.life is not None}
 
 
 def watch_members(state: State) -> None:
     """Track replication progress for every member of the committed and pending configurations."""
-    leadership = replication.office(state)
+    leadership = replication.require_leadership(state)
     settings = state.settings
     wanted = frozenset[str]().union(*(each.members for each in state.history.from_index(state.commit_index)))
     for node in sorted(wanted - leadership.progress.keys() - {state.id}):
-        window = Window(settings.window_messages, settings.window_bytes)
+        window = AppendWindow(settings.window_messages, settings.window_bytes)
         leadership.progress[node] = Progress(state.log.last_index + 1, window, contact_at=state.now)
     for node in sorted(leadership.progress.keys() - wanted):
-        replication.tell_commit(state, node, leadership.progress.pop(node))
+        replication.send_commit_index(state, node, leadership.progress.pop(node))
 
 
 def committed(state: State) -> None:

@@ -175,7 +175,7 @@ class Raft:
         self.state = load(node_id, settings, rng, stored)
         if self.state.configuration.deciders != {node_id}:  # a single voter campaigns immediately
             reset_countdown(self.state)
-        self._told = (Role.FOLLOWER, self.state.term, self.state.leader)
+        self._reported = (Role.FOLLOWER, self.state.term, self.state.leader)
 
     @property
     def role(self) -> Role:
@@ -324,8 +324,8 @@ class Raft:
         state = self.state
         effects, state.out = state.out, []
         now = (state.role, state.term, state.leader)
-        if now != self._told:
-            self._told = now
+        if now != self._reported:
+            self._reported = now
             effects.append(RoleChanged(*now))
         return effects
 

@@ -30,7 +30,7 @@ class Mode(Enum):
     SNAPSHOT = "snapshot"
 
 
-class Window:
+class AppendWindow:
     """The last indexes and sizes of Appends in flight. The final message may overshoot the byte limit."""
 
     __slots__ = ("_bytes", "_sent", "is_full", "limit_bytes", "limit_messages")
@@ -65,7 +65,7 @@ class Window:
 
 
 @dataclass(slots=True)
-class Stream:
+class SnapshotTransfer:
     """A snapshot transfer to a follower, acknowledged up to `offset`."""
 
     snapshot: Snapshot
@@ -78,7 +78,7 @@ class Progress:
     """One follower, as its leader sees it. Times are in the leader's ticks."""
 
     next_index: int  # match_index < next_index: the next entry to send
-    window: Window
+    window: AppendWindow
     contact_at: int  # time of its last response, for check-quorum
     life: int | None = None  # its log epoch; None before its first response
     match_index: int = 0  # matched and durable up to here; monotonic within a log epoch
@@ -88,7 +88,7 @@ class Progress:
     matched_round: int = 0  # the round in which it acknowledged match_index
     confirmed_at: int = NEVER  # when `round` started, for leases
     commit_sent: int = 0  # the last commit index sent to it
-    stream: Stream | None = None  # in SNAPSHOT
+    stream: SnapshotTransfer | None = None  # in SNAPSHOT
 
     def advance(self, match_index: int, heard_round: int) -> bool:
         """Record an acknowledgement, possibly late or duplicated. Returns whether match_index advanced."""

@@ -20,7 +20,7 @@ from consensus.raft import commit, replication
 from consensus.raft.durability import send
 from consensus.raft.effects import ReadReady
 from consensus.raft.messages import ReadIndex, ReadIndexReply
-from consensus.raft.state import Asked, State
+from consensus.raft.state import ReadRound, State
 
 _round, _confirmed_at = attrgetter("round"), attrgetter("confirmed_at")
 
@@ -33,16 +33,16 @@ def read(state: State, ids: list[Any]) -> None:
     if state.leadership is not None:
         ask(state)
     else:
-        _ask_leader(state)
+        _forward_to_leader(state)
 
 
 def ask(state: State) -> None:
     """Start a heartbeat round for the queued reads, unless one is in progress."""
-    leadership = replication.office(state)
+    leadership = replication.require_leadership(state)
     if leadership.asked_reads is not None or not knows_commit(state):
         return
     if state.waiting_reads or leadership.waiting_followers:
-        leadership.asked_reads = Asked(
+        leadership.asked_reads = ReadRound(
             leadership.round + 1, state.commit_index, state.waiting_reads, leadership.waiting_followers
         )
         state.waiting_reads, leadership.waiting_followers = [], {}
@@ -52,20 +52,20 @@ def ask(state: State) -> None:
 
 def confirm(state: State) -> None:
     """Complete the reads whose round a majority has acknowledged."""
-    leadership = replication.office(state)
-    asked = leadership.asked_reads
-    if asked is None:
+    leadership = replication.require_leadership(state)
+    pending = leadership.asked_reads
+    if pending is None:
         return
-    if replication.reached(state, leadership.round, _round) < asked.round:
+    if replication.reached(state, leadership.round, _round) < pending.round:
         return
     leadership.asked_reads = None
-    if asked.reads:
-        state.out.append(ReadReady(asked.reads, asked.index))
-    for follower, number in asked.followers.items():
+    if pending.reads:
+        state.out.append(ReadReady(pending.reads, pending.index))
+    for follower, number in pending.followers.items():
         if follower in leadership.reserve:
             # it must apply up to the read index
             replication.send_entries(state, follower, leadership.progress[follower])
-        send(state, follower, ReadIndexReply(state.term, number, asked.index))
+        send(state, follower, ReadIndexReply(state.term, number, pending.index))
     ask(state)
 
 
@@ -82,21 +82,21 @@ def receive_read_index_reply(state: State, source: str, message: ReadIndexReply)
         state.settled_reads.append((message.index, state.forwarded_reads))
         state.forwarded_reads = []
         commit.apply(state)
-        _ask_leader(state)
+        _forward_to_leader(state)
 
 
-def ask_again(state: State) -> None:
+def send_read_index(state: State) -> None:
     """Send or resend the pending ReadIndex request, which may have been lost."""
     if state.forwarded_reads and state.leader is not None:
         send(state, state.leader, ReadIndex(state.term, state.read_number))
 
 
-def _ask_leader(state: State) -> None:
+def _forward_to_leader(state: State) -> None:
     """Forward all queued reads to the leader in one request, unless one is in flight."""
     if state.waiting_reads and not state.forwarded_reads:
         state.read_number += 1
         state.forwarded_reads, state.waiting_reads = state.waiting_reads, []
-        ask_again(state)
+        send_read_index(state)
 
 
 def knows_commit(state: State) -> bool:

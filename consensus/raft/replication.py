@@ -10,11 +10,11 @@ from consensus.raft.configuration import Voter, middle, voters_in
 from consensus.raft.durability import persist_entries, send
 from consensus.raft.messages import Append, Entry
 from consensus.raft.progress import NEVER, Mode, Progress
-from consensus.raft.roles import silence
+from consensus.raft.roles import failure_timeout_ticks
 from consensus.raft.state import Leadership, State
 
 
-def office(state: State) -> Leadership:
+def require_leadership(state: State) -> Leadership:
     """Return the leader-only state. Raises NotLeader."""
     if state.leadership is None:
         raise NotLeader(state.leader)
@@ -34,7 +34,7 @@ def reached(state: State, own: int, value_of: Callable[[Progress], int]) -> int:
 
 
 def _reached_by(state: State, voters: Iterable[Voter], own: int, value_of: Callable[[Progress], int]) -> int:
-    progress, me = (state.leadership or office(state)).progress, state.id
+    progress, me = (state.leadership or require_leadership(state)).progress, state.id
     values = []
     for node, life in voters:
         if node == me:
@@ -96,15 +96,15 @@ def announce(state: State, index: int, to: str | None = None) -> None:
         if to not in (None, node):
             continue
         if peer.commit_sent < index < peer.next_index:
-            tell_commit(state, node, peer)
+            send_commit_index(state, node, peer)
         elif to is not None and peer.next_index <= index:
             send_entries(state, node, peer)  # the Append carries the commit index
 
 
-def tell_commit(state: State, node: str, peer: Progress) -> None:
+def send_commit_index(state: State, node: str, peer: Progress) -> None:
     """Send the commit index to a follower in an empty Append."""
     if peer.mode is Mode.REPLICATE and peer.next_index > state.log.base_index:
-        _send_append(state, office(state), node, peer, peer.next_index, peer.next_index - 1)
+        _send_append(state, require_leadership(state), node, peer, peer.next_index, peer.next_index - 1)
 
 
 def heartbeat(state: State) -> None:
@@ -112,20 +112,20 @@ def heartbeat(state: State) -> None:
 
     It also detects lost Appends, because a follower that missed the last one rejects the heartbeat.
     """
-    leadership = office(state)
+    leadership = require_leadership(state)
     leadership.heartbeat_at = state.now + state.settings.heartbeat_ticks
     leadership.round += 1
     leadership.rounds_begun[leadership.round] = state.now
-    oldest = state.now - 2 * silence(state)
+    oldest = state.now - 2 * failure_timeout_ticks(state)
     while len(leadership.rounds_begun) > 1 and next(iter(leadership.rounds_begun.values())) < oldest:
         del leadership.rounds_begun[next(iter(leadership.rounds_begun))]
     for node, peer in leadership.progress.items():
         if peer.mode is Mode.SNAPSHOT:
-            _beat(state, node)
+            _send_bare_heartbeat(state, node)
             snapshots.retry(state, node, peer)
         elif state.log.term_at(peer.next_index - 1) is None:
             snapshots.begin(state, node, peer)
-            _beat(state, node)
+            _send_bare_heartbeat(state, node)
         else:
             _send_append(state, leadership, node, peer, peer.next_index, peer.next_index - 1)
 
@@ -148,6 +148,6 @@ def _send_append(state: State, leadership: Leadership, node: str, peer: Progress
     send(state, node, recent)
 
 
-def _beat(state: State, node: str) -> None:
+def _send_bare_heartbeat(state: State, node: str) -> None:
     """Send a heartbeat at index 0, which matches every log."""
-    send(state, node, Append(state.term, 0, 0, state.commit_index, office(state).round, []))
+    send(state, node, Append(state.term, 0, 0, state.commit_index, require_leadership(state).round, []))

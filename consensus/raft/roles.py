@@ -32,11 +32,11 @@ def slowness(state: State) -> float:
     """Return the worst recent heartbeat delay in ticks, decaying over time."""
     if not state.slow_by:
         return 0.0
-    kept_ticks = SLOW_FOR_TIMEOUTS * state.settings.election_timeout_ticks
-    return state.slow_by * max(0.0, 1 - (state.now - state.slow_at) / kept_ticks)
+    decay_ticks = SLOW_FOR_TIMEOUTS * state.settings.election_timeout_ticks
+    return state.slow_by * max(0.0, 1 - (state.now - state.slow_at) / decay_ticks)
 
 
-def silence(state: State) -> int:
+def failure_timeout_ticks(state: State) -> int:
     """Return the ticks of silence after which a leader or follower is considered down.
 
     The timeout grows when this node or its peers have recently stalled. Otherwise an overloaded cluster, such as
@@ -51,8 +51,8 @@ def reset_countdown(state: State) -> None:
 
     The jitter is up to half the timeout, less than in the paper, because `election.goes_first` breaks ties.
     """
-    least = silence(state)
-    state.timeout = state.countdown = least + state.rng.randrange(max(1, least // 2))
+    minimum = failure_timeout_ticks(state)
+    state.timeout = state.countdown = minimum + state.rng.randrange(max(1, minimum // 2))
 
 
 def become_follower(state: State, term: int, leader: str | None) -> None:
@@ -63,15 +63,15 @@ def become_follower(state: State, term: int, leader: str | None) -> None:
         return
     if state.role is not Role.FOLLOWER or leader is not None:
         reset_countdown(state)
-    leave_office(state)
+    clear_role_state(state)
     state.role = Role.FOLLOWER
     state.leader = leader
 
 
-def leave_office(state: State) -> None:
+def clear_role_state(state: State) -> None:
     """Clear all role-specific state and fail pending reads."""
-    asked = state.leadership.asked_reads if state.leadership else None
-    failed = (asked.reads if asked else []) + state.forwarded_reads + state.waiting_reads
+    pending = state.leadership.asked_reads if state.leadership else None
+    failed = (pending.reads if pending else []) + state.forwarded_reads + state.waiting_reads
     if failed:
         state.out.append(ReadFailed(failed))
     state.forwarded_reads, state.waiting_reads = [], []
@@ -95,11 +95,11 @@ def is_sticky(state: State) -> bool:
 def patience(state: State) -> int:
     """Return how many ticks after leader contact this node keeps rejecting candidates."""
     settings = state.settings
-    least = settings.election_timeout_ticks
-    return min(least, settings.vacancy_ticks) if state.is_bereft else least
+    minimum = settings.election_timeout_ticks
+    return min(minimum, settings.vacancy_ticks) if state.is_bereft else minimum
 
 
-def is_ill(state: State) -> bool:
+def is_disk_stalled(state: State) -> bool:
     """Whether the disk has stalled, so that this node can neither lead nor persist a vote."""
     return state.durability.stalled_ticks(state.now) > state.settings.disk_timeout_ticks
 
@@ -109,9 +109,9 @@ def may_campaign(state: State) -> bool:
 
     A node being removed may still be needed until the change commits (dissertation §4.2.2).
     """
-    return state.restoring is None and not is_ill(state) and counts(state)
+    return state.restoring is None and not is_disk_stalled(state) and is_voter(state)
 
 
-def counts(state: State) -> bool:
+def is_voter(state: State) -> bool:
     """Whether this node is a voter in the committed or any pending configuration."""
     return any(each.counts((state.id, state.life)) for each in state.history.from_index(state.commit_index))

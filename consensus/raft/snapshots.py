@@ -7,8 +7,8 @@ from consensus.raft.configuration import History
 from consensus.raft.durability import persist_snapshot, send
 from consensus.raft.effects import LoadChunk, Restore, StoreChunk
 from consensus.raft.messages import Snapshot, SnapshotChunk, SnapshotReply
-from consensus.raft.progress import Mode, Progress, Stream
-from consensus.raft.state import Incoming, State
+from consensus.raft.progress import Mode, Progress, SnapshotTransfer
+from consensus.raft.state import IncomingSnapshot, State
 
 
 def describe(state: State) -> Snapshot:
@@ -25,8 +25,8 @@ def compacted(state: State, snapshot: Snapshot) -> None:
         return
     assert snapshot.index <= state.applied_index, "a snapshot cannot be ahead of the applied index"
     state.snapshot = snapshot
-    kept = state.log.first_within(snapshot.index, state.settings.retained_bytes)
-    state.log.compact(max(kept - 1, snapshot.index - state.settings.retained_entries))
+    first_retained = state.log.first_within(snapshot.index, state.settings.retained_bytes)
+    state.log.compact(max(first_retained - 1, snapshot.index - state.settings.retained_entries))
     state.history.forget_before(snapshot.index)
 
 
@@ -35,7 +35,7 @@ def begin(state: State, node: str, peer: Progress) -> None:
     peer.mode = Mode.SNAPSHOT
     peer.is_probing = False
     peer.window.clear()
-    peer.stream = Stream(state.snapshot, state.now)
+    peer.stream = SnapshotTransfer(state.snapshot, state.now)
     _load(state, node, peer.stream)
 
 
@@ -84,7 +84,7 @@ def receive_chunk(state: State, source: str, message: SnapshotChunk) -> None:
         return
     # An index identifies a snapshot only within one term, so `incoming` is cleared when the term ends.
     if state.incoming is None or state.incoming.snapshot.index != snapshot.index:
-        state.incoming = Incoming(snapshot)
+        state.incoming = IncomingSnapshot(snapshot)
     if message.offset == state.incoming.offset:
         state.out.append(StoreChunk(snapshot, message.offset, message.data))
         state.incoming.offset += len(message.data)
@@ -113,6 +113,6 @@ def _adopt(state: State, snapshot: Snapshot) -> None:
     persist_snapshot(state, snapshot)
 
 
-def _load(state: State, node: str, stream: Stream) -> None:
+def _load(state: State, node: str, stream: SnapshotTransfer) -> None:
     stream.asked_at = state.now
     state.out.append(LoadChunk(node, stream.snapshot, stream.offset, state.settings.chunk_bytes))

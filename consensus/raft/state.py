@@ -55,7 +55,7 @@ def founding(configuration: Configuration) -> Stored:
 
 
 @dataclass(slots=True)
-class Incoming:
+class IncomingSnapshot:
     """A snapshot being received, staged up to `offset`."""
 
     snapshot: Snapshot
@@ -71,7 +71,7 @@ class Handover:
 
 
 @dataclass(slots=True)
-class Asked:
+class ReadRound:
     """Reads to serve at `index` once a majority has acknowledged `round`."""
 
     round: int
@@ -127,7 +127,7 @@ class Leadership:
     round: int = 0  # stamped on every Append; a majority's echo proves that this leader led when it began
     rounds_begun: dict[int, int] = field(default_factory=dict)  # round: tick
     waiting_followers: dict[str, int] = field(default_factory=dict)  # one ReadIndex id per follower
-    asked_reads: Asked | None = None
+    asked_reads: ReadRound | None = None
     handover: Handover | None = None
     prompt: tuple[str, ...] = ()  # voters that, with this node, make a majority
     reserve: frozenset[str] = frozenset()  # see `deferred_followers`
@@ -172,7 +172,7 @@ class State:
     # As a follower of this term's leader:
     matched_index: int = 0  # up to here this log agrees with the leader's, durable or not; >= commit_index
     heard_round: int = 0
-    incoming: Incoming | None = None
+    incoming: IncomingSnapshot | None = None
     restoring: Snapshot | None = None  # adopted, not durable yet: nothing is applied meanwhile
     forwarded_reads: list[Any] = field(default_factory=list)  # sent to the leader as request `read_number`
     read_number: int = 0

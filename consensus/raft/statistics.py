@@ -39,7 +39,7 @@ class Statistics(msgspec.Struct, frozen=True):
 def describe(state: State) -> Statistics:
     """Collect the node's current statistics."""
     progress = state.leadership.progress if state.leadership else {}
-    life_of = state.configuration.life_of
+    life_of = state.configuration.epoch_of
     return Statistics(
         role=state.role,
         term=state.term,

@@ -12,7 +12,7 @@ from consensus.raft.state import Handover, State
 
 def begin(state: State, target: str) -> None:
     """Start transferring leadership to a voter, aborting after an election timeout. Raises Refused."""
-    leadership = replication.office(state)
+    leadership = replication.require_leadership(state)
     if leadership.handover is not None:
         raise TransferUnderWay(leadership.handover.target)
     if target not in state.configuration.voters:
@@ -26,7 +26,7 @@ def begin(state: State, target: str) -> None:
 
 def maybe_hand_over(state: State) -> None:
     """Send TimeoutNow once the target has caught up, or abort an expired transfer."""
-    leadership = replication.office(state)
+    leadership = replication.require_leadership(state)
     handover = leadership.handover
     if handover is None:
         return
@@ -41,7 +41,7 @@ def maybe_hand_over(state: State) -> None:
 
 def resign(state: State) -> None:
     """Step down immediately and tell the most up-to-date voter to campaign."""
-    progress = replication.office(state).progress
+    progress = replication.require_leadership(state).progress
     voters = [node for node in state.configuration.voters if node in progress]
     if voters:
         best = max(voters, key=lambda node: (progress[node].match_index, progress[node].contact_at))

@@ -67,8 +67,8 @@ def candidate_error(candidate: Candidate, the_round: Round, verify: Verify) -> s
     key = the_round.validators.get(candidate.node_id)
     if key is None:
         return f"{candidate.node_id} is no validator of this round"
-    if (wrong := demo_error(candidate.demo) or trace_error(candidate.trace)) is not None:
-        return wrong
+    if (problem := demo_error(candidate.demo) or trace_error(candidate.trace)) is not None:
+        return problem
     if not verify(key, candidate.signature, candidate.signed_bytes(the_round)):
         return f"the signature of {candidate.node_id} does not fit"
     return None
@@ -116,8 +116,8 @@ def agreement_error(
         return "the encoding is not the shortest one"  # two encodings of one agreement would be two values
     if rules is not None and agreement.rules != rules:
         return "it chooses by other rules than the round's"
-    if (wrong := agreement.rules.error()) is not None:
-        return wrong
+    if (problem := agreement.rules.error()) is not None:
+        return problem
     if agreement.candidates_digest != set_digest(merged):
         return "it is about other candidates"
     nodes = [reveal.node_id for reveal in agreement.reveals]
@@ -126,8 +126,8 @@ def agreement_error(
     if len(nodes) < the_round.quorum:
         return f"it holds {len(nodes)} score vectors, {the_round.quorum} of {the_round.n} are needed"
     for reveal in agreement.reveals:
-        if (wrong := reveal_error(reveal)) is not None:
-            return wrong
+        if (problem := reveal_error(reveal)) is not None:
+            return problem
     chosen = result_of(merged, agreement.reveals, the_round, agreement.rules)
     return None if result_digest(chosen) == agreement.result_digest else "its result does not follow from its scores"
 
@@ -144,8 +144,8 @@ def check_proof(proof: Proof, verify: Verify) -> tuple[Chosen, ...]:
         raise ValueError("a round needs at least one validator")
     the_round = Round(proof.mesh_id, proof.round_id, proof.validators)
     for candidate in proof.candidates:
-        if (wrong := candidate_error(candidate, the_round, verify)) is not None:
-            raise ValueError(wrong)
+        if (problem := candidate_error(candidate, the_round, verify)) is not None:
+            raise ValueError(problem)
     merged = merge(proof.candidates)
 
     def error_of(reveal: Reveal) -> str | None:
@@ -156,8 +156,8 @@ def check_proof(proof: Proof, verify: Verify) -> tuple[Chosen, ...]:
             return "the scores refer to other candidates"
         return None if all(0 <= score <= SCALE for score in reveal.scores) else f"a score lies outside 0 to {SCALE}"
 
-    if (wrong := agreement_error(proof.value, merged, the_round, None, error_of)) is not None:
-        raise ValueError(wrong)
+    if (problem := agreement_error(proof.value, merged, the_round, None, error_of)) is not None:
+        raise ValueError(problem)
     if not proves(proof.certificate, digest_of(proof.value), the_round, verify):
         raise ValueError("the certificate does not prove this value")
     agreement = read(proof.value)

@@ -76,25 +76,25 @@ def choose(
 ) -> tuple[Chosen, ...]:
     """Select up to k candidates. `quality` has one score per candidate; up to f proposers may be Byzantine."""
     share = share_of(k, len({node for one in candidates for node in one.proposers}), f)
-    brought: Counter[str] = Counter()
+    quota_used: Counter[str] = Counter()
     counted = {one.digest: tokens_of(one.demo) for one in candidates}
     left = {
         one.digest: (one, score)
         for one, score in sorted(zip(candidates, quality, strict=True), key=lambda pair: pair[0].digest)
         if score >= weights.min_quality
     }
-    likeness = dict.fromkeys(left, 0)
+    max_similarity = dict.fromkeys(left, 0)
     chosen: list[Chosen] = []
     while left and len(chosen) < k:
         # max takes the first of equals, and `left` is sorted by digest.
-        best = max(left, key=lambda digest: _gain(left[digest][1], likeness[digest], counted[digest], weights))
+        best = max(left, key=lambda digest: _gain(left[digest][1], max_similarity[digest], counted[digest], weights))
         one, score = left.pop(best)
         chosen.append(Chosen(one.demo, best, score, counted[best].total(), one.proposers, one.trace))
-        brought[min(one.proposers, key=lambda node: (brought[node], node))] += 1
+        quota_used[min(one.proposers, key=lambda node: (quota_used[node], node))] += 1
         for digest in list(left):
-            likeness[digest] = max(likeness[digest], similarity(counted[digest], counted[best]))
-            is_full = all(brought[node] >= share for node in left[digest][0].proposers)
-            if is_full or likeness[digest] >= weights.near_duplicate:
+            max_similarity[digest] = max(max_similarity[digest], similarity(counted[digest], counted[best]))
+            is_full = all(quota_used[node] >= share for node in left[digest][0].proposers)
+            if is_full or max_similarity[digest] >= weights.near_duplicate:
                 del left[digest]
     return tuple(chosen)
 
@@ -112,6 +112,6 @@ def result_digest(chosen: Sequence[Chosen]) -> bytes:
     return hashlib.sha256(b"meshnode.demos.1\0" + msgspec.msgpack.encode(content)).digest()
 
 
-def _gain(quality: int, likeness: int, tokens: Counter[bytes], weights: Weights) -> int:
+def _gain(quality: int, max_similarity: int, tokens: Counter[bytes], weights: Weights) -> int:
     cost = min(tokens.total(), weights.cost_limit_tokens) * SCALE // weights.cost_limit_tokens
-    return weights.quality * quality + weights.diversity * (SCALE - likeness) - weights.cost * cost
+    return weights.quality * quality + weights.diversity * (SCALE - max_similarity) - weights.cost * cost

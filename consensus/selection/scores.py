@@ -91,8 +91,8 @@ def trimmed_median(scores: Iterable[int], f: int) -> int:
     ordered = sorted(scores)
     if len(ordered) < 2 * f + 1:
         raise ValueError(f"too few scores: got {len(ordered)}, but tolerating {f} faults needs {2 * f + 1}")
-    kept = ordered[f : len(ordered) - f]
-    return (kept[(len(kept) - 1) // 2] + kept[len(kept) // 2]) // 2
+    trimmed = ordered[f : len(ordered) - f]
+    return (trimmed[(len(trimmed) - 1) // 2] + trimmed[len(trimmed) // 2]) // 2
 
 
 def qualities(vectors: Mapping[str, Sequence[int]], f: int) -> tuple[int, ...]:

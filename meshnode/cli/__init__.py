@@ -55,10 +55,10 @@ def _run() -> int:
         error.show()
         return 2
     except click.UsageError as error:
-        meant = _meant(error)
-        told = error.message if meant else error.format_message()  # newer click versions append a suggestion
-        hint = f"{'' if meant else ';'} see `{error.ctx.command_path} --help`" if error.ctx else ""
-        _fail(f"{told.rstrip('.')}{meant}{hint}", 2)
+        suggestion = _suggest_command(error)
+        message = error.message if suggestion else error.format_message()  # newer click versions append a suggestion
+        hint = f"{'' if suggestion else ';'} see `{error.ctx.command_path} --help`" if error.ctx else ""
+        _fail(f"{message.rstrip('.')}{suggestion}{hint}", 2)
     except click.ClickException as error:
         _fail(error.format_message(), 1)
     except click.Abort:
@@ -67,7 +67,7 @@ def _run() -> int:
     return code if isinstance(code, int) else 0
 
 
-def _meant(error: click.UsageError) -> str:
+def _suggest_command(error: click.UsageError) -> str:
     """Return a suggestion for a mistyped command, or an empty string."""
     import click
 

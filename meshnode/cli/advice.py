@@ -11,7 +11,7 @@ import click
 
 from meshnode.cli.http_client import get, post
 from meshnode.cli.options import json_option, node_option
-from meshnode.cli.output import print_json, print_line, print_table, say, say_that_it_waits
+from meshnode.cli.output import print_json, print_line, print_status, print_table, print_waiting
 
 WATCH_S = 2.0
 SHOWN = 20
@@ -30,28 +30,28 @@ def advice(ctx: click.Context, everything: bool, watch: bool, node: str | None, 
 
     if ctx.invoked_subcommand is not None:
         return
-    asked = find_any(node)
-    found = get(asked, "/advice")
+    target = find_any(node)
+    found = get(target, "/advice")
     if watch:
         _watch(node, found, as_json)
     if as_json:
         print_json(found)
         return
-    trouble = get(asked, "/health")["components"].get("consensus", {}).get("problem")
-    if trouble:
-        say(trouble)
-    knobs = [(one["node"], knob) for one in found for knob in one["knobs"]]
-    if not knobs:
-        say("there is nothing to tune: no node has workers, models or a cache")
+    problem = get(target, "/health")["components"].get("consensus", {}).get("problem")
+    if problem:
+        print_status(problem)
+    parameters = [(one["node"], parameter) for one in found for parameter in one["knobs"]]
+    if not parameters:
+        print_status("there is nothing to tune: no node has workers, models or a cache")
         return
     columns = ("node", "what", "#value", "#configured", "#bounds", "mode", "note")
-    print_table(columns, [(node, *_knob(knob)) for node, knob in knobs])
+    print_table(columns, [(node, *_parameter_row(parameter)) for node, parameter in parameters])
     decisions = _decisions(found)
     shown = decisions if everything else [one for one in decisions if one["state"] != "past"][:SHOWN]
     if shown:
         print_table(("decision", "at", "what", "change", "state", "why", "effect"), map(_row, shown))
-    elif not trouble:
-        say("no advice: no changes are needed")
+    elif not problem:
+        print_status("no advice: no changes are needed")
 
 
 @advice.command()
@@ -66,7 +66,7 @@ def undo(ctx: click.Context, decision: str, node: str | None, as_json: bool) -> 
     """
     done = _post(ctx, node, {"undo": decision}, as_json)
     if done is not None:
-        _tell(f"{done['knob']} is {_value(done, 'before')} again; {_value(done, 'after')} is not tried for an hour")
+        _report(f"{done['knob']} is {_value(done, 'before')} again; {_value(done, 'after')} is not tried for an hour")
 
 
 @advice.command()
@@ -78,7 +78,7 @@ def take(ctx: click.Context, decision: str, node: str | None, as_json: bool) -> 
     """Apply the change that DECISION advises."""
     done = _post(ctx, node, {"take": decision}, as_json)
     if done is not None:
-        _tell(f"{done['knob']} is {_value(done, 'after')} now, was {_value(done, 'before')}; its effect is measured")
+        _report(f"{done['knob']} is {_value(done, 'after')} now, was {_value(done, 'before')}; its effect is measured")
 
 
 @advice.command("set")
@@ -111,7 +111,7 @@ def set_(
         ctx, node, {"allow": kind, **{name: value for name, value in given.items() if value is not None}}, as_json
     )
     if done is not None:
-        _tell(f"set on {', '.join(done['nodes'])}")
+        _report(f"set on {', '.join(done['nodes'])}")
 
 
 def _post(ctx: click.Context, node: str | None, body: dict[str, Any], as_json: bool) -> Any:
@@ -124,8 +124,8 @@ def _post(ctx: click.Context, node: str | None, body: dict[str, Any], as_json: b
     return done
 
 
-def _tell(line: str) -> None:
-    say(line)
+def _report(line: str) -> None:
+    print_status(line)
 
 
 def _number(text: str | None) -> float | str | None:
@@ -138,14 +138,14 @@ def _number(text: str | None) -> float | str | None:
 
 
 def _watch(node: str | None, found: list[dict[str, Any]], as_json: bool) -> None:
-    say_that_it_waits("decisions")
-    told = {(one["id"], one["state"]) for one in _decisions(found)}
+    print_waiting("decisions")
+    seen = {(one["id"], one["state"]) for one in _decisions(found)}
     while True:
         time.sleep(WATCH_S)
         for one in reversed(_decisions(get(node, "/advice"))):
-            if (one["id"], one["state"]) in told:
+            if (one["id"], one["state"]) in seen:
                 continue
-            told.add((one["id"], one["state"]))
+            seen.add((one["id"], one["state"]))
             if as_json:
                 print_json(one, on_one_line=True)
             else:
@@ -174,10 +174,10 @@ def _effect(one: dict[str, Any]) -> str:
     return promised + measured + (f": {one['outcome']}" if one["outcome"] else "")
 
 
-def _knob(knob: dict[str, Any]) -> tuple[object, ...]:
-    shown = [_sized(knob["kind"], knob[name]) for name in ("value", "configured", "min", "max")]
-    bounds = " ".join(knob["choices"]) if knob["choices"] else f"{shown[2]} to {shown[3]}"
-    return knob["knob"], *shown[:2], bounds, knob["mode"], knob["note"]
+def _parameter_row(parameter: dict[str, Any]) -> tuple[object, ...]:
+    shown = [_sized(parameter["kind"], parameter[name]) for name in ("value", "configured", "min", "max")]
+    bounds = " ".join(parameter["choices"]) if parameter["choices"] else f"{shown[2]} to {shown[3]}"
+    return parameter["knob"], *shown[:2], bounds, parameter["mode"], parameter["note"]
 
 
 def _value(decision: dict[str, Any], name: str) -> str:

@@ -34,13 +34,13 @@ def ask(
 
     The response is streamed. QUESTION defaults to standard input.
     """
-    from meshnode.cli.ask_progress import told_while_waiting
+    from meshnode.cli.ask_progress import with_wait_reports
     from meshnode.cli.ask_stream import events_of
-    from meshnode.cli.models import reached
+    from meshnode.cli.models import find_gateway
 
-    typed = None if question in (None, "-") else _asked(str(question), model)
-    found = reached(node)
-    content = typed or _asked(sys.stdin.read(), model)
+    typed = None if question in (None, "-") else _require_question(str(question), model)
+    found = find_gateway(node)
+    content = typed or _require_question(sys.stdin.read(), model)
     messages = [{"role": "system", "content": system}] if system else []
     body = {
         "model": model,
@@ -51,7 +51,7 @@ def ask(
     }
     answer, usage = "", None
     try:
-        for event in told_while_waiting(found, model, events_of(found, body, silence_s=SILENCE_TIMEOUT_S)):
+        for event in with_wait_reports(found, model, events_of(found, body, silence_s=SILENCE_TIMEOUT_S)):
             usage = event.get("usage") or usage
             text = _text(event)
             answer += text
@@ -59,7 +59,7 @@ def ask(
                 sys.stdout.write(_plain(text) if sys.stdout.isatty() else text)
                 sys.stdout.flush()
     except BaseException:
-        if not as_json and answer and not answer.endswith("\n") and _shows_errors_too():
+        if not as_json and answer and not answer.endswith("\n") and _shares_stderr():
             sys.stdout.write("\n")
             sys.stdout.flush()
         raise
@@ -69,14 +69,14 @@ def ask(
         sys.stdout.write("\n")
 
 
-def _asked(question: str, model: str) -> str:
+def _require_question(question: str, model: str) -> str:
     """Return the question, rejecting an empty one because it would still be billed."""
     if not question.strip():
         raise click.UsageError(f'there is no question; write for example: meshnode ask {model} "Why is the sky blue?"')
     return question
 
 
-def _shows_errors_too() -> bool:
+def _shares_stderr() -> bool:
     """Return whether stdout and stderr share a terminal or file."""
     try:
         return sys.stdout.isatty() or os.path.sameopenfile(sys.stdout.fileno(), sys.stderr.fileno())

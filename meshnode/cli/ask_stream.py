@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import Any
 from urllib.parse import unquote
 
-from meshnode.cli.http_client import Exchange
+from meshnode.cli.http_client import NodeExchange
 from meshnode.core import sse
 from meshnode.core.host.node_registry import LocalNode
 from meshnode.errors import MeshError, error_of
@@ -19,13 +19,13 @@ from meshnode.models import error_messages
 
 def events_of(node: LocalNode, body: dict[str, Any], *, silence_s: float) -> Iterator[dict[str, Any]]:
     """Yield the data of each event in a streamed chat. `silence_s` is the read timeout. Raises MeshError."""
-    with Exchange(node, silence_s) as exchange:
+    with NodeExchange(node, silence_s) as exchange:
         began = time.monotonic()
         headers = {"Content-Type": "application/json", "Authorization": f"Bearer {node.model_key}"}
         exchange.connection.request("POST", "/v1/chat/completions", json.dumps(body).encode(), headers)
         response = exchange.connection.getresponse()
         if response.status != 200:
-            raise _refusal(response, time.monotonic() - began)
+            raise _response_error(response, time.monotonic() - began)
         for data in sse.read_data(response):
             if data != sse.DONE:
                 event = json.loads(data)
@@ -34,21 +34,23 @@ def events_of(node: LocalNode, body: dict[str, Any], *, silence_s: float) -> Ite
                 yield event
 
 
-def _refusal(response: http.client.HTTPResponse, took_s: float) -> MeshError:
+def _response_error(response: http.client.HTTPResponse, took_s: float) -> MeshError:
     """Convert an error response from a model server or the mesh to an exception."""
     content = response.read()
     try:
-        said = json.loads(content)
+        payload = json.loads(content)
     except ValueError:
-        said = None
+        payload = None
     endpoint = _endpoint(response)
     if not endpoint:
-        return _error(said, "", response.status)
+        return _error(payload, "", response.status)
     again_s = 0.0
     with suppress(ValueError):
         again_s = float(response.getheader("retry-after-ms", "0")) / 1000
-    error = _error(said, "")
-    text = error_messages.refused(endpoint, response.status, _message(said), again_s=again_s, tried_s=took_s)
+    error = _error(payload, "")
+    text = error_messages.format_upstream_error(
+        endpoint, response.status, _message(payload), again_s=again_s, tried_s=took_s
+    )
     return error_of(error.code, text)
 
 
@@ -57,12 +59,12 @@ def _endpoint(response: http.client.HTTPResponse) -> str:
     return unquote(response.getheader("x-meshnode-endpoint", ""))
 
 
-def _error(said: Any, whose: str, status: int = 200) -> MeshError:
-    error = said.get("error") if isinstance(said, dict) else None
+def _error(payload: Any, prefix: str, status: int = 200) -> MeshError:
+    error = payload.get("error") if isinstance(payload, dict) else None
     code = error.get("code") if isinstance(error, dict) else None
-    return error_of(str(code), whose + (_message(said) or f"the node answered HTTP {status}"))
+    return error_of(str(code), prefix + (_message(payload) or f"the node answered HTTP {status}"))
 
 
-def _message(said: Any) -> str:
-    error = said.get("error", said) if isinstance(said, dict) else said
+def _message(payload: Any) -> str:
+    error = payload.get("error", payload) if isinstance(payload, dict) else payload
     return str((error.get("message") or error.get("detail") if isinstance(error, dict) else error) or "")

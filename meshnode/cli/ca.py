@@ -16,7 +16,7 @@ import click
 
 from meshnode.cli.http_client import post
 from meshnode.cli.options import json_option, node_option
-from meshnode.cli.output import print_json, print_line, say
+from meshnode.cli.output import print_json, print_line, print_status
 from meshnode.errors import ConfigError
 
 PATH = click.Path(path_type=Path)
@@ -54,13 +54,13 @@ def init(out: Path, key_file: Path, as_json: bool) -> None:
     content = load_keys(key_file)
     if content.authority is not None:
         raise ConfigError(f"{key_file} names an authority already ({content.authority.hex()[:8]}…)")
-    made = make_authority(out)
-    save_keys(key_file, replace(content, authority=made.public_key))
+    created = make_authority(out)
+    save_keys(key_file, replace(content, authority=created.public_key))
     if as_json:
-        print_json({"file": str(out), "authority": made.public_key.hex()})
+        print_json({"file": str(out), "authority": created.public_key.hex()})
     else:
-        say(f"{out} is the authority's key; keep it off the nodes. {key_file} now requires certificates:")
-        say(f"  meshnode ca sign --ca {out} --data-dir DIR    # for each node, before it is started again")
+        print_status(f"{out} is the authority's key; keep it off the nodes. {key_file} now requires certificates:")
+        print_status(f"  meshnode ca sign --ca {out} --data-dir DIR    # for each node, before it is started again")
 
 
 @ca.command()
@@ -113,7 +113,7 @@ def sign(
     if as_json:
         print_json({"node_id": node_id, "file": str(out), "days": days})
     else:
-        say(f"{out} certifies node {node_id} for {days} days")
+        print_status(f"{out} certifies node {node_id} for {days} days")
 
 
 @ca.command()
@@ -130,11 +130,11 @@ def revoke(node_id: str, authority: Path, node: str | None, as_json: bool) -> No
 
     _check_id(node_id)
     statement = load_authority(authority).revoke(node_id)
-    told = post(node, "/security/revoke", {"statement": statement.hex()})
+    response = post(node, "/security/revoke", {"statement": statement.hex()})
     if as_json:
-        print_json(told)
+        print_json(response)
     else:
-        say(f"{node_id} is revoked. It still holds the mesh key: rotate that (`meshnode keys install`)")
+        print_status(f"{node_id} is revoked. It still holds the mesh key: rotate that (`meshnode keys install`)")
 
 
 def _check_id(node_id: str) -> None:

@@ -8,15 +8,15 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from meshnode.cli.http_client import get, post
-from meshnode.cli.options import TakesValues, json_option, node_option
-from meshnode.cli.output import print_json, say
+from meshnode.cli.options import DashValueCommand, json_option, node_option
+from meshnode.cli.output import print_json, print_status
 from meshnode.errors import InvalidInput, MeshError, MeshTimeout
 
 if TYPE_CHECKING:
     from meshnode.core.host.node_registry import LocalNode
 
 
-@click.command(cls=TakesValues)
+@click.command(cls=DashValueCommand)
 @click.argument("method")
 @click.argument("args", metavar="[ARGS-JSON]", default="null")
 @click.option("--to", metavar="NAME", help="The node that has the handler, by name or id [the local node].")
@@ -37,8 +37,8 @@ def call(method: str, args: str, to: str | None, timeout_s: float | None, node: 
     del as_json  # the result can be any value, so it is always JSON
     body = {"method": method, "args": _parse(args), "to": to, "timeout_s": timeout_s}
     # Without --timeout the node's timeout applies; this one only guards against a hung node.
-    answer = post(_asked(node, to, method), "/call", body, timeout_s=(timeout_s or 600.0) + 5.0)
-    print_json(answer["result"])
+    response = post(_entry_node(node, to, method), "/call", body, timeout_s=(timeout_s or 600.0) + 5.0)
+    print_json(response["result"])
 
 
 @click.command()
@@ -65,10 +65,10 @@ def leave(node: str | None, as_json: bool) -> None:
     if as_json:
         print_json({"left": leaving["leaving"]})
     else:
-        say(f"{leaving['leaving']} has left")
+        print_status(f"{leaving['leaving']} has left")
 
 
-def _asked(node: str | None, to: str | None, method: str) -> LocalNode:
+def _entry_node(node: str | None, to: str | None, method: str) -> LocalNode:
     """Choose the node to contact. Any local node can forward a call to another node or an ecosystem."""
     from meshnode.core.host.node_registry import find, find_any, running
 

@@ -9,7 +9,7 @@ import click
 
 from meshnode.cli.http_client import get
 from meshnode.cli.options import json_option
-from meshnode.cli.output import print_json, print_table, say
+from meshnode.cli.output import print_json, print_status, print_table
 from meshnode.errors import MeshError
 
 docker_option = click.option("--docker", "in_docker", is_flag=True, help="Use containers instead of processes.")
@@ -67,20 +67,20 @@ def up(
     if in_docker and data_dir is not None:
         raise click.UsageError("--data-dir is for processes; a container keeps its state in a volume until `down`")
     if in_docker:
-        place = cluster_containers.Project(project)
-        nodes, started = cluster_containers.up(place, count, image=image, app=app, workers=workers, port=port)
-        hints = _container_hints(place, nodes, image)
+        docker_project = cluster_containers.DockerProject(project)
+        nodes, started = cluster_containers.up(docker_project, count, image=image, app=app, workers=workers, port=port)
+        hints = _container_hints(docker_project, nodes, image)
     else:
         nodes, started = cluster_processes.up(count, app=app, workers=workers, data_dir=data_dir, port=port)
-        hints = _process_hints(nodes, _a_program(nodes))
+        hints = _process_hints(nodes, _first_program(nodes))
     if as_json:
         print_json(nodes)
         return
     print_table(tuple(nodes[0]), (tuple(node.values()) for node in nodes))
-    say(f"started {started} nodes; {len(nodes)} are running. Next:")
+    print_status(f"started {started} nodes; {len(nodes)} are running. Next:")
     width = max(map(len, hints))
     for what, hint in hints.items():
-        say(f"  {what:<{width}}  {hint}")
+        print_status(f"  {what:<{width}}  {hint}")
 
 
 @cluster.command()
@@ -95,15 +95,15 @@ def down(in_docker: bool, project: str, as_json: bool) -> None:
     from meshnode.cli import cluster_containers, cluster_processes
 
     if in_docker:
-        stopped, forced = cluster_containers.down(cluster_containers.Project(project))
+        stopped, forced = cluster_containers.down(cluster_containers.DockerProject(project))
     else:
         stopped, forced = cluster_processes.down()
     if as_json:
         print_json({"stopped": stopped, "forced": forced})
         return
-    say(f"stopped {', '.join(stopped)}" if stopped else "no node of a cluster was running")
+    print_status(f"stopped {', '.join(stopped)}" if stopped else "no node of a cluster was running")
     if forced:
-        say(f"killed because they did not stop in time: {', '.join(forced)}")
+        print_status(f"killed because they did not stop in time: {', '.join(forced)}")
 
 
 @cluster.command()
@@ -121,7 +121,7 @@ def status(in_docker: bool, project: str, as_json: bool) -> None:
     elif nodes:
         print_table(tuple(nodes[0]), (tuple(node.values()) for node in nodes))
     else:
-        say(f"no cluster is up; start one: meshnode cluster up -n 3{' --docker' if in_docker else ''}")
+        print_status(f"no cluster is up; start one: meshnode cluster up -n 3{' --docker' if in_docker else ''}")
     if any(node["state"] != "running" for node in nodes):
         click.get_current_context().exit(1)
 
@@ -159,7 +159,11 @@ def logs(name: str | None, follow: bool, tail: int, in_docker: bool, project: st
 def _nodes(in_docker: bool, project: str) -> list[dict[str, Any]]:
     from meshnode.cli import cluster_containers, cluster_processes
 
-    return cluster_containers.status(cluster_containers.Project(project)) if in_docker else cluster_processes.status()
+    return (
+        cluster_containers.status(cluster_containers.DockerProject(project))
+        if in_docker
+        else cluster_processes.status()
+    )
 
 
 def _process_hints(nodes: list[dict[str, Any]], program: str | None) -> dict[str, str]:
@@ -179,7 +183,7 @@ def _process_hints(nodes: list[dict[str, Any]], program: str | None) -> dict[str
     }
 
 
-def _a_program(nodes: list[dict[str, Any]]) -> str | None:
+def _first_program(nodes: list[dict[str, Any]]) -> str | None:
     """The first of the mesh's programs, if it has any."""
     from meshnode.core.host.node_registry import LocalNode
 
@@ -187,21 +191,23 @@ def _a_program(nodes: list[dict[str, Any]]) -> str | None:
     return programs[0]["name"] if programs else None
 
 
-def _container_hints(place: Any, nodes: list[dict[str, Any]], image: str) -> dict[str, str]:
+def _container_hints(docker_project: Any, nodes: list[dict[str, Any]], image: str) -> dict[str, str]:
     first, last = nodes[0], nodes[-1]
     inside, other = f"docker exec {first['container']} meshnode", f"docker exec {last['container']} meshnode"
-    its = place.flags
+    project_flags = docker_project.flags
     return {
-        "seed": f"{first['gossip']}, in containers on the network {place.network}",
-        "one more": f"meshnode cluster up -n {len(nodes) + 1} --docker{its}{_flag('image', image, 'meshnode')}",
+        "seed": f"{first['gossip']}, in containers on the network {docker_project.network}",
+        "one more": (
+            f"meshnode cluster up -n {len(nodes) + 1} --docker{project_flags}{_flag('image', image, 'meshnode')}"
+        ),
         "dashboard": f"http://{first['http']}/",
         "members": f"{inside} members",
         "set": f"{inside} vars register temperature float 0.7",
         "read": f"{other} vars get temperature",
         "call": f"{inside} call METHOD ARGS-JSON --to {last['name']}    # a handler of your --app",
-        "cut off": f"docker network disconnect {place.network} {last['container']}    # connect heals it",
-        "logs": f"meshnode cluster logs -f --docker{its}",
-        "stop": f"meshnode cluster down --docker{its}",
+        "cut off": f"docker network disconnect {docker_project.network} {last['container']}    # connect heals it",
+        "logs": f"meshnode cluster logs -f --docker{project_flags}",
+        "stop": f"meshnode cluster down --docker{project_flags}",
     }
 
 

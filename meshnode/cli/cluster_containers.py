@@ -35,7 +35,7 @@ _FORCED = 137  # the exit code of SIGKILL
 
 
 @dataclass(frozen=True)
-class Project:
+class DockerProject:
     """The names of one cluster's containers, network and label."""
 
     name: str
@@ -61,7 +61,7 @@ class Project:
 
 
 def up(
-    project: Project, count: int, *, image: str, app: str | None, workers: int | None, port: int
+    project: DockerProject, count: int, *, image: str, app: str | None, workers: int | None, port: int
 ) -> tuple[list[dict[str, Any]], int]:
     """Start or restart containers until `count` are running. Returns the nodes and the number started.
 
@@ -96,30 +96,30 @@ def up(
         return status(project), len(started)
 
 
-def down(project: Project) -> tuple[list[str], list[str]]:
+def down(project: DockerProject) -> tuple[list[str], list[str]]:
     """Remove the project's resources. Returns the names of the stopped nodes and of the killed ones."""
     with _locked():
         nodes = status(project)
         running = [node for node in nodes if node["state"] == "running"]
         if running:
             _docker("stop", "--time", str(STOP_TIMEOUT_S), *(node["container"] for node in running))
-        ends = {node["container"]: _inspect(node["container"])[0]["State"]["ExitCode"] for node in running}
+        exit_codes = {node["container"]: _inspect(node["container"])[0]["State"]["ExitCode"] for node in running}
         if nodes:
             _docker("rm", "--force", "--volumes", *(node["container"] for node in nodes))
         for network in _docker("network", "ls", "--quiet", "--filter", f"label={project.label}").split():
             _docker("network", "rm", network)
     names = [node["name"] for node in running]
-    return names, [node["name"] for node in running if ends[node["container"]] == _FORCED]
+    return names, [node["name"] for node in running if exit_codes[node["container"]] == _FORCED]
 
 
-def status(project: Project) -> list[dict[str, Any]]:
+def status(project: DockerProject) -> list[dict[str, Any]]:
     """The nodes of a project, in the order of their numbers."""
     ids = _docker("ps", "--all", "--quiet", "--no-trunc", "--filter", f"label={project.label}").split()
-    nodes = [_shown(found) for found in (_inspect(*ids) if ids else [])]
+    nodes = [_node_summary(found) for found in (_inspect(*ids) if ids else [])]
     return sorted(nodes, key=lambda node: [int(part) if part.isdecimal() else 0 for part in node["name"].split("-")])
 
 
-def _shown(found: dict[str, Any]) -> dict[str, Any]:
+def _node_summary(found: dict[str, Any]) -> dict[str, Any]:
     container = found["Name"].lstrip("/")
     state = found["State"]
     published = (found["NetworkSettings"]["Ports"] or {}).get(f"{_HTTP}/tcp") or []
@@ -133,7 +133,9 @@ def _shown(found: dict[str, Any]) -> dict[str, Any]:
     }
 
 
-def _run(project: Project, name: str, image: str, environment: dict[str, Any], key: bytes, *, published: int) -> None:
+def _run(
+    project: DockerProject, name: str, image: str, environment: dict[str, Any], key: bytes, *, published: int
+) -> None:
     container = project.container(name)
     settings = {
         **{setting: value for setting, value in environment.items() if value is not None},
@@ -159,21 +161,21 @@ def _run(project: Project, name: str, image: str, environment: dict[str, Any], k
         raise
 
 
-def _wait_ready(project: Project, name: str) -> None:
+def _wait_ready(project: DockerProject, name: str) -> None:
     container = project.container(name)
     deadline = time.monotonic() + READY_TIMEOUT_S
     while True:
-        node = _shown(_inspect(container)[0])
-        if node["state"] == "running" and node["http"] and _answers(node["http"]):
+        node = _node_summary(_inspect(container)[0])
+        if node["state"] == "running" and node["http"] and _is_ready(node["http"]):
             return
         if node["state"] != "running" or time.monotonic() > deadline:
-            said = _docker("logs", "--tail", "20", container, errors_too=True).strip().splitlines() or ["nothing"]
-            told = next((line for line in reversed(said) if line.startswith("error: ")), said[-1])
-            raise MeshError(f"{name} did not start: {told.removeprefix('error: ')} (see: docker logs {container})")
+            output = _docker("logs", "--tail", "20", container, errors_too=True).strip().splitlines() or ["nothing"]
+            reason = next((line for line in reversed(output) if line.startswith("error: ")), output[-1])
+            raise MeshError(f"{name} did not start: {reason.removeprefix('error: ')} (see: docker logs {container})")
         time.sleep(0.1)
 
 
-def _answers(address: str) -> bool:
+def _is_ready(address: str) -> bool:
     connection = http.client.HTTPConnection(address, timeout=2)
     try:
         connection.request("GET", "/readyz")
@@ -184,7 +186,7 @@ def _answers(address: str) -> bool:
         connection.close()
 
 
-def _open_network(project: Project) -> None:
+def _open_network(project: DockerProject) -> None:
     found = _docker("network", "ls", "--filter", f"name=^{project.network}$", "--format", f'{{{{.Label "{LABEL}"}}}}')
     if not found:
         _docker("network", "create", "--label", project.label, project.network)
@@ -243,27 +245,27 @@ def _docker_bytes(*arguments: str, given: bytes | None = None, errors_too: bool 
     except FileNotFoundError:
         raise MeshError("there is no docker command here; install Docker, or leave --docker out") from None
     if done.returncode:
-        raise MeshError(_explained(done.stderr.decode(errors="replace")))
+        raise MeshError(_explain_error(done.stderr.decode(errors="replace")))
     return done.stdout + (done.stderr if errors_too else b"")
 
 
-def _explained(said: str) -> str:
+def _explain_error(output: str) -> str:
     """Turn Docker's error output into a one-line message with advice."""
-    if "Cannot connect to the Docker daemon" in said or ("permission denied" in said and "docker.sock" in said):
-        return f"no Docker engine answers ({_first(said)}); start it, for example: sudo systemctl start docker"
-    if taken := re.search(r'container name "/?([^"]+)" is already in use', said):
+    if "Cannot connect to the Docker daemon" in output or ("permission denied" in output and "docker.sock" in output):
+        return f"no Docker engine answers ({_first_line(output)}); start it, for example: sudo systemctl start docker"
+    if taken := re.search(r'container name "/?([^"]+)" is already in use', output):
         return (
             f"the name {taken[1]} is in use by another container; remove that (docker rm -f {taken[1]}), "
             "or choose another with --project NAME"
         )
-    if "port is already allocated" in said or "address already in use" in said:
-        taken = re.search(r"(\d+\.\d+\.\d+\.\d+):(\d+)", said)
+    if "port is already allocated" in output or "address already in use" in output:
+        taken = re.search(r"(\d+\.\d+\.\d+\.\d+):(\d+)", output)
         return f"port {taken[2] if taken else ''} of this machine is in use; choose another --port, or 0 for a free one"
-    return f"docker: {_first(said)}"
+    return f"docker: {_first_line(output)}"
 
 
-def _first(said: str) -> str:
-    lines = [line for line in said.strip().splitlines() if line.strip()]
+def _first_line(output: str) -> str:
+    lines = [line for line in output.strip().splitlines() if line.strip()]
     return re.sub(r"^(Error response from daemon|error during connect|Error): ", "", lines[0] if lines else "it failed")
 
 

@@ -8,7 +8,7 @@ import sys
 import threading
 from collections.abc import Mapping, Sequence
 
-WAITING = 1000  # lines to buffer before applying backpressure
+MAX_BUFFERED_LINES = 1000  # lines to buffer before applying backpressure
 
 
 def show(commands: Mapping[str, Sequence[str]]) -> None:
@@ -17,7 +17,7 @@ def show(commands: Mapping[str, Sequence[str]]) -> None:
     Raises KeyboardInterrupt or BrokenPipeError. The commands are always terminated on return.
     """
     width = max(map(len, commands), default=0)
-    lines: queue.Queue[str | None] = queue.Queue(WAITING)
+    lines: queue.Queue[str | None] = queue.Queue(MAX_BUFFERED_LINES)
     processes = []
     try:
         for name, command in commands.items():

@@ -49,7 +49,7 @@ def up(
                 seed = started[-1]["ready"]["gossip"]
         for node in started:
             _wait_ready(node)
-        return [_shown(node) for node in nodes], len(started)
+        return [_node_summary(node) for node in nodes], len(started)
 
 
 def down() -> tuple[list[str], list[str]]:
@@ -71,7 +71,7 @@ def down() -> tuple[list[str], list[str]]:
 def status() -> list[dict[str, Any]]:
     """The nodes that `up` started."""
     with _state() as nodes:
-        return [_shown(node) for node in nodes]
+        return [_node_summary(node) for node in nodes]
 
 
 @contextlib.contextmanager
@@ -143,7 +143,7 @@ def _wait_ready(node: dict[str, Any]) -> None:
         raise MeshError(f"{node['name']} did not start: {_last_line(Path(node['log']))} (log: {node['log']})")
 
 
-def _shown(node: dict[str, Any]) -> dict[str, Any]:
+def _node_summary(node: dict[str, Any]) -> dict[str, Any]:
     return {
         "name": node["name"],
         "state": "running" if _is_running(node) else "dead",

@@ -12,7 +12,7 @@ from typing import Any
 
 import click
 
-from meshnode.cli.output import say
+from meshnode.cli.output import print_status
 
 data_argument = click.argument("data", metavar="DATA…", nargs=-1, required=True)
 columns_option = click.option(
@@ -24,7 +24,7 @@ columns_option = click.option(
 )
 
 
-def _named(context: click.Context, _parameter: click.Parameter, metric: str | None) -> str | None:
+def _require_metric(context: click.Context, _parameter: click.Parameter, metric: str | None) -> str | None:
     if metric is None and not context.resilient_parsing:
         raise click.UsageError("specify how answers are scored, for example --metric exact")
     return metric
@@ -33,14 +33,16 @@ def _named(context: click.Context, _parameter: click.Parameter, metric: str | No
 metric_option = click.option(
     "--metric",
     metavar="M",
-    callback=_named,
+    callback=_require_metric,
     help="exact, contains, f1, semantic, number, choice, or the name of an @app.metric.",
 )
 
 
 @dataclass(frozen=True)
-class Data:
-    """The examples from all files. `total` is None for a one-pass source; `misfit` is a warning about the metric."""
+class CheckedDataset:
+    """The examples from all files. `total` is None for a one-pass source; `metric_mismatch` is a warning about the
+    metric.
+    """
 
     examples: Iterable[Mapping[str, Any]]
     total: int | None
@@ -50,37 +52,39 @@ class Data:
     @contextmanager
     def in_use(self) -> Iterator[None]:
         """Print the metric warning: before the work in a terminal, so the user can cancel, and otherwise after it."""
-        told = f"warning: {self.misfit}" if self.misfit else ""
-        is_person = sys.stderr.isatty()
-        if told and is_person:
-            say(told)
+        warning = f"warning: {self.misfit}" if self.misfit else ""
+        is_terminal = sys.stderr.isatty()
+        if warning and is_terminal:
+            print_status(warning)
         yield
-        if told and not is_person:
-            say(told)
+        if warning and not is_terminal:
+            print_status(warning)
 
 
-def look_at(data: Sequence[str], columns: Sequence[str], metric: str) -> Data:
+def look_at(data: Sequence[str], columns: Sequence[str], metric: str) -> CheckedDataset:
     """Read the files once up front, to report a bad line early. Raises InvalidInput."""
     from meshnode.evaluation.datasets import read_examples
-    from meshnode.evaluation.metric_precheck import LOOKED_AT
+    from meshnode.evaluation.metric_precheck import SAMPLE_SIZE
 
     _show_warnings()
     if "-" in data and sys.stdin.isatty():
-        say("type the examples, one JSON object per line; finish with Ctrl-D")
+        print_status("type the examples, one JSON object per line; finish with Ctrl-D")
     examples = read_examples(*data, columns=columns or None)
     reading = iter(examples)
     if not examples.can_be_read_again:
         first = list(itertools.islice(reading, 1))  # reading more could block on a slow source
-        return Data(itertools.chain(first, reading), None, _misfit(metric, first), examples.paths)
-    first = list(itertools.islice(reading, LOOKED_AT))
-    return Data(examples, len(first) + sum(1 for _ in reading), _misfit(metric, first), examples.paths)
+        return CheckedDataset(itertools.chain(first, reading), None, _metric_warning(metric, first), examples.paths)
+    first = list(itertools.islice(reading, SAMPLE_SIZE))
+    return CheckedDataset(
+        examples, len(first) + sum(1 for _ in reading), _metric_warning(metric, first), examples.paths
+    )
 
 
-def _misfit(metric: str, examples: Sequence[Mapping[str, Any]]) -> str | None:
-    from meshnode.evaluation.metric_precheck import misfit
+def _metric_warning(metric: str, examples: Sequence[Mapping[str, Any]]) -> str | None:
+    from meshnode.evaluation.metric_precheck import metric_mismatch
     from meshnode.evaluation.metrics import METRICS
 
-    problem = misfit(metric, examples) if metric in METRICS else None
+    problem = metric_mismatch(metric, examples) if metric in METRICS else None
     return problem and f"{problem} (unless the app has a metric {metric!r} of its own)"
 
 
@@ -92,7 +96,7 @@ def _show_warnings() -> None:
 
     def show(message: Warning | str, category: type[Warning], *where: Any, **options: Any) -> None:
         if issubclass(category, DataWarning):
-            say(f"warning: {message}")
+            print_status(f"warning: {message}")
         else:
             others(message, category, *where, **options)
 

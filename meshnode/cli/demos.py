@@ -15,7 +15,7 @@ from meshnode.cli.dataset_options import columns_option, data_argument
 from meshnode.cli.file_options import FILE
 from meshnode.cli.http_client import post_for_lines
 from meshnode.cli.options import json_option, node_option
-from meshnode.cli.output import print_json, print_line, print_pairs, print_table, say
+from meshnode.cli.output import print_json, print_line, print_pairs, print_status, print_table
 from meshnode.errors import InvalidInput
 
 if TYPE_CHECKING:
@@ -79,12 +79,12 @@ def select(
         write_result(out, msgspec.json.encode(found["proof"]).decode())
     _print(found, as_json)
     if out is not None and found["proof"] is None:
-        say(
+        print_status(
             f"nothing was written to {out}: only a choice of the whole mesh has a proof, and this node chose alone "
             f"({found['reason']})"
         )
     if not any(found["scores"]) and given.misfit is None:
-        say(
+        print_status(
             f"no run with demos scored above 0; does {program!r} receive its state, which holds the "
             "demos, through load_state(state) or an argument `state`? If so, check its output: "
             f"meshnode eval {program} DATA --metric {metric}"
@@ -99,7 +99,7 @@ def show(file: Path, as_json: bool) -> None:
 
     Lists the demos, scores, proposers and validators; --json adds the source runs. An invalid proof is rejected.
     """
-    _print(_plain(_checked(file)), as_json)
+    _print(_plain(_load_proof(file)), as_json)
 
 
 @demos.command()
@@ -109,7 +109,7 @@ def verify(file: Path) -> None:
 
     Exit 1, with the reason, if it is invalid.
     """
-    chosen = _checked(file)
+    chosen = _load_proof(file)
     assert chosen.proof is not None, "the selection was built from a proof"
     signers = len(chosen.proof.certificate.signatures)
     runs = sum(bool(trace) for trace in chosen.traces)
@@ -125,27 +125,27 @@ def _live(program: str) -> Iterator[Callable[[dict[str, Any]], None]]:
     from meshnode.core.text.terminal_escaping import visible
     from meshnode.optimisation.demos.progress import RoundProgress, describe
 
-    writes_over = sys.stderr.isatty()
+    is_terminal = sys.stderr.isatty()
     before = ""
 
     def show(progress: dict[str, Any]) -> None:
         nonlocal before
-        told = RoundProgress(**progress)
-        if writes_over:
-            sys.stderr.write(f"\r\x1b[K{visible(f'{program}: {describe(told)}')}")
-        elif told.phase != before:
-            say(f"{program}: {describe(told)}")
+        current = RoundProgress(**progress)
+        if is_terminal:
+            sys.stderr.write(f"\r\x1b[K{visible(f'{program}: {describe(current)}')}")
+        elif current.phase != before:
+            print_status(f"{program}: {describe(current)}")
         sys.stderr.flush()
-        before = told.phase
+        before = current.phase
 
     try:
         yield show
     finally:
-        if writes_over and before:
+        if is_terminal and before:
             sys.stderr.write("\n")
 
 
-def _checked(file: Path) -> Selection:
+def _load_proof(file: Path) -> Selection:
     import msgspec
 
     from consensus.selection.agreement import Proof

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import click
 
-from meshnode.cli.doctor_findings import Check
+from meshnode.cli.doctor_findings import DoctorCheck
 from meshnode.cli.http_client import get
 from meshnode.cli.options import json_option, node_option
 from meshnode.cli.output import print_json, print_table
@@ -23,7 +23,7 @@ from meshnode.errors import ConfigError, MeshError
 
 if TYPE_CHECKING:
     from meshnode.cli.doctor_keys import NodeKeys
-    from meshnode.cli.join_probe import Answer
+    from meshnode.cli.join_probe import ProbeResponse
     from meshnode.core.host.node_registry import LocalNode
 
 T = TypeVar("T")
@@ -31,8 +31,8 @@ R = TypeVar("R")
 
 PROBE_TIMEOUT_S = 2.0
 REFUSED = os.strerror(errno.ECONNREFUSED).lower()
-SILENT_S = 5.0  # a local node that takes longer is suspended or overloaded
-AT_ONCE = 8  # concurrent probes
+HEALTH_TIMEOUT_S = 5.0  # a local node that takes longer is suspended or overloaded
+MAX_CONCURRENT_PROBES = 8  # concurrent probes
 NO_LEADER = "no leader"  # prefix of the consensus problem when voters are missing
 CHANNELS = ("inference", "coordination", "telemetry", "real_time")
 
@@ -61,20 +61,20 @@ def doctor(
     """
     from meshnode.core.addresses import split_address
 
-    asked = list(dict.fromkeys([*addresses, *seeds]))
-    for address in asked:
+    probed = list(dict.fromkeys([*addresses, *seeds]))
+    for address in probed:
         split_address(address)
 
-    def look(address: str) -> list[Check]:
-        return list(_elsewhere(address, key_file or _key_here(address)))
+    def probe(address: str) -> list[DoctorCheck]:
+        return list(_check_address(address, key_file or _local_key_file(address)))
 
     checks = [
-        *_here(),
-        *chain.from_iterable(_side_by_side(look, asked)),
-        *_local(node, key_file),
+        *_check_host(),
+        *chain.from_iterable(_map_concurrently(probe, probed)),
+        *_check_local_nodes(node, key_file),
     ]
     if as_json:
-        print_json({"ok": all(check.ok for check in checks), "checks": [check.for_scripts() for check in checks]})
+        print_json({"ok": all(check.ok for check in checks), "checks": [check.to_json() for check in checks]})
     else:
         rows = (
             (
@@ -91,28 +91,28 @@ def doctor(
         click.get_current_context().exit(1)
 
 
-def _here() -> Iterator[Check]:
+def _check_host() -> Iterator[DoctorCheck]:
     from meshnode.core.host.failed_writes import full_disk
     from meshnode.core.host.node_registry import runtime_dir
     from meshnode.core.host.user_directories import state_dir
 
     try:
-        yield Check("runtime directory", True, str(runtime_dir()))
+        yield DoctorCheck("runtime directory", True, str(runtime_dir()))
     except ConfigError as error:
-        yield Check("runtime directory", False, str(error), "set MESHNODE_RUNTIME_DIR")
+        yield DoctorCheck("runtime directory", False, str(error), "set MESHNODE_RUNTIME_DIR")
     with suppress(ConfigError):  # no home directory
         if full := full_disk(state_dir()):
-            yield Check("disk space", False, full, "free disk space: runs are stored there")
+            yield DoctorCheck("disk space", False, full, "free disk space: runs are stored there")
     name = socket.gethostname()
     found = _resolve(name)
     if isinstance(found, str):
         advice = f"others can't reach {name} by name: start with --advertise and an IP address, or add it to DNS"
-        yield Check("own name", False, f"{name}: {found}", advice)
+        yield DoctorCheck("own name", False, f"{name}: {found}", advice)
     else:
-        yield Check("own name", True, f"{name} is {', '.join(found)}")
+        yield DoctorCheck("own name", True, f"{name} is {', '.join(found)}")
 
 
-def _local(wanted: str | None, key_file: Path | None) -> Iterator[Check]:
+def _check_local_nodes(wanted: str | None, key_file: Path | None) -> Iterator[DoctorCheck]:
     """Check the named node or all local nodes, and probe each member that they cannot reach."""
     from meshnode.cli.doctor_keys import check_keys, keys_of
     from meshnode.cli.doctor_models import check_models
@@ -121,59 +121,59 @@ def _local(wanted: str | None, key_file: Path | None) -> Iterator[Check]:
     try:
         nodes = running() if wanted is None else [find(wanted)]
     except MeshError as error:
-        yield Check("node", False, str(error), "name another with --node")
+        yield DoctorCheck("node", False, str(error), "name another with --node")
         return
     if not nodes:
-        yield Check("local node", True, "none runs here")
-    health = dict(zip(nodes, _side_by_side(_health, nodes), strict=True))
+        yield DoctorCheck("local node", True, "none runs here")
+    health = dict(zip(nodes, _map_concurrently(_health, nodes), strict=True))
     silent = [node for node in nodes if isinstance(health[node], str)]
-    yield from (_silent(node, str(health[node])) for node in silent)
+    yield from (_unresponsive_check(node, str(health[node])) for node in silent)
     nodes = [node for node in nodes if node not in silent]
-    keys = _side_by_side(keys_of, nodes)
+    keys = _map_concurrently(keys_of, nodes)
     if len(meshes := {one.node.mesh_id: one for one in keys if one.node.mesh_id}) > 1:
         first = next(iter(meshes.values()))
         flags = f"--seed {first.node.gossip}" + (f" --mesh-key {first.file}" if first.file else "")
-        told = f"{len(meshes)}, which know nothing of each other; join the first with {flags}"
-        yield Check("meshes here", True, told)
+        result = f"{len(meshes)}, which know nothing of each other; join the first with {flags}"
+        yield DoctorCheck("meshes here", True, result)
     wrong_keys = list(check_keys(keys, key_file))
     yield from wrong_keys
     # Do not probe nodes with mismatched keys: the result would wrongly blame the network.
     known = [*silent, *(nodes if any(not one.ok for one in wrong_keys) else ())]
-    asked = {node.gossip for node in known}
+    probed = {node.gossip for node in known}
 
-    def look(one: NodeKeys) -> tuple[list[Check], list[Missing]]:
+    def probe(one: NodeKeys) -> tuple[list[DoctorCheck], list[UnreachableMember]]:
         found = health[one.node]
         return _node(one, key_file, found) if isinstance(found, dict) else ([], [])
 
-    missing: dict[str, Missing] = {}
-    for checks, missed in _side_by_side(look, keys):
+    missing: dict[str, UnreachableMember] = {}
+    for checks, missed in _map_concurrently(probe, keys):
         yield from checks
-        missing = {**{one.address: one for one in missed if one.address not in asked}, **missing}
+        missing = {**{one.address: one for one in missed if one.address not in probed}, **missing}
     yield from chain.from_iterable(
-        _side_by_side(lambda one: list(_elsewhere(one.address, one.key_file, one.title)), missing.values())
+        _map_concurrently(lambda one: list(_check_address(one.address, one.key_file, one.title)), missing.values())
     )
     first_of_each = {one.mesh_id or one.http: one for one in nodes}.values()
-    yield from chain.from_iterable(_side_by_side(lambda node: list(_programs(node)), first_of_each))
+    yield from chain.from_iterable(_map_concurrently(lambda node: list(_programs(node)), first_of_each))
     yield from check_models(nodes)
 
 
 def _health(node: LocalNode) -> dict[str, Any] | str:
     """Return a node's health report, or an error message."""
     try:
-        found: dict[str, Any] = get(node, "/health", timeout_s=SILENT_S)
+        found: dict[str, Any] = get(node, "/health", timeout_s=HEALTH_TIMEOUT_S)
     except MeshError as error:
         return str(error)
     return found
 
 
-def _silent(node: LocalNode, why: str) -> Check:
+def _unresponsive_check(node: LocalNode, why: str) -> DoctorCheck:
     advice = "see its log"
     if node.pid is not None and "gave no answer" in why:
         advice = f"process {node.pid} may be suspended (`kill -CONT {node.pid}` resumes it) or overloaded; {advice}"
-    return Check(node.name or node.http, False, why.removesuffix("; see its log"), advice)
+    return DoctorCheck(node.name or node.http, False, why.removesuffix("; see its log"), advice)
 
 
-def _key_here(address: str) -> Path | None:
+def _local_key_file(address: str) -> Path | None:
     """Return the key file for the mesh at this address, if one of its members runs locally."""
     from meshnode.cli.temporary_node import settings_of_mesh
 
@@ -181,7 +181,7 @@ def _key_here(address: str) -> Path | None:
     return Path(used) if used is not None and os.access(used, os.R_OK) else None
 
 
-class Missing(NamedTuple):
+class UnreachableMember(NamedTuple):
     """A member that a local node considers suspect or dead."""
 
     address: str
@@ -189,42 +189,48 @@ class Missing(NamedTuple):
     key_file: Path | None
 
 
-def _node(keys: NodeKeys, given: Path | None, health: dict[str, Any]) -> tuple[list[Check], list[Missing]]:
+def _node(
+    keys: NodeKeys, given: Path | None, health: dict[str, Any]
+) -> tuple[list[DoctorCheck], list[UnreachableMember]]:
     """Return the checks of a local node, and its unreachable members."""
     found = keys.node
     try:
         members = get(found, "/members?releases")
     except MeshError as error:
-        return [Check(found.name or found.http, False, str(error), "see its log")], []
-    checks = [_part(f"{found.name or found.http}: {name}", part) for name, part in health["components"].items()]
-    key_file = keys.file_to_ask(given)
+        return [DoctorCheck(found.name or found.http, False, str(error), "see its log")], []
+    checks = [
+        _check_component(f"{found.name or found.http}: {name}", part) for name, part in health["components"].items()
+    ]
+    key_file = keys.usable_file(given)
     checks += _own_name(found, members)
     if key_file is not None or not keys.accepted:  # without the key it would not respond at any address
         checks += _own_address(found, members, health["components"].get("membership", {}), key_file)
-    if not (straight := _straight(found, members)).is_well:
-        checks.append(straight)
+    if not (links := _check_peer_links(found, members)).is_clean:
+        checks.append(links)
     theirs = key_file or given or (keys.file if keys.held else None)
     # Clients are transient, so a dead one is not a problem.
     gone = [one for one in members if one["state"] in ("suspect", "dead") and one["role"] != "client"]
-    return checks, [Missing(one["address"], f"{one['name']} ({one['state']})", theirs) for one in gone]
+    return checks, [UnreachableMember(one["address"], f"{one['name']} ({one['state']})", theirs) for one in gone]
 
 
-def _part(title: str, part: dict[str, Any]) -> Check:
+def _check_component(title: str, part: dict[str, Any]) -> DoctorCheck:
     """Convert a component's health to a check."""
     from meshnode.cli.status import details
     from meshnode.core.host.failed_writes import ADVICE
 
-    told = details(part)
+    result = details(part)
     if part.get("status") in ("ok", "off"):
-        return Check(title, True, f"{part.get('status')} {told}".strip(), shown=told or str(part.get("status")))
+        return DoctorCheck(
+            title, True, f"{part.get('status')} {result}".strip(), shown=result or str(part.get("status"))
+        )
     advice = f"{ADVICE}; a restart loses unwritten data" if "unwritten" in part else "see the node's log"
     if str(part.get("problem")).startswith(NO_LEADER):
         advice = "start them again; only if their disks are lost for good, see `meshnode raft recover --help`"
-    shown = part.get("problem") or told or str(part.get("status"))
-    return Check(title, False, f"{part.get('status')} {told}".strip(), advice, shown=shown)
+    shown = part.get("problem") or result or str(part.get("status"))
+    return DoctorCheck(title, False, f"{part.get('status')} {result}".strip(), advice, shown=shown)
 
 
-def _programs(found: LocalNode) -> Iterator[Check]:
+def _programs(found: LocalNode) -> Iterator[DoctorCheck]:
     """Report programs that failed to build on any node."""
     try:
         programs = get(found, "/programs")
@@ -233,25 +239,25 @@ def _programs(found: LocalNode) -> Iterator[Check]:
     for program in programs:
         for name, why in program.get("unable", {}).items():
             advice = f"fix it on {name}, then run `meshnode reload` there; until then its tasks go to other nodes"
-            yield Check(f"program {program['name']} on {name}", False, why, advice)
+            yield DoctorCheck(f"program {program['name']} on {name}", False, why, advice)
 
 
-def _own_name(node: LocalNode, members: list[dict[str, Any]]) -> Iterator[Check]:
+def _own_name(node: LocalNode, members: list[dict[str, Any]]) -> Iterator[DoctorCheck]:
     """Check for a duplicate name, which makes addressing by name ambiguous."""
     ids = [one["node_id"] for one in members if one["name"] == node.name and one["state"] == "alive"]
     if len(ids) > 1:
-        told = f"{len(ids)} nodes have this name: {', '.join(one[:12] for one in ids)}"
-        yield Check(f"{node.name}: name", False, told, "start all but one of them with another --name")
+        result = f"{len(ids)} nodes have this name: {', '.join(one[:12] for one in ids)}"
+        yield DoctorCheck(f"{node.name}: name", False, result, "start all but one of them with another --name")
 
 
 def _own_address(
     node: LocalNode, members: list[dict[str, Any]], membership: dict[str, Any], key_file: Path | None
-) -> Iterator[Check]:
+) -> Iterator[DoctorCheck]:
     """Check that a local node is reachable at its advertised address.
 
     Behind NAT this can fail locally and still work from other machines.
     """
-    from meshnode.cli.join_probe import Answer, ask
+    from meshnode.cli.join_probe import ProbeResponse, probe_node
     from meshnode.core.addresses import split_address
 
     me = next((member for member in members if member["node_id"] == node.node_id), None)
@@ -264,24 +270,26 @@ def _own_address(
         "machine"
     )
     host, port = split_address(address)
-    places = _resolve(host)
-    if isinstance(places, str):
-        yield Check(name, False, f"{address}: {places}", advice)
+    targets = _resolve(host)
+    if isinstance(targets, str):
+        yield DoctorCheck(name, False, f"{address}: {targets}", advice)
         return
-    tries = [*places, *places]  # try twice, because a busy node responds late
-    told = next((answer for one in tries if isinstance(answer := ask(one, port, key_file), Answer)), None)
-    if told is not None:
-        other = "" if told.node_id == node.node_id else f"{address} is {told.name}, another node"
-        yield Check(name, not other, other or address, advice if other else "")
+    tries = [*targets, *targets]  # try twice, because a busy node responds late
+    result = next(
+        (answer for one in tries if isinstance(answer := probe_node(one, port, key_file), ProbeResponse)), None
+    )
+    if result is not None:
+        other = "" if result.node_id == node.node_id else f"{address} is {result.name}, another node"
+        yield DoctorCheck(name, not other, other or address, advice if other else "")
         return
-    doubted = membership.get("refuted", 0)
-    doubt = f", and peers suspected this node {doubted} times" if doubted else ""
-    yield Check(name, False, f"{address} does not answer from here{doubt}", advice)
+    suspicions = membership.get("refuted", 0)
+    suffix = f", and peers suspected this node {suspicions} times" if suspicions else ""
+    yield DoctorCheck(name, False, f"{address} does not answer from here{suffix}", advice)
 
 
-def _elsewhere(address: str, key_file: Path | None, name: str = "") -> Iterator[Check]:
+def _check_address(address: str, key_file: Path | None, name: str = "") -> Iterator[DoctorCheck]:
     """Check everything that a joining node needs: DNS, gossip, key, clock, channels and advertised address."""
-    from meshnode.cli.join_probe import Answer, ask
+    from meshnode.cli.join_probe import ProbeResponse, probe_node
     from meshnode.core.addresses import join_address, split_address
 
     host, port = split_address(address)
@@ -289,69 +297,71 @@ def _elsewhere(address: str, key_file: Path | None, name: str = "") -> Iterator[
     found = _resolve(host)
     if isinstance(found, str):
         advice = f"use {host}'s IP address, or add the name to DNS or /etc/hosts"
-        yield Check(f"{title}: name", False, f"{host}: {found}", advice)
+        yield DoctorCheck(f"{title}: name", False, f"{host}: {found}", advice)
         return
-    yield Check(f"{title}: name", True, f"{host} is {', '.join(found)}")
-    silent: Check | None = None
-    told: Answer | str = ""
+    yield DoctorCheck(f"{title}: name", True, f"{host} is {', '.join(found)}")
+    silent: DoctorCheck | None = None
+    result: ProbeResponse | str = ""
     for one in found:
-        told = ask(one, port, key_file)
-        if isinstance(told, Answer):
+        result = probe_node(one, port, key_file)
+        if isinstance(result, ProbeResponse):
             break
-    if isinstance(told, Answer):
-        yield from _answered(title, host, port, found, told, key_file)
-        if told.direct_links:
-            yield _line(f"{title}: small calls and variables, TCP {port}", {join_address(host, port): ""})
-        channels = told.channels
+    if isinstance(result, ProbeResponse):
+        yield from _check_response(title, host, port, found, result, key_file)
+        if result.direct_links:
+            yield _check_direct_links(f"{title}: small calls and variables, TCP {port}", {join_address(host, port): ""})
+        channels = result.channels
     else:
-        silent = Check(f"{title}: gossip, UDP {port}", False, told, _why_silent(port, key_file))
+        silent = DoctorCheck(f"{title}: gossip, UDP {port}", False, result, _no_response_advice(port, key_file))
         # With a fixed base port, the channels use the next four.
         ports = enumerate(range(port + 1, min(port + 5, 65536)))
         channels = {CHANNELS[index]: join_address(host, at) for index, at in ports}
-    refusals = _side_by_side(lambda place: _tcp_refusal(*split_address(place)), channels.values())
+    failures = _map_concurrently(lambda target: _tcp_error(*split_address(target)), channels.values())
     follows = False  # whether the channel failures only repeat the gossip failure
     if silent is not None:
-        follows = REFUSED in silent.found and all(refusal == REFUSED for refusal in refusals)
+        follows = REFUSED in silent.found and all(failure == REFUSED for failure in failures)
         if follows:
             shown = f"{host} is there, but no node listens on {port}"
             silent = replace(silent, advice="start the node, or correct the address", shown=shown)
         yield silent
-    for (channel, place), refusal in zip(channels.items(), refusals, strict=True):
-        advice = f"allow TCP to {place}; if others cannot reach that address, start with --advertise"
-        yield Check(
-            f"{title}: {channel}, TCP {place}",
-            not refusal,
-            refusal or "accepts",
-            advice if refusal else "",
+    for (channel, target), failure in zip(channels.items(), failures, strict=True):
+        advice = f"allow TCP to {target}; if others cannot reach that address, start with --advertise"
+        yield DoctorCheck(
+            f"{title}: {channel}, TCP {target}",
+            not failure,
+            failure or "accepts",
+            advice if failure else "",
             shown="" if follows else None,
         )
 
 
-def _line(name: str, places: Mapping[str, str]) -> Check:
+def _check_direct_links(name: str, targets: Mapping[str, str]) -> DoctorCheck:
     """Check the direct-link ports in a mapping of address to member name."""
     from meshnode.core.addresses import split_address
 
-    refusals = _side_by_side(lambda place: _tcp_refusal(*split_address(place)), places)
-    closed = {place: refusal for place, refusal in zip(places, refusals, strict=True) if refusal}
+    failures = _map_concurrently(lambda target: _tcp_error(*split_address(target)), targets)
+    closed = {target: failure for target, failure in zip(targets, failures, strict=True) if failure}
     if not closed:
-        return Check(name, True, "accepts")
-    told = "; ".join(f"{places[place]} {place}: {refusal}".lstrip() for place, refusal in closed.items())
+        return DoctorCheck(name, True, "accepts")
+    result = "; ".join(f"{targets[target]} {target}: {failure}".lstrip() for target, failure in closed.items())
     advice = f"allow TCP to {' and '.join(closed)}; otherwise small calls and shared variables take longer"
-    return Check(name, True, told, advice)
+    return DoctorCheck(name, True, result, advice)
 
 
-def _straight(node: LocalNode, members: list[dict[str, Any]]) -> Check:
+def _check_peer_links(node: LocalNode, members: list[dict[str, Any]]) -> DoctorCheck:
     """Check the direct-link ports of a local node's first few live peers."""
-    places = {
+    targets = {
         one["address"]: one["name"]
         for one in members
         if one["state"] == "alive" and one["role"] != "client" and one["node_id"] != node.node_id
         if one.get("direct_links")
     }
-    return _line(f"{node.name or node.http}: small calls and variables", dict(list(places.items())[:AT_ONCE]))
+    return _check_direct_links(
+        f"{node.name or node.http}: small calls and variables", dict(list(targets.items())[:MAX_CONCURRENT_PROBES])
+    )
 
 
-def _why_silent(port: int, key_file: Path | None) -> str:
+def _no_response_advice(port: int, key_file: Path | None) -> str:
     from meshnode.cluster.security.replay_protection import SKEW_S
 
     advice = f"start the node, or allow UDP {port} through the firewalls in both directions"
@@ -363,63 +373,70 @@ def _why_silent(port: int, key_file: Path | None) -> str:
     )
 
 
-def _answered(
-    title: str, host: str, port: int, found: list[str], told: Answer, key_file: Path | None
-) -> Iterator[Check]:
-    who = f"{told.name} of mesh {told.mesh_id[:12]} answers"
-    if told.transport == "tcp":
-        who += "; join it with --gossip-transport tcp"
-    yield Check(f"{title}: gossip, {told.transport.upper()} {port}", True, who)
-    if told.sealed:
-        yield Check(f"{title}: mesh key", True, "accepted")
+def _check_response(
+    title: str, host: str, port: int, found: list[str], result: ProbeResponse, key_file: Path | None
+) -> Iterator[DoctorCheck]:
+    summary = f"{result.name} of mesh {result.mesh_id[:12]} answers"
+    if result.transport == "tcp":
+        summary += "; join it with --gossip-transport tcp"
+    yield DoctorCheck(f"{title}: gossip, {result.transport.upper()} {port}", True, summary)
+    if result.sealed:
+        yield DoctorCheck(f"{title}: mesh key", True, "accepted")
     elif key_file is None:
-        yield Check(f"{title}: mesh key", True, "this mesh has none")
+        yield DoctorCheck(f"{title}: mesh key", True, "this mesh has none")
     else:
         advice = "leave --mesh-key (or MESHNODE_KEY_FILE) out to join this mesh, or start its nodes with the key"
-        yield Check(f"{title}: mesh key", False, "this mesh has none, so it doesn't take yours", advice)
-    yield _clock(title, told.ahead_s)
-    yield _advertised(title, host, port, found, told, key_file)
+        yield DoctorCheck(f"{title}: mesh key", False, "this mesh has none, so it doesn't take yours", advice)
+    yield _clock(title, result.ahead_s)
+    yield _advertised(title, host, port, found, result, key_file)
 
 
-def _clock(title: str, ahead_s: float | None) -> Check:
+def _clock(title: str, ahead_s: float | None) -> DoctorCheck:
     from meshnode.cluster.security.replay_protection import SKEW_S
 
     if ahead_s is None:
-        return Check(f"{title}: clock", True, "not reported")
-    told = f"{abs(ahead_s):.1f} s {'ahead of' if ahead_s > 0 else 'behind'} ours"
+        return DoctorCheck(f"{title}: clock", True, "not reported")
+    result = f"{abs(ahead_s):.1f} s {'ahead of' if ahead_s > 0 else 'behind'} ours"
     if abs(ahead_s) <= SKEW_S / 2:
-        return Check(f"{title}: clock", True, told)
+        return DoctorCheck(f"{title}: clock", True, result)
     advice = (
         f"sync both clocks with NTP: with a mesh key, nodes more than {SKEW_S:g} s apart reject each other's messages"
     )
-    return Check(f"{title}: clock", False, told, advice)
+    return DoctorCheck(f"{title}: clock", False, result, advice)
 
 
-def _advertised(title: str, host: str, port: int, found: list[str], told: Answer, key_file: Path | None) -> Check:
+def _advertised(
+    title: str, host: str, port: int, found: list[str], result: ProbeResponse, key_file: Path | None
+) -> DoctorCheck:
     """Check that a node is reachable at the address that it advertises through gossip."""
-    from meshnode.cli.join_probe import Answer, ask
+    from meshnode.cli.join_probe import ProbeResponse, probe_node
     from meshnode.core.addresses import split_address
 
     name = f"{title}: advertised address"
-    advertised_host, advertised_port = split_address(told.address)
+    advertised_host, advertised_port = split_address(result.address)
     advice = f"start it with --advertise {host}, or another address by which all nodes reach it"
-    places = _resolve(advertised_host)
-    if isinstance(places, str):
-        return Check(name, False, f"{told.address}: {places}", advice)
-    if advertised_port == port and set(places) & set(found):
-        return Check(name, True, told.address)
-    if _loopback(places) and not _loopback(found):
-        return Check(name, False, f"{told.address} is a loopback address, only its own machine reaches it", advice)
-    again = next((answer for one in places if isinstance(answer := ask(one, advertised_port, key_file), Answer)), None)
+    targets = _resolve(advertised_host)
+    if isinstance(targets, str):
+        return DoctorCheck(name, False, f"{result.address}: {targets}", advice)
+    if advertised_port == port and set(targets) & set(found):
+        return DoctorCheck(name, True, result.address)
+    if _loopback(targets) and not _loopback(found):
+        return DoctorCheck(
+            name, False, f"{result.address} is a loopback address, only its own machine reaches it", advice
+        )
+    again = next(
+        (answer for one in targets if isinstance(answer := probe_node(one, advertised_port, key_file), ProbeResponse)),
+        None,
+    )
     if again is None:
-        return Check(name, False, f"{told.address} does not answer from here", advice)
-    if again.node_id != told.node_id:
-        return Check(name, False, f"{told.address} is {again.name}, another node", advice)
-    return Check(name, True, f"{told.address}, which answers, too")
+        return DoctorCheck(name, False, f"{result.address} does not answer from here", advice)
+    if again.node_id != result.node_id:
+        return DoctorCheck(name, False, f"{result.address} is {again.name}, another node", advice)
+    return DoctorCheck(name, True, f"{result.address}, which answers, too")
 
 
-def _loopback(places: list[str]) -> bool:
-    return all(ipaddress.ip_address(place).is_loopback for place in places)
+def _loopback(targets: list[str]) -> bool:
+    return all(ipaddress.ip_address(target).is_loopback for target in targets)
 
 
 def _resolve(host: str) -> list[str] | str:
@@ -430,15 +447,15 @@ def _resolve(host: str) -> list[str] | str:
     return sorted({str(info[4][0]) for info in infos})
 
 
-def _side_by_side(look: Callable[[T], R], places: Iterable[T]) -> list[R]:
+def _map_concurrently(probe: Callable[[T], R], targets: Iterable[T]) -> list[R]:
     """Map a probe over targets concurrently, preserving order, so that timeouts overlap."""
     from concurrent.futures import ThreadPoolExecutor
 
-    with ThreadPoolExecutor(AT_ONCE) as aside:
-        return list(aside.map(look, places))
+    with ThreadPoolExecutor(MAX_CONCURRENT_PROBES) as pool:
+        return list(pool.map(probe, targets))
 
 
-def _tcp_refusal(host: str, port: int) -> str | None:
+def _tcp_error(host: str, port: int) -> str | None:
     try:
         with socket.create_connection((host, port), PROBE_TIMEOUT_S):
             return None

@@ -7,7 +7,7 @@ from typing import Any
 
 
 @dataclass(frozen=True)
-class Check:
+class DoctorCheck:
     """One check's result. A check that is `ok` but has `advice` is a hint."""
 
     check: str
@@ -17,7 +17,7 @@ class Check:
     shown: str | None = None  # replaces `found` in the table; "" hides a redundant row
 
     @property
-    def is_well(self) -> bool:
+    def is_clean(self) -> bool:
         """Whether the check passed without a hint."""
         return self.ok and not self.advice
 
@@ -26,6 +26,6 @@ class Check:
         """The status label for the table."""
         return "PROBLEM" if not self.ok else "hint" if self.advice else "ok"
 
-    def for_scripts(self) -> dict[str, Any]:
+    def to_json(self) -> dict[str, Any]:
         """Return the fields for `--json`."""
         return {"check": self.check, "ok": self.ok, "found": self.found, "advice": self.advice}

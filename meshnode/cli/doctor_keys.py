@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from meshnode.cli.doctor_findings import Check
+from meshnode.cli.doctor_findings import DoctorCheck
 from meshnode.cli.http_client import get
 from meshnode.core.host.node_registry import LocalNode
 from meshnode.errors import ConfigError, MeshError
@@ -30,7 +30,7 @@ class NodeKeys:
         """The node's display name."""
         return self.node.name or self.node.http
 
-    def file_to_ask(self, given: Path | None) -> Path | None:
+    def usable_file(self, given: Path | None) -> Path | None:
         """Return a key file that the node accepts: the given one, else its own, else None."""
         if given is not None and _agree(_ids(given), self.accepted):
             return given
@@ -39,11 +39,11 @@ class NodeKeys:
 
 def keys_of(node: LocalNode) -> NodeKeys:
     """Fetch a node's active keys and read its key file."""
-    from meshnode.cli.temporary_node import seen_from_here
+    from meshnode.cli.temporary_node import resolve_node_path
 
     try:
         accepted = get(node, "/security").get("keys", [])
-        used = seen_from_here(get(node, "/config")["values"].get("key_file"), node)
+        used = resolve_node_path(get(node, "/config")["values"].get("key_file"), node)
     except MeshError:
         return NodeKeys(node)  # the health check reports an unresponsive node
     if used is None:
@@ -54,18 +54,18 @@ def keys_of(node: LocalNode) -> NodeKeys:
         return NodeKeys(node, accepted, Path(used), unread=str(error))
 
 
-def check_keys(nodes: Sequence[NodeKeys], given: Path | None) -> Iterator[Check]:
+def check_keys(nodes: Sequence[NodeKeys], given: Path | None) -> Iterator[DoctorCheck]:
     """Compare each node's keys with the given file, its own file and its peers."""
-    sound: dict[str | None, NodeKeys] = {}  # the first consistent node of each mesh
+    reference: dict[str | None, NodeKeys] = {}  # the first consistent node of each mesh
     for one in nodes:
         if not one.accepted:
             continue
-        if (trouble := _of_files(one, given)) is not None:
-            yield trouble
+        if (problem := _check_key_files(one, given)) is not None:
+            yield problem
             continue
-        first = sound.setdefault(one.node.mesh_id, one)
+        first = reference.setdefault(one.node.mesh_id, one)
         if not _agree(first.accepted, one.accepted):
-            yield Check(
+            yield DoctorCheck(
                 f"{one.name}: mesh key",
                 False,
                 f"it uses {one.accepted[0]}, but {first.name} in the same mesh uses "
@@ -74,7 +74,7 @@ def check_keys(nodes: Sequence[NodeKeys], given: Path | None) -> Iterator[Check]
             )
 
 
-def _of_files(one: NodeKeys, given: Path | None) -> Check | None:
+def _check_key_files(one: NodeKeys, given: Path | None) -> DoctorCheck | None:
     title, uses = f"{one.name}: mesh key", f"it uses {one.accepted[0]}"
     if given is not None:
         if _agree(held := _ids(given), one.accepted):
@@ -83,14 +83,14 @@ def _of_files(one: NodeKeys, given: Path | None) -> Check | None:
             f"pass its own file, {one.file}, with --mesh-key (or MESHNODE_KEY_FILE); or, to use the "
             f"other key, start it with --mesh-key {given}"
         )
-        return Check(title, False, f"{uses}, and {given} has {', '.join(held)}", advice)
+        return DoctorCheck(title, False, f"{uses}, and {given} has {', '.join(held)}", advice)
     if one.node.pid is None:
         return None  # a remote node's file cannot be read from here
     if one.unread:
-        return Check(title, True, f"{uses}; {one.unread}", "pass the file with --mesh-key to enable more checks")
+        return DoctorCheck(title, True, f"{uses}; {one.unread}", "pass the file with --mesh-key to enable more checks")
     if not _agree(one.held, one.accepted):
         advice = f"have it read the file again: meshnode keys reload --node {one.name}"
-        return Check(title, False, f"{uses}, but its file {one.file} now has {', '.join(one.held)}", advice)
+        return DoctorCheck(title, False, f"{uses}, but its file {one.file} now has {', '.join(one.held)}", advice)
     return None
 
 

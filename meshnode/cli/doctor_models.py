@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from meshnode.cli.doctor_findings import Check
+from meshnode.cli.doctor_findings import DoctorCheck
 from meshnode.cli.http_client import get, post
 from meshnode.errors import MeshError
 
@@ -14,12 +14,12 @@ if TYPE_CHECKING:
     from meshnode.core.host.node_registry import LocalNode
 
 TIMEOUT_S = 120.0  # longer than the node's own timeout
-SILENT_S = 5.0  # timeout when a problem is already known
-AT_ONCE = 32
+SHORT_TIMEOUT_S = 5.0  # timeout when a problem is already known
+MAX_CONCURRENT_PROBES = 32
 NO_REPLY = ("no reply from ", "no link to ")  # prefixes of errors about an unresponsive peer
 
 
-def check_models(nodes: Iterable[LocalNode]) -> Iterator[Check]:
+def check_models(nodes: Iterable[LocalNode]) -> Iterator[DoctorCheck]:
     """Yield each endpoint's error or response time."""
     from concurrent.futures import ThreadPoolExecutor
 
@@ -32,17 +32,17 @@ def check_models(nodes: Iterable[LocalNode]) -> Iterator[Check]:
             if not models:
                 continue
             states = {one["node_id"]: one["state"] for one in get(node, "/members")}
-            trouble = _trouble(node)
+            problem = _consensus_problem(node)
         except MeshError as error:
-            yield Check(f"{node.name or node.http}: models", False, str(error), "see its log")
+            yield DoctorCheck(f"{node.name or node.http}: models", False, str(error), "see its log")
             continue
         seen |= {(one["node_id"], one["model"]) for one in models}
-        look = partial(_checked, node, states, trouble)
-        with ThreadPoolExecutor(AT_ONCE) as aside:  # a hung endpoint must not delay the others
-            yield from aside.map(look, models)
+        probe = partial(_check_endpoint, node, states, problem)
+        with ThreadPoolExecutor(MAX_CONCURRENT_PROBES) as pool:  # a hung endpoint must not delay the others
+            yield from pool.map(probe, models)
 
 
-def _trouble(node: LocalNode) -> str | None:
+def _consensus_problem(node: LocalNode) -> str | None:
     """Return the current consensus problem, or None."""
     consensus = get(node, "/health")["components"].get("consensus", {})
     if consensus.get("status", "ok") == "ok":
@@ -50,36 +50,38 @@ def _trouble(node: LocalNode) -> str | None:
     return str(consensus.get("problem") or "no leader at the moment")
 
 
-def _checked(node: LocalNode, states: Mapping[str, str], trouble: str | None, model: dict[str, Any]) -> Check:
+def _check_endpoint(
+    node: LocalNode, states: Mapping[str, str], problem: str | None, model: dict[str, Any]
+) -> DoctorCheck:
     """Check one endpoint. A consensus problem is reported because rate limits need a leader."""
     title = f"model {model['model']} at {model['node']}"
-    is_there = states.get(model["node_id"]) == "alive"
-    timeout_s = SILENT_S if trouble or not is_there else TIMEOUT_S
+    is_alive = states.get(model["node_id"]) == "alive"
+    timeout_s = SHORT_TIMEOUT_S if problem or not is_alive else TIMEOUT_S
     try:
         found = post(node, "/models/check", [(model["node_id"], model["model"])], timeout_s=timeout_s)
     except MeshError as error:
-        silent = str(error)
+        failure = str(error)
     else:
         if not found:
-            return Check(title, True, "is not offered any more")
+            return DoctorCheck(title, True, "is not offered any more")
         if not found[0]["error"].startswith(NO_REPLY):
-            return _judged(found[0])
-        silent = found[0]["error"]
-    if not is_there:
-        return Check(title, False, f"{model['node']} does not answer", f"bring {model['node']} back")
+            return _to_check(found[0])
+        failure = found[0]["error"]
+    if not is_alive:
+        return DoctorCheck(title, False, f"{model['node']} does not answer", f"bring {model['node']} back")
     try:
-        trouble = trouble or _trouble(node)  # the leader may have been lost meanwhile
+        problem = problem or _consensus_problem(node)  # the leader may have been lost meanwhile
     except MeshError as error:
-        silent = str(error)
-    if trouble:
-        return Check(title, False, trouble, "its rate limit needs a leader; the model server may be fine")
-    return Check(title, False, silent, f"see the logs of its model server and of {model['node']}")
+        failure = str(error)
+    if problem:
+        return DoctorCheck(title, False, problem, "its rate limit needs a leader; the model server may be fine")
+    return DoctorCheck(title, False, failure, f"see the logs of its model server and of {model['node']}")
 
 
-def _judged(one: dict[str, Any]) -> Check:
+def _to_check(one: dict[str, Any]) -> DoctorCheck:
     title = f"model {one['model']} at {one['node']}"
     if not one["error"]:
-        return Check(title, True, f"answers in {one['took_s']:.2f} s")
+        return DoctorCheck(title, True, f"answers in {one['took_s']:.2f} s")
     section = f"[models.{one['model']}] on {one['node']}"
     advice = {
         0: f"start its model server, or correct `base` in {section}",
@@ -89,5 +91,5 @@ def _judged(one: dict[str, Any]) -> Check:
         404: f"the server has no such model or path: correct `model` or `base` in {section}",
         429: "its limit is reached; wait, or add another endpoint",
     }.get(one["status"], "see the model server's log")
-    said = f"{one['status']}: {one['error']}" if one["status"] else one["error"]
-    return Check(title, False, said, advice)
+    message = f"{one['status']}: {one['error']}" if one["status"] else one["error"]
+    return DoctorCheck(title, False, message, advice)

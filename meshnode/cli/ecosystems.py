@@ -10,11 +10,11 @@ import click
 
 from meshnode.cli.http_client import get, post
 from meshnode.cli.options import json_option, node_option
-from meshnode.cli.output import print_json, print_table, say
+from meshnode.cli.output import print_json, print_status, print_table
 from meshnode.core.text.money import amount
 from meshnode.errors import InvalidInput
 
-EVERY_S = 1.0
+REFRESH_S = 1.0
 
 
 watch_option = click.option(
@@ -22,7 +22,7 @@ watch_option = click.option(
 )
 
 
-class _Named(click.Group):
+class _EcosystemGroup(click.Group):
     """A group that treats an unknown subcommand as an ecosystem name."""
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
@@ -38,7 +38,7 @@ class _Named(click.Group):
         return super().get_command(ctx, cmd_name) or show
 
 
-@click.group(cls=_Named, invoke_without_command=True, subcommand_metavar="[NAME | COMMAND] [ARGS]...")
+@click.group(cls=_EcosystemGroup, invoke_without_command=True, subcommand_metavar="[NAME | COMMAND] [ARGS]...")
 @watch_option
 @node_option
 @json_option
@@ -67,21 +67,21 @@ def restart(role: str, where: str | None, node: str | None, as_json: bool) -> No
         print_json(done)
     else:
         for name, roles in done.items():
-            say(f"{name} is restarting {', '.join(roles)}")
+            print_status(f"{name} is restarting {', '.join(roles)}")
 
 
 def _show(name: str | None, node: str | None, *, watch: bool, as_json: bool) -> None:
-    pictures = _pictures(node, name, watch=watch)
+    snapshots = _snapshots(node, name, watch=watch)
     if as_json:
-        for roles in pictures:
+        for roles in snapshots:
             print_json(roles, on_one_line=watch)
     elif watch:
-        _watch(pictures)
+        _watch(snapshots)
     else:
-        _print(next(pictures))
+        _print(next(snapshots))
 
 
-def _pictures(node: str | None, name: str | None, *, watch: bool) -> Iterator[list[dict[str, Any]]]:
+def _snapshots(node: str | None, name: str | None, *, watch: bool) -> Iterator[list[dict[str, Any]]]:
     while True:
         found = get(node, "/ecosystems")
         roles = [one for one in found if name is None or f"{one['role']}.".startswith(f"{name}.")]
@@ -91,20 +91,20 @@ def _pictures(node: str | None, name: str | None, *, watch: bool) -> Iterator[li
         yield roles
         if not watch:
             return
-        time.sleep(EVERY_S)
+        time.sleep(REFRESH_S)
 
 
 def _print(roles: list[dict[str, Any]]) -> None:
     if not roles:
-        say("no ecosystem runs here; declare one: app.add(meshnode.ecosystem(…)), see docs/ecosystems.md")
+        print_status("no ecosystem runs here; declare one: app.add(meshnode.ecosystem(…)), see docs/ecosystems.md")
         return
     print_table(COLUMNS, map(_row, roles))
     for one in roles:
         if one["trouble"]:
-            say(f"{one['role']} on {one['node']}: {one['trouble']}")
+            print_status(f"{one['role']} on {one['node']}: {one['trouble']}")
 
 
-def _watch(pictures: Iterator[list[dict[str, Any]]]) -> None:
+def _watch(snapshots: Iterator[list[dict[str, Any]]]) -> None:
     from rich import box
     from rich.live import Live
     from rich.table import Table
@@ -113,7 +113,7 @@ def _watch(pictures: Iterator[list[dict[str, Any]]]) -> None:
     from meshnode.core.text.terminal_escaping import visible
 
     with Live(screen=True, auto_refresh=False) as live:
-        for roles in pictures:
+        for roles in snapshots:
             table = Table(box=box.SIMPLE_HEAD, pad_edge=False)
             for column in COLUMNS:
                 table.add_column(column.removeprefix("#"), justify="right" if column.startswith("#") else "left")
@@ -127,6 +127,6 @@ COLUMNS = ("role", "node", "state", "#calls", "#failed", "#skipped", "#median", 
 
 def _row(one: dict[str, Any]) -> Sequence[object]:
     state = one["state"] if not one["due_s"] else f"{one['state']}, again in {one['due_s']:.0f} s"
-    figures = one["calls"], one["failed"], one["skipped"]
+    counts = one["calls"], one["failed"], one["skipped"]
     times = (None if one[name] is None else f"{one[name]:.3f} s" for name in ("p50_s", "p95_s"))
-    return one["role"], one["node"], state, *figures, *times, one["restarts"], amount(one["usd"])
+    return one["role"], one["node"], state, *counts, *times, one["restarts"], amount(one["usd"])

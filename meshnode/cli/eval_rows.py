@@ -19,7 +19,7 @@ from xml.sax.saxutils import escape, quoteattr
 from msgspec.structs import replace
 
 from channels.text import readable
-from meshnode.cli.output import say
+from meshnode.cli.output import print_status
 from meshnode.cli.output_files import OutputFile, publish
 from meshnode.core.host.atomic_files import is_stream
 from meshnode.core.text.json_text import to_json
@@ -29,11 +29,11 @@ from meshnode.evaluation.stored_row import KeptRow
 from meshnode.evaluation.table_export import CsvLines, plain
 
 WORST = 3
-_OF_ITS_RUN = ("node", "seconds")
+_EXECUTION_FIELDS = ("node", "seconds")
 _NO_XML = re.compile("[^\\t\\n\\r\\x20-\\ud7ff\\ue000-\\ufffd\\U00010000-\\U0010ffff]")
 
 
-class Rows:
+class EvalRowWriter:
     """Consumes rows as they arrive and writes them to `out` and `junit`.
 
     examples: a second pass over the data, to pair inputs with results. all_of_them: spool all rows for `--json`.
@@ -50,7 +50,7 @@ class Rows:
         self._examples = iter(examples) if examples is not None else None
         self._out, self._junit = out, junit
         self._stack = ExitStack()
-        self._kept: IO[str] | None = None
+        self._spool: IO[str] | None = None
         self._file: OutputFile | None = None
         self._report: OutputFile | None = None
         self._all = all_of_them
@@ -59,14 +59,14 @@ class Rows:
         self.predicted: list[str] = []  # the program's output field names
         self._worst: list[tuple[float, int, int, KeptRow]] = []
 
-    def __enter__(self) -> Rows:
+    def __enter__(self) -> EvalRowWriter:
         """Open the outputs, which stay unchanged until `commit`. Raises MeshError."""
         if self._out is not None and self._out.suffix not in (".jsonl", ".csv") and not is_stream(self._out):
             raise InvalidInput(f"--out {self._out}: end its name in .jsonl or .csv to select the format")
         self._file = self._open(self._out, "--out")
         self._report = self._open(self._junit, "--junit")
         if self._all:
-            self._kept = self._stack.enter_context(tempfile.TemporaryFile("w+", encoding="utf-8"))
+            self._spool = self._stack.enter_context(tempfile.TemporaryFile("w+", encoding="utf-8"))
         if self._report is not None:
             self._report.write('<?xml version="1.0" encoding="UTF-8"?>\n<testsuite name="meshnode eval">\n')
         return self
@@ -84,7 +84,7 @@ class Rows:
         files = []
         if self._file is not None:
             if all_failed and self._file.replaces_content:
-                say(f"--out {self._out} keeps its earlier result, because no example succeeded")
+                print_status(f"--out {self._out} keeps its earlier result, because no example succeeded")
             else:
                 files.append(self._file)
         if self._report is not None:
@@ -96,9 +96,11 @@ class Rows:
         """Process the next row."""
         self.count += 1
         example = next(self._examples, None) if self._examples is not None else None
-        if self._kept is not None:
+        if self._spool is not None:
             # Keep the `--json` fields the same as in earlier releases.
-            self._kept.write(json.dumps({name: one for name, one in row.items() if name not in _OF_ITS_RUN}) + "\n")
+            self._spool.write(
+                json.dumps({name: one for name, one in row.items() if name not in _EXECUTION_FIELDS}) + "\n"
+            )
         if not self.predicted and isinstance(row["prediction"], Mapping):
             self.predicted = list(row["prediction"])
         if self._file is not None:
@@ -106,8 +108,8 @@ class Rows:
         if self._report is not None:
             self._report.write(_case(row))
         if row["score"] < 1 or row["error"]:
-            place = (-row["score"], int(row["error"] is not None), -row["index"], _as_kept(row, example))
-            (heapq.heappush if len(self._worst) < WORST else heapq.heappushpop)(self._worst, place)
+            entry = (-row["score"], int(row["error"] is not None), -row["index"], _to_stored_row(row, example))
+            (heapq.heappush if len(self._worst) < WORST else heapq.heappushpop)(self._worst, entry)
 
     def worst(self) -> list[KeptRow]:
         """Return the lowest-scoring rows, failures first, excluding correct rows."""
@@ -115,9 +117,9 @@ class Rows:
 
     def all(self) -> Iterator[str]:
         """Yield each row's JSON after the evaluation has finished."""
-        assert self._kept is not None
-        self._kept.seek(0)
-        for line in self._kept:
+        assert self._spool is not None
+        self._spool.seek(0)
+        for line in self._spool:
             yield line.rstrip("\n")
 
     def _open(self, path: Path | None, option: str) -> OutputFile | None:
@@ -125,15 +127,15 @@ class Rows:
 
     def _write(self, file: OutputFile, row: dict[str, Any], example: Mapping[str, Any] | None) -> None:
         if self._out is not None and self._out.suffix == ".csv":
-            told = {name: row[name] for name in _OF_ITS_RUN if name in row}  # older nodes omit both fields
-            file.write(self._lines.line(replace(_as_kept(row, example), **told)))
+            details = {name: row[name] for name in _EXECUTION_FIELDS if name in row}  # older nodes omit both fields
+            file.write(self._lines.line(replace(_to_stored_row(row, example), **details)))
         else:
             file.write(to_json({"example": None if example is None else plain(example), **row}).decode() + "\n")
 
 
-def _as_kept(row: Mapping[str, Any], example: Any) -> KeptRow:
-    told = row["error"]
-    error = None if told is None else TaskError(told["type"], told["message"], told["traceback"])
+def _to_stored_row(row: Mapping[str, Any], example: Any) -> KeptRow:
+    details = row["error"]
+    error = None if details is None else TaskError(details["type"], details["message"], details["traceback"])
     return KeptRow(index=row["index"], score=row["score"], example=example, prediction=row["prediction"], error=error)
 
 
@@ -144,8 +146,8 @@ def _case(row: dict[str, Any]) -> str:
         message = quoteattr(_xml(error["message"]))
         return f"{head}><error message={message}>{escape(_xml(error['traceback']))}</error></testcase>\n"
     if not row["score"]:
-        told = escape(_xml(json.dumps(row["prediction"], ensure_ascii=False)))
-        return f'{head}><failure message="score 0">{told}</failure></testcase>\n'
+        details = escape(_xml(json.dumps(row["prediction"], ensure_ascii=False)))
+        return f'{head}><failure message="score 0">{details}</failure></testcase>\n'
     return f"{head}/>\n"
 
 

@@ -8,11 +8,11 @@ from contextlib import AbstractContextManager, contextmanager
 from typing import TYPE_CHECKING, Any
 
 from meshnode.cli.http_client import post_lines
-from meshnode.cli.output import say
+from meshnode.cli.output import print_status
 from meshnode.errors import MeshError
 
 if TYPE_CHECKING:
-    from meshnode.cli.eval_rows import Rows
+    from meshnode.cli.eval_rows import EvalRowWriter
     from meshnode.core.config.node import Config
     from meshnode.evaluation.results import Progress
 
@@ -22,11 +22,11 @@ Show = Callable[[dict[str, Any]], None]
 Examples = Iterable[Mapping[str, Any]]
 
 
-def on_a_node(
-    program: str, examples: Examples, options: dict[str, Any], node: str | None, keep: bool | None, rows: Rows
+def evaluate_on_node(
+    program: str, examples: Examples, options: dict[str, Any], node: str | None, keep: bool | None, rows: EvalRowWriter
 ) -> dict[str, Any]:
     """Evaluate on a running node, streaming the examples. For a stored run, "page" is its dashboard URL."""
-    from meshnode.cli.resume_hint import telling_how_to_resume
+    from meshnode.cli.resume_hint import with_resume_hint
     from meshnode.core.host.node_registry import NO_NODE, find_any
 
     try:
@@ -40,7 +40,7 @@ def on_a_node(
     prefer = "rows=streamed, keep=no" if keep is False else "rows=streamed"
     chunks = _chunks({"program": program, **options}, examples)
     run: str | None = None
-    with telling_how_to_resume(lambda: run), _bar(program) as show:
+    with with_resume_hint(lambda: run), _bar(program) as show:
         for line in post_lines(target, "/evaluate", chunks, prefer=prefer):
             if "row" in line:
                 rows.take(line["row"])
@@ -55,14 +55,14 @@ def on_a_node(
     raise AssertionError("the client yields a result or raises")
 
 
-def in_this_process(
-    program: str, examples: Examples, options: dict[str, Any], config: Config, keep: bool | None, rows: Rows
+def evaluate_in_process(
+    program: str, examples: Examples, options: dict[str, Any], config: Config, keep: bool | None, rows: EvalRowWriter
 ) -> dict[str, Any]:
     """Evaluate on a temporary node, which joins the mesh as a client if there are seeds."""
     import msgspec
 
-    from meshnode.cli.resume_hint import telling_how_to_resume
-    from meshnode.cli.temporary_node import own_node
+    from meshnode.cli.resume_hint import with_resume_hint
+    from meshnode.cli.temporary_node import run_temporary_node
     from meshnode.core.logs import configure_logs
     from meshnode.core.runtime.event_loop import run
     from meshnode.core.text.json_text import to_json
@@ -75,15 +75,15 @@ def in_this_process(
     if "state" in options:
         options["state"] = to_json(options["state"])
     configure_logs(config.log_level)
-    begun: str | None = None
+    run_id: str | None = None
 
     def note(progress: Progress) -> None:
-        nonlocal begun
-        begun = progress.run
+        nonlocal run_id
+        run_id = progress.run
         show(msgspec.to_builtins(progress))
 
     async def work() -> Any:
-        async with own_node(config) as node:
+        async with run_temporary_node(config) as node:
             return await node.evaluate(
                 program,
                 examples,
@@ -93,7 +93,7 @@ def in_this_process(
                 **options,
             )
 
-    with telling_how_to_resume(lambda: begun), _bar(program) as show:
+    with with_resume_hint(lambda: run_id), _bar(program) as show:
         result: dict[str, Any] = run(work()).to_json()
     del result["results"]
     return result
@@ -120,14 +120,14 @@ def _bar(program: str) -> AbstractContextManager[Show]:
 
 @contextmanager
 def _no_bar() -> Iterator[Show]:
-    told: str | None = None
+    last_reason: str | None = None
 
     def show(progress: dict[str, Any]) -> None:
-        nonlocal told
+        nonlocal last_reason
         waiting = progress.get("waiting")
-        if waiting and waiting != told:
-            say(waiting)
-        told = waiting
+        if waiting and waiting != last_reason:
+            print_status(waiting)
+        last_reason = waiting
 
     yield show
 

@@ -13,12 +13,20 @@ import click
 from meshnode.cli.dataset_options import columns_option, data_argument, metric_option
 from meshnode.cli.file_options import FILE
 from meshnode.cli.options import json_option, node_option
-from meshnode.cli.output import print_json, print_json_object, print_line, print_pairs, print_table, reserve_stdout, say
-from meshnode.cli.temporary_node import own_node_options
+from meshnode.cli.output import (
+    print_json,
+    print_json_object,
+    print_line,
+    print_pairs,
+    print_status,
+    print_table,
+    reserve_stdout,
+)
+from meshnode.cli.temporary_node import temporary_node_options
 from meshnode.errors import InvalidInput
 
 if TYPE_CHECKING:
-    from meshnode.cli.eval_rows import Rows
+    from meshnode.cli.eval_rows import EvalRowWriter
     from meshnode.evaluation.stored_row import KeptRow
 
 SECONDS = click.FloatRange(0.001, 86_400)
@@ -74,7 +82,7 @@ EXIT_UNDER = 3
     default=1,
     help="Evaluate N times and show how much the score varies.",
 )
-@own_node_options("evaluate")
+@temporary_node_options("evaluate")
 @node_option
 @json_option
 def evaluate(
@@ -103,11 +111,11 @@ def evaluate(
     DATA are files or glob patterns: JSON Lines, JSON, CSV, TSV or Parquet, optionally compressed. - is standard input.
     """
     from meshnode.cli.dataset_options import look_at
-    from meshnode.cli.eval_rows import Rows
-    from meshnode.cli.eval_run import in_this_process, on_a_node
+    from meshnode.cli.eval_rows import EvalRowWriter
+    from meshnode.cli.eval_run import evaluate_in_process, evaluate_on_node
     from meshnode.cli.file_options import config_files, read_object
     from meshnode.cli.output_files import check_outputs
-    from meshnode.cli.temporary_node import own_config
+    from meshnode.cli.temporary_node import temporary_node_config
     from meshnode.evaluation.options import EvaluationOptions
 
     mode = _distributed(distributed)
@@ -124,67 +132,67 @@ def evaluate(
     given: dict[str, Any] = {name: value for name, value in options.items() if value is not None}
     if state is not None:
         given["state"] = read_object(state, "--state", InvalidInput)
-    config = own_config(app, seed, key_file) if app or seed else None
+    config = temporary_node_config(app, seed, key_file) if app or seed else None
     check_outputs({"--out": out, "--junit": junit}, [*found.paths, state, key_file, *config_files(config)])
     reserve_stdout()
     results: list[dict[str, Any]] = []
     again = found.examples if found.total is not None else None
     for number in range(repeat):
-        with found.in_use(), Rows(again, out=out, junit=junit, all_of_them=as_json and repeat == 1) as rows:
+        with found.in_use(), EvalRowWriter(again, out=out, junit=junit, all_of_them=as_json and repeat == 1) as rows:
             if config is not None:
-                results.append(in_this_process(program, found.examples, given, config, keep, rows))
+                results.append(evaluate_in_process(program, found.examples, given, config, keep, rows))
             else:
-                results.append(on_a_node(program, found.examples, given, node, keep, rows))
+                results.append(evaluate_on_node(program, found.examples, given, node, keep, rows))
             if repeat == 1:
-                asked = keep or resume is not None
+                show_run_id = keep or resume is not None
                 try:
                     rows.commit(all_failed=results[0]["examples"] == results[0].get("failed", 0))
                 finally:  # a file that cannot be written must not lose the score
-                    _tell(results[0], rows, as_json=as_json, hide=() if asked else ("run",))
+                    _print_result(results[0], rows, as_json=as_json, hide=() if show_run_id else ("run",))
             elif not as_json:
                 print_line(f"{number + 1:>4}  {results[-1]['score']:.2f}")
     for result in results:
         if "save_error" in result:
-            say(f"warning: {result['save_error']}")
+            print_status(f"warning: {result['save_error']}")
     if repeat > 1:
-        _tell_all(results, as_json=as_json)
+        _print_repeats(results, as_json=as_json)
     # the budget may have blocked all of them
     has_run = any(result["examples"] > result.get("failed", 0) for result in results)
     if budget is not None and has_run and not any("spent" in result for result in results):
-        say("--budget had no effect: no mesh model was called, and other models are not counted")
+        print_status("--budget had no effect: no mesh model was called, and other models are not counted")
     score = fsum(result["score"] for result in results) / len(results)
     if all(result["examples"] == result.get("failed", 0) for result in results):
         click.get_current_context().exit(EXIT_FAILED)
     if fail_under is not None and score < fail_under:
-        say(f"score {score:.2f} is below {fail_under:g}")
+        print_status(f"score {score:.2f} is below {fail_under:g}")
         click.get_current_context().exit(EXIT_UNDER)
 
 
-def _tell(result: dict[str, Any], rows: Rows, *, as_json: bool, hide: tuple[str, ...]) -> None:
+def _print_result(result: dict[str, Any], rows: EvalRowWriter, *, as_json: bool, hide: tuple[str, ...]) -> None:
     """Print a result. `hide` lists JSON keys to omit, for compatibility with release 0.1.0."""
     if not as_json:
         _print(result, rows.worst(), rows.predicted)
         return
-    told = {name: value for name, value in result.items() if name not in ("page", *hide)}
+    summary = {name: value for name, value in result.items() if name not in ("page", *hide)}
     if rows.count:
-        print_json_object(told, "results", rows.all())
+        print_json_object(summary, "results", rows.all())
     else:
-        print_json(told)
+        print_json(summary)
 
 
-def _tell_all(results: list[dict[str, Any]], *, as_json: bool) -> None:
+def _print_repeats(results: list[dict[str, Any]], *, as_json: bool) -> None:
     """Print the mean and spread of repeated evaluations."""
     scores = [result["score"] for result in results]
     mean, spread = round(fmean(scores), 2), round(stdev(scores), 2)
-    told = {"score": mean, "spread": spread, "least": min(scores), "most": max(scores)}
+    summary = {"score": mean, "spread": spread, "least": min(scores), "most": max(scores)}
     if as_json:
-        print_json({**told, "runs": results})
+        print_json({**summary, "runs": results})
     else:
-        print_pairs({**told, "spread": f"{told['spread']:.2f} (standard deviation of {len(scores)})"})
+        print_pairs({**summary, "spread": f"{summary['spread']:.2f} (standard deviation of {len(scores)})"})
 
 
 def _print(result: dict[str, Any], worst: list[KeptRow], predicted: list[str]) -> None:
-    from meshnode.cli.run_rows import print_rows, spent_in_words
+    from meshnode.cli.run_rows import format_spend, print_rows
 
     examples = result["examples"]
     rate = examples / result["seconds"] if result["seconds"] else 0.0
@@ -201,28 +209,30 @@ def _print(result: dict[str, Any], worst: list[KeptRow], predicted: list[str]) -
             "retries": result["retries"],
             "time": f"{result['seconds']:.2f} s ({rate:.1f} examples/s)",
             "mode": result["mode"],
-            **({"spent": spent_in_words(result["spent"])} if "spent" in result else {}),
+            **({"spent": format_spend(result["spent"])} if "spent" in result else {}),
             **{name: result[name] for name in ("run", "page") if result.get(name)},
         }
     )
     if versions := result.get("versions"):
-        told = "; ".join(f"{version} on {', '.join(nodes)}" for version, nodes in versions.items())
-        print_line(f"the score is a mixture of {len(versions)} versions of the app: {told}")
+        summary = "; ".join(f"{version} on {', '.join(nodes)}" for version, nodes in versions.items())
+        print_line(f"the score is a mixture of {len(versions)} versions of the app: {summary}")
     for node, why in result.get("unable", {}).items():
         print_line(f"{node} could not run it: {why}")
     if worst:
         print_line("the worst rows" + ("; meshnode runs show last --rows has them all" if "run" in result else ""))
         print_rows(worst, as_json=False, predicted=predicted)
-        _tell_of_kinds(worst)
+        _warn_type_mismatch(worst)
 
 
-def _tell_of_kinds(worst: list[KeptRow]) -> None:
-    from meshnode.evaluation.metric_precheck import kind_apart
+def _warn_type_mismatch(worst: list[KeptRow]) -> None:
+    from meshnode.evaluation.metric_precheck import type_mismatch
 
     pairs = ((row.example, row.prediction) for row in worst if row.error is None)
-    told = (kind_apart(one, other) for one, other in pairs if isinstance(one, Mapping) and isinstance(other, Mapping))
-    if (first := next(filter(None, told), None)) is not None:
-        say(first)
+    summary = (
+        type_mismatch(one, other) for one, other in pairs if isinstance(one, Mapping) and isinstance(other, Mapping)
+    )
+    if (first := next(filter(None, summary), None)) is not None:
+        print_status(first)
 
 
 def _distributed(given: str) -> bool | Literal["auto"]:

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from meshnode.errors import MeshError
 
 
-class _Typed(click.Path):
+class _ExpandedPath(click.Path):
     """A path type that expands `~`, which the shell does not do after `--flag=`."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
@@ -21,7 +21,7 @@ class _Typed(click.Path):
         return super().convert(path_of(value), param, ctx)
 
 
-FILE = _Typed(path_type=Path)
+FILE = _ExpandedPath(path_type=Path)
 
 
 def config_files(config: Config | None) -> list[Path | None]:

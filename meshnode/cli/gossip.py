@@ -8,11 +8,11 @@ from typing import Any
 import click
 
 from meshnode.cli.http_client import post
-from meshnode.cli.options import TakesValues, json_option, node_option
-from meshnode.cli.output import print_json, print_table, say
+from meshnode.cli.options import DashValueCommand, json_option, node_option
+from meshnode.cli.output import print_json, print_status, print_table
 
 
-@click.command(cls=TakesValues)
+@click.command(cls=DashValueCommand)
 @click.argument("name")
 @click.argument("payload", required=False)
 @node_option
@@ -26,10 +26,10 @@ def event(name: str, payload: str | None, node: str | None, as_json: bool) -> No
     if as_json:
         print_json(answer)
     else:
-        say(f"{name} is on its way to every node")
+        print_status(f"{name} is on its way to every node")
 
 
-@click.command(cls=TakesValues)
+@click.command(cls=DashValueCommand)
 @click.argument("name")
 @click.argument("payload", required=False)
 @click.option(
@@ -58,7 +58,7 @@ def query(name: str, payload: str | None, timeout_s: float, node: str | None, as
         print_table(("node", "answer", "node id"), rows)
     if not as_json:
         how = "" if answers else f"; add a handler with @app.on_query({name!r})"
-        say(f"{len(answers)} of {found['asked']} nodes answered{how}")
+        print_status(f"{len(answers)} of {found['asked']} nodes answered{how}")
     if not answers:
         click.get_current_context().exit(1)
 

@@ -16,20 +16,20 @@ from types import TracebackType
 from typing import Any, TypeAlias
 from urllib.parse import urlsplit
 
-from meshnode.cli.output import say
+from meshnode.cli.output import print_status
 from meshnode.core.host.node_registry import LocalNode, find, find_any, running
 from meshnode.errors import MeshError, Unreachable, error_of
 
 #: A resolved node, a `--node` value, or None for a local node.
-Asked: TypeAlias = LocalNode | str | None
+NodeTarget: TypeAlias = LocalNode | str | None
 
 CONNECT_TIMEOUT_S = 5.0
-ANSWER_TIMEOUT_S = 15.0
-HTTP_AFTER = 5  # the HTTP port's default offset from the gossip port
+RESPONSE_TIMEOUT_S = 15.0
+HTTP_PORT_OFFSET = 5  # the HTTP port's default offset from the gossip port
 SILENCE_TIMEOUT_S = 60.0  # for streams; the node sends a line every two seconds
 
 #: Mesh-wide routes, which any member can serve. All other routes are specific to one node.
-OF_THE_MESH = frozenset(
+MESH_WIDE_ROUTES = frozenset(
     {
         "/advice",
         "/app",
@@ -55,25 +55,25 @@ OF_THE_MESH = frozenset(
 )
 
 
-def get(node: Asked, path: str, *, timeout_s: float = ANSWER_TIMEOUT_S) -> Any:
+def get(node: NodeTarget, path: str, *, timeout_s: float = RESPONSE_TIMEOUT_S) -> Any:
     """Send a GET and return the JSON response. Raises Unreachable or the node's error."""
-    node = _found(node, path)
-    with Exchange(node, timeout_s) as exchange:
+    node = _resolve_node(node, path)
+    with NodeExchange(node, timeout_s) as exchange:
         exchange.connection.request("GET", path)
         return _value(exchange.connection.getresponse())
 
 
-def get_lines(node: Asked, path: str) -> Iterator[Any]:
+def get_lines(node: NodeTarget, path: str) -> Iterator[Any]:
     """Yield the JSON lines of a streamed response. Raises Unreachable or the node's error."""
     for line in get_text_lines(node, path):
         if line:
             yield json.loads(line)
 
 
-def get_text_lines(node: Asked, path: str) -> Iterator[str]:
+def get_text_lines(node: NodeTarget, path: str) -> Iterator[str]:
     """Yield the stripped lines of a streamed response. Raises Unreachable or the node's error."""
-    node = _found(node, path)
-    with Exchange(node, SILENCE_TIMEOUT_S) as exchange:
+    node = _resolve_node(node, path)
+    with NodeExchange(node, SILENCE_TIMEOUT_S) as exchange:
         exchange.connection.request("GET", path)
         response = exchange.connection.getresponse()
         if response.status != 200:
@@ -82,46 +82,46 @@ def get_text_lines(node: Asked, path: str) -> Iterator[str]:
             yield line.decode().strip()
 
 
-def post(node: Asked, path: str, body: Any = None, *, timeout_s: float = ANSWER_TIMEOUT_S) -> Any:
+def post(node: NodeTarget, path: str, body: Any = None, *, timeout_s: float = RESPONSE_TIMEOUT_S) -> Any:
     """Send an authenticated POST and return the JSON response."""
-    node = _found(node, path)
-    with Exchange(node, timeout_s) as exchange:
+    node = _resolve_node(node, path)
+    with NodeExchange(node, timeout_s) as exchange:
         headers = {"Content-Type": "application/json", **_authorization(node)}
         exchange.connection.request("POST", path, json.dumps(body).encode(), headers)
         return _value(exchange.connection.getresponse())
 
 
-def post_for_lines(node: Asked, path: str, body: Any, *, timeout_s: float) -> Iterator[dict[str, Any]]:
+def post_for_lines(node: NodeTarget, path: str, body: Any, *, timeout_s: float) -> Iterator[dict[str, Any]]:
     """Send JSON and yield the response's JSON lines; the last has a "result". Raises the node's error.
 
     timeout_s: the read timeout.
     """
-    node = _found(node, path)
-    with Exchange(node, timeout_s) as exchange:
+    node = _resolve_node(node, path)
+    with NodeExchange(node, timeout_s) as exchange:
         headers = {"Content-Type": "application/json", "Accept": "application/x-ndjson", **_authorization(node)}
         exchange.connection.request("POST", path, json.dumps(body).encode(), headers)
         yield from _lines(exchange.connection.getresponse())
 
 
-def post_lines(node: Asked, path: str, chunks: Iterable[bytes], *, prefer: str = "") -> Iterator[dict[str, Any]]:
+def post_lines(node: NodeTarget, path: str, chunks: Iterable[bytes], *, prefer: str = "") -> Iterator[dict[str, Any]]:
     """Upload JSON lines while yielding the response's JSON lines; the last has a "result".
 
     prefer: the `Prefer` header, which older nodes ignore.
 
     Raises errors from `chunks` or from the node. Closing the iterator disconnects, which cancels the request.
     """
-    node = _found(node, path)
-    with Exchange(node, SILENCE_TIMEOUT_S) as exchange:
+    node = _resolve_node(node, path)
+    with NodeExchange(node, SILENCE_TIMEOUT_S) as exchange:
         connection = exchange.connection
         connection.putrequest("POST", path)
         for name, value in {"Transfer-Encoding": "chunked", "Prefer": prefer, **_authorization(node)}.items():
             connection.putheader(name, value)
         connection.endheaders()
-        with _Sender(connection.sock, chunks) as sender:
+        with _BodyUploader(connection.sock, chunks) as sender:
             try:
                 yield from _lines(connection.getresponse())
             except (OSError, http.client.HTTPException, ValueError):
-                sender.raise_what_stopped_it()
+                sender.raise_source_error()
                 raise
 
 
@@ -138,12 +138,12 @@ def _lines(response: http.client.HTTPResponse) -> Iterator[dict[str, Any]]:
     raise http.client.IncompleteRead(b"")
 
 
-def _found(asked: Asked, path: str) -> LocalNode:
+def _resolve_node(target: NodeTarget, path: str) -> LocalNode:
     """Resolve the node for `path`. With several local nodes, only mesh-wide routes work without `--node`."""
-    if isinstance(asked, LocalNode):
-        return asked
+    if isinstance(target, LocalNode):
+        return target
     path = path.partition("?")[0]
-    return find_any(asked) if path in OF_THE_MESH or path.startswith("/variables/") else find(asked)
+    return find_any(target) if path in MESH_WIDE_ROUTES or path.startswith("/variables/") else find(target)
 
 
 class _Connection(http.client.HTTPConnection):
@@ -160,29 +160,29 @@ class _Connection(http.client.HTTPConnection):
 
 @cache
 def _warn_once(reason: str) -> None:
-    say(f"warning: {reason}")
+    print_status(f"warning: {reason}")
 
 
-def _other_port(asked: LocalNode) -> str | None:
+def _local_port_hint(target: LocalNode) -> str | None:
     """Return a hint if the address is a local node's gossip address."""
-    meant = next((node for node in running() if node.gossip == asked.http != node.http), None)
-    if meant is None:
+    intended = next((node for node in running() if node.gossip == target.http != node.http), None)
+    if intended is None:
         return None
-    return f"{asked.http} is {meant.name}'s gossip address, not its HTTP port; use --node {meant.http}"
+    return f"{target.http} is {intended.name}'s gossip address, not its HTTP port; use --node {intended.http}"
 
 
-def _perhaps_other_port(asked: LocalNode) -> str | None:
+def _remote_port_hint(target: LocalNode) -> str | None:
     """Return a hint with a remote node's likely HTTP port, assuming the default port layout."""
-    host, _, port = asked.http.rpartition(":")
-    if asked.name is not None or int(port) + HTTP_AFTER > 65535:
+    host, _, port = target.http.rpartition(":")
+    if target.name is not None or int(port) + HTTP_PORT_OFFSET > 65535:
         return None
     return (
-        f"{asked.http} hung up without an HTTP response; if it is the gossip address that `meshnode "
-        f"members` shows, HTTP is usually at {host}:{int(port) + HTTP_AFTER}"
+        f"{target.http} hung up without an HTTP response; if it is the gossip address that `meshnode "
+        f"members` shows, HTTP is usually at {host}:{int(port) + HTTP_PORT_OFFSET}"
     )
 
 
-class Exchange:
+class NodeExchange:
     """One HTTP connection. Converts transport errors to Unreachable, naming the node."""
 
     def __init__(self, node: LocalNode, timeout_s: float) -> None:
@@ -191,11 +191,11 @@ class Exchange:
         self._timeout_s = timeout_s
         self.connection = _Connection(parts.hostname or "", parts.port, timeout=CONNECT_TIMEOUT_S)
 
-    def __enter__(self) -> Exchange:
+    def __enter__(self) -> NodeExchange:
         try:
             self.connection.connect()
         except OSError as error:
-            why = _other_port(self._node)
+            why = _local_port_hint(self._node)
             raise Unreachable(
                 why or f"no node answers at {self._node.http} ({_reason(error)}); is it running?"
             ) from None
@@ -209,11 +209,13 @@ class Exchange:
         if isinstance(error, TimeoutError) and not isinstance(error, MeshError):
             raise Unreachable(f"{self._node.http} gave no answer within {self._timeout_s:g} s; see its log") from None
         if isinstance(error, OSError | http.client.HTTPException) and not isinstance(error, MeshError):
-            why = None if self.connection.has_answered else _other_port(self._node) or _perhaps_other_port(self._node)
+            why = (
+                None if self.connection.has_answered else _local_port_hint(self._node) or _remote_port_hint(self._node)
+            )
             raise Unreachable(why or f"{self._node.http} hung up ({_reason(error)}); did the node stop?") from None
 
 
-class _Sender:
+class _BodyUploader:
     """A thread that uploads the request body while the response is read."""
 
     def __init__(self, connection: socket.socket, chunks: Iterable[bytes]) -> None:
@@ -222,7 +224,7 @@ class _Sender:
         self._error: Exception | None = None
         self._thread = threading.Thread(target=self._send, name="upload", daemon=True)
 
-    def __enter__(self) -> _Sender:
+    def __enter__(self) -> _BodyUploader:
         self._thread.start()
         return self
 
@@ -231,7 +233,7 @@ class _Sender:
         _shut_down(self._connection)
         self._thread.join(1.0)
 
-    def raise_what_stopped_it(self) -> None:
+    def raise_source_error(self) -> None:
         """Raise the body source's error, if that ended the upload."""
         self._thread.join(1.0)
         if self._error is not None:

@@ -10,7 +10,7 @@ from pathlib import Path
 import click
 
 from meshnode.cli.options import json_option
-from meshnode.cli.output import print_json, say
+from meshnode.cli.output import print_json, print_status
 from meshnode.errors import MeshError
 
 APP = '''\
@@ -63,7 +63,7 @@ def init(directory: Path, as_json: bool) -> None:
         print_json({"directory": str(directory), "files": list(files)})
         return
     go_there = "" if directory == Path() else f"cd {shlex.quote(str(directory))} && "
-    say(f"wrote {', '.join(files)}. Next (see README.md): {go_there}meshnode start --app app:app")
+    print_status(f"wrote {', '.join(files)}. Next (see README.md): {go_there}meshnode start --app app:app")
 
 
 def _example(question: str) -> str:

@@ -20,17 +20,17 @@ from meshnode.cluster.membership.messages import (
     decode_update,
 )
 from meshnode.cluster.membership.messages import encode as encode_message
-from meshnode.cluster.membership.release_info import TAG, read_about
-from meshnode.cluster.membership.udp_transport import Dropped, Envelope, Plain
+from meshnode.cluster.membership.release_info import TAG, parse_release_info
+from meshnode.cluster.membership.udp_transport import Dropped, Envelope, PlainEnvelope
 from meshnode.core.decode_errors import UNDECODABLE
 
-_PATIENCE_S = (0.3, 0.7)  # two attempts, because a datagram may be lost
+_TIMEOUTS_S = (0.3, 0.7)  # two attempts, because a datagram may be lost
 _CONNECT_S = 2.0
 _PADDING = bytes(1100)  # nodes do not respond to shorter requests
 
 
 @dataclass(frozen=True)
-class Answer:
+class ProbeResponse:
     """A node's response to the probe. `ahead_s` is its clock offset from ours, or None if not reported.
 
     direct_links: whether it accepts direct links, on the TCP port with the same number as its gossip port.
@@ -47,45 +47,45 @@ class Answer:
     direct_links: bool
 
 
-def ask(host: str, port: int, key_file: Path | None) -> Answer | str:
+def probe_node(host: str, port: int, key_file: Path | None) -> ProbeResponse | str:
     """Probe a node over UDP, then TCP. Returns its response, or an error message.
 
     Tries both with and without the mesh key. Raises ConfigError for an unusable key file.
     """
     envelopes = _envelopes(key_file)
     with contextlib.closing(socket.socket(_family(host), socket.SOCK_DGRAM)) as probe:
-        over_udp = _ask(probe, (host, port), envelopes, "udp")
-    if isinstance(over_udp, Answer):
+        over_udp = _send_probe(probe, (host, port), envelopes, "udp")
+    if isinstance(over_udp, ProbeResponse):
         return over_udp
     with contextlib.closing(socket.socket(_family(host), socket.SOCK_STREAM)) as probe:
-        over_tcp = _ask(probe, (host, port), envelopes, "tcp")
-    return over_tcp if isinstance(over_tcp, Answer) else over_udp
+        over_tcp = _send_probe(probe, (host, port), envelopes, "tcp")
+    return over_tcp if isinstance(over_tcp, ProbeResponse) else over_udp
 
 
 def _envelopes(key_file: Path | None) -> list[Envelope]:
     if key_file is None:
-        return [Plain()]
+        return [PlainEnvelope()]
     from meshnode.cluster.security.datagram_encryption import SealedEnvelope
     from meshnode.cluster.security.keyfile import load_keys
     from meshnode.cluster.security.keyring import KeyRing
 
-    return [SealedEnvelope(KeyRing(load_keys(key_file)), ""), Plain()]
+    return [SealedEnvelope(KeyRing(load_keys(key_file)), ""), PlainEnvelope()]
 
 
-def _ask(
+def _send_probe(
     probe: socket.socket, address: tuple[str, int], envelopes: Sequence[Envelope], transport: Literal["udp", "tcp"]
-) -> Answer | str:
+) -> ProbeResponse | str:
     try:
         probe.settimeout(_CONNECT_S)
         probe.connect(address)
-        for patience_s in _PATIENCE_S:
+        for timeout_s in _TIMEOUTS_S:
             sent = time.time()
             for envelope in envelopes:
                 request = JoinRequest(os.urandom(16), os.urandom(16).hex(), "doctor", "", _PADDING)
                 datagram = envelope.seal(encode_message(request), None)
                 probe.sendall(datagram if transport == "udp" else len(datagram).to_bytes(2, "big") + datagram)
             with contextlib.suppress(TimeoutError):
-                return _receive(probe, envelopes, transport, sent, time.monotonic() + patience_s)
+                return _receive(probe, envelopes, transport, sent, time.monotonic() + timeout_s)
     except OSError as error:
         return (error.strerror or str(error)).lower()
     return "no answer"
@@ -97,7 +97,7 @@ def _receive(
     transport: Literal["udp", "tcp"],
     sent: float,
     until: float,
-) -> Answer | str:
+) -> ProbeResponse | str:
     def read(count: int) -> bytes:
         probe.settimeout(max(0.001, until - time.monotonic()))
         return probe.recv(count)
@@ -114,7 +114,9 @@ def _receive(
             if isinstance(message, JoinRefusal):
                 return f"refused: {message.reason}"
             if isinstance(message, JoinAnswer):
-                return _read(message, transport, (sent + time.time()) / 2, sealed=not isinstance(envelope, Plain))
+                return _read(
+                    message, transport, (sent + time.time()) / 2, sealed=not isinstance(envelope, PlainEnvelope)
+                )
 
 
 def _framed(read: Callable[[int], bytes]) -> bytes:
@@ -130,21 +132,23 @@ def _framed(read: Callable[[int], bytes]) -> bytes:
     return got[2:]
 
 
-def _read(answer: JoinAnswer, transport: Literal["udp", "tcp"], asked: float, *, sealed: bool) -> Answer | str:
-    said = decode_update(answer.alive)
-    if not isinstance(said, Alive):
+def _read(
+    response: JoinAnswer, transport: Literal["udp", "tcp"], probed_at: float, *, sealed: bool
+) -> ProbeResponse | str:
+    update = decode_update(response.alive)
+    if not isinstance(update, Alive):
         return "the response is not from meshnode"
-    record = said.record
-    return Answer(
+    record = update.record
+    return ProbeResponse(
         name=record.name,
         node_id=record.node_id,
-        mesh_id=answer.mesh_id,
+        mesh_id=response.mesh_id,
         address=record.address,
-        channels={str(channel): place.removeprefix("tcp://") for channel, place in record.channels.items()},
+        channels={str(channel): endpoint.removeprefix("tcp://") for channel, endpoint in record.channels.items()},
         transport=transport,
         sealed=sealed,
-        ahead_s=answer.clock_ms / 1000 - asked if answer.clock_ms else None,
-        direct_links=transport == "udp" and read_about(record.tags.get(TAG, "")).direct_links,
+        ahead_s=response.clock_ms / 1000 - probed_at if response.clock_ms else None,
+        direct_links=transport == "udp" and parse_release_info(record.tags.get(TAG, "")).direct_links,
     )
 
 

@@ -18,7 +18,7 @@ import click
 
 from meshnode.cli.http_client import get, post
 from meshnode.cli.options import json_option, node_option
-from meshnode.cli.output import print_json, print_table, say
+from meshnode.cli.output import print_json, print_status, print_table
 
 if TYPE_CHECKING:
     from meshnode.cluster.security.keyfile import KeyFile
@@ -51,10 +51,12 @@ def keygen(out: Path, as_json: bool) -> None:
     if as_json:
         print_json({"file": str(out), "key": key.key_id})
         return
-    say(f"{out} holds mesh key {key.key_id}, readable by you alone. Give each host a copy. Then, on the first:")
-    say(f"  meshnode start --bind 0.0.0.0 --mesh-key {out}")
-    say("and on every other host, with the address of a running node:")
-    say(f"  meshnode start --bind 0.0.0.0 --mesh-key {out} --seed HOST:7700")
+    print_status(
+        f"{out} holds mesh key {key.key_id}, readable by you alone. Give each host a copy. Then, on the first:"
+    )
+    print_status(f"  meshnode start --bind 0.0.0.0 --mesh-key {out}")
+    print_status("and on every other host, with the address of a running node:")
+    print_status(f"  meshnode start --bind 0.0.0.0 --mesh-key {out} --seed HOST:7700")
 
 
 @click.group()
@@ -132,34 +134,34 @@ def remove(key_id: str, path: Path, no_reload: bool, as_json: bool) -> None:
 @json_option
 def reload(node: str | None, as_json: bool) -> None:
     """Reload a node's mesh key file."""
-    told = post(node, "/security/reload")
+    result = post(node, "/security/reload")
     if as_json:
-        print_json(told)
+        print_json(result)
     else:
-        say(f"the node uses {told['keys'][0]} and accepts {', '.join(told['keys'])}")
-        if told["disconnected"]:
-            say(f"it disconnected {len(told['disconnected'])} nodes that have no accepted key")
+        print_status(f"the node uses {result['keys'][0]} and accepts {', '.join(result['keys'])}")
+        if result["disconnected"]:
+            print_status(f"it disconnected {len(result['disconnected'])} nodes that have no accepted key")
 
 
 def _change(path: Path, content: KeyFile, *, no_reload: bool, as_json: bool) -> None:
     from meshnode.cluster.security.keyfile import save_keys
 
     save_keys(path, content)
-    told = {} if no_reload else tell_nodes(path)
-    _print(content, as_json=as_json, reloaded=sorted(told))
+    result = {} if no_reload else reload_local_nodes(path)
+    _print(content, as_json=as_json, reloaded=sorted(result))
 
 
-def tell_nodes(path: Path) -> dict[str, Any]:
+def reload_local_nodes(path: Path) -> dict[str, Any]:
     """Reload the key file on every local node that uses it. Returns the responses by node name."""
-    from meshnode.cli.temporary_node import seen_from_here
+    from meshnode.cli.temporary_node import resolve_node_path
     from meshnode.core.host.node_registry import running
 
-    told = {}
+    result = {}
     for node in running():
-        used = seen_from_here(get(node, "/config")["values"].get("key_file"), node)
+        used = resolve_node_path(get(node, "/config")["values"].get("key_file"), node)
         if used is not None and Path(used).exists() and path.samefile(used):
-            told[node.name or node.http] = post(node, "/security/reload")
-    return told
+            result[node.name or node.http] = post(node, "/security/reload")
+    return result
 
 
 def _print(content: KeyFile, *, as_json: bool, reloaded: list[str] | None = None) -> None:
@@ -169,4 +171,6 @@ def _print(content: KeyFile, *, as_json: bool, reloaded: list[str] | None = None
         return
     print_table(("key", "state"), ((row["key"], "used" if row["used"] else "accepted") for row in rows))
     if reloaded is not None:
-        say(f"these nodes use the file now: {', '.join(reloaded)}" if reloaded else "no node runs here with this file")
+        print_status(
+            f"these nodes use the file now: {', '.join(reloaded)}" if reloaded else "no node runs here with this file"
+        )

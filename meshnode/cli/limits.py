@@ -11,7 +11,7 @@ import click
 
 from meshnode.cli.http_client import get, post
 from meshnode.cli.options import json_option, node_option
-from meshnode.cli.output import print_json, print_table, say
+from meshnode.cli.output import print_json, print_status, print_table
 from meshnode.core.text.money import amount, dollars
 
 _AGO = re.compile(r"(\d+(?:\.\d+)?)\s*([mhdw])")
@@ -37,36 +37,38 @@ def limit(node: str | None, as_json: bool, **given: Any) -> None:
 
     Without arguments, list the limits.
     """
-    asked = {name: value for name, value in given.items() if value}
+    request = {name: value for name, value in given.items() if value}
     # Pass zeros on, so that the node rejects them with an explanation.
-    asked |= {name: value for name, value in given.items() if value == 0 and value is not False}
-    if asked:
-        rules = post(node, "/models/limits", asked)
+    request |= {name: value for name, value in given.items() if value == 0 and value is not False}
+    if request:
+        rules = post(node, "/models/limits", request)
         if as_json:
             print_json(rules)
         else:
-            told = _in_words(rules)
-            say(f"from now on: {told or 'no limit'}{', as it is configured' if told and given['end'] else ''}")
+            summary = _format_limits(rules)
+            print_status(
+                f"from now on: {summary or 'no limit'}{', as it is configured' if summary and given['end'] else ''}"
+            )
         if given["model"] and not given["end"]:
             offered = {one["model"] for one in get(node, "/models")}
             if given["model"] not in offered:
-                there = ", ".join(sorted(offered)) or "none"
-                say(f"no node offers a model {given['model']!r} at present; available: {there}")
+                available = ", ".join(sorted(offered)) or "none"
+                print_status(f"no node offers a model {given['model']!r} at present; available: {available}")
         return
     found = get(node, "/models/limits")
     if as_json:
         print_json(found)
         return
     if not found["limits"]:
-        say("there is no limit; set one: meshnode models limit NAME --requests-per-minute 500 --budget 50/day")
+        print_status("there is no limit; set one: meshnode models limit NAME --requests-per-minute 500 --budget 50/day")
         return
     rows = [
-        (one["for"], one["name"], _in_words(one), dollars(one["spent_usd"]) if "spent_usd" in one else None)
+        (one["for"], one["name"], _format_limits(one), dollars(one["spent_usd"]) if "spent_usd" in one else None)
         for one in found["limits"]
     ]
     print_table(("for", "name", "limit", "#spent"), rows)
     for what, count in found["waiting"].items():
-        say(f"{count} call{'s' if count > 1 else ''} waiting for {what}")
+        print_status(f"{count} call{'s' if count > 1 else ''} waiting for {what}")
 
 
 @click.command()
@@ -85,14 +87,14 @@ def spend(node: str | None, as_json: bool, by: str, since: str | None) -> None:
         columns = (by, "#USD", "#calls", "#tokens in", "#tokens out")
         print_table(columns, [_row(by, one) for one in found])
         if unpriced := sum(one["unpriced_calls"] for one in found):
-            say(f"{unpriced} calls used models without a known price: set price_input and price_output")
+            print_status(f"{unpriced} calls used models without a known price: set price_input and price_output")
         if cut_off := sum(one.get("cut_off_usd", 0.0) for one in found):
-            say(
+            print_status(
                 f"{dollars(cut_off)} of it is for calls in flight when their node stopped, counted at their "
                 "maximum cost"
             )
     else:
-        say("no model was called in that period")
+        print_status("no model was called in that period")
 
 
 def _row(by: str, one: dict[str, Any]) -> tuple[object, ...]:
@@ -100,7 +102,7 @@ def _row(by: str, one: dict[str, Any]) -> tuple[object, ...]:
     return one[by] or "-", money, one["calls"], one["prompt_tokens"], one["completion_tokens"]
 
 
-def _in_words(rules: dict[str, Any]) -> str:
+def _format_limits(rules: dict[str, Any]) -> str:
     budget = rules["budget_usd"]
     parts = [
         ("{:,} requests a minute", rules["requests_per_minute"]),
@@ -108,8 +110,8 @@ def _in_words(rules: dict[str, Any]) -> str:
         ("{:,} at once", rules["parallel"]),
         ("{}", None if budget is None else dollars(budget)),
     ]
-    told = ", ".join(form.format(value) for form, value in parts if value is not None)
-    return told + (f" a {rules['budget_per']}" if rules["budget_per"] in ("day", "month") else "")
+    summary = ", ".join(form.format(value) for form, value in parts if value is not None)
+    return summary + (f" a {rules['budget_per']}" if rules["budget_per"] in ("day", "month") else "")
 
 
 def _since(text: str | None) -> float:

@@ -10,7 +10,7 @@ import click
 from meshnode.cli.http_client import get, post
 from meshnode.cli.limits import limit
 from meshnode.cli.options import json_option, node_option
-from meshnode.cli.output import print_json, print_table, print_text, say
+from meshnode.cli.output import print_json, print_status, print_table, print_text
 from meshnode.errors import MeshError
 
 if TYPE_CHECKING:
@@ -32,7 +32,7 @@ def models(ctx: click.Context, node: str | None, as_json: bool) -> None:
         columns = ("model", "node", "state", "#in flight", "#first token", "#tokens/s", "#answered", "#errors")
         print_table(columns, map(_row, found))
     else:
-        say("no node offers a model; start one with --model NAME=URL, or with --models FILE")
+        print_status("no node offers a model; start one with --model NAME=URL, or with --models FILE")
 
 
 @models.command()
@@ -44,16 +44,16 @@ def env(ctx: click.Context, node: str | None, as_json: bool) -> None:
 
     To route OpenAI and Anthropic clients through the mesh: eval "$(meshnode models env)"
     """
-    from meshnode.models.gateway_address import Reach
+    from meshnode.models.gateway_address import GatewayAddress
 
-    found = reached(node or _of_the_group(ctx))
+    found = find_gateway(node or _parent_node_option(ctx))
     base = f"http://{found.http}"
     variables = {
         "OPENAI_BASE_URL": f"{base}/v1",
         "OPENAI_API_KEY": found.model_key or "",
         "ANTHROPIC_BASE_URL": base,
         "ANTHROPIC_API_KEY": found.model_key or "",
-        **Reach(base, "").past_proxies(),
+        **GatewayAddress(base, "").no_proxy_environment(),
     }
     if as_json:
         print_json(variables)
@@ -71,20 +71,20 @@ def reload(ctx: click.Context, node: str | None, as_json: bool) -> None:
 
     Requests in flight are not interrupted.
     """
-    found = post(node or _of_the_group(ctx), "/models/reload")
+    found = post(node or _parent_node_option(ctx), "/models/reload")
     if not isinstance(found, dict):
         raise MeshError("this node runs an earlier release that cannot reload its models: restart it")
     if as_json:
         print_json(found)
     else:
-        told = "; ".join(f"{what}: {', '.join(names)}" for what, names in found.items() if names)
-        say(told or "no model has changed")
+        summary = "; ".join(f"{what}: {', '.join(names)}" for what, names in found.items() if names)
+        print_status(summary or "no model has changed")
 
 
 models.add_command(limit)
 
 
-def reached(wanted: str | None) -> LocalNode:
+def find_gateway(wanted: str | None) -> LocalNode:
     """Find a node and its gateway API key. Raises MeshError if the key is unknown."""
     from meshnode.core.host.node_registry import find_any
 
@@ -97,7 +97,7 @@ def reached(wanted: str | None) -> LocalNode:
     return found
 
 
-def _of_the_group(ctx: click.Context) -> str | None:
+def _parent_node_option(ctx: click.Context) -> str | None:
     """Return the group's `--node`, so that the flag also works before the subcommand."""
     named: str | None = ctx.parent.params["node"] if ctx.parent is not None else None
     return named

@@ -17,7 +17,7 @@ from meshnode.cli.http_client import get
 from meshnode.cli.options import json_option, node_option, pairs_of
 from meshnode.cli.output import print_json, print_pairs, reserve_stdout
 from meshnode.cli.runs import runs_option
-from meshnode.cli.temporary_node import own_node_options
+from meshnode.cli.temporary_node import temporary_node_options
 from meshnode.errors import ConfigError, MeshError
 
 if TYPE_CHECKING:
@@ -86,7 +86,7 @@ Examples = Iterable[Mapping[str, Any]]
 )
 @click.option("--resume", "run", metavar="RUN", help="Resume a run, skipping completed work.")
 @click.option("--out", metavar="STATE.json", type=FILE, help="Write the best state to this file.")
-@own_node_options("optimise")
+@temporary_node_options("optimise")
 @runs_option
 @node_option
 @json_option
@@ -155,25 +155,25 @@ def _work(
     config: Config,
     show: Show,
 ) -> OptimisationResult:
-    from meshnode.cli.resume_hint import telling_how_to_resume
-    from meshnode.cli.temporary_node import own_node
+    from meshnode.cli.resume_hint import with_resume_hint
+    from meshnode.cli.temporary_node import run_temporary_node
     from meshnode.core.logs import configure_logs
     from meshnode.core.runtime.event_loop import run
 
     configure_logs(config.log_level)
-    kept: list[str] = []
+    run_ids: list[str] = []
 
     async def work() -> OptimisationResult:
-        async with own_node(config) as node:
-            return await node.optimize(program, examples, on_progress=show, on_run=kept.append, **settings)
+        async with run_temporary_node(config) as node:
+            return await node.optimize(program, examples, on_progress=show, on_run=run_ids.append, **settings)
 
-    with telling_how_to_resume(lambda: kept[0] if kept else None):
+    with with_resume_hint(lambda: run_ids[0] if run_ids else None):
         return run(work())
 
 
 def _config(app: str | None, seeds: tuple[str, ...], key_file: Path | None, node: str | None) -> Config:
     """Configure a temporary node: standalone with an app, or a client of the seeds' or a local node's mesh."""
-    from meshnode.cli.temporary_node import own_config
+    from meshnode.cli.temporary_node import temporary_node_config
     from meshnode.core.host.node_registry import NO_NODE
 
     if not app and not seeds:
@@ -183,7 +183,7 @@ def _config(app: str | None, seeds: tuple[str, ...], key_file: Path | None, node
             if NO_NODE in str(error):
                 raise MeshError(f"{error}, or optimise in this process with --app MODULE:ATTR") from None
             raise
-    return own_config(app, seeds, key_file)
+    return temporary_node_config(app, seeds, key_file)
 
 
 def _gossip_of(node: str | None) -> str:
@@ -237,8 +237,8 @@ def _rich_bar(program: str, budget: int) -> Iterator[Show]:
         task = bar.add_task(program, total=budget, told="")
 
         def show(progress: OptimisationProgress) -> None:
-            told = f"best {progress.score:.2f} (trial {progress.best}), base {progress.base_score:.2f}"
-            bar.update(task, completed=progress.done, told=told)
+            label = f"best {progress.score:.2f} (trial {progress.best}), base {progress.base_score:.2f}"
+            bar.update(task, completed=progress.done, told=label)
 
         yield show
 

@@ -17,7 +17,7 @@ node_option = click.option(
 json_option = click.option("--json", "as_json", is_flag=True, help="Print one JSON value on stdout.")
 
 
-class TakesValues(click.Command):
+class DashValueCommand(click.Command):
     """A command whose arguments may start with a dash, such as -1 or "- be brief". Only `-word` is an option.
 
     A value that looks like an option must follow `--`, as usual.

@@ -12,12 +12,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from shutil import get_terminal_size
 from typing import Any, Literal, TextIO
 
-from meshnode.core.host.safe_stdout import Printed
+from meshnode.core.host.safe_stdout import SafeTextStream
 from meshnode.core.text.terminal_escaping import visible, visible_json
 
 CELL = 60  # characters of a user's text in a table
-CELL_OF_SCRIPTS = 500
-COPIED = frozenset({"address", "run", "decision", "key"})  # never truncated, because users copy them
+PIPED_CELL = 500
+UNTRUNCATED_COLUMNS = frozenset({"address", "run", "decision", "key"})  # never truncated, because users copy them
 
 _reserved: TextIO | None = None
 
@@ -34,7 +34,7 @@ def reserve_stdout() -> None:
     sys.stdout.flush()
     _reserved = os.fdopen(os.dup(1), "w", encoding=sys.stdout.encoding, errors="backslashreplace")
     os.dup2(2, 1)
-    sys.stdout = Printed(1)
+    sys.stdout = SafeTextStream(1)
 
 
 def result_stream() -> TextIO:
@@ -70,11 +70,11 @@ def _write_each(items: Iterable[str], ahead: str) -> bool:
     return ahead is not first
 
 
-def brief(text: str, most: int | None = None) -> str:
+def brief(text: str, limit: int | None = None) -> str:
     """Truncate a string to fit a table cell."""
     # Piped output gets a higher limit, because scripts parse it.
-    most = most or (CELL if result_stream().isatty() else CELL_OF_SCRIPTS)
-    return text if len(text) <= most else f"{text[: most - 1]}…"
+    limit = limit or (CELL if result_stream().isatty() else PIPED_CELL)
+    return text if len(text) <= limit else f"{text[: limit - 1]}…"
 
 
 def print_table(
@@ -115,7 +115,7 @@ def _print_rich_table(columns: Sequence[str], rows: Iterable[Sequence[str]], tit
     table = Table(title=title and Text(visible(title)), box=box.SIMPLE_HEAD, title_justify="left", pad_edge=False)
     for column in columns:
         justify: Literal["left", "right"] = "right" if column.startswith("#") else "left"
-        table.add_column(column.removeprefix("#"), justify=justify, no_wrap=column in COPIED)
+        table.add_column(column.removeprefix("#"), justify=justify, no_wrap=column in UNTRUNCATED_COLUMNS)
     for row in rows:
         table.add_row(*map(Text, row))  # as Text: a name from another node must not be read as markup
     Console(file=result_stream(), width=width, highlight=False, soft_wrap=False).print(table)
@@ -154,13 +154,13 @@ def print_text(text: str) -> None:
     result_stream().flush()
 
 
-def say(line: str) -> None:
+def print_status(line: str) -> None:
     """Print a status message to stderr."""
     sys.stderr.write(visible(line) + "\n")
     sys.stderr.flush()
 
 
-def say_that_it_waits(what: str) -> None:
+def print_waiting(what: str) -> None:
     """In a terminal, print a notice that the command is waiting for events."""
     if sys.stderr.isatty():
-        say(f"waiting for {what}; press Ctrl-C to stop")
+        print_status(f"waiting for {what}; press Ctrl-C to stop")

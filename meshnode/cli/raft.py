@@ -11,11 +11,11 @@ import click
 
 from meshnode.cli.http_client import post
 from meshnode.cli.options import json_option, node_option
-from meshnode.cli.output import print_json, say
+from meshnode.cli.output import print_json, print_status
 from meshnode.errors import MeshError
 
 if TYPE_CHECKING:
-    from meshnode.state.wal.disaster_recovery import Standing
+    from meshnode.state.wal.disaster_recovery import StoredLogSummary
 
 data_dir_argument = click.argument("data_dir", metavar="DATA-DIR", type=click.Path(path_type=Path))
 yes_option = click.option("--yes", is_flag=True, help="Apply the change. Without --yes nothing is changed.")
@@ -47,7 +47,7 @@ def add(target: str, node: str | None, as_json: bool) -> None:
 
     It starts as a learner, and is promoted once it has the whole log and the voter count would stay odd.
     """
-    _change("add", target, node, as_json, lambda after: _part(target, after))
+    _change("add", target, node, as_json, lambda after: _describe_role(target, after))
 
 
 @raft.command()
@@ -63,10 +63,10 @@ def remove(target: str, node: str | None, as_json: bool) -> None:
 
 def _change(op: str, target: str, node: str | None, as_json: bool, done: Callable[[Any], str]) -> None:
     after = post(node, "/raft", {"op": op, "node": target})
-    print_json(after) if as_json else say(done(after))
+    print_json(after) if as_json else print_status(done(after))
 
 
-def _part(target: str, after: dict[str, Any]) -> str:
+def _describe_role(target: str, after: dict[str, Any]) -> str:
     """Describe an added node's role. Release 0.1.0 does not report it."""
     if "node" not in after:
         return f"{target} is now a learner or voter"
@@ -91,16 +91,16 @@ def recover(data_dir: Path, yes: bool, as_json: bool) -> None:
     from meshnode.state.wal import disaster_recovery
 
     if not yes:
-        standing = disaster_recovery.look(data_dir)
-        print_json(asdict(standing)) if as_json else say(_tell(standing))
+        status = disaster_recovery.summarize_log(data_dir)
+        print_json(asdict(status)) if as_json else print_status(_describe_recovery(status))
         raise MeshError("nothing was changed; add --yes on the most up-to-date node only")
     done = disaster_recovery.recover(data_dir)
     if as_json:
         print_json({**asdict(done.before), "mesh_id": done.mesh_id, "aside": str(done.aside)})
         return
-    say(f"{data_dir} now holds the new mesh {done.mesh_id}; the old state is kept in {done.aside}")
-    say("start this node without --seed; then stop each other node, run: meshnode raft forget DATA-DIR --yes,")
-    say("and start it with this node as its --seed")
+    print_status(f"{data_dir} now holds the new mesh {done.mesh_id}; the old state is kept in {done.aside}")
+    print_status("start this node without --seed; then stop each other node, run: meshnode raft forget DATA-DIR --yes,")
+    print_status("and start it with this node as its --seed")
 
 
 @raft.command()
@@ -121,8 +121,10 @@ def forget(data_dir: Path, yes: bool, as_json: bool) -> None:
     if as_json:
         print_json({"aside": str(aside) if aside is not None else None})
         return
-    say(f"the old state is kept in {aside}" if aside is not None else "this node kept none of the mesh's state")
-    say("start the node with --seed HOST:PORT of the mesh that it should join")
+    print_status(
+        f"the old state is kept in {aside}" if aside is not None else "this node kept none of the mesh's state"
+    )
+    print_status("start the node with --seed HOST:PORT of the mesh that it should join")
 
 
 @raft.command()
@@ -137,28 +139,32 @@ def repair(data_dir: Path, yes: bool, as_json: bool) -> None:
     """
     from meshnode.state.wal import disaster_recovery
 
-    loss = disaster_recovery.look_for_loss(data_dir)
+    loss = disaster_recovery.check_for_loss(data_dir)
     aside = disaster_recovery.accept_loss(data_dir) if yes and loss.reason is not None else None
     if as_json:
         print_json({**asdict(loss), "aside": str(aside) if aside is not None else None})
     elif loss.reason is None:
-        say(f"nothing is lost: the log is intact up to its end, index {loss.last_index} of term {loss.last_term}")
+        print_status(
+            f"nothing is lost: the log is intact up to its end, index {loss.last_index} of term {loss.last_term}"
+        )
     else:
-        say(loss.reason)
-        say(f"the log is intact up to index {loss.last_index} of term {loss.last_term}; later entries are lost")
+        print_status(loss.reason)
+        print_status(
+            f"the log is intact up to index {loss.last_index} of term {loss.last_term}; later entries are lost"
+        )
     if aside is not None:
         if not as_json:
-            say(f"the node's log ends there now; the damaged log is kept in {aside}")
+            print_status(f"the node's log ends there now; the damaged log is kept in {aside}")
     elif loss.reason is not None:
         start = "start the node to fetch the rest from the other voters; or " if loss.others else ""
         raise MeshError(f"nothing was changed; {start}add --yes to accept the loss")
 
 
-def _tell(standing: Standing) -> str:
+def _describe_recovery(status: StoredLogSummary) -> str:
     return (
-        f"node {standing.node_id} of mesh {standing.mesh_id}: its log ends at index "
-        f"{standing.last_index} of term {standing.last_term}; voters: "
-        f"{', '.join(standing.voters)}\nChoose the node with the greatest term, then the greatest "
+        f"node {status.node_id} of mesh {status.mesh_id}: its log ends at index "
+        f"{status.last_index} of term {status.last_term}; voters: "
+        f"{', '.join(status.voters)}\nChoose the node with the greatest term, then the greatest "
         "index.\nCommitted writes that this node did not receive are lost; its uncommitted writes "
         "become committed.\nThe recovered mesh is a new one: returning nodes of the old mesh can "
         "neither disturb nor join it."

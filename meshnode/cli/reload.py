@@ -6,7 +6,7 @@ import click
 
 from meshnode.cli.http_client import post
 from meshnode.cli.options import json_option, node_option
-from meshnode.cli.output import print_json, say
+from meshnode.cli.output import print_json, print_status
 from meshnode.errors import AppError
 
 
@@ -23,17 +23,19 @@ def reload(everywhere: bool, node: str | None, as_json: bool) -> None:
     from meshnode.core.host.node_registry import find, find_any
     from meshnode.workers.deploy.reload import TIMEOUT_S
 
-    asked = find_any(node) if everywhere else find(node)
-    reloaded = post(asked, "/reload", {"all": everywhere}, timeout_s=TIMEOUT_S + 5.0)["reloaded"]
+    target = find_any(node) if everywhere else find(node)
+    reloaded = post(target, "/reload", {"all": everywhere}, timeout_s=TIMEOUT_S + 5.0)["reloaded"]
     if as_json:
         print_json(reloaded)
     for one in reloaded if not as_json else ():
         if "error" not in one:
             programs = ", ".join(one["programs"]) or "no program"
-            say(f"{one['node']} has loaded version {one['version'] or '(unknown)'}: {programs}")
+            print_status(f"{one['node']} has loaded version {one['version'] or '(unknown)'}: {programs}")
     failed = [f"{one['node']}: {one['error']}" for one in reloaded if "error" in one]
     if failed:
         raise AppError("; ".join(failed))
     versions = {one["version"] for one in reloaded}
     if len(versions) > 1 and not as_json:
-        say(f"the nodes have {len(versions)} versions of the app: copy its files to all hosts, then reload once more")
+        print_status(
+            f"the nodes have {len(versions)} versions of the app: copy its files to all hosts, then reload once more"
+        )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
-from meshnode.cli.output import CELL, print_json_list, print_line, print_pairs, print_table, say
+from meshnode.cli.output import CELL, print_json_list, print_line, print_pairs, print_status, print_table
 from meshnode.core.text.money import dollars
 from meshnode.evaluation.table_export import error_line, line_of, plain
 
@@ -33,19 +33,19 @@ def print_rows(
     if as_json:
         print_json_list(to_json(plain(row)).decode() for row in rows)
         return
-    told: list[tuple[object, ...]] = []
+    table: list[tuple[object, ...]] = []
     for row in rows:
-        asked, wanted, came = split(row.example, row.prediction, predicted or (ANSWER,))
+        inputs, wanted, came = split(row.example, row.prediction, predicted or (ANSWER,))
         output = error_line(row) or line_of(came, CELL)
         score = f"{row.score:g}" if scored else None
-        told.append((row.index, score, line_of(asked, CELL), line_of(wanted, CELL), output, row.node))
-    if not told:
-        say(none)
+        table.append((row.index, score, line_of(inputs, CELL), line_of(wanted, CELL), output, row.node))
+    if not table:
+        print_status(none)
         return
     columns: tuple[str, ...] = ("#row", "#score", "input", "wanted", "output", "node")
-    if not any(node for *_, node in told):  # streamed rows do not name their node
-        columns, told = columns[:-1], [row[:-1] for row in told]
-    print_table(columns, told)
+    if not any(node for *_, node in table):  # streamed rows do not name their node
+        columns, table = columns[:-1], [row[:-1] for row in table]
+    print_table(columns, table)
 
 
 def print_comparison(before: KeptRun, after: KeptRun, most: int) -> None:
@@ -69,8 +69,8 @@ def print_comparison(before: KeptRun, after: KeptRun, most: int) -> None:
             "examples": f"{found.pairs}, {found.better} better, {found.worse} worse",
         }
     )
-    if alone := found.only_first + found.only_second:
-        print_line(f"{alone} examples are in one of the runs only and were left out")
+    if unpaired := found.only_first + found.only_second:
+        print_line(f"{unpaired} examples are in one of the runs only and were left out")
     if shown := found.changed[:most]:
         old = {row.index: row for row in before.rows(indexes=[pair.first for pair in shown])}
         new = {row.index: row for row in after.rows(indexes=[pair.second for pair in shown])}
@@ -82,8 +82,8 @@ def print_comparison(before: KeptRun, after: KeptRun, most: int) -> None:
                     f"{pair.before:g}",
                     f"{pair.after:g}",
                     line_of(old[pair.first].example, CELL),
-                    came(old[pair.first]),
-                    came(new[pair.second]),
+                    output_cell(old[pair.first]),
+                    output_cell(new[pair.second]),
                 )
                 for pair in shown
             ),
@@ -105,12 +105,12 @@ def verdict(found: Comparison) -> str:
     return "better" if found.difference > 0 else "worse"
 
 
-def came(row: KeptRow) -> str:
+def output_cell(row: KeptRow) -> str:
     """Return a row's output or error as a table cell."""
     return (error_line(row) or line_of(row.prediction, CELL))[:CELL]
 
 
-def spent_in_words(spent: Mapping[str, Any]) -> str:
+def format_spend(spent: Mapping[str, Any]) -> str:
     """Format `EvaluationResult.spent`."""
     calls, tokens = spent["calls"], spent["prompt_tokens"] + spent["completion_tokens"]
     unpriced = spent.get("unpriced_calls", 0)  # missing in older runs

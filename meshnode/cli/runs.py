@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from meshnode.cli.options import json_option
-from meshnode.cli.output import print_json, print_pairs, print_table, print_text, say
+from meshnode.cli.output import print_json, print_pairs, print_status, print_table, print_text
 from meshnode.core.text.money import amount
 
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ def runs() -> None:
 @json_option
 def list_runs(limit: int, url: str | None, as_json: bool) -> None:
     """List runs, the newest first."""
-    from meshnode.evaluation.store.run_liveness import how_to_go_on, standing
+    from meshnode.evaluation.store.run_liveness import resume_hint, run_status
 
     with _store(url) as store:
         found = store.list_runs(limit=limit)
@@ -46,16 +46,16 @@ def list_runs(limit: int, url: str | None, as_json: bool) -> None:
         columns = ("run", "kind", "program", "state", "#score", "began")
         print_table(
             columns,
-            ((run.run_id, run.kind, run.program, standing(run), _score(run), _when(run.created)) for run in found),
+            ((run.run_id, run.kind, run.program, run_status(run), _score(run), _when(run.created)) for run in found),
         )
-        if (broken_off := next(filter(how_to_go_on, found), None)) is not None:
-            say(f"to resume {broken_off.run_id}, {how_to_go_on(broken_off)}")
+        if (interrupted := next(filter(resume_hint, found), None)) is not None:
+            print_status(f"to resume {interrupted.run_id}, {resume_hint(interrupted)}")
     else:
         from meshnode.core.text.redaction import hide_in_text
         from meshnode.evaluation.store import default_url
 
-        place = hide_in_text(url or default_url())
-        say(f"no runs are stored in {place}; `meshnode page` shows the runs in a node's own store")
+        location = hide_in_text(url or default_url())
+        print_status(f"no runs are stored in {location}; `meshnode page` shows the runs in a node's own store")
 
 
 @runs.command()
@@ -70,32 +70,36 @@ def show(run: str, rows: bool, failed: bool, worst: int | None, url: str | None,
 
     RUN is an id, or `last` (the default) for the newest run.
     """
-    from meshnode.evaluation.store.run_liveness import how_to_go_on
+    from meshnode.evaluation.store.run_liveness import resume_hint
 
     with _store(url) as store:
         from meshnode.runs import find
 
-        kept = find(store, run)
+        stored = find(store, run)
         if rows or failed or worst is not None:
             from meshnode.cli.run_rows import print_rows
 
             none = "no row failed" if failed else "no rows are stored"
-            asked = kept.rows(failed=failed, worst=worst)
+            selected = stored.rows(failed=failed, worst=worst)
             print_rows(
-                asked, as_json=as_json, predicted=() if as_json else kept.predicted(), none=none, scored=kept.is_scored
+                selected,
+                as_json=as_json,
+                predicted=() if as_json else stored.predicted(),
+                none=none,
+                scored=stored.is_scored,
             )
             return
-        found, run = kept.run, kept.run_id
+        found, run = stored.run, stored.run_id
         trials = _trials(store, found)
-        models = [_asked(use) for use in kept.models()]
+        models = [_usage_summary(use) for use in stored.models()]
         if as_json:
             history = [{"name": p.name, "value": p.value, "step": p.step, "at": p.at} for p in store.load_history(run)]
             print_json({**_plain(found), "trials": trials, "models": models, "history": history})
             return
         curve, unit = _curve(store, found)
     _print(found, trials, models, curve, unit)
-    if (how := how_to_go_on(found)) is not None:
-        say(f"to resume this run, {how}")
+    if (how := resume_hint(found)) is not None:
+        print_status(f"to resume this run, {how}")
 
 
 @runs.command()
@@ -144,16 +148,19 @@ def prune(older_than: float | None, max_size: str | None, dry_run: bool, url: st
         raise click.BadParameter(f"{max_size!r} is not a size; write 500MB or 2GiB", param_hint="--max-size") from None
     age_s = None if older_than is None else older_than * 24 * 3600
     with _store(url) as store:
-        gone = forget(store, older_than_s=age_s, max_bytes=most, dry=dry_run)
-        if gone and not dry_run:
+        deleted = forget(store, older_than_s=age_s, max_bytes=most, dry=dry_run)
+        if deleted and not dry_run:
             store.shrink()
     if as_json:
-        print_json([{**_plain(run), "bytes": size} for run, size in gone])
+        print_json([{**_plain(run), "bytes": size} for run, size in deleted])
         return
-    if gone:
-        rows = ((run.run_id, run.program, _when(run.created), f"{size / 1e6:.1f}") for run, size in gone)
+    if deleted:
+        rows = ((run.run_id, run.program, _when(run.created), f"{size / 1e6:.1f}") for run, size in deleted)
         print_table(("run", "program", "began", "#MB"), rows)
-    say(f"{'would delete' if dry_run else 'deleted'} {len(gone)} runs, {sum(size for _, size in gone) / 1e6:.1f} MB")
+    print_status(
+        f"{'would delete' if dry_run else 'deleted'} {len(deleted)} runs, "
+        f"{sum(size for _, size in deleted) / 1e6:.1f} MB"
+    )
 
 
 def print_trials(trials: list[dict[str, Any]]) -> None:
@@ -174,7 +181,7 @@ def print_trials(trials: list[dict[str, Any]]) -> None:
     print_table(("#trial", "#score", "#failed", "#demos", "variables", "instructions", "from"), rows)
 
 
-def _asked(use: Use) -> dict[str, Any]:
+def _usage_summary(use: Use) -> dict[str, Any]:
     from meshnode.models.limits.prices import cost_of
 
     return {
@@ -195,27 +202,27 @@ def _print(
     unit: str,
 ) -> None:
     from meshnode.cli.plot import plot
-    from meshnode.cli.run_rows import spent_in_words
-    from meshnode.evaluation.store.pruning import UNASKED
-    from meshnode.evaluation.store.run_liveness import standing
+    from meshnode.cli.run_rows import format_spend
+    from meshnode.evaluation.store.pruning import AUTOSAVED
+    from meshnode.evaluation.store.run_liveness import run_status
 
     summary = run.summary or {}
     shown = {name: value for name, value in summary.items() if not isinstance(value, dict | list)}
     settings = {
         "state given" if name == "state" else name: value  # a digest; the label "state" shows the run's status
         for name, value in run.settings.items()
-        if name != UNASKED and value not in (None, {}, []) and not isinstance(value, list)
+        if name != AUTOSAVED and value not in (None, {}, []) and not isinstance(value, list)
     }
     print_pairs(
         {
             "run": run.run_id,
             "kind": run.kind,
             "program": run.program,
-            "state": standing(run),
+            "state": run_status(run),
             "began": _when(run.created),
             **settings,
             **shown,
-            **({"spent": spent_in_words(summary["spent"])} if "spent" in summary else {}),
+            **({"spent": format_spend(summary["spent"])} if "spent" in summary else {}),
         }
     )
     if models:
@@ -276,9 +283,9 @@ def _store(url: str | None) -> Iterator[Runs]:
 def _plain(run: Run) -> dict[str, Any]:
     import msgspec
 
-    from meshnode.evaluation.store.run_liveness import standing
+    from meshnode.evaluation.store.run_liveness import run_status
 
-    return {**msgspec.to_builtins(run), "standing": standing(run)}
+    return {**msgspec.to_builtins(run), "standing": run_status(run)}
 
 
 def _score(run: Run) -> str:

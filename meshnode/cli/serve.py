@@ -14,18 +14,18 @@ from typing import TYPE_CHECKING, Any
 import structlog
 
 from channels.errors import AddressInUse
-from meshnode.cli.output import say
-from meshnode.cli.startup_hints import doubts, instead_of_its_port, refuse_pages
+from meshnode.cli.output import print_status
+from meshnode.cli.startup_hints import port_conflict_hint, reject_http_seeds, startup_warnings
 from meshnode.core.host import file_descriptors
 from meshnode.core.host.directory_lock import refuse_if_in_use
 from meshnode.core.host.node_registry import registered, running
 from meshnode.core.host.ready_file import clear_ready_file, write_ready_file
-from meshnode.core.host.safe_stdout import Printed
+from meshnode.core.host.safe_stdout import SafeTextStream
 from meshnode.core.logs import configure_logs
 from meshnode.core.runtime.event_loop import run
 from meshnode.errors import ConfigError, MeshError
 from meshnode.node import Node
-from meshnode.node.join_progress import tell_while_joining
+from meshnode.node.join_progress import report_join_progress
 
 if TYPE_CHECKING:
     from meshnode import Config
@@ -34,12 +34,12 @@ if TYPE_CHECKING:
 #: How long the app's threads may keep running after the node stops.
 THREADS_S = 3.0
 #: The delay after startup before checking for a forgotten seed or a duplicate name.
-DOUBT_AFTER_S = 1.0
+HINT_DELAY_S = 1.0
 
 
 def serve(config: Config, log_format: LogFormat) -> None:
     """Run a node until it leaves. Raises ConfigError and the errors of `Node`."""
-    sys.stdout, sys.stderr = Printed(1), Printed(2)  # handlers print here, too
+    sys.stdout, sys.stderr = SafeTextStream(1), SafeTextStream(2)  # handlers print here, too
     configure_logs(config.log_level, form=log_format)
     file_descriptors.raise_limit()
     run(_serve(config))
@@ -51,36 +51,36 @@ async def _serve(config: Config) -> None:
     if config.ready_file is not None:
         # A stale file would signal readiness too early.
         clear_ready_file(config.ready_file)
-    told = _stop_on_signals()
+    stop_requested = _stop_on_signals()
     try:
-        refuse_pages(config.seeds, running())
+        reject_http_seeds(config.seeds, running())
         node = Node(config)
         try:
             starting = asyncio.ensure_future(node.start())
-            telling = asyncio.ensure_future(tell_while_joining(config))
-            await _first_of(starting, told.wait())
-            telling.cancel()
+            progress = asyncio.ensure_future(report_join_progress(config))
+            await _first_of(starting, stop_requested.wait())
+            progress.cancel()
             if starting.done():
                 await starting
                 # By then, nodes started together have discovered each other.
-                doubting = asyncio.get_running_loop().call_later(DOUBT_AFTER_S, _tell_doubts, node)
+                hint_timer = asyncio.get_running_loop().call_later(HINT_DELAY_S, _log_startup_hints, node)
                 try:
-                    await _run(node, told)
+                    await _run(node, stop_requested)
                 finally:
-                    doubting.cancel()
+                    hint_timer.cancel()
             else:
                 starting.cancel()
                 await asyncio.wait([starting])
         finally:
             await node.stop()
-            _end_without_threads()
+            _schedule_forced_exit()
     except ConfigError as error:
         # The arguments were valid but a resource, such as a port, is unavailable: not a usage error.
         is_taken = isinstance(error.__context__, AddressInUse)
-        raise MeshError(f"{error}{instead_of_its_port(running()) if is_taken else ''}") from None
+        raise MeshError(f"{error}{port_conflict_hint(running()) if is_taken else ''}") from None
 
 
-def _end_without_threads() -> None:
+def _schedule_forced_exit() -> None:
     """Force an exit after a grace period, because Python would wait forever for the app's threads."""
     code = 0 if sys.exc_info()[0] is None else 1
 
@@ -96,7 +96,7 @@ def _end_without_threads() -> None:
     threading.Thread(target=end, name="end", daemon=True).start()
 
 
-async def _run(node: Node, told: asyncio.Event) -> None:
+async def _run(node: Node, stop_requested: asyncio.Event) -> None:
     with registered(node.ready, node.token, node.model_key if node.ready["http"] else None):
         if node.config.ready_file is not None:
             write_ready_file(node.config.ready_file, node.ready)
@@ -105,7 +105,7 @@ async def _run(node: Node, told: asyncio.Event) -> None:
         # Freeze the startup objects. Otherwise each full collection scans them and blocks the loop for 10 to 100 ms.
         gc.collect()
         gc.freeze()
-        await _first_of(told.wait(), node.wait_left(), file_descriptors.watch())
+        await _first_of(stop_requested.wait(), node.wait_left(), file_descriptors.watch())
         await node.leave()
 
 
@@ -122,17 +122,17 @@ async def _first_of(*work: Any) -> None:
 
 def _stop_on_signals() -> asyncio.Event:
     """Return an event set by SIGTERM or SIGINT. A second SIGINT exits immediately."""
-    told = asyncio.Event()
+    stop_requested = asyncio.Event()
 
     def interrupt() -> None:
-        if told.is_set():
+        if stop_requested.is_set():
             os._exit(130)
-        told.set()
+        stop_requested.set()
 
     loop = asyncio.get_running_loop()
-    loop.add_signal_handler(signal.SIGTERM, told.set)
+    loop.add_signal_handler(signal.SIGTERM, stop_requested.set)
     loop.add_signal_handler(signal.SIGINT, interrupt)
-    return told
+    return stop_requested
 
 
 def _reload_on_hangup(node: Node) -> None:
@@ -151,14 +151,14 @@ def _greet(node: Node) -> None:
     if not sys.stderr.isatty():
         return  # the JSON log has the same information
     ready = node.ready
-    say(f"{ready['name']} is ready. Others join with: meshnode start --seed {ready['gossip']}")
+    print_status(f"{ready['name']} is ready. Others join with: meshnode start --seed {ready['gossip']}")
     if ready["http"]:
-        say(f"Dashboard: http://{ready['http']}/. Ctrl-C leaves the mesh.")
+        print_status(f"Dashboard: http://{ready['http']}/. Ctrl-C leaves the mesh.")
 
 
-def _tell_doubts(node: Node) -> None:
+def _log_startup_hints(node: Node) -> None:
     log = structlog.get_logger("meshnode.start")
-    for doubt in doubts(node.mesh.me, node.mesh_id, node.members(), running()):
-        log.warning(doubt)
+    for hint in startup_warnings(node.mesh.me, node.mesh_id, node.members(), running()):
+        log.warning(hint)
     if node.config.key_file is not None and node.config.bind == "127.0.0.1":
         log.info("only nodes of this machine can join; for others start it with --bind 0.0.0.0")

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from meshnode.cli.node_options import load, settings_options
-from meshnode.core.runtime.zombie_reaper import leave_first_process
+from meshnode.core.runtime.zombie_reaper import fork_if_init
 
 if TYPE_CHECKING:
     from meshnode.core.logs import LogFormat
@@ -27,7 +27,7 @@ def start(file: Path | None, log_format: LogFormat, **settings: Any) -> None:
 
     It runs until SIGTERM, Ctrl-C or `meshnode leave`.
     """
-    leave_first_process()  # may fork, so it must run before any thread starts
+    fork_if_init()  # may fork, so it must run before any thread starts
     config = load(file, **settings)
     from meshnode.cli.serve import serve
 

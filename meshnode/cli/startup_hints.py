@@ -9,16 +9,18 @@ from meshnode.errors import ConfigError
 from meshnode.mesh import Member
 
 
-def doubts(me: Member, mesh_id: str, members: Iterable[Member], here: Iterable[LocalNode]) -> Iterator[str]:
+def startup_warnings(
+    me: Member, mesh_id: str, members: Iterable[Member], local_nodes: Iterable[LocalNode]
+) -> Iterator[str]:
     """Yield warnings about likely mistakes, given the mesh's members and the local nodes."""
     others = [member for member in members if member.node_id != me.node_id and member.state == "alive"]
-    beside = [node for node in here if node.node_id != me.node_id]
-    if not others and (apart := [node for node in beside if node.mesh_id != mesh_id]):
+    other_local = [node for node in local_nodes if node.node_id != me.node_id]
+    if not others and (in_other_mesh := [node for node in other_local if node.mesh_id != mesh_id]):
         yield (
-            f"this node is in a mesh of its own; to join the local node {apart[0].name}, start it with "
-            f"--seed {apart[0].gossip}"
+            f"this node is in a mesh of its own; to join the local node {in_other_mesh[0].name}, start it with "
+            f"--seed {in_other_mesh[0].gossip}"
         )
-    running = {node.node_id for node in beside}
+    running = {node.node_id for node in other_local}
     for other in others:
         # A local node that was just killed is still listed as alive.
         is_gone = other.node_id not in running and _host(other) == _host(me)
@@ -26,9 +28,9 @@ def doubts(me: Member, mesh_id: str, members: Iterable[Member], here: Iterable[L
             yield f"another node is called {me.name}, too, at {other.address}; start one of them with another --name"
 
 
-def instead_of_its_port(here: Iterable[LocalNode]) -> str:
+def port_conflict_hint(local_nodes: Iterable[LocalNode]) -> str:
     """Return a hint for a port conflict, which usually means that the user wants a second local node."""
-    node = next(iter(here), None)
+    node = next(iter(local_nodes), None)
     return (
         f"; {node.name} is running here: add another node with --port 0 --seed {node.gossip}"
         if node is not None
@@ -36,9 +38,9 @@ def instead_of_its_port(here: Iterable[LocalNode]) -> str:
     )
 
 
-def refuse_pages(seeds: Iterable[str], here: Iterable[LocalNode]) -> None:
+def reject_http_seeds(seeds: Iterable[str], local_nodes: Iterable[LocalNode]) -> None:
     """Raise ConfigError if a seed is a local node's HTTP address, because joining would only time out."""
-    pages = {node.http: node for node in here}
+    pages = {node.http: node for node in local_nodes}
     for seed in seeds:
         if (node := pages.get(seed)) is not None:
             raise ConfigError(f"{seed} is the address of {node.name}'s dashboard; join it with --seed {node.gossip}")

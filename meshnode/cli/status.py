@@ -8,7 +8,7 @@ import click
 
 from meshnode.cli.http_client import get
 from meshnode.cli.options import json_option, node_option
-from meshnode.cli.output import print_json, print_pairs, print_table, say
+from meshnode.cli.output import print_json, print_pairs, print_status, print_table
 
 
 @click.command()
@@ -21,9 +21,9 @@ def members(releases: bool, node: str | None, as_json: bool) -> None:
     if as_json:
         print_json(found)
         return
-    everybody, found = found, [one for one in found if not is_past_client(one)]
-    if past := len(everybody) - len(found):
-        say(f"omitted {past} departed client{'s' if past > 1 else ''}; --json lists all members")
+    all_members, found = found, [one for one in found if not is_past_client(one)]
+    if past := len(all_members) - len(found):
+        print_status(f"omitted {past} departed client{'s' if past > 1 else ''}; --json lists all members")
     if releases:
         rows = ((one["name"], one["state"], one["release"], one["format"], one["app"]) for one in found)
         print_table(("name", "state", "release", "#format", "app"), rows)
@@ -79,7 +79,7 @@ def health(node: str | None, as_json: bool) -> None:
     if as_json:
         print_json(found)
     else:
-        say(f"{found['status']}")
+        print_status(f"{found['status']}")
         rows = ((name, part.get("status"), details(part)) for name, part in found["components"].items())
         print_table(("component", "status", "details"), rows)
     if found["status"] != "ok":
@@ -98,12 +98,12 @@ def programs(node: str | None, as_json: bool) -> None:
         print_table(("program", "nodes"), ((one["name"], ", ".join(one["nodes"]) or "none") for one in found))
         for one in found:
             for name, why in one.get("unable", {}).items():
-                say(f"{one['name']} can't be built on {name}: {why}")
+                print_status(f"{one['name']} can't be built on {name}: {why}")
             if versions := one.get("versions"):
-                told = "; ".join(f"{version} on {', '.join(nodes)}" for version, nodes in versions.items())
-                say(f"{one['name']} comes from {len(versions)} versions of the app: {told}")
+                formatted = "; ".join(f"{version} on {', '.join(nodes)}" for version, nodes in versions.items())
+                print_status(f"{one['name']} comes from {len(versions)} versions of the app: {formatted}")
     else:
-        say("no node has a program; start one with: meshnode start --app MODULE:ATTR")
+        print_status("no node has a program; start one with: meshnode start --app MODULE:ATTR")
 
 
 @click.command()
@@ -118,7 +118,7 @@ def tools(node: str | None, as_json: bool) -> None:
         rows = ((one["name"], _arguments(one["parameters"]), one["description"]) for one in found)
         print_table(("tool", "arguments", "what it does"), rows)
     else:
-        say("this node has no tools; declare one with @app.tool")
+        print_status("this node has no tools; declare one with @app.tool")
 
 
 def _named(key: str, value: Any, names: dict[str, str]) -> object:
@@ -132,11 +132,11 @@ def _named(key: str, value: Any, names: dict[str, str]) -> object:
 def _arguments(schema: dict[str, Any]) -> str:
     """Format a tool's parameters, for example "word: string, limit: integer = 3"."""
     needed = schema.get("required", [])
-    told = []
+    formatted = []
     for name, about in schema.get("properties", {}).items():
         kind = about.get("type") or ("one of " + "|".join(map(str, about["enum"])) if "enum" in about else "any")
-        told.append(f"{name}: {kind}" + ("" if name in needed else f" = {about.get('default')!r}"))
-    return ", ".join(told)
+        formatted.append(f"{name}: {kind}" + ("" if name in needed else f" = {about.get('default')!r}"))
+    return ", ".join(formatted)
 
 
 def details(component: dict[str, Any]) -> str:

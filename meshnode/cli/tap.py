@@ -10,7 +10,7 @@ import click
 
 from meshnode.cli.http_client import get_lines
 from meshnode.cli.options import json_option, node_option
-from meshnode.cli.output import print_json, print_line, say_that_it_waits
+from meshnode.cli.output import print_json, print_line, print_waiting
 
 
 @click.command()
@@ -30,7 +30,7 @@ def tap(node: str | None, as_json: bool, wanted: str, count: int | None) -> None
 
     Prints each finished span and each mesh event. Press Ctrl-C to stop.
     """
-    say_that_it_waits("operations")
+    print_waiting("operations")
     for number, line in enumerate(get_lines(node, f"/tap?filter={quote(wanted)}"), 1):
         print_json(line, on_one_line=True) if as_json else print_line(readable(line))
         if number == count:

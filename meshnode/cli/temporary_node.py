@@ -13,7 +13,7 @@ import click
 
 from meshnode.cli.http_client import get
 from meshnode.cli.node_options import load
-from meshnode.cli.output import say
+from meshnode.cli.output import print_status
 from meshnode.core.addresses import join_address, split_address
 from meshnode.core.host.node_registry import running
 from meshnode.errors import MeshError
@@ -29,7 +29,7 @@ Command = TypeVar("Command", bound=Callable[..., Any])
 _SHARED = ("key_file", "bind", "insecure", "gossip_profile", "gossip_transport", "direct_links")
 
 
-def own_node_options(to_do: str) -> Callable[[Command], Command]:
+def temporary_node_options(to_do: str) -> Callable[[Command], Command]:
     """Add the flags that configure a temporary node."""
     options = (
         click.option(
@@ -57,7 +57,7 @@ def own_node_options(to_do: str) -> Callable[[Command], Command]:
     return with_options
 
 
-def own_config(app: str | None, seeds: tuple[str, ...], key_file: Path | None) -> Config:
+def temporary_node_config(app: str | None, seeds: tuple[str, ...], key_file: Path | None) -> Config:
     """Build a temporary node's configuration, copying connection settings from a local member of the mesh.
 
     Raises ConfigError.
@@ -73,22 +73,22 @@ def own_config(app: str | None, seeds: tuple[str, ...], key_file: Path | None) -
 
 
 @asynccontextmanager
-async def own_node(config: Config) -> AsyncIterator[Node]:
+async def run_temporary_node(config: Config) -> AsyncIterator[Node]:
     """Run a temporary node, reporting progress while it joins."""
     import asyncio
 
     from meshnode import Node
-    from meshnode.node.join_progress import tell_while_joining
+    from meshnode.node.join_progress import report_join_progress
 
-    def tell(seeds: str, seconds_left: int) -> None:
-        say(f"{seeds} has not accepted the join yet; trying for {seconds_left} s more")
+    def report(seeds: str, seconds_left: int) -> None:
+        print_status(f"{seeds} has not accepted the join yet; trying for {seconds_left} s more")
 
     node = Node(config)
-    telling = asyncio.create_task(tell_while_joining(config, tell, pause_s=2.0))
+    progress = asyncio.create_task(report_join_progress(config, report, pause_s=2.0))
     try:
         await node.start()
     finally:
-        telling.cancel()
+        progress.cancel()
     try:
         yield node
     finally:
@@ -99,18 +99,18 @@ def settings_of_mesh(seeds: Sequence[str]) -> Mapping[str, Any]:
     """Return the settings of a local node whose mesh includes one of the seeds, or an empty mapping."""
     if not (nodes := running()):
         return {}
-    places = {place for seed in seeds for place in _places_of(seed)}
+    addresses = {address for seed in seeds for address in _addresses_of(seed)}
     for node in nodes:
         try:
-            if node.gossip in places or any(member["address"] in places for member in get(node, "/members")):
+            if node.gossip in addresses or any(member["address"] in addresses for member in get(node, "/members")):
                 values: dict[str, Any] = get(node, "/config")["values"]
-                return {**values, "key_file": seen_from_here(values.get("key_file"), node)}
+                return {**values, "key_file": resolve_node_path(values.get("key_file"), node)}
         except MeshError:
             continue  # the node is stopping or busy; try the next
     return {}
 
 
-def _places_of(seed: str) -> set[str]:
+def _addresses_of(seed: str) -> set[str]:
     """Return a seed as written and as the numeric addresses that members advertise."""
     host, port = split_address(seed)
     try:
@@ -120,7 +120,7 @@ def _places_of(seed: str) -> set[str]:
     return {seed, *(join_address(str(info[4][0]), port) for info in found)}
 
 
-def seen_from_here(file: str | None, node: LocalNode) -> str | None:
+def resolve_node_path(file: str | None, node: LocalNode) -> str | None:
     """Resolve a path against a local node's working directory."""
     if file is None or os.path.isabs(file):
         return file

@@ -12,7 +12,7 @@ import click
 
 from meshnode.cli.http_client import get_text_lines
 from meshnode.cli.options import node_option
-from meshnode.cli.output import CELL, COPIED, brief
+from meshnode.cli.output import CELL, UNTRUNCATED_COLUMNS, brief
 from meshnode.cli.status import is_past_client, load
 from meshnode.core import sse
 from meshnode.core.text.terminal_escaping import visible
@@ -36,19 +36,19 @@ def top(node: str | None, once: bool) -> None:
     from rich.console import Console
     from rich.live import Live
 
-    view = View()
+    view = TopView()
     sections = events(node)
     if once:
         until = time.monotonic() + 2.5
         for changed in sections:
-            view.take(changed)
+            view.update(changed)
             if time.monotonic() > until:
                 break
         Console(highlight=False).print(view.render())
         return
     with Live(view.render(), screen=True, auto_refresh=False) as live:
         for changed in sections:
-            view.take(changed)
+            view.update(changed)
             live.update(view.render(), refresh=True)
 
 
@@ -58,14 +58,14 @@ def events(node: str | None) -> Iterator[dict[str, Any]]:
         yield json.loads(data)
 
 
-class View:
+class TopView:
     """The latest value of each section, with rates computed from successive counter values."""
 
     def __init__(self) -> None:
         self.sections: dict[str, Any] = {}
         self.rates: dict[str, dict[str, float]] = {}
 
-    def take(self, changed: dict[str, Any]) -> None:
+    def update(self, changed: dict[str, Any]) -> None:
         """Apply one event's changes."""
         for name, value in changed.items():
             if value is None:
@@ -93,7 +93,7 @@ class View:
         hello = self.sections.get("hello")
         if hello is None:
             return Group(Text("connecting…"))
-        leading = max(self._glances(), key=lambda one: (one["term"] or 0, one["commit_index"] or 0), default=None)
+        leading = max(self._node_statuses(), key=lambda one: (one["term"] or 0, one["commit_index"] or 0), default=None)
         names = {one["node_id"]: one["name"] for one in self.sections["members"]}
         leader = (leading or {}).get("leader")
         leader_name = visible(names.get(leader, "none"))
@@ -102,26 +102,26 @@ class View:
             f"    term {(leading or {}).get('term') or '-'}    committed {(leading or {}).get('commit_index') or '-'}"
         )  # fmt: skip
         parts: list[RenderableType] = [head, self._members(leading), self._channels()]
-        parts += [*self._unbuilt(), *self._models(names), *self._roles()]
+        parts += [*self._build_failures(), *self._models(names), *self._roles()]
         return Group(*parts, *self._evaluations(), *self._rounds(), *self._sessions(names), self._variables())
 
-    def _glances(self) -> list[dict[str, Any]]:
+    def _node_statuses(self) -> list[dict[str, Any]]:
         here = {one["node_id"] for one in self.sections.get("members", ()) if one["state"] in ("alive", "suspect")}
         return [one for name, one in self.sections.items() if name.startswith("node:") and one["node_id"] in here]
 
     def _members(self, leading: dict[str, Any] | None) -> RenderableType:
         from rich.text import Text
 
-        glances = {one["node_id"]: one for one in self._glances()}
+        statuses = {one["node_id"]: one for one in self._node_statuses()}
         voters = set((leading or {}).get("voters") or ())
         # To save width, show release and app only if they differ between nodes.
-        differing = [name for name in ("release", "app") if len(self._told(name)) > 1]
-        usual = {name: max(found := self._told(name), key=lambda one: (found[one], one)) for name in differing}
+        differing = [name for name in ("release", "app") if len(self._count_values(name)) > 1]
+        usual = {name: max(found := self._count_values(name), key=lambda one: (found[one], one)) for name in differing}
         rows = []
         for one in self.sections["members"]:
             if is_past_client(one):
                 continue
-            node_id, glance = one["node_id"], glances.get(one["node_id"])
+            node_id, status = one["node_id"], statuses.get(one["node_id"])
             leads = leading is not None and node_id == leading["leader"]
             role = "leader" if leads else "voter" if node_id in voters else "client" if one["role"] == "client" else ""
             cpu = self.rates.get(node_id, {}).get("cpu")
@@ -130,10 +130,10 @@ class View:
                     Text(visible(one["name"]), style="bold" if leads else ""),
                     Text(one["state"], style=STYLES.get(one["state"], "")),
                     role,
-                    load({**one, "busy": (glance or one)["busy"]}),
-                    f"{glance['memory_bytes'] / 1e6:.0f} MB" if glance else "-",
-                    f"{cpu * 100:.1f} %" if cpu is not None and glance else "-",
-                    str(glance["applied_index"]) if glance else "-",
+                    load({**one, "busy": (status or one)["busy"]}),
+                    f"{status['memory_bytes'] / 1e6:.0f} MB" if status else "-",
+                    f"{cpu * 100:.1f} %" if cpu is not None and status else "-",
+                    str(status["applied_index"]) if status else "-",
                     one["address"],
                     *(
                         Text(visible(one[name] or "-"), style="" if one[name] in ("", usual[name]) else "yellow")
@@ -144,26 +144,26 @@ class View:
         columns = ("name", "state", "role", "#tasks", "#memory", "#cpu", "#applied", "address")
         return _table((*columns, *differing), rows)
 
-    def _told(self, name: str) -> Counter[str]:
+    def _count_values(self, name: str) -> Counter[str]:
         """Count the values of a field among live members."""
         return Counter(one[name] for one in self.sections["members"] if one[name] and one["state"] == "alive")
 
-    def _unbuilt(self) -> list[RenderableType]:
+    def _build_failures(self) -> list[RenderableType]:
         """Render the programs that failed to build."""
         rows = [
-            (program, glance["name"], why)
-            for glance in self._glances()
-            for program, why in glance.get("unbuilt", {}).items()
+            (program, status["name"], why)
+            for status in self._node_statuses()
+            for program, why in status.get("unbuilt", {}).items()
         ]
         return [_table(("program that can't be built", "node", "why"), rows)] if rows else []
 
     def _channels(self) -> RenderableType:
-        glances = self._glances()
+        statuses = self._node_statuses()
         rows = []
         for name in ("inference", "coordination", "telemetry", "real_time"):
-            counts = [one["channels"][name] for one in glances if name in one["channels"]]
+            counts = [one["channels"][name] for one in statuses if name in one["channels"]]
             trips = sorted(one["rtt_s"] for one in counts if one["rtt_s"])
-            sent = sum(self.rates.get(one["node_id"], {}).get(name, 0.0) for one in glances)
+            sent = sum(self.rates.get(one["node_id"], {}).get(name, 0.0) for one in statuses)
             trip = f"{trips[len(trips) // 2] * 1e3:.2f} ms" if trips else "-"
             plain = (sum(one[key] for one in counts) for key in ("in_flight", "queued", "dropped"))
             rows.append((name, f"{sent:.0f}", trip, *map(str, plain)))
@@ -195,34 +195,36 @@ class View:
         rows = [
             (
                 one["role"],
-                glance["name"],
+                status["name"],
                 Text(one["state"], style={"up": "green", "resting": "red"}.get(one["state"], "yellow")),
                 *(str(one[name]) for name in ("calls", "failed", "restarts")),
                 f"{one['p50_s'] * 1e3:.0f} ms" if one["p50_s"] is not None else "-",
             )
-            for glance in self._glances()
-            for one in glance.get("roles", ())
+            for status in self._node_statuses()
+            for one in status.get("roles", ())
         ]
         return [_table(("role", "node", "state", "#calls", "#failed", "#restarts", "#median"), rows)] if rows else []
 
     def _evaluations(self) -> list[RenderableType]:
         rows = []
-        for glance in self._glances():
-            for one in glance["evaluations"]:
+        for status in self._node_statuses():
+            for one in status["evaluations"]:
                 done = f"{one.get('done', 0)}/{one['total']}" if one.get("total") else str(one.get("done", 0))
                 rate = f"{one['rate']:.1f}/s" if one.get("rate") and one["state"] == "running" else "-"
                 score = str(one.get("score", "-"))
                 is_now = one.get("waiting") if one["state"] == "running" else None
-                rows.append((one["program"], glance["name"], is_now or one["state"], done, score, rate))
+                rows.append((one["program"], status["name"], is_now or one["state"], done, score, rate))
         return [_table(("evaluation", "from", "state", "#done", "#score", "#rate"), rows)] if rows else []
 
     def _rounds(self) -> list[RenderableType]:
         rows = []
         for one in self.sections.get("rounds", ()):
             step, proof = one["phase"], one["certificate"]
-            said = sum(step in each["said"] for each in one["validators"])
+            responded = sum(step in each["said"] for each in one["validators"])
             votes = (
-                f"{one['votes']} of {one['quorum']} votes" if step == "vote" else f"{said} of {len(one['validators'])}"
+                f"{one['votes']} of {one['quorum']} votes"
+                if step == "vote"
+                else f"{responded} of {len(one['validators'])}"
             )
             signed = f"{len(proof['signers'])} signed, iteration {proof['iteration']}" if proof else one["reason"]
             rows.append((one["program"], one["id"][:8], step, votes, str(one["candidates"]), signed))
@@ -257,7 +259,7 @@ def _table(columns: tuple[str, ...], rows: list[Any]) -> RenderableType:
     table = Table(box=box.SIMPLE_HEAD, pad_edge=False, expand=False)
     for column in columns:
         justify: Literal["left", "right"] = "right" if column.startswith("#") else "left"
-        table.add_column(column.removeprefix("#"), justify=justify, no_wrap=column in COPIED)
+        table.add_column(column.removeprefix("#"), justify=justify, no_wrap=column in UNTRUNCATED_COLUMNS)
     for row in rows:
         # As Text: a name from another node must not be read as markup.
         table.add_row(*(cell if isinstance(cell, Text) else Text(visible(cell)) for cell in row))

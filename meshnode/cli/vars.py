@@ -10,8 +10,17 @@ from typing import Any
 import click
 
 from meshnode.cli.http_client import get_lines, post
-from meshnode.cli.options import TakesValues, json_option, node_option, pairs_of
-from meshnode.cli.output import CELL, brief, print_json, print_line, print_table, print_value, say, say_that_it_waits
+from meshnode.cli.options import DashValueCommand, json_option, node_option, pairs_of
+from meshnode.cli.output import (
+    CELL,
+    brief,
+    print_json,
+    print_line,
+    print_status,
+    print_table,
+    print_value,
+    print_waiting,
+)
 from meshnode.errors import InvalidInput
 
 consistency_option = click.option(
@@ -40,7 +49,7 @@ def list_(node: str | None, as_json: bool) -> None:
         print_json(known)
         return
     if not known:
-        say("there is no variable yet; register one: meshnode vars register NAME TYPE INITIAL")
+        print_status("there is no variable yet; register one: meshnode vars register NAME TYPE INITIAL")
         return
     rows = [
         (
@@ -67,7 +76,7 @@ def get(name: str, consistency: str, node: str | None, as_json: bool) -> None:
     print_json(found) if as_json else print_value(_shown(found["value"]))
 
 
-@variables.command("set", cls=TakesValues)
+@variables.command("set", cls=DashValueCommand)
 @click.argument("name")
 @click.argument("value")
 @metadata_option
@@ -79,10 +88,10 @@ def set_(name: str, value: str, metadata: tuple[str, ...], node: str | None, as_
     if as_json:
         print_json(done)
     else:
-        say(f"{name} is {brief(_shown(done['value']), CELL)} (version {done['version']})")
+        print_status(f"{name} is {brief(_shown(done['value']), CELL)} (version {done['version']})")
 
 
-@variables.command(cls=TakesValues)
+@variables.command(cls=DashValueCommand)
 @click.argument("name")
 @click.argument("expected")
 @click.argument("value")
@@ -104,9 +113,9 @@ def cas(name: str, expected: str, value: str, metadata: tuple[str, ...], node: s
     if as_json:
         print_json(done)
     elif done["swapped"]:
-        say(f"{name} is {brief(value.strip(), CELL)}")
+        print_status(f"{name} is {brief(value.strip(), CELL)}")
     else:
-        say(f"{name} was not {brief(expected, CELL)}; nothing was changed")
+        print_status(f"{name} was not {brief(expected, CELL)}; nothing was changed")
     if not done["swapped"]:
         sys.exit(1)
 
@@ -122,7 +131,7 @@ def watch(name: str, after: int | None, node: str | None, as_json: bool) -> None
     Press Ctrl-C to stop. With --json, each line is one JSON value. After a gap, the next change lists the missing
     versions.
     """
-    say_that_it_waits(f"changes of {name}")
+    print_waiting(f"changes of {name}")
     query = "" if after is None else f"?after={after}"
     for change in get_lines(node, f"/variables/{_quoted(name)}/watch{query}"):
         print_json(change, on_one_line=True) if as_json else print_line(_line(change))
@@ -144,7 +153,7 @@ def history(name: str, node: str | None, as_json: bool) -> None:
     print_table(["#version", "change", "value", "by", "at", "metadata"], rows)
 
 
-@variables.command(cls=TakesValues)
+@variables.command(cls=DashValueCommand)
 @click.argument("name")
 @click.argument("kind", metavar="TYPE", type=click.Choice(["float", "int", "bool", "str", "choice", "module"]))
 @click.argument("initial")
@@ -169,7 +178,7 @@ def register(
 
     Repeating an identical declaration has no effect.
     """
-    from meshnode.core.text.parse_values import typed_list
+    from meshnode.core.text.parse_values import parse_typed_list
 
     body = {
         "op": "register",
@@ -177,11 +186,11 @@ def register(
         "value": initial,
         "ge": ge,
         "le": le,
-        "choices": typed_list(choices, "choice") if choices else [],
+        "choices": parse_typed_list(choices, "choice") if choices else [],
         "description": description,
     }
     done = _post(node, name, body)
-    print_json(done) if as_json else say(f"{name} is registered")
+    print_json(done) if as_json else print_status(f"{name} is registered")
 
 
 @variables.command()
@@ -197,7 +206,7 @@ def unregister(name: str, node: str | None, as_json: bool) -> None:
     if not _get(node, f"/variables/{_quoted(name)}?consistency=linearizable")["version"]:
         raise InvalidInput(f"variable {name!r} is declared by the app and not registered; there is nothing to remove")
     done = _post(node, name, {"op": "unregister"})
-    print_json(done) if as_json else say(f"{name} is removed")
+    print_json(done) if as_json else print_status(f"{name} is removed")
 
 
 @variables.command()
@@ -227,7 +236,7 @@ def copy(target: str | None, source: str | None, node: str | None, as_json: bool
         rows = [(one.name, brief(_shown(one.value)), one.result, one.why) for one in found]
         print_table(["name", "value", "", "why"], rows)
     else:
-        say("there is no variable to copy")
+        print_status("there is no variable to copy")
     if any(one.result == "refused" for one in found):
         sys.exit(1)
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import click
 
 from meshnode.cli.options import json_option
-from meshnode.cli.output import print_json, print_line, say
+from meshnode.cli.output import print_json, print_line, print_status
 
 
 @click.group()
@@ -51,6 +51,6 @@ def inspect(context: click.Context, path: Path, first: int, as_json: bool) -> No
     if as_json:
         print_json(wanted)
     for line in damaged:
-        say(f"error: {line.file}: damaged at offset {line.offset}: {line.text}")
+        print_status(f"error: {line.file}: damaged at offset {line.offset}: {line.text}")
     if damaged:
         context.exit(1)

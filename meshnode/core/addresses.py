@@ -13,8 +13,8 @@ BASE_PORT = 7700
 def split_address(address: str) -> tuple[str, int]:
     """Split "host:port" or "[ipv6]:port" into (host, port). Raises ConfigError."""
     if "://" in address:
-        place = address.partition("://")[2].partition("/")[0]
-        raise ConfigError(f"{address!r} is not HOST:PORT; omit the scheme and path: {place}")
+        authority = address.partition("://")[2].partition("/")[0]
+        raise ConfigError(f"{address!r} is not HOST:PORT; omit the scheme and path: {authority}")
     host, colon, port = address.rpartition(":")
     if not colon or not host or not port.isdecimal() or not 0 < int(port) < 65536:
         raise ConfigError(f"{address!r} is not HOST:PORT; write for example host-a:{BASE_PORT}")
@@ -33,7 +33,7 @@ def has_port(address: str) -> bool:
     return address.count(":") == 1 or "]:" in address
 
 
-def is_here(host: str) -> bool:
+def is_local_address(host: str) -> bool:
     """Return whether an IP address belongs to this machine and can be bound."""
     with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM) as probe:
         try:

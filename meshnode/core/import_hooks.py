@@ -18,16 +18,16 @@ def when_imported(package: str, then: Callable[[], None]) -> Callable[[], None]:
     if package in sys.modules:
         then()
         return lambda: None
-    finder = _Finder(package, then)
+    finder = _PostImportFinder(package, then)
     sys.meta_path.insert(0, finder)
     return finder.stop
 
 
-class _Finder:
+class _PostImportFinder:
     def __init__(self, package: str, then: Callable[[], None]) -> None:
         self._package = package
         self._then = then
-        self._is_asking = False  # guards against recursion while delegating
+        self._is_delegating = False  # guards against recursion while delegating
 
     def stop(self) -> None:
         """Remove the hook."""
@@ -42,23 +42,23 @@ class _Finder:
         The hook stays until the package loads, because the caller may only be checking that it is installed.
         """
         del path, target
-        if fullname != self._package or self._is_asking:
+        if fullname != self._package or self._is_delegating:
             return None
-        self._is_asking = True
+        self._is_delegating = True
         try:
             spec = importlib.util.find_spec(fullname)
         finally:
-            self._is_asking = False
+            self._is_delegating = False
         if spec is None or spec.loader is None:
             return spec
         load = spec.loader.exec_module
 
-        def load_and_tell(module: ModuleType) -> None:
+        def load_and_notify(module: ModuleType) -> None:
             is_awaited = self in sys.meta_path
             self.stop()
             load(module)
             if is_awaited:
                 self._then()
 
-        spec.loader.exec_module = load_and_tell  # type: ignore[method-assign] # the loader is not shared
+        spec.loader.exec_module = load_and_notify  # type: ignore[method-assign] # the loader is not shared
         return spec

@@ -17,7 +17,7 @@ from typing import Any, Literal, NamedTuple, TextIO
 
 import structlog
 
-from meshnode.core.host.worker_log_config import LogSetup, tell_workers
+from meshnode.core.host.worker_log_config import LogSetup, export_log_setup
 from meshnode.core.text.redaction import current_redaction
 from meshnode.core.text.terminal_escaping import visible
 from meshnode.core.tracebacks import one_line
@@ -26,10 +26,10 @@ from meshnode.recovery import category_of
 
 LogFormat = Literal["auto", "json", "text"]
 _LEVELS = (logging.DEBUG, logging.INFO, logging.WARNING, logging.ERROR, logging.CRITICAL)
-Where = Callable[[str | None], Mapping[str, Any]]
+LogContextProvider = Callable[[str | None], Mapping[str, Any]]
 
-_where: ContextVar[Where | None] = ContextVar("where", default=None)
-_in_this_process: list[Where] = []
+_context_provider: ContextVar[LogContextProvider | None] = ContextVar("where", default=None)
+_in_this_process: list[LogContextProvider] = []
 
 
 class _Setup(NamedTuple):
@@ -51,7 +51,7 @@ def configure_logs(level: str, *, form: LogFormat = "auto", stream: TextIO | Non
     _set_up_structlog(_setup)
     root = logging.getLogger()
     if keep:
-        _take_off_output(root)
+        _remove_console_handlers(root)
     else:
         root.handlers.clear()
     root.handlers.insert(0, _ToStructlog())
@@ -67,10 +67,10 @@ def restore_logs() -> None:
         configure_logs(_setup.level, form=_setup.form, stream=_setup.stream, keep=True)
 
 
-def _take_off_output(root: logging.Logger) -> None:
+def _remove_console_handlers(root: logging.Logger) -> None:
     for logger in (root, *root.manager.loggerDict.values()):
-        if isinstance(logger, logging.Logger) and any(map(_is_shown, logger.handlers)):
-            logger.handlers[:] = [handler for handler in logger.handlers if not _is_shown(handler)]
+        if isinstance(logger, logging.Logger) and any(map(_is_console_handler, logger.handlers)):
+            logger.handlers[:] = [handler for handler in logger.handlers if not _is_console_handler(handler)]
             logger.propagate = True
 
 
@@ -78,7 +78,7 @@ def _is_readable(form: LogFormat, out: TextIO) -> bool:
     return form == "text" or (form == "auto" and out.isatty())
 
 
-def _is_shown(handler: logging.Handler) -> bool:
+def _is_console_handler(handler: logging.Handler) -> bool:
     if isinstance(handler, _ToStructlog):
         return True
     stream = getattr(handler, "stream", None) or getattr(getattr(handler, "console", None), "file", None)
@@ -91,21 +91,21 @@ def _is_shown(handler: logging.Handler) -> bool:
 def _set_up_structlog(setup: _Setup) -> None:
     level, form, stream = setup
     out: TextIO = stream or sys.stderr or open(os.devnull, "w")  # noqa: SIM115 - open until the process exits
-    for_people = _is_readable(form, out)
+    is_text = _is_readable(form, out)
     render: list[Any] = (
         [
             _as_text,
             structlog.dev.ConsoleRenderer(colors=out.isatty(), exception_formatter=structlog.dev.plain_traceback),
         ]
-        if for_people
+        if is_text
         else [structlog.processors.format_exc_info, structlog.processors.JSONRenderer(default=str)]
     )
     structlog.configure(
         processors=[
             structlog.contextvars.merge_contextvars,
-            say_where,
+            add_log_context,
             structlog.processors.add_log_level,
-            structlog.processors.TimeStamper(fmt="%H:%M:%S" if for_people else "iso", utc=not for_people),
+            structlog.processors.TimeStamper(fmt="%H:%M:%S" if is_text else "iso", utc=not is_text),
             Redacted(),
             *render,
         ],
@@ -137,7 +137,7 @@ def log_as_a_library() -> None:
     ours: list[structlog.typing.Processor] = [
         structlog.stdlib.filter_by_level,
         structlog.contextvars.merge_contextvars,
-        say_where,
+        add_log_context,
         Redacted(),
         structlog.processors.KeyValueRenderer(key_order=["event"]),
     ]
@@ -165,31 +165,31 @@ def _is_ours(name: object = "", *_: object) -> bool:
 
 
 @contextlib.contextmanager
-def logging_of(where: Where) -> Iterator[None]:
+def log_context(where: LogContextProvider) -> Iterator[None]:
     """Add fields to the records logged in this block and in the tasks and callbacks that it starts.
 
     where(operation): returns the fields for each record, given the name of the open span, if any.
     """
-    token = _where.set(where)
+    token = _context_provider.set(where)
     try:
         yield
     finally:
-        _where.reset(token)
+        _context_provider.reset(token)
 
 
-def the_node_here(where: Where) -> Callable[[], None]:
+def register_node_context(where: LogContextProvider) -> Callable[[], None]:
     """Use a node's fields as the default while it is the only node in the process. Returns an unregister function."""
     _in_this_process.append(where)
     if _setup is not None:
         form = "text" if _is_readable(_setup.form, _setup.stream or sys.stderr) else "json"
-        tell_workers(LogSetup(_setup.level, form, str(where(None).get("node", ""))))
+        export_log_setup(LogSetup(_setup.level, form, str(where(None).get("node", ""))))
     return lambda: _in_this_process.remove(where)
 
 
-def say_where(logger: Any, method: str, event: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
+def add_log_context(logger: Any, method: str, event: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
     """Add the node's fields and the trace ids to a record, keeping existing fields."""
     del logger, method
-    where, span = _where.get(), current()
+    where, span = _context_provider.get(), current()
     if where is None and len(_in_this_process) == 1:
         where = _in_this_process[0]
     if where is not None:
@@ -198,15 +198,15 @@ def say_where(logger: Any, method: str, event: MutableMapping[str, Any]) -> Muta
     if span is not None:
         event.setdefault("trace", span.trace)
         event.setdefault("span", span.id)
-    _say_what_helps(event)
+    _add_recovery_fields(event)
     return event
 
 
-def _say_what_helps(event: MutableMapping[str, Any]) -> None:
+def _add_recovery_fields(event: MutableMapping[str, Any]) -> None:
     """Add the category and retry advice of the record's error."""
-    told = event.get("exc_info")
-    error = told if isinstance(told, BaseException) else sys.exception()
-    if isinstance(error, Exception) and (error is told or event.get("error") in (str(error), repr(error))):
+    exc_info = event.get("exc_info")
+    error = exc_info if isinstance(exc_info, BaseException) else sys.exception()
+    if isinstance(error, Exception) and (error is exc_info or event.get("error") in (str(error), repr(error))):
         category = category_of(error)
         event.setdefault("category", category.value)
         event.setdefault("helps", category.helps.value)

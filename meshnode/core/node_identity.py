@@ -121,7 +121,7 @@ def end_founding(data_dir: Path | None) -> None:
         (data_dir / FOUNDING_FILE).unlink(missing_ok=True)
 
 
-def keep_mesh_id(data_dir: Path | None, mesh_id: str) -> None:
+def save_mesh_id(data_dir: Path | None, mesh_id: str) -> None:
     """Persist the mesh id, so that a restarted node cannot join a different mesh."""
     if data_dir is not None and load_mesh_id(data_dir) != mesh_id:
         write_atomic(data_dir / MESH_FILE, mesh_id.encode())

@@ -41,7 +41,7 @@ from meshnode.errors import InvalidInput, TooLarge
 MAX_BYTES = 64 * 1024 * 1024
 MAX_DEPTH = 64
 
-_CARRIED = (
+_SUPPORTED_TYPES = (
     "None, bool, numbers, str, bytes, list, dict, tuple, set, dates and times, Decimal, UUID, a numpy "
     "array, a dataclass, a pydantic model or an enum, or register its type (meshnode.register)"
 )
@@ -69,7 +69,7 @@ _KEEP_BYTES = 256 * 1024
 #: Smaller data skips the structure check: its headers cannot make the decoder allocate much.
 _SMALL_BYTES = 4096
 #: For dicts up to this size, checking each field's type is faster than the general path.
-_FEW = 16
+_SMALL_DICT_SIZE = 16
 
 
 def _pack_plain(value: Any) -> bytes | None:
@@ -101,7 +101,7 @@ def pack(value: Any, *, name: str = "value") -> bytes:
     """
     kind = type(value)
     is_simple = kind in _SIMPLE
-    if kind is dict and len(value) <= _FEW:
+    if kind is dict and len(value) <= _SMALL_DICT_SIZE:
         for key, item in value.items():
             if type(key) is not str or type(item) not in _SIMPLE:
                 break
@@ -121,7 +121,9 @@ def pack(value: Any, *, name: str = "value") -> bytes:
     except _NotCarried as error:
         path = _find(value, error.value, name)
         culprit = type(error.value).__name__
-        raise InvalidInput(f"{path}: {error.why or f'a {culprit} cannot be serialized; send {_CARRIED}'}") from None
+        raise InvalidInput(
+            f"{path}: {error.why or f'a {culprit} cannot be serialized; send {_SUPPORTED_TYPES}'}"
+        ) from None
     except (
         ValueError,
         OverflowError,
@@ -147,7 +149,7 @@ def unpack(data: bytes) -> Any:
         kind = type(value)
         if kind in _SIMPLE:
             return value
-        if kind is dict and len(value) <= _FEW:
+        if kind is dict and len(value) <= _SMALL_DICT_SIZE:
             for item in value.values():
                 if type(item) not in _SIMPLE:
                     break
@@ -215,7 +217,7 @@ def _make_hook(level: int) -> Callable[[int, bytes | memoryview], Any]:
     return hook
 
 
-def _too_deep_here(*_: Any) -> Any:
+def _raise_too_deep(*_: Any) -> Any:
     raise ValueError(f"nested deeper than {MAX_DEPTH}")
 
 
@@ -334,8 +336,8 @@ _NESTED: dict[int, Callable[[list[Any]], Any]] = {
     _OBJECT: _to_object,
 }
 # One hook per level tracks the depth without state; the last hook enforces the limit.
-_DEFAULTS = [*map(_make_default, range(MAX_DEPTH)), _too_deep_here]
-_HOOKS = [*map(_make_hook, range(MAX_DEPTH)), _too_deep_here]
+_DEFAULTS = [*map(_make_default, range(MAX_DEPTH)), _raise_too_deep]
+_HOOKS = [*map(_make_hook, range(MAX_DEPTH)), _raise_too_deep]
 _unpack_plain = msgspec.msgpack.Decoder(ext_hook=_HOOKS[0]).decode
 
 

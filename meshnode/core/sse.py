@@ -11,7 +11,7 @@ DONE = b"[DONE]"  # the data of the last event of a chat
 DONE_EVENT = b"data: [DONE]\n\n"
 
 
-class Events:
+class SseParser:
     """Splits a byte stream into events, each including its terminating blank line."""
 
     __slots__ = ("_rest",)
@@ -19,9 +19,9 @@ class Events:
     def __init__(self) -> None:
         self._rest = b""
 
-    def feed(self, piece: bytes) -> list[bytes]:
+    def feed(self, chunk: bytes) -> list[bytes]:
         """Return the events that this chunk completes. Raises RemoteError for an oversized event."""
-        text = self._rest + piece if self._rest else piece
+        text = self._rest + chunk if self._rest else chunk
         found = []
         begin = 0
         while (end := _end_of(text, begin)) > 0:
@@ -40,7 +40,7 @@ class Events:
 
 def read_data(chunks: Iterable[bytes]) -> Iterator[bytes]:
     """Yield the data of each complete event in a blocking stream, skipping comments and pings."""
-    events = Events()
+    events = SseParser()
     for chunk in chunks:
         yield from filter(None, map(data_of, events.feed(chunk)))
 

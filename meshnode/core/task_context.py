@@ -33,7 +33,7 @@ class OpenSession(Protocol):
 
 
 #: The session whose block this code runs in.
-session_here: ContextVar[OpenSession | None] = ContextVar("session_here", default=None)
+current_session: ContextVar[OpenSession | None] = ContextVar("session_here", default=None)
 #: The session's key in DSPy's settings, which propagate to its threads. The "_" prefix keeps it local.
 SESSION_SETTING = "_mesh_session"
 #: The number of nested tool calls above this code.
@@ -41,7 +41,7 @@ tool_depth: ContextVar[int] = ContextVar("tool_depth", default=0)
 _DEPTH = "tool-depth"
 
 
-def one_deeper(tool: str) -> int:
+def next_tool_depth(tool: str) -> int:
     """Return the depth of a new tool call. Raises InvalidInput above the limit."""
     depth = tool_depth.get() + 1
     if depth > MAX_TOOL_DEPTH:
@@ -49,27 +49,27 @@ def one_deeper(tool: str) -> int:
     return depth
 
 
-def depth_told() -> dict[str, str] | None:
+def encode_tool_depth() -> dict[str, str] | None:
     """Return the request context that propagates the tool depth, or None outside a tool."""
     depth = tool_depth.get()
     return {_DEPTH: str(depth)} if depth else None
 
 
-def depth_heard(context: Mapping[str, str]) -> int:
+def decode_tool_depth(context: Mapping[str, str]) -> int:
     """Read the tool depth from a request's context."""
-    told = context.get(_DEPTH, "")
-    return min(int(told), MAX_TOOL_DEPTH) if told.isascii() and told.isdecimal() else 0
+    raw = context.get(_DEPTH, "")
+    return min(int(raw), MAX_TOOL_DEPTH) if raw.isascii() and raw.isdecimal() else 0
 
 
-def answer_at(depth: int, answer: Callable[[], Any]) -> Any:
+def call_at_depth(depth: int, handler: Callable[[], Any]) -> Any:
     """Call a handler at the given tool depth, which also applies to an awaitable or stream that it returns."""
     token = tool_depth.set(depth)
     try:
-        reply = answer()
+        reply = handler()
     finally:
         tool_depth.reset(token)
     if hasattr(reply, "__aiter__"):
-        return _parts_at(depth, reply)
+        return _stream_at(depth, reply)
     return _await_at(depth, reply) if hasattr(reply, "__await__") else reply
 
 
@@ -81,19 +81,19 @@ async def _await_at(depth: int, reply: Awaitable[Any]) -> Any:
         tool_depth.reset(token)
 
 
-async def _parts_at(depth: int, parts: AsyncIterator[Any]) -> AsyncIterator[Any]:
+async def _stream_at(depth: int, parts: AsyncIterator[Any]) -> AsyncIterator[Any]:
     tool_depth.set(depth)  # affects only the task that consumes this stream
     async for part in parts:
         yield part
 
 
-class Asking:
+class TaskContext:
     """Captures the current session and tool depth for the tasks that a caller submits."""
 
     __slots__ = ("_depth", "_session")
 
     def __init__(self) -> None:
-        self._session = session_here.get()
+        self._session = current_session.get()
         self._depth = tool_depth.get()
 
     async def ready(self) -> None:
@@ -101,7 +101,7 @@ class Asking:
         if self._session is not None:
             await self._session.catch_up()
 
-    def told(self) -> dict[str, Any]:
+    def task_fields(self) -> dict[str, Any]:
         """Return the context as `RunTask` fields."""
         session = self._session
         if session is None:

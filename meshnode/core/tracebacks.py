@@ -23,13 +23,13 @@ _STANDARD_LIBRARY = str(Path(os.__file__).parent) + os.sep
 _INSTALLED = (f"{os.sep}site-packages{os.sep}", f"{os.sep}dist-packages{os.sep}")
 
 
-def where(error: BaseException) -> str:
+def error_location(error: BaseException) -> str:
     """Return "file, line n" for the innermost frame of user code, or an empty string."""
     if isinstance(error, SyntaxError) and error.filename:
         return f"{error.filename}, line {error.lineno}"
     frames = [(frame.filename, frame.lineno) for frame in _frames(error.__traceback__)]
-    written = [place for place in frames if not _is_library(place[0])]
-    for file, line in reversed(written or frames):
+    user_frames = [location for location in frames if not _is_library(location[0])]
+    for file, line in reversed(user_frames or frames):
         return f"{file}, line {line}"
     return ""
 
@@ -42,7 +42,7 @@ def one_line(error: BaseException) -> str:
     return f"{kind_of(error)}: {text}" if text else kind_of(error)
 
 
-def tell(error: BaseException) -> tuple[str, str, str]:
+def describe_exception(error: BaseException) -> tuple[str, str, str]:
     """Return an exception's type name, message and traceback, each bounded in size. Never raises."""
     return kind_of(error), redacted_message(error), user_traceback(error)[-TRACEBACK_CHARACTERS:]
 

@@ -29,10 +29,10 @@ from channels.text import readable
 from channels.transport import FaultError
 from meshnode.errors import to_fault
 
-KEPT = 2048
+RING_SIZE = 2048
 ROOTS_PER_S = 100
 SPANS_PER_S = 2000
-PASSED_BY = 64  # operations to skip at the sampling limit before reading the clock again
+SKIP_BATCH = 64  # operations to skip at the sampling limit before reading the clock again
 HEADER = "traceparent"
 
 T = TypeVar("T")
@@ -52,12 +52,12 @@ class Span(msgspec.Struct, array_like=True, frozen=True):
     attributes: dict[str, str] = {}
 
 
-class Open:
+class OpenSpan:
     """A span in progress, owned by the recorder that started it."""
 
     __slots__ = ("attributes", "began", "ended", "id", "name", "owner", "parent", "start_ns", "trace")
 
-    def __init__(self, owner: Spans, trace: str, parent: str, name: str, attributes: dict[str, str]) -> None:
+    def __init__(self, owner: SpanRecorder, trace: str, parent: str, name: str, attributes: dict[str, str]) -> None:
         self.owner = owner
         self.trace = trace
         self.parent = parent
@@ -73,18 +73,18 @@ class Open:
         """The envelope context that lets the receiver continue this trace."""
         return {HEADER: traceparent(self.trace, self.id)}
 
-    def tell_work(self, name: str, seconds: float, **attributes: str) -> None:
+    def record_child(self, name: str, seconds: float, **attributes: str) -> None:
         """Record a child span that a worker timed, treating it as ending now."""
-        part = Open(self.owner, self.trace, self.id, name, attributes)
+        part = OpenSpan(self.owner, self.trace, self.id, name, attributes)
         part.start_ns -= int(seconds * 1e9)
         part.ended = True
-        self.owner.keep(part, seconds, "")
+        self.owner.record(part, seconds, "")
 
     def end(self, error: BaseException | None = None) -> None:
         """End the span. Further calls do nothing."""
         if not self.ended:
             self.ended = True
-            self.owner.keep(self, time.perf_counter() - self.began, _code(error))
+            self.owner.record(self, time.perf_counter() - self.began, _code(error))
 
 
 def traceparent(trace: str, span: str) -> str:
@@ -92,22 +92,22 @@ def traceparent(trace: str, span: str) -> str:
     return f"00-{trace}-{span}-01"
 
 
-_current: ContextVar[Open | None] = ContextVar("span", default=None)
+_current: ContextVar[OpenSpan | None] = ContextVar("span", default=None)
 _random = random.Random().getrandbits
 #: A faster form of `current` for hot paths. The returned span may have ended.
-opened_here: Callable[[], Open | None] = _current.get
+last_opened_span: Callable[[], OpenSpan | None] = _current.get
 
 
-def current() -> Open | None:
+def current() -> OpenSpan | None:
     """Return the current open span, if any."""
     span = _current.get()
     return None if span is None or span.ended else span
 
 
-class Spans:
+class SpanRecorder:
     """Samples and records a node's spans, newest last, and counts the skipped operations."""
 
-    def __init__(self, node: str, *, kept: int = KEPT) -> None:
+    def __init__(self, node: str, *, kept: int = RING_SIZE) -> None:
         self.node = node
         self.ring: deque[Span] = deque(maxlen=kept)
         self.counted = 0
@@ -125,38 +125,38 @@ class Spans:
 
     def begin(
         self, name: str, context: Mapping[str, str] | None = None, attributes: dict[str, str] | None = None
-    ) -> Open | None:
+    ) -> OpenSpan | None:
         """Start a span in the trace from `context`, else in the current trace, else in a new one.
 
         Returns None if this second's sampling limit is reached.
         """
-        if context is None and self.lets_by():
+        if context is None and self.should_skip():
             return None
         now = int(time.monotonic())
         if now != self._second:
             self._second, self._roots_left, self._spans_left = now, ROOTS_PER_S, SPANS_PER_S
         trace, parent = _parse(context)
-        if not trace and (around := current()) is not None:
-            trace, parent = around.trace, around.id
+        if not trace and (enclosing := current()) is not None:
+            trace, parent = enclosing.trace, enclosing.id
         if self._spans_left <= 0 or (not trace and self._roots_left <= 0):
-            self._skipped += 1 + PASSED_BY - self.passing
-            self.passing = PASSED_BY
+            self._skipped += 1 + SKIP_BATCH - self.passing
+            self.passing = SKIP_BATCH
             return None
         self._spans_left -= 1
         if not trace:
             self._roots_left -= 1
             trace = f"{_random(128):032x}"
-        return Open(self, trace, parent, readable(name), {} if attributes is None else attributes)
+        return OpenSpan(self, trace, parent, readable(name), {} if attributes is None else attributes)
 
-    def lets_by(self) -> bool:
+    def should_skip(self) -> bool:
         """Return whether to skip a new root operation. Under load, this is the only tracing cost of most calls."""
-        if self.passing > 0 and ((around := _current.get()) is None or around.ended):
+        if self.passing > 0 and ((enclosing := _current.get()) is None or enclosing.ended):
             self.passing -= 1
             return True
         return False
 
     @contextlib.contextmanager
-    def span(self, name: str, context: Mapping[str, str] | None = None) -> Iterator[Open | None]:
+    def span(self, name: str, context: Mapping[str, str] | None = None) -> Iterator[OpenSpan | None]:
         """Open a span around a block."""
         span = self.begin(name, context)
         if span is None:
@@ -172,7 +172,7 @@ class Spans:
             span.end()
             _current.reset(token)
 
-    def keep(self, span: Open, seconds: float, error: str) -> None:
+    def record(self, span: OpenSpan, seconds: float, error: str) -> None:
         """Record a finished span and notify the listeners."""
         self.counted += 1
         done = Span(
@@ -189,7 +189,7 @@ class Spans:
 
     # Tracing of request handlers.
 
-    def around_reply(self, span: Open, respond: Callable[[], Any]) -> Any:
+    def around_reply(self, span: OpenSpan, respond: Callable[[], Any]) -> Any:
         """Call a handler in a span that ends when its response (bytes, an awaitable or a stream) completes."""
         token = _current.set(span)
         try:
@@ -207,7 +207,7 @@ class Spans:
         return reply
 
 
-async def await_within(span: Open, work: Awaitable[T]) -> T:
+async def await_within(span: OpenSpan, work: Awaitable[T]) -> T:
     """Await `work` inside the span, then end the span."""
     try:
         return await await_begun(span, work)
@@ -215,7 +215,7 @@ async def await_within(span: Open, work: Awaitable[T]) -> T:
         span.end()
 
 
-async def await_begun(span: Open, work: Awaitable[T]) -> T:
+async def await_begun(span: OpenSpan, work: Awaitable[T]) -> T:
     """Await `work` inside the span, ending the span only on failure."""
     token = _current.set(span)
     try:
@@ -227,7 +227,7 @@ async def await_begun(span: Open, work: Awaitable[T]) -> T:
         _current.reset(token)
 
 
-async def _stream_within(span: Open, reply: AsyncIterator[T]) -> AsyncIterator[T]:
+async def _stream_within(span: OpenSpan, reply: AsyncIterator[T]) -> AsyncIterator[T]:
     _current.set(span)  # affects only the task that consumes this stream
     try:
         async for part in reply:
@@ -240,7 +240,7 @@ async def _stream_within(span: Open, reply: AsyncIterator[T]) -> AsyncIterator[T
 
 
 @contextlib.contextmanager
-def within(spans: Spans | None, name: str) -> Iterator[None]:
+def within(spans: SpanRecorder | None, name: str) -> Iterator[None]:
     """Trace a block, if tracing is enabled."""
     if spans is None:
         yield

@@ -30,15 +30,15 @@ from meshnode.errors import InvalidInput
 T = TypeVar("T")
 
 
-class _Kind(NamedTuple):
+class _TypeCodec(NamedTuple):
     name: str
     type: type
     take: Callable[[Any], Any]
     make: Callable[[Any], Any]
 
 
-_by_type: dict[type, _Kind] = {}
-_by_name: dict[str, _Kind] = {}
+_by_type: dict[type, _TypeCodec] = {}
+_by_name: dict[str, _TypeCodec] = {}
 _places: dict[str, None] = {}  # module names, in search order
 
 
@@ -63,14 +63,14 @@ class StandIn:
         return self.name.rpartition(":")[2]
 
     def __repr__(self) -> str:
-        return f"<{self._what()}>"
+        return f"<{self._describe()}>"
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("__"):
             raise AttributeError(name)
         if isinstance(self.held, Mapping) and name in self.held:
             return self.held[name]
-        raise AttributeError(f"no attribute {name!r}: {self._what()}")
+        raise AttributeError(f"no attribute {name!r}: {self._describe()}")
 
     def __eq__(self, other: object) -> bool:
         mine = self.name, self.where, self.held
@@ -78,7 +78,7 @@ class StandIn:
 
     __hash__ = None  # type: ignore[assignment]  # it may hold a dict
 
-    def _what(self) -> str:
+    def _describe(self) -> str:
         if self.held is not None:
             return f"a remote {self.type}, a type that is not known here: {self.held!r}"
         return (
@@ -94,7 +94,7 @@ def register(kind: type[T], take: Callable[[T], Any], make: Callable[[Any], T], 
     """
     if not isinstance(kind, type):
         raise InvalidInput(f"register a class, not {kind!r}")
-    known = _Kind(name or kind.__qualname__, kind, take, make)
+    known = _TypeCodec(name or kind.__qualname__, kind, take, make)
     _by_type[kind] = _by_name[known.name] = known
 
 
@@ -145,17 +145,17 @@ def make(name: str, held: Any) -> Any:
 def find(name: str) -> type | None:
     """Find a dataclass, model or enum by name in the modules passed to `look_in`."""
     module, _, own = name.rpartition(":")
-    nearly = None
-    for place in _places:
-        found: Any = sys.modules.get(place)
+    fallback = None
+    for module_name in _places:
+        found: Any = sys.modules.get(module_name)
         for part in own.split("."):
             found = getattr(found, part, None)
         if isinstance(found, type) and found.__qualname__ == own and is_data(found):
             if found.__module__ == module:
                 return found
-            if nearly is None and _is_nearly(found.__module__, module):
-                nearly = found
-    return nearly
+            if fallback is None and _may_be_same_module(found.__module__, module):
+                fallback = found
+    return fallback
 
 
 def is_data(kind: type) -> bool:
@@ -176,10 +176,10 @@ def make_object(kind: Any, held: Any) -> Any:
     names = {field.name for field in dataclasses.fields(kind)}
     if not names >= held.keys():
         raise ValueError(f"it has no field {', '.join(sorted(held.keys() - names))[:200]}")
-    made = object.__new__(kind)
+    instance = object.__new__(kind)
     for name, value in held.items():
-        object.__setattr__(made, name, value)
-    return made
+        object.__setattr__(instance, name, value)
+    return instance
 
 
 def _make_model(kind: Any, held: Mapping[str, Any]) -> Any:
@@ -188,19 +188,19 @@ def _make_model(kind: Any, held: Mapping[str, Any]) -> Any:
     for name, value in own.items():
         alias = kind.model_fields[name].validation_alias
         by_alias[alias if isinstance(alias, str) else name] = value
-    made = kind.model_construct(set(own), **by_alias)
-    made.__dict__.update(own)
+    instance = kind.model_construct(set(own), **by_alias)
+    instance.__dict__.update(own)
     if more := {name: value for name, value in held.items() if name not in own}:
         if kind.model_config.get("extra") != "allow":
             raise ValueError(f"it has no field {', '.join(sorted(more))[:200]}")
-        object.__setattr__(made, "__pydantic_extra__", more)
-    return made
+        object.__setattr__(instance, "__pydantic_extra__", more)
+    return instance
 
 
 def _make_random(held: Any) -> Random:
-    made = Random()
-    made.setstate((held[0], tuple(held[1]), held[2]))
-    return made
+    instance = Random()
+    instance.setstate((held[0], tuple(held[1]), held[2]))
+    return instance
 
 
 def _numbers_of(value: Any) -> list[Any]:
@@ -217,7 +217,7 @@ def _name_of(kind: type) -> str:
     return f"{kind.__module__}:{kind.__qualname__}"
 
 
-def _is_nearly(module: str, other: str) -> bool:
+def _may_be_same_module(module: str, other: str) -> bool:
     """Return whether two module names may refer to one file, which is `__main__` when run as a script."""
     return module.startswith("__") or other.startswith("__") or module.split(".")[-1] == other.split(".")[-1]
 

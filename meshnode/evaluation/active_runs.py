@@ -20,7 +20,7 @@ KEEP_ENDED = 4
 KEEP_ENDED_S = 120.0
 
 
-class Watched(msgspec.Struct):
+class TrackedEvaluation(msgspec.Struct):
     """The status of one evaluation. `ended_s` is monotonic time; `why` is the failure reason."""
 
     number: int
@@ -31,13 +31,13 @@ class Watched(msgspec.Struct):
     why: str = ""
 
 
-class UnderWay:
+class ActiveEvaluations:
     """A node's evaluations, with lifetime `examples` and `failed` counters for metrics."""
 
     def __init__(self) -> None:
         self._numbers = 0
-        self._running: dict[int, Watched] = {}
-        self._ended: deque[Watched] = deque(maxlen=KEEP_ENDED)
+        self._running: dict[int, TrackedEvaluation] = {}
+        self._ended: deque[TrackedEvaluation] = deque(maxlen=KEEP_ENDED)
         self.examples = 0
         self.failed = 0
 
@@ -48,7 +48,7 @@ class UnderWay:
         An evaluation rejected before its first row is not listed, since only its caller needs the error.
         """
         self._numbers += 1
-        one = self._running[self._numbers] = Watched(self._numbers, program)
+        one = self._running[self._numbers] = TrackedEvaluation(self._numbers, program)
 
         def note(progress: Progress) -> None:
             before = one.progress

@@ -27,8 +27,8 @@ _THOUSANDS = re.compile(r"(?<![\d.,])(\d{1,3}(?:,\d{3})+)(?![\d,])")
 _SIGN = re.compile(r"(?<![\w)\]%.-])-(?=[$€£¥]?\.?\d)")
 _POINT = re.compile(r"(?<!\w)\.(?=\d)")
 _WITHIN = re.compile(r"(?<=\d)[^\w\s](?=\d)")
-_KEPT = {mark: chr(0xE000 + place) for place, mark in enumerate(string.punctuation)}
-_GIVEN_BACK = str.maketrans({kept: mark for mark, kept in _KEPT.items()})
+_PROTECT = {mark: chr(0xE000 + place) for place, mark in enumerate(string.punctuation)}
+_RESTORE = str.maketrans({kept: mark for mark, kept in _PROTECT.items()})
 _PUNCTUATION = str.maketrans("", "", string.punctuation)
 
 
@@ -51,9 +51,9 @@ def same_form(*texts: str) -> list[str]:
 def _without_punctuation(text: str) -> str:
     if any(letter.isdigit() for letter in text):
         text = _THOUSANDS.sub(lambda found: found[0].replace(",", ""), text)
-        text = _SIGN.sub(_KEPT["-"], _POINT.sub("0" + _KEPT["."], text))
-        text = _WITHIN.sub(lambda found: _KEPT.get(found[0], found[0]), text)
-    return " ".join(text.translate(_PUNCTUATION).translate(_GIVEN_BACK).split())
+        text = _SIGN.sub(_PROTECT["-"], _POINT.sub("0" + _PROTECT["."], text))
+        text = _WITHIN.sub(lambda found: _PROTECT.get(found[0], found[0]), text)
+    return " ".join(text.translate(_PUNCTUATION).translate(_RESTORE).split())
 
 
 _NUMBER = re.compile(

@@ -11,20 +11,20 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Any
 
-from meshnode.evaluation.journal import REFUSED, RunJournal, start_run, who
+from meshnode.evaluation.journal import REFUSED, RunJournal, start_run, user_at_host
 from meshnode.evaluation.metrics import Metric
 from meshnode.evaluation.results import EvaluationResult, Row
 from meshnode.evaluation.store.buffered_writer import Autosave
-from meshnode.evaluation.store.pruning import UNASKED
+from meshnode.evaluation.store.pruning import AUTOSAVED
 from meshnode.evaluation.stored_row import Details
 
 EVERY_S = 0.5  # between two writes to the store
-MOST_WAITING = 5_000  # unwritten rows before backpressure applies
+MAX_PENDING_ROWS = 5_000  # unwritten rows before backpressure applies
 
 Written = Callable[[Exception | None], None]
 
 
-class UnaskedJournal:
+class AutosaveJournal:
     """A write-behind journal."""
 
     keeps_details = True
@@ -54,16 +54,16 @@ class UnaskedJournal:
     def add(self, row: Row, digest: bytes, written: Written, details: Details = Details()) -> None:  # noqa: B008 - frozen
         """Queue a row and acknowledge it immediately, unless the backlog is full."""
         self._waiting += 1
-        waits = self._waiting > MOST_WAITING
+        waits = self._waiting > MAX_PENDING_ROWS
 
-        def noted(error: Exception | None) -> None:
+        def on_written(error: Exception | None) -> None:
             self._waiting -= 1
             if error is not None:
                 self._error = f"run {self.run_id} was not kept in full: {type(error).__name__}"
             if waits:
                 written(None)
 
-        self._journal.add(row, digest, noted, details)
+        self._journal.add(row, digest, on_written, details)
         if not waits:
             written(None)
 
@@ -86,19 +86,21 @@ async def autosaving() -> AsyncIterator[Autosave]:
 
 
 @asynccontextmanager
-async def kept_unasked(program: str, *, metric: str | Metric, state: bytes | None) -> AsyncIterator[UnaskedJournal]:
+async def autosave_journal(
+    program: str, *, metric: str | Metric, state: bytes | None
+) -> AsyncIterator[AutosaveJournal]:
     """Open an autosave journal in the user's default run store."""
     async with autosaving() as store:
-        made = await asyncio.to_thread(
-            lambda: start_run(store, program, metric=metric, state=state, more=notes(), every_s=EVERY_S)
+        run_journal = await asyncio.to_thread(
+            lambda: start_run(store, program, metric=metric, state=state, more=autosave_settings(), every_s=EVERY_S)
         )
         try:
-            yield UnaskedJournal(made, store)
+            yield AutosaveJournal(run_journal, store)
         finally:
-            if not made.is_closed:
-                await made.close(None)  # the evaluation was refused before it began
+            if not run_journal.is_closed:
+                await run_journal.close(None)  # the evaluation was refused before it began
 
 
-def notes() -> dict[str, Any]:
+def autosave_settings() -> dict[str, Any]:
     """Return the settings that mark a run as autosaved and record its owner."""
-    return {UNASKED: True, "by": who()}
+    return {AUTOSAVED: True, "by": user_at_host()}

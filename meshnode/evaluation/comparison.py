@@ -62,7 +62,7 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True):
 
 def compare(first: Iterable[Scored], second: Iterable[Scored]) -> Comparison:
     """Pair two runs' examples and measure the difference."""
-    pairs, alone = _pair(first, second)
+    pairs, unpaired = _pair(first, second)
     differences = [pair.after - pair.before for pair in pairs]
     low, high, method = _interval(differences)
     changed = sorted((pair for pair in pairs if pair.after != pair.before), key=lambda one: one.after - one.before)
@@ -70,8 +70,8 @@ def compare(first: Iterable[Scored], second: Iterable[Scored]) -> Comparison:
     after = 100 * fmean(pair.after for pair in pairs) if pairs else 0.0
     return Comparison(
         pairs=len(pairs),
-        only_first=alone[0],
-        only_second=alone[1],
+        only_first=unpaired[0],
+        only_second=unpaired[1],
         better=sum(one > 0 for one in differences),
         worse=sum(one < 0 for one in differences),
         before=round(before, 2),
@@ -114,9 +114,9 @@ def _interval(differences: Sequence[float]) -> tuple[float, float, Method]:
         return 0.0, 0.0, "bootstrap"
     tail = (1 - LEVEL) / 2
     if count > EXACT:
-        reach = NormalDist().inv_cdf(1 - tail) * stdev(differences) / count**0.5
+        margin = NormalDist().inv_cdf(1 - tail) * stdev(differences) / count**0.5
         mean = fmean(differences)
-        return mean - reach, mean + reach, "normal"
+        return mean - margin, mean + margin, "normal"
     choices = random.Random(count).choices  # seeded for reproducible results
     means = sorted(sum(choices(differences, k=count)) / count for _ in range(RESAMPLES))
     return means[int(tail * RESAMPLES)], means[int((1 - tail) * RESAMPLES) - 1], "bootstrap"
@@ -136,8 +136,8 @@ def _walk(value: Any, path: str, found: list[str]) -> None:
         for name, inner in value.items():
             _walk(inner, f"{path}.{name}" if path else str(name), found)
     elif isinstance(value, list) and value:
-        for place, inner in enumerate(value):
-            _walk(inner, f"{path}[{place}]", found)
+        for index, inner in enumerate(value):
+            _walk(inner, f"{path}[{index}]", found)
     elif isinstance(value, str) and "\n" in value:
         found.append(f"{path}:\n")
         found.extend(f"    {line}\n" for line in value.splitlines())

@@ -24,22 +24,22 @@ import structlog
 from msgspec.structs import replace as replace_in
 
 from meshnode.core.serialization import pack, unpack
-from meshnode.core.task_context import Asking
+from meshnode.core.task_context import TaskContext
 from meshnode.core.text.redaction import hide_in_text
 from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError, MeshTimeout, WorkerCrashed
-from meshnode.evaluation.budget import keep_told, spent_on, used_up, within_budget
+from meshnode.evaluation.budget import report_wait_reasons, spent_on, used_up, within_budget
 from meshnode.evaluation.dataset import Examples, as_mapping, batches, size_of
 from meshnode.evaluation.journal import Journal, open_journal
 from meshnode.evaluation.metrics import Metric
 from meshnode.evaluation.options import EvaluationOptions
 from meshnode.evaluation.results import EvaluationResult, Progress, Row, Spent
-from meshnode.evaluation.row_aggregator import Tally
+from meshnode.evaluation.row_aggregator import RowAggregator
 from meshnode.evaluation.scheduler.effects import Fail, Send, Starved, Stuck
-from meshnode.evaluation.scheduler.eligible_nodes import pause_s, refuse_mixture
-from meshnode.evaluation.scheduler.executor import LEFT, Performer, Trouble
+from meshnode.evaluation.scheduler.eligible_nodes import pause_s, require_single_version
+from meshnode.evaluation.scheduler.executor import DROP, HostFailure, PlanExecutor
 from meshnode.evaluation.scheduler.messages import RunTask, TaskError, TaskReply
-from meshnode.evaluation.scheduler.node_tracker import Fleet, patience_s
-from meshnode.evaluation.scheduler.plan import Limits, Plan
+from meshnode.evaluation.scheduler.node_tracker import NodeTracker, starvation_timeout_s
+from meshnode.evaluation.scheduler.plan import Plan, SchedulerLimits
 from meshnode.evaluation.scoring import Scorer
 from meshnode.evaluation.store.runs import Runs
 from meshnode.evaluation.stored_row import Details
@@ -79,7 +79,7 @@ class Settings(EvaluationOptions, frozen=True, kw_only=True):
     local_slots: int = 8
     run_id: str = ""
     window: int = 1024
-    limits: Limits = msgspec.field(default_factory=Limits)
+    limits: SchedulerLimits = msgspec.field(default_factory=SchedulerLimits)
     seed: int = 0
     pace: Callable[[], Awaitable[None]] | None = None
 
@@ -118,18 +118,18 @@ async def evaluate(
     overrides = EvaluationOptions(**options).overrides()
     settings = Settings(metric=metric, state=state, tags=tags or {}, keep_results=keep_results, **overrides)
     if settings.same_app:
-        refuse_mixture(mesh.members(), program)
-    async with AsyncExitStack() as around:
-        journal = await around.enter_async_context(open_journal(run, runs, program, metric=metric, state=state))
+        require_single_version(mesh.members(), program)
+    async with AsyncExitStack() as stack:
+        journal = await stack.enter_async_context(open_journal(run, runs, program, metric=metric, state=state))
         settings = replace_in(settings, run_id=uuid4().hex if journal is None else journal.run_id)
-        await around.enter_async_context(within_budget(mesh, settings.run_id, settings.budget))
+        await stack.enter_async_context(within_budget(mesh, settings.run_id, settings.budget))
         return await Evaluation(
             mesh, program, examples, settings, local=local, on_progress=on_progress, on_row=on_row, run=journal
         ).run()
 
 
 @dataclass(slots=True)
-class _Taken:
+class _PendingExample:
     """An example without a row yet."""
 
     example: Any
@@ -164,34 +164,34 @@ class Evaluation:
         self._keeps_details = bool(getattr(run, "keeps_details", False))
         self._loop = asyncio.get_running_loop()
         self._me = mesh.me.node_id
-        patience_ticks = int(patience_s(settings.distributed) / settings.limits.tick_s)
+        patience_ticks = int(starvation_timeout_s(settings.distributed) / settings.limits.tick_s)
         limits = replace(settings.limits, patience_ticks=patience_ticks)
         self._plan = Plan(limits, random.Random(settings.seed))
-        self._performer = Performer(
+        self._executor = PlanExecutor(
             mesh,
             self._plan,
             self,
             tick_s=limits.tick_s,
             retry_timeouts=settings.retry_timeouts,
-            ask=self._ask,
+            ask=self._request,
             pace=settings.pace,
         )
-        self._fleet = Fleet(
+        self._fleet = NodeTracker(
             mesh,
             program,
             self._plan,
-            self._performer.perform,
+            self._executor.perform,
             distributed=settings.distributed,
             tags=settings.tags,
             local_slots=settings.local_slots,
         )
         self._scorer = Scorer(None if isinstance(settings.metric, str) else settings.metric, self._finish)
-        self._tally = Tally(keep=settings.keep_results, on_row=on_row, now=self._loop.time())
+        self._tally = RowAggregator(keep=settings.keep_results, on_row=on_row, now=self._loop.time())
         self._total = settings.total if settings.total is not None else size_of(examples)
-        self._taken: dict[int, _Taken] = {}
-        self._asking = Asking()
+        self._pending: dict[int, _PendingExample] = {}
+        self._asking = TaskContext()
         self._room = asyncio.Event()
-        self._told: set[str] = set()  # nodes already reported as failing where others succeed
+        self._warned: set[str] = set()  # nodes already reported as failing where others succeed
         self._waiting: str | None = None
         self._ending: asyncio.Task[None] | None = None
         self._spent: Spent | None = None
@@ -205,8 +205,8 @@ class Evaluation:
         try:
             await self._asking.ready()
             self._fleet.open()
-            waits = keep_told(self._mesh, lambda: self._tally.done, self._crowded, self._wait_for)
-            for helper in (self._read(), self._keep_time(), self._fleet.follow(), waits):
+            waits = report_wait_reasons(self._mesh, lambda: self._tally.done, self._crowded, self._wait_for)
+            for helper in (self._read(), self._tick_loop(), self._fleet.follow(), waits):
                 helpers.append(self._loop.create_task(helper))
                 helpers[-1].add_done_callback(self._helper_ended)
             await self._done
@@ -215,7 +215,7 @@ class Evaluation:
                 self._ending.cancel()
             for ended in helpers:
                 ended.cancel()
-            await self._performer.close()
+            await self._executor.close()
             await asyncio.gather(*helpers, return_exceptions=True)
             self._scorer.close()
             if self._settings.run_id:
@@ -239,7 +239,7 @@ class Evaluation:
     def result(self) -> EvaluationResult:
         """Return the result so far."""
         ended = self._done.done() and not self._done.cancelled() and self._done.exception() is None
-        unable = {self._fleet.names[node]: hide_in_text(str(why)) for node, why in self._performer.unable.items()}
+        unable = {self._fleet.names[node]: hide_in_text(str(why)) for node, why in self._executor.unable.items()}
         result = self._tally.result(
             self._loop.time(),
             self._fleet.mode,
@@ -273,8 +273,8 @@ class Evaluation:
                     self._accept(finished[0])
                     finished = await anext(earlier, None)
                 else:
-                    self._taken[index] = _Taken(example, packed)
-                    self._performer.perform(self._plan.add(index))
+                    self._pending[index] = _PendingExample(example, packed)
+                    self._executor.perform(self._plan.add(index))
         if not self._admitted:
             raise InvalidInput("the data set is empty; give at least one example")
         self._total = self._admitted
@@ -286,11 +286,11 @@ class Evaluation:
         ahead = max(READ_AHEAD, 2 * self._plan.slots)
         return self._plan.waiting < ahead and self._admitted < self._tally.next_index + window
 
-    async def _keep_time(self) -> None:
+    async def _tick_loop(self) -> None:
         report_at = self._loop.time()
         while True:
             await asyncio.sleep(self._settings.limits.tick_s)
-            self._performer.perform(self._plan.tick())
+            self._executor.perform(self._plan.tick())
             if self._loop.time() >= report_at:
                 report_at = self._loop.time() + PROGRESS_EVERY_S
                 self._report()
@@ -324,34 +324,34 @@ class Evaluation:
         self._room.set()  # the queue has shrunk
         return RunTask(
             program=self._program,
-            example=self._taken[send.index].packed,
+            example=self._pending[send.index].packed,
             state=settings.state,
             metric=settings.metric if isinstance(settings.metric, str) else None,
             timeout_s=settings.task_timeout_s,
             attempt=send.attempt,
             run_id=settings.run_id,
             accounted=self._keeps_details,
-            **self._asking.told(),
+            **self._asking.task_fields(),
         )
 
-    def judge(self, send: Send, reply: TaskReply) -> Trouble | None:
+    def judge(self, send: Send, reply: TaskReply) -> HostFailure | None:
         """Store and classify a reply. An unreadable one counts as a worker crash and is retried elsewhere."""
-        taken = self._taken[send.index]
+        pending = self._pending[send.index]
         if reply.error is not None and (spent := used_up(reply.error.message)) is not None:
             if self._ending is None:  # all later examples would fail too
                 self._plan.stop()
                 self._ending = self._loop.create_task(self._end_with(spent))
-            return LEFT
+            return DROP
         try:
-            taken.prediction = unpack(reply.prediction) if reply.prediction else None
+            pending.prediction = unpack(reply.prediction) if reply.prediction else None
         except MeshError as error:
             raise WorkerCrashed(f"the worker's prediction can't be read: {error}") from None
-        taken.reply = reply
+        pending.reply = reply
         pause = pause_s(reply)
         if pause is None or reply.error is None:
             return None
-        taken.troubles[self._fleet.names[send.node]] = f"{reply.error.type}: {reply.error.message}"
-        return Trouble(pause_s=pause)
+        pending.troubles[self._fleet.names[send.node]] = f"{reply.error.type}: {reply.error.message}"
+        return HostFailure(pause_s=pause)
 
     async def _end_with(self, spent: BudgetUsedUp) -> None:
         """Wait for in-flight rows, which are already paid for, then abort with the budget error."""
@@ -363,13 +363,13 @@ class Evaluation:
 
     def count(self, index: int, node: str) -> None:
         """Score the stored reply."""
-        taken = self._taken[index]
-        assert taken.reply is not None, "Count follows the reply it counts"
+        pending = self._pending[index]
+        assert pending.reply is not None, "Count follows the reply it counts"
         name = self._fleet.names[node]
-        if taken.reply.error is None:
-            self._tell_lacking(taken.troubles, name)
-        self._tally.ran(taken.reply.version, name)
-        self._scorer.score(index, taken.example, taken.reply, taken.prediction, name)
+        if pending.reply.error is None:
+            self._warn_of_failing_nodes(pending.troubles, name)
+        self._tally.ran(pending.reply.version, name)
+        self._scorer.score(index, pending.example, pending.reply, pending.prediction, name)
 
     def fail(self, failed: Fail) -> None:
         """Record a failed row."""
@@ -396,14 +396,14 @@ class Evaluation:
         del index
         self._abort(error)
 
-    def _ask(self, node: str, task: RunTask, within_s: float) -> Awaitable[TaskReply]:
+    def _request(self, node: str, task: RunTask, within_s: float) -> Awaitable[TaskReply]:
         if self._local is not None and node == self._me:
             return asyncio.wait_for(self._local(task), within_s)
         return self._mesh.request(node, task, timeout_s=within_s)
 
-    def _tell_lacking(self, troubles: Mapping[str, str], other: str) -> None:
-        for name in troubles.keys() - self._told - {other}:
-            self._told.add(name)
+    def _warn_of_failing_nodes(self, troubles: Mapping[str, str], other: str) -> None:
+        for name in troubles.keys() - self._warned - {other}:
+            self._warned.add(name)
             what = " ".join(troubles[name].split())[:300]
             log.warning(f"{name} fails where {other} succeeds, and gets less work: {what}")
 
@@ -412,17 +412,17 @@ class Evaluation:
     def _finish(self, row: Row) -> None:
         if self._done.done():
             return
-        taken = self._taken.pop(row.index)
+        pending = self._pending.pop(row.index)
         written = partial(self._written, row)
         if self._journal is None:
             written(None)
         elif self._keeps_details:
-            reply = taken.reply
+            reply = pending.reply
             seconds, account = (reply.seconds, reply.account) if reply is not None else (0.0, None)
-            details = Details(example=taken.packed, seconds=seconds, at=time.time(), account=account)
-            self._journal.add(row, _digest(taken.packed), written, details)  # type: ignore[call-arg]  # see above
+            details = Details(example=pending.packed, seconds=seconds, at=time.time(), account=account)
+            self._journal.add(row, _digest(pending.packed), written, details)  # type: ignore[call-arg]  # see above
         else:
-            self._journal.add(row, _digest(taken.packed), written)
+            self._journal.add(row, _digest(pending.packed), written)
 
     def _written(self, row: Row, error: Exception | None) -> None:
         if error is not None:

@@ -21,8 +21,8 @@ from meshnode.errors import AppError, InvalidInput, TooLarge, UnknownMethod
 from meshnode.evaluation.metrics import Metric
 from meshnode.evaluation.results import EvaluationResult, Row
 from meshnode.evaluation.store import default_url, open_runs
-from meshnode.evaluation.store.run_liveness import SignsOfLife, take_up
-from meshnode.evaluation.store.runs import Finished, Run, Runs, RunWriter, run_called, storable
+from meshnode.evaluation.store.run_liveness import RunHeartbeat, claim_run
+from meshnode.evaluation.store.runs import Finished, Run, Runs, RunWriter, resolve_run, storable
 from meshnode.evaluation.stored_row import Details, to_finished, to_row
 
 T = TypeVar("T")
@@ -84,7 +84,7 @@ class RunJournal:
         self.run_id = run.run_id
         self._runs = runs
         self._first = first
-        self._signs = SignsOfLife(runs, run.run_id) if end is None else None
+        self._heartbeat = RunHeartbeat(runs, run.run_id) if end is None else None
         self._end = end
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="journal")
         self._waiting: list[tuple[Finished, Callable[[Exception | None], None]]] = []
@@ -150,11 +150,11 @@ class RunJournal:
             self._writer = None
 
     def _end_run(self, result: EvaluationResult | None) -> None:
-        if self._signs is not None:
-            self._signs.end()
+        if self._heartbeat is not None:
+            self._heartbeat.end()
         if result is None:
-            state, told = ("failed", None) if self._before is None else (self._before.state, self._before.summary)
-            self._runs.end_run(self.run_id, state, told)
+            state, previous = ("failed", None) if self._before is None else (self._before.state, self._before.summary)
+            self._runs.end_run(self.run_id, state, previous)
             return
         summary = {key: value for key, value in result.to_json().items() if key != "results"}
         self._runs.end_run(self.run_id, "done" if result.complete else "stopped", summary)
@@ -179,7 +179,9 @@ def start_run(
 
     Blocks; raises StorageError, or InvalidInput if the id is taken.
     """
-    run = runs.create_run(program, settings={**_settings(metric, state), "by": who(), **(more or {})}, run_id=run_id)
+    run = runs.create_run(
+        program, settings={**_settings(metric, state), "by": user_at_host(), **(more or {})}, run_id=run_id
+    )
     if state is not None:
         runs.checkpoint(run.run_id, 0, state)  # for display; the settings only hold its digest
     return RunJournal(runs, run, every_s=every_s)
@@ -192,7 +194,7 @@ def resume_run(
 
     Raises StorageError, or InvalidInput if the run is unknown or its settings differ.
     """
-    run = run_called(runs, run_id)
+    run = resolve_run(runs, run_id)
     if run.kind != KIND:
         raise InvalidInput(
             f"run {run.run_id} is of kind {run.kind!r}, not an evaluation; resume it with the command that started it"
@@ -204,11 +206,11 @@ def resume_run(
                 f"run {run.run_id} has {name} {before!r}, not {now[name]!r}; resume it with its "
                 "original settings, or start a new run"
             )
-    take_up(runs, run.run_id)
+    claim_run(runs, run.run_id)
     return RunJournal(runs, run, before=run)
 
 
-def who() -> str:
+def user_at_host() -> str:
     """Return USER@HOST for the current process."""
     try:
         name = getpass.getuser()
@@ -217,7 +219,7 @@ def who() -> str:
     return f"{name}@{os.uname().nodename.split('.')[0]}"
 
 
-def forget_if_empty(runs: Runs, run_id: str) -> None:
+def delete_if_empty(runs: Runs, run_id: str) -> None:
     """Delete a run if it has no rows. Blocks."""
     if not runs.load_finished(run_id, limit=1):
         runs.delete_run(run_id)
@@ -232,22 +234,22 @@ async def open_journal(
         yield run
         return
     store = await asyncio.to_thread(open_runs, runs or default_url()) if isinstance(runs, str | None) else runs
-    made: RunJournal | None = None
+    journal: RunJournal | None = None
     refused = False
     try:
         if run is None:
-            made = await asyncio.to_thread(partial(start_run, store, program, metric=metric, state=state))
+            journal = await asyncio.to_thread(partial(start_run, store, program, metric=metric, state=state))
         else:
-            made = await asyncio.to_thread(partial(resume_run, store, run, program, metric=metric, state=state))
-        yield made
+            journal = await asyncio.to_thread(partial(resume_run, store, run, program, metric=metric, state=state))
+        yield journal
     except REFUSED:
         refused = True
         raise
     finally:
-        if made is not None and not made.is_closed:
-            await made.close(None)  # it was refused before it began
-        if refused and made is not None and run is None:
-            await asyncio.to_thread(forget_if_empty, store, made.run_id)
+        if journal is not None and not journal.is_closed:
+            await journal.close(None)  # it was refused before it began
+        if refused and journal is not None and run is None:
+            await asyncio.to_thread(delete_if_empty, store, journal.run_id)
         if store is not runs:
             await asyncio.to_thread(store.close)
 

@@ -8,68 +8,70 @@ from statistics import median
 from typing import Any
 
 from meshnode.evaluation.answer_normalization import choice_of, number_of, text_of
-from meshnode.evaluation.datasets.column_mapping import same_but_for_its_kind
+from meshnode.evaluation.datasets.column_mapping import matching_conversion
 
-LOOKED_AT = 100
+SAMPLE_SIZE = 100
 #: Other common names for the answer column.
 _ANSWERS = ("gold", "label", "target", "output", "expected", "expected_output", "reference", "completion", "response")
-_ELSEWHERE = ("antwort", "réponse", "reponse", "respuesta", "risposta", "答え", "回答", "正解", "答案")
+_TRANSLATED_ANSWERS = ("antwort", "réponse", "reponse", "respuesta", "risposta", "答え", "回答", "正解", "答案")
 _MANY_WORDS = 15
 
 
-def misfit(metric: str, examples: Iterable[Mapping[str, Any]]) -> str | None:
+def metric_mismatch(metric: str, examples: Iterable[Mapping[str, Any]]) -> str | None:
     """Return a warning with advice if the metric does not suit these examples, otherwise None.
 
     Only meaningful for built-in metrics.
     """
-    seen = list(islice(examples, LOOKED_AT))
+    seen = list(islice(examples, SAMPLE_SIZE))
     if not seen:
         return None
     answers = [example["answer"] for example in seen if "answer" in example]
     if not answers:
-        return f"the examples have no 'answer', which {metric} compares; {_where_it_is(seen[0])}"
+        return f"the examples have no 'answer', which {metric} compares; {_suggest_column(seen[0])}"
     if isinstance(answers[0], Mapping):
         inner = next((str(name) for name in answers[0] if name in ("text", "value", "answer")), "text")
         return f"an 'answer' is an object, which never equals a string; select a field: --map answer=answer.{inner}"
-    rights = [right for answer in answers for right in (answer if isinstance(answer, list | tuple) else [answer])]
-    if not any(text_of(right).strip() for right in rights):
+    references = [right for answer in answers for right in (answer if isinstance(answer, list | tuple) else [answer])]
+    if not any(text_of(right).strip() for right in references):
         return "all answers are empty, so only empty predictions will score"
     if metric == "choice" and {"choices", "options"} & seen[0].keys():
         return None  # answers may be option strings or indices
-    if problem := _of_another_kind(metric, [right for right in rights if text_of(right).strip()]):
+    if problem := _suggest_metric(metric, [right for right in references if text_of(right).strip()]):
         return problem
-    if empty := sum(not text_of(right).strip() for right in rights):
-        return f"{empty} of the first {len(rights)} answers are empty; only an empty prediction matches those"
+    if empty := sum(not text_of(right).strip() for right in references):
+        return f"{empty} of the first {len(references)} answers are empty; only an empty prediction matches those"
     return None
 
 
-def kind_apart(example: Mapping[str, Any], prediction: Mapping[str, Any]) -> str | None:
+def type_mismatch(example: Mapping[str, Any], prediction: Mapping[str, Any]) -> str | None:
     """Return advice if a predicted value is correct but the data holds it as a string, otherwise None.
 
     Such values look the same in a table but do not compare equal.
     """
-    for name, came in prediction.items():
+    for name, predicted in prediction.items():
         wanted = example.get(name)
-        if isinstance(wanted, str) and (kind := same_but_for_its_kind(wanted, came)) is not None:
+        if isinstance(wanted, str) and (kind := matching_conversion(wanted, predicted)) is not None:
             return (
-                f"{name!r} is text in the data, {_cut(wanted)}, and of type {type(came).__name__} in "
+                f"{name!r} is text in the data, {_cut(wanted)}, and of type {type(predicted).__name__} in "
                 "the prediction; if the metric compares them directly, convert the column: --map "
                 f"{name}:{kind}={name}"
             )
     return None
 
 
-def _where_it_is(example: Mapping[str, Any]) -> str:
+def _suggest_column(example: Mapping[str, Any]) -> str:
     there = {str(name).strip().casefold(): str(name) for name in example}
-    column = next((there[name] for name in ("answer", "answers", *_ANSWERS, *_ELSEWHERE) if name in there), None)
+    column = next(
+        (there[name] for name in ("answer", "answers", *_ANSWERS, *_TRANSLATED_ANSWERS) if name in there), None
+    )
     if column is None:
         return f"the columns are {', '.join(map(str, example)) or 'nothing'}; choose one: --map answer=COLUMN"
     inner = ".text" if isinstance(example[column], Mapping) and "text" in example[column] else ""
     return f"is it {column!r}? --map answer={column}{inner}"
 
 
-def _of_another_kind(metric: str, rights: Sequence[Any]) -> str | None:
-    texts = [text_of(right) for right in rights]
+def _suggest_metric(metric: str, references: Sequence[Any]) -> str | None:
+    texts = [text_of(right) for right in references]
     if metric == "number" and (other := next((text for text in texts if number_of(text) is None), None)) is not None:
         return f"number compares numbers, but the answer {_cut(other)} contains none; use exact or f1"
     if metric == "choice" and (other := next((text for text in texts if choice_of(text) is None), None)) is not None:

@@ -132,8 +132,8 @@ def choice(example: Any, prediction: Any, trace: object = None) -> bool:
     right = [_label(answer, labels, texts) for answer in _right_answers(example)]
     if None in right:
         raise LookupError("the example's 'answer' is not a multiple-choice letter; use exact or f1")
-    said = next((label for label, text in zip(labels, texts, strict=False) if are_equal(text, given)), None)
-    return (said or choice_of(given)) in right
+    matched = next((label for label, text in zip(labels, texts, strict=False) if are_equal(text, given)), None)
+    return (matched or choice_of(given)) in right
 
 
 def semantic_by(embed: Embed) -> Metric:
@@ -213,8 +213,8 @@ def _options(example: Any) -> tuple[Sequence[str], Sequence[Any]]:
 def _label(answer: Any, labels: Sequence[str], texts: Sequence[Any]) -> str | None:
     if isinstance(answer, int) and 0 <= answer < len(labels):
         return labels[answer]
-    said = next((label for label, text in zip(labels, texts, strict=False) if are_equal(text, answer)), None)
-    return said or choice_of(answer)
+    matched = next((label for label, text in zip(labels, texts, strict=False) if are_equal(text, answer)), None)
+    return matched or choice_of(answer)
 
 
 def _token_f1(given: Sequence[str], right: Sequence[str]) -> float:

@@ -39,7 +39,7 @@ def _are_texts(given: Any) -> bool:
 _FLAG = _Rule(lambda given: not isinstance(given, str), "True or False")  # the string "no" would be truthy
 _FUNCTION = _Rule(callable, "a function").or_none()
 _NUMBER = _Rule(lambda given: isinstance(given, SupportsFloat), "a number")
-_WHOLE = _Rule(lambda given: isinstance(given, SupportsIndex), "an integer")
+_INTEGER = _Rule(lambda given: isinstance(given, SupportsIndex), "an integer")
 _SECONDS = _Rule(lambda given: isinstance(given, int | float) and given > 0, "a number of seconds above 0")
 _DISTRIBUTED = _Rule(
     lambda given: isinstance(given, bool) or (isinstance(given, str) and given == "auto"), "True, False or 'auto'"
@@ -62,7 +62,7 @@ class EvaluationOptions(msgspec.Struct, frozen=True, kw_only=True):
     task_timeout_s: Annotated[Annotated[float, msgspec.Meta(gt=0, le=86_400)] | None, _SECONDS] = None
     retry_timeouts: Annotated[bool, _FLAG] = False
     same_app: Annotated[bool, _FLAG] = False
-    total: Annotated[int | None, _WHOLE.or_none()] = None
+    total: Annotated[int | None, _INTEGER.or_none()] = None
     budget: Annotated[float | None, _NUMBER.or_none()] = None
 
     def overrides(self) -> dict[str, Any]:
@@ -71,7 +71,7 @@ class EvaluationOptions(msgspec.Struct, frozen=True, kw_only=True):
         return {name: value for name, default in defaults.items() if (value := getattr(self, name)) != default}
 
 
-_OF_ALL = {
+_COMMON = {
     "distributed": _DISTRIBUTED,
     "keep": _FLAG,
     "on_progress": _FUNCTION,
@@ -82,20 +82,20 @@ _OF_ALL = {
 }
 #: Separate rules for `evaluate` and `optimize`, because some options differ in meaning.
 EVALUATE: Mapping[str, _Rule] = {
-    **_OF_ALL,
+    **_COMMON,
     **{name: hint.__metadata__[0] for name, hint in get_type_hints(EvaluationOptions, include_extras=True).items()},
     "keep_results": _FLAG,
     "on_row": _FUNCTION,
     "run": _Rule(lambda given: isinstance(given, str) or hasattr(given, "run_id"), "the id of a run").or_none(),
 }
 OPTIMIZE: Mapping[str, _Rule] = {
-    **_OF_ALL,
-    "budget": _WHOLE,
-    "checkpoint_every": _WHOLE,
+    **_COMMON,
+    "budget": _INTEGER,
+    "checkpoint_every": _INTEGER,
     "instructions": _Rule(_are_texts, "a list of strings"),
-    "max_demos": _WHOLE,
+    "max_demos": _INTEGER,
     "on_run": _FUNCTION,
-    "parallel": _WHOLE,
+    "parallel": _INTEGER,
     "rate": _NUMBER.or_none(),
     "threshold": _NUMBER,
 }
@@ -105,11 +105,11 @@ def check_options(rules: Mapping[str, _Rule], options: Mapping[str, Any]) -> Non
     """Raise InvalidInput for the first invalid option. Options without a rule are ignored."""
     for name, given in options.items():
         if (rule := rules.get(name)) is not None and not rule.fits(given):
-            told = " ".join(reprlib.repr(given).split())
-            raise InvalidInput(f"{name} is {told}; give {rule.wanted}, or leave it out")
+            description = " ".join(reprlib.repr(given).split())
+            raise InvalidInput(f"{name} is {description}; give {rule.wanted}, or leave it out")
 
 
-def check_asked(program: Any, metric: Any) -> None:
+def check_program_and_metric(program: Any, metric: Any) -> None:
     """Raise InvalidInput unless `program` is a name and `metric` is a name or a callable."""
     if not isinstance(program, str):
         raise InvalidInput(_by_name(program))
@@ -121,8 +121,8 @@ def check_asked(program: Any, metric: Any) -> None:
 
 
 def _by_name(program: Any) -> str:
-    told = f"the program is a {type(program).__name__}; give its name in the app"
+    description = f"the program is a {type(program).__name__}; give its name in the app"
     if (adapter := adapter_for(program)) is None:
-        return f"{told}, a string such as 'qa'"
+        return f"{description}, a string such as 'qa'"
     name = adapter.name_of(program)
-    return f"{told}{f', {name!r}' if name else ''}; mesh.Evaluate(…) and mesh.RandomSearch(…) take modules"
+    return f"{description}{f', {name!r}' if name else ''}; mesh.Evaluate(…) and mesh.RandomSearch(…) take modules"

@@ -10,7 +10,7 @@ from meshnode.evaluation.results import EvaluationResult, Mode, Progress, Row, p
 RATE_OVER_S = 10.0
 
 
-class Tally:
+class RowAggregator:
     """A reorder buffer for rows. All rows before `next_index` have been passed to `on_row`.
 
     Scores are summed in input order, so that rounding does not depend on completion order.

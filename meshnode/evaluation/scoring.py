@@ -9,7 +9,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from typing import Any
 
-from meshnode.core.tracebacks import tell
+from meshnode.core.tracebacks import describe_exception
 from meshnode.evaluation import metrics
 from meshnode.evaluation.metric_arguments import as_fields
 from meshnode.evaluation.results import Row
@@ -56,7 +56,7 @@ class Scorer:
         try:
             return metrics.score(self._metric, as_fields(example), as_fields(prediction)), None
         except BaseException as error:  # whatever a user's metric raises, exit() too, is that row's outcome
-            return 0.0, TaskError(*tell(error))
+            return 0.0, TaskError(*describe_exception(error))
 
     def _measured(
         self, index: int, prediction: Any, node: str, seconds: float, work: Future[tuple[float, TaskError | None]]
@@ -64,9 +64,9 @@ class Scorer:
         """Pass a result from the metric's thread to the loop, which may be gone after a cancellation."""
         if not work.cancelled() and not self._closed:
             score, error = work.result()
-            self._loop.call_soon_threadsafe(self._give_on, Row(index, score, prediction, error, node, seconds))
+            self._loop.call_soon_threadsafe(self._emit, Row(index, score, prediction, error, node, seconds))
 
-    def _give_on(self, row: Row) -> None:
+    def _emit(self, row: Row) -> None:
         self.measuring -= 1
         self._finished(row)
 

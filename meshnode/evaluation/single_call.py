@@ -11,7 +11,7 @@ from typing import Any
 from meshnode.errors import InvalidInput, RemoteError
 from meshnode.evaluation.coordinator import TRIED_ONCE, Evaluation, Settings
 from meshnode.evaluation.dataset import fields_of
-from meshnode.evaluation.options import EVALUATE, check_asked, check_options
+from meshnode.evaluation.options import EVALUATE, check_options, check_program_and_metric
 from meshnode.evaluation.scheduler.node_tracker import Distributed
 from meshnode.evaluation.state_loading import state_as_json
 from meshnode.mesh import Mesh
@@ -31,7 +31,7 @@ async def run_program(
 
     Raises RemoteError for a program exception (`code` is its type name), and anything that `evaluate` raises.
     """
-    check_asked(program, _unscored)
+    check_program_and_metric(program, _unscored)
     check_options(EVALUATE, {"distributed": distributed, "tags": tags, "timeout_s": timeout_s})
     if (fields := fields_of(inputs)) is None:  # a string would be read as the path of a data file
         raise InvalidInput(

@@ -74,7 +74,7 @@ def to_row(finished: Finished, first: int) -> Row:
     return Row(finished.index - first, finished.score, prediction, outcome.error, outcome.node, seconds)
 
 
-def to_kept(finished: Finished, first: int = 0) -> KeptRow:
+def to_stored_row(finished: Finished, first: int = 0) -> KeptRow:
     """Decode a whole row. Unreadable values become placeholders, so that other rows can still be shown."""
     try:
         outcome = _decode(finished.outcome)
@@ -128,13 +128,13 @@ def split(example: Any, prediction: Any, predicted: Collection[str] = (ANSWER,))
     predicted: the fields that other rows predicted, used when this row failed.
     """
     if prediction is None and isinstance(example, Mapping):
-        wanted = {name: value for name, value in example.items() if name in predicted}
-        asked = {name: value for name, value in example.items() if name not in wanted}
-        return (asked, wanted, None) if asked and wanted else (example, None, None)
+        expected = {name: value for name, value in example.items() if name in predicted}
+        inputs = {name: value for name, value in example.items() if name not in expected}
+        return (inputs, expected, None) if inputs and expected else (example, None, None)
     if not isinstance(example, Mapping) or not isinstance(prediction, Mapping):
         return example, None, prediction
-    wanted = {name: value for name, value in example.items() if name in prediction}
-    if not wanted:
+    expected = {name: value for name, value in example.items() if name in prediction}
+    if not expected:
         return example, None, prediction
-    asked = {name: value for name, value in example.items() if name not in wanted}
-    return asked, wanted, {name: prediction[name] for name in wanted}
+    inputs = {name: value for name, value in example.items() if name not in expected}
+    return inputs, expected, {name: prediction[name] for name in expected}

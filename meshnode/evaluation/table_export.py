@@ -24,36 +24,36 @@ def plain(value: Any) -> Any:
 
 def columns_of(row: Any) -> dict[str, Any]:
     """Flatten a row into its own fields plus `input.NAME` and `prediction.NAME` columns."""
-    told: dict[str, Any] = {
+    data: dict[str, Any] = {
         "index": row.index,
         "score": row.score,
         "error": error_line(row),
         "node": row.node,
     }
     if (seconds := getattr(row, "seconds", None)) is not None:
-        told["seconds"] = round(seconds, 6)
-    return told | _spread("input", getattr(row, "example", None)) | _spread("prediction", row.prediction)
+        data["seconds"] = round(seconds, 6)
+    return data | _spread("input", getattr(row, "example", None)) | _spread("prediction", row.prediction)
 
 
 def error_line(row: Any) -> str | None:
     """Format a row's error. If there is a prediction, the error is attributed to the metric."""
     if row.error is None:
         return None
-    whose = "the metric: " if row.prediction is not None else ""
-    return f"{whose}{row.error.type}: {row.error.message}"
+    prefix = "the metric: " if row.prediction is not None else ""
+    return f"{prefix}{row.error.type}: {row.error.message}"
 
 
 def line_of(value: Any, most: int) -> str:
     """Format a value as one truncated line. Field names appear only if there are several."""
     if value is None:
         return ""
-    told = plain(value)
-    if isinstance(told, dict) and len(told) == 1:
-        told = next(iter(told.values()))
-    if isinstance(told, dict):
-        text = " · ".join(f"{name}: {line_of(one, most)}" for name, one in told.items())
+    data = plain(value)
+    if isinstance(data, dict) and len(data) == 1:
+        data = next(iter(data.values()))
+    if isinstance(data, dict):
+        text = " · ".join(f"{name}: {line_of(one, most)}" for name, one in data.items())
     else:
-        text = told if isinstance(told, str) else to_json(told).decode()
+        text = data if isinstance(data, str) else to_json(data).decode()
     text = " ".join(text[: 4 * most].split())
     return text if len(text) <= most else f"{text[: most - 1]}…"
 
@@ -81,12 +81,12 @@ class CsvLines:
 
     def line(self, row: Any) -> str:
         """Format a row, preceded by the header on the first call."""
-        told = columns_of(row)
+        data = columns_of(row)
         if self._names is None:
-            self._names = list(told)
+            self._names = list(data)
             self._writer.writerow([*self._names, "more"])
-        more = {name: value for name, value in told.items() if name not in self._names}
-        self._writer.writerow([*(_cell(told.get(name)) for name in self._names), _cell(more or None)])
+        more = {name: value for name, value in data.items() if name not in self._names}
+        self._writer.writerow([*(_cell(data.get(name)) for name in self._names), _cell(more or None)])
         written = self._buffer.getvalue()
         self._buffer.seek(0)
         self._buffer.truncate()
@@ -95,11 +95,11 @@ class CsvLines:
 
 def html_table(title: str, rows: Iterable[Any]) -> str:
     """Render an escaped HTML table for a notebook."""
-    told = [columns_of(row) for row in rows]
-    names = list(dict.fromkeys(name for row in told for name in row))
+    data = [columns_of(row) for row in rows]
+    names = list(dict.fromkeys(name for row in data for name in row))
     head = "".join(f"<th>{html.escape(name)}</th>" for name in names)
     body = "".join(
-        "<tr>" + "".join(f"<td>{html.escape(_short(row.get(name)))}</td>" for name in names) + "</tr>" for row in told
+        "<tr>" + "".join(f"<td>{html.escape(_short(row.get(name)))}</td>" for name in names) + "</tr>" for row in data
     )
     return f"<p>{html.escape(title)}</p><table><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table>"
 
@@ -107,8 +107,8 @@ def html_table(title: str, rows: Iterable[Any]) -> str:
 def _spread(name: str, value: Any) -> dict[str, Any]:
     if value is None:
         return {}
-    told = plain(value)
-    return {f"{name}.{key}": one for key, one in told.items()} if isinstance(told, dict) else {name: told}
+    data = plain(value)
+    return {f"{name}.{key}": one for key, one in data.items()} if isinstance(data, dict) else {name: data}
 
 
 def _cell(value: Any) -> Any:

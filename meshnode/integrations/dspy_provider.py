@@ -16,7 +16,7 @@ from typing import Any
 
 from meshnode.core.import_hooks import when_imported
 from meshnode.errors import ConfigError
-from meshnode.models.gateway_address import BASE_VARIABLE, Reach, reach_here, running_here
+from meshnode.models.gateway_address import BASE_VARIABLE, GatewayAddress, running_here, worker_gateway_address
 
 PROVIDER = "mesh"
 PREFIX = f"{PROVIDER}/"
@@ -25,14 +25,14 @@ SETTING = "_mesh_run"
 
 
 #: Placeholder for a node without a gateway.
-_NOWHERE = Reach("http://127.0.0.1:0/v1", "")
+_NO_GATEWAY = GatewayAddress("http://127.0.0.1:0/v1", "")
 #: The meshes registered in this process. Requests go to the last one.
-_offered: list[Reach] = []
+_offered: list[GatewayAddress] = []
 _HOST = "127.0.0.1"
 
 
 @cache
-def _held() -> socket.socket:
+def _reserved_socket() -> socket.socket:
     """Reserve the port for this process's gateways, without listening on it.
 
     A `dspy.LM` keeps the address it was created with. Reusing one port lets it be created before a mesh and outlive it.
@@ -49,14 +49,14 @@ def _bound(port: int) -> socket.socket:
     return bound
 
 
-def _unconnected() -> Reach:
-    return Reach.at(f"{_HOST}:{_held().getsockname()[1]}", "")
+def _unconnected() -> GatewayAddress:
+    return GatewayAddress.at(f"{_HOST}:{_reserved_socket().getsockname()[1]}", "")
 
 
-def own_place() -> socket.socket:
+def bind_gateway_socket() -> socket.socket:
     """Bind a socket for an in-process gateway, on the reserved port unless another mesh uses it."""
     is_taken = any(reach.base == _unconnected().base for reach in _offered)
-    return _bound(0 if is_taken else _held().getsockname()[1])
+    return _bound(0 if is_taken else _reserved_socket().getsockname()[1])
 
 
 def expect_a_mesh() -> None:
@@ -69,12 +69,12 @@ def expect_a_mesh() -> None:
     when_imported("dspy", begin)
 
 
-def offer(reach: Callable[[], Reach]) -> Callable[[], None]:
+def offer(reach: Callable[[], GatewayAddress]) -> Callable[[], None]:
     """Register the mesh with DSPy as soon as DSPy is imported. Return a function that unregisters it.
 
     Requests go to the most recently registered mesh that is still open.
     """
-    mine: list[Reach] = []
+    mine: list[GatewayAddress] = []
 
     def begin() -> None:
         mine.append(reach())
@@ -86,9 +86,9 @@ def offer(reach: Callable[[], Reach]) -> Callable[[], None]:
     def stop() -> None:
         stop_waiting()
         if mine and any(one is mine[0] for one in _offered):
-            was_asked = _offered[-1] is mine[0]
+            was_active = _offered[-1] is mine[0]
             _offered[:] = [one for one in _offered if one is not mine[0]]
-            if was_asked:
+            if was_active:
                 register(_offered[-1] if _offered else _unconnected())
 
     return stop
@@ -97,12 +97,12 @@ def offer(reach: Callable[[], Reach]) -> Callable[[], None]:
 def offer_here() -> None:
     """Register the provider in a worker process. If the node has no gateway, requests fail with an explanation."""
     if BASE_VARIABLE in os.environ:
-        offer(reach_here)
+        offer(worker_gateway_address)
     else:
-        when_imported("dspy", lambda: register(_NOWHERE))
+        when_imported("dspy", lambda: register(_NO_GATEWAY))
 
 
-def register(reach: Reach) -> None:
+def register(reach: GatewayAddress) -> None:
     """Route mesh/… models to this gateway for every `dspy.LM` created from now on."""
     try:
         from dspy.lm15 import AccessPolicy, OpenAIChatCompat, ProviderDefinition, register_provider
@@ -126,7 +126,7 @@ def register(reach: Reach) -> None:
         tool_result_media="reject",
     )
     if reach.key:
-        os.environ.update(reach.past_proxies())
+        os.environ.update(reach.no_proxy_environment())
     access = AccessPolicy(provider=PROVIDER, base_url=reach.base)
     key: Any = partial(_key_at, reach.base)  # DSPy calls it for each request
     register_provider(ProviderDefinition.chat(access, compat=compat, placeholder_key=key), replace=True)
@@ -137,7 +137,7 @@ def _key_at(base: str) -> str:
     for reach in reversed(_offered):
         if reach.base == base:
             return _key(reach)
-    if base == _NOWHERE.base:
+    if base == _NO_GATEWAY.base:
         raise ConfigError(
             "mesh/… models need a node's HTTP port, but this program's node has none; leave out --app, "
             "so that a running node evaluates the program, or start this node with HTTP"
@@ -147,7 +147,7 @@ def _key_at(base: str) -> str:
     raise ConfigError('mesh/… is a model of the mesh; connect to a mesh first: meshnode.connect("HOST:PORT")')
 
 
-def _key(reach: Reach) -> str:
+def _key(reach: GatewayAddress) -> str:
     """Return the API key, tagged with the running program for usage attribution.
 
     DSPy propagates its settings to its threads. Outside a worker, the program is the outermost running user module.

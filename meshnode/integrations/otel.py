@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from itertools import starmap
 from urllib.parse import urlsplit
 
-from meshnode.core.tracing import Span, Spans
+from meshnode.core.tracing import Span, SpanRecorder
 from meshnode.errors import ConfigError
 
 try:
@@ -54,11 +54,11 @@ def traces_url(given: str) -> str:
         return given
     if url.port == GRPC_PORT:
         raise ConfigError(f"otlp {given}: at {GRPC_PORT} collectors speak gRPC; give the port for HTTP, {HTTP_PORT}")
-    place = url.netloc if url.port or "://" in given else f"{url.netloc}:{HTTP_PORT}"
-    return f"{url.scheme}://{place}{url.path.rstrip('/')}/v1/traces"
+    netloc = url.netloc if url.port or "://" in given else f"{url.netloc}:{HTTP_PORT}"
+    return f"{url.scheme}://{netloc}{url.path.rstrip('/')}/v1/traces"
 
 
-def export(spans: Spans, endpoint: str, *, exporter: SpanExporter | None = None) -> Callable[[], None]:
+def export(spans: SpanRecorder, endpoint: str, *, exporter: SpanExporter | None = None) -> Callable[[], None]:
     """Export finished spans to `endpoint` or `exporter`. Return a blocking function that flushes and stops.
 
     Raises ConfigError; see `traces_url`.

@@ -22,11 +22,11 @@ from redis import exceptions
 from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
 
-from meshnode.core.config.state_url import HomeUrl
+from meshnode.core.config.state_url import StateBackendUrl
 from meshnode.errors import ConfigError, MeshError, Overloaded
 from meshnode.state.backends.log_protocol import Entry, Log, Page, Parted, Place, Trouble, Whole
 
-ANSWER_S = 5.0  # per response; must exceed WAIT_MS
+RESPONSE_TIMEOUT_S = 5.0  # per response; must exceed WAIT_MS
 WAIT_MS = 2000  # interval between checks of the server's role
 CONNECT_S = 3.0
 
@@ -91,28 +91,28 @@ _FIELDS = ("home", "index", "mark", "kept", "kept_mark", "snapshot")
 class RedisLog(Log):
     """A log in Redis, with one connection for commands and one for blocking reads. Both reconnect on demand."""
 
-    def __init__(self, url: HomeUrl) -> None:
+    def __init__(self, url: StateBackendUrl) -> None:
         """Raises ConfigError for an unknown URL option."""
         self.name = url.name
         self._keys = (f"{{{url.prefix}}}:log", f"{{{url.prefix}}}:state")
-        self._asking, self._waiting = _client(url.server), _client(url.server)
+        self._commands, self._waiting = _client(url.server), _client(url.server)
         self._was_reached = False
         self._unsupported: set[str] = set()  # administrative commands that the server has rejected
 
     async def exchange(self, at: Place, entries: Sequence[bytes], *, above: int = 0) -> Page:
         """Append entries and return those after `at`."""
-        await self._connected(self._asking)
-        found = await self._told(self._run_script(_EXCHANGE, at.index, at.mark, above, *entries))
+        await self._connected(self._commands)
+        found = await self._execute(self._run_script(_EXCHANGE, at.index, at.mark, above, *entries))
         if found is None:
             raise Parted
-        newest, first, kept, told = found
-        page = [Entry(Place(int(place.partition(b"-")[0]), mark.decode()), data) for place, mark, data in told]
+        newest, first, kept, rows = found
+        page = [Entry(Place(int(entry_id.partition(b"-")[0]), mark.decode()), data) for entry_id, mark, data in rows]
         return Page(page, newest, first, kept)
 
     async def load(self) -> Whole | None:
         """Return the snapshot and newest position, or None if the log does not exist."""
-        await self._connected(self._asking)
-        found = await self._told(self._asking.hmget(self._keys[1], _FIELDS))
+        await self._connected(self._commands)
+        found = await self._execute(self._commands.hmget(self._keys[1], _FIELDS))
         if found[0] is None:
             return None
         home, index, mark, kept, kept_mark, snapshot = found
@@ -120,29 +120,29 @@ class RedisLog(Log):
 
     async def keep(self, at: Place, snapshot: bytes) -> None:
         """Store a snapshot and trim old entries."""
-        await self._connected(self._asking)
-        await self._told(self._run_script(_KEEP, at.index, at.mark, snapshot))
+        await self._connected(self._commands)
+        await self._execute(self._run_script(_KEEP, at.index, at.mark, snapshot))
 
     async def begin(self, instead_of: Place | None, whole: Whole) -> bool:
         """Create or replace the log, if it is still at `instead_of`."""
-        await self._connected(self._asking)
+        await self._connected(self._commands)
         present = ("", "") if instead_of is None else (instead_of.index, instead_of.mark)
         begun = (*present, whole.home, whole.at.index, whole.at.mark, whole.snapshot)
-        return bool(await self._told(self._run_script(_BEGIN, *begun)))
+        return bool(await self._execute(self._run_script(_BEGIN, *begun)))
 
     async def wait(self, index: int) -> int:
         """Wait for an entry after `index` and return its index, or 0 on timeout."""
         await self._connected(self._waiting)
-        found = await self._told(self._waiting.xread({self._keys[0]: f"{index}-0"}, count=1, block=WAIT_MS))
+        found = await self._execute(self._waiting.xread({self._keys[0]: f"{index}-0"}, count=1, block=WAIT_MS))
         if not found:
             await self._check_role(self._waiting)  # the primary may have been demoted
             return 0
-        ((_, ((place, _),)),) = found
-        return int(place.partition(b"-")[0])
+        ((_, ((entry_id, _),)),) = found
+        return int(entry_id.partition(b"-")[0])
 
     async def close(self) -> None:
         """Close both connections."""
-        await self._asking.aclose()
+        await self._commands.aclose()
         await self._waiting.aclose()
 
     async def _connected(self, client: Any) -> None:
@@ -162,8 +162,8 @@ class RedisLog(Log):
             why = "it does not answer; does it speak TLS there?" if self.name.startswith(_TLS) else "it does not answer"
             raise Trouble(why, is_sure=True) from None
         except (exceptions.RedisError, OSError) as error:
-            tls_error = _not_connected(error, self.name, was_reached=self._was_reached)
-            raise tls_error or _as_ours(error, self.name, is_sure=True) from None
+            tls_error = _tls_error(error, self.name, was_reached=self._was_reached)
+            raise tls_error or _translate_error(error, self.name, is_sure=True) from None
 
     async def _optional(self, client: Any, command: str, *args: str) -> Any:
         """Run a command that managed services remove and ACLs deny. Returns None if it is unavailable."""
@@ -173,13 +173,13 @@ class RedisLog(Log):
             return await client.execute_command(command, *args)
         except exceptions.ResponseError as error:
             # Every service words its rejection differently, so anything but a known transient error counts as one.
-            if not isinstance(_as_ours(error, self.name, is_sure=True), ConfigError):
+            if not isinstance(_translate_error(error, self.name, is_sure=True), ConfigError):
                 raise
             self._unsupported.add(command)
             return None
 
     async def _run_script(self, script: str, *args: bytes | str | int) -> Any:
-        client, digest, args = self._asking, _DIGESTS[script], (len(self._keys), *self._keys, *args)
+        client, digest, args = self._commands, _DIGESTS[script], (len(self._keys), *self._keys, *args)
         try:
             return await client.evalsha(digest, *args)
         except exceptions.NoScriptError:
@@ -196,36 +196,36 @@ class RedisLog(Log):
 
     async def _check_role(self, client: Any) -> None:
         try:
-            async with asyncio.timeout(ANSWER_S):
+            async with asyncio.timeout(RESPONSE_TIMEOUT_S):
                 is_replica = await self._is_replica(client)
         except TimeoutError:
             raise Trouble("it does not answer", is_sure=True) from None
         except (exceptions.RedisError, OSError) as error:
-            raise _as_ours(error, self.name, is_sure=True) from None
+            raise _translate_error(error, self.name, is_sure=True) from None
         if is_replica:
-            await self._leave()
+            await self._disconnect()
             raise Trouble(_REPLICA, is_sure=True)
 
-    async def _leave(self) -> None:
+    async def _disconnect(self) -> None:
         """Disconnect both clients, because a replica would keep serving stale data."""
-        for client in (self._asking, self._waiting):
+        for client in (self._commands, self._waiting):
             if client.connection is not None:
                 await client.connection.disconnect()
 
-    async def _told(self, asked: Awaitable[Any]) -> Any:
+    async def _execute(self, request: Awaitable[Any]) -> Any:
         try:
-            async with asyncio.timeout(ANSWER_S):
-                return await asked
+            async with asyncio.timeout(RESPONSE_TIMEOUT_S):
+                return await request
         except TimeoutError:  # redis-py closed the connection, so a late response cannot be mismatched
             raise Trouble("it does not answer", is_sure=False) from None
         except (exceptions.RedisError, OSError) as error:
-            ours = _as_ours(error, self.name, is_sure=False)
+            ours = _translate_error(error, self.name, is_sure=False)
             if str(ours) == _REPLICA:
-                await self._leave()
+                await self._disconnect()
             raise ours from None
 
 
-def open_redis(url: HomeUrl) -> RedisLog:
+def open_redis(url: StateBackendUrl) -> RedisLog:
     """Create a Redis log that connects on first use. Raises ConfigError for invalid options."""
     try:
         return RedisLog(url)
@@ -277,7 +277,7 @@ _MEANINGS: dict[type[Exception] | str, tuple[str, bool]] = {
 }
 
 
-def _not_connected(error: Exception, name: str, *, was_reached: bool) -> Trouble | MeshError | None:
+def _tls_error(error: Exception, name: str, *, was_reached: bool) -> Trouble | MeshError | None:
     """Explain a TLS connection failure, or return None for any other error."""
     cause = error.__cause__ or error.__context__
     if isinstance(cause, ssl.SSLCertVerificationError):
@@ -298,17 +298,17 @@ def _not_connected(error: Exception, name: str, *, was_reached: bool) -> Trouble
     return None
 
 
-def _as_ours(error: Exception, name: str, *, is_sure: bool) -> Trouble | MeshError:
+def _translate_error(error: Exception, name: str, *, is_sure: bool) -> Trouble | MeshError:
     """Translate a Redis error. Its message is dropped, because it may quote the data sent."""
-    said = str(error)
-    code = getattr(error, "status_code", None) or said.partition(" ")[0]
+    message = str(error)
+    code = getattr(error, "status_code", None) or message.partition(" ")[0]
     if isinstance(error, exceptions.OutOfMemoryError) or code == "OOM":
         return Overloaded(f"{name} is full (maxmemory): raise the limit or unregister variables; nothing was written")
-    for sign, (why, passes) in _MEANINGS.items():
+    for sign, (why, is_transient) in _MEANINGS.items():
         if sign == code if isinstance(sign, str) else isinstance(error, sign):
-            return Trouble(why, is_sure=True) if passes else ConfigError(f"{name}: {why}")
+            return Trouble(why, is_sure=True) if is_transient else ConfigError(f"{name}: {why}")
     if isinstance(error, exceptions.ResponseError):
-        what = "has no such database" if "DB index" in said else f"rejected the command ({code})"
+        what = "has no such database" if "DB index" in message else f"rejected the command ({code})"
         return ConfigError(f"{name}: it {what}; it must be Redis 6.2 or newer, or Valkey")
     if isinstance(error, exceptions.TimeoutError):
         return Trouble("it does not answer", is_sure=is_sure)

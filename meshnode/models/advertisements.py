@@ -20,7 +20,7 @@ from meshnode.mesh import Request
 
 EVENT = "mesh.models"
 EVENT_BYTES = 512
-NAMED = 20  # maximum number of models listed in an unknown-model error
+MAX_MODELS_LISTED = 20  # maximum number of models listed in an unknown-model error
 
 #: ok: accepts requests. busy: rate-limited. failing: not responding. gone: no longer offered.
 OfferState: TypeAlias = Literal["ok", "busy", "failing", "gone"]
@@ -49,19 +49,19 @@ class Offer(msgspec.Struct, array_like=True, frozen=True):
     chooses: bool = False
 
 
-class Told(msgspec.Struct, array_like=True, frozen=True):
+class NodeOffers(msgspec.Struct, array_like=True, frozen=True):
     """The known offers of one node."""
 
     node_id: str
     offers: list[Offer]
 
 
-class WhatIsOffered(Request[list[Told]], array_like=True, frozen=True):
+class WhatIsOffered(Request[list[NodeOffers]], array_like=True, frozen=True):
     """Request for all offers a member knows, sent by a node that has just joined."""
 
     command: ClassVar[str] = "mesh.models.offered"
     channel: ClassVar[ChannelName] = "coordination"
-    reply: ClassVar[Any] = list[Told]
+    reply: ClassVar[Any] = list[NodeOffers]
 
 
 def next_version(version: int) -> int:
@@ -76,15 +76,21 @@ def no_such_model(model: str, offered: Iterable[str]) -> UnknownMethod:
         return UnknownMethod(f"no node offers a model {model!r}, nor any other; start one with --model NAME=URL")
 
     hint = did_you_mean(model, names, end=" ")
-    more = f", and {len(names) - NAMED} more: `meshnode models` lists them" if len(names) > NAMED else ""
-    return UnknownMethod(f"no node offers a model {model!r}; {hint}available: {', '.join(names[:NAMED])}{more}")
+    more = (
+        f", and {len(names) - MAX_MODELS_LISTED} more: `meshnode models` lists them"
+        if len(names) > MAX_MODELS_LISTED
+        else ""
+    )
+    return UnknownMethod(
+        f"no node offers a model {model!r}; {hint}available: {', '.join(names[:MAX_MODELS_LISTED])}{more}"
+    )
 
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(list[Offer]).decode
 
 
-def packed(offers: Iterable[Offer]) -> Iterator[bytes]:
+def pack_offers(offers: Iterable[Offer]) -> Iterator[bytes]:
     """Pack the offers into as few event payloads as possible."""
     room, batch = EVENT_BYTES - 3, b""
     count = 0
@@ -99,7 +105,7 @@ def packed(offers: Iterable[Offer]) -> Iterator[bytes]:
         yield _array(count) + batch
 
 
-def unpacked(payload: bytes) -> list[Offer]:
+def unpack_offers(payload: bytes) -> list[Offer]:
     """Decode an event payload. Raises one of `meshnode.core.decode_errors.UNDECODABLE`."""
     return _decode(payload)
 

@@ -16,13 +16,13 @@ from meshnode.models.json_bodies import encode, object_of
 from meshnode.models.providers import Provider
 from meshnode.models.request_types import Answer, Backend, Call, Form
 from meshnode.models.translation import anthropic_to_chat, responses_to_chat
-from meshnode.models.translation.stream import Translated, Translator
+from meshnode.models.translation.stream import TranslatedStream, Translator
 from meshnode.models.upstream_errors import error_of
 
 _NO_SUCH_PATH = frozenset({404, 405, 501})
 
 
-class _Way(NamedTuple):
+class _Converters(NamedTuple):
     """Converters between one API format and chat completions."""
 
     to_chat: Callable[[Mapping[str, Any]], dict[str, Any]]
@@ -30,53 +30,53 @@ class _Way(NamedTuple):
     events: Callable[[], Translator]
 
 
-_WAYS: dict[Form, _Way] = {
-    "messages": _Way(anthropic_to_chat.to_chat, anthropic_to_chat.from_chat, anthropic_to_chat.MessagesOfChat),
-    "responses": _Way(responses_to_chat.to_chat, responses_to_chat.from_chat, responses_to_chat.ResponsesOfChat),
+_CONVERTERS: dict[Form, _Converters] = {
+    "messages": _Converters(anthropic_to_chat.to_chat, anthropic_to_chat.from_chat, anthropic_to_chat.MessagesOfChat),
+    "responses": _Converters(responses_to_chat.to_chat, responses_to_chat.from_chat, responses_to_chat.ResponsesOfChat),
 }
 
 
 def backend_of(provider: Provider) -> Backend:
     """Wrap a provider as a backend that accepts every API format."""
-    spoken = set(provider.forms)
+    supported = set(provider.forms)
     known: set[Form] = {"chat", "embeddings"}  # formats that never fall back, whatever the response
 
-    async def ask(call: Call) -> Answer:
+    async def send(call: Call) -> Answer:
         return await (provider.stream(call) if call.stream else provider.generate(call))
 
     async def answer_any(call: Call) -> Answer:
         form = call.form
         if form == "embeddings":
-            if form not in spoken:
+            if form not in supported:
                 raise InvalidInput(f"the model {call.model!r} does not support embeddings; use an embedding model")
             return await provider.embed(call)
-        if form not in spoken:
-            return await _by_chat(ask, call)
-        answer = await ask(call)
+        if form not in supported:
+            return await _by_chat(send, call)
+        answer = await send(call)
         if form in known or answer.status not in _NO_SUCH_PATH:
             if answer.status < 400:
                 known.add(form)
             return answer
-        other = await _by_chat(ask, call)
+        other = await _by_chat(send, call)
         if other.status < 400:
-            spoken.discard(form)
+            supported.discard(form)
         return other
 
     return answer_any
 
 
-async def _by_chat(ask: Backend, call: Call) -> Answer:
-    way = _WAYS[call.form]
-    body = encode(way.to_chat(object_of(call.body)))
-    answer = await ask(msgspec.structs.replace(call, form="chat", body=body, headers={}))
+async def _by_chat(send: Backend, call: Call) -> Answer:
+    converters = _CONVERTERS[call.form]
+    body = encode(converters.to_chat(object_of(call.body)))
+    answer = await send(msgspec.structs.replace(call, form="chat", body=body, headers={}))
     if answer.body is None:
-        answer.through(lambda chunks: Translated(chunks, way.events()))
+        answer.through(lambda chunks: TranslatedStream(chunks, converters.events()))
         return answer
-    said = object_of(answer.body)
+    upstream = object_of(answer.body)
     if answer.status < 400:
-        told = way.from_chat(said)
+        translated = converters.from_chat(upstream)
     elif call.form == "messages":
-        told = anthropic_to_chat.refusal(answer.status, str(error_of(answer.body).get("message") or "refused"))
+        translated = anthropic_to_chat.error_body(answer.status, str(error_of(answer.body).get("message") or "refused"))
     else:
-        told = said
-    return Answer(answer.status, encode(told), headers=answer.headers, usage=answer.usage)
+        translated = upstream
+    return Answer(answer.status, encode(translated), headers=answer.headers, usage=answer.usage)

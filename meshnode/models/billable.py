@@ -10,7 +10,7 @@ from asyncio import CancelledError
 from contextvars import ContextVar
 
 from meshnode.errors import Closed, InvalidInput, Unreachable
-from meshnode.models.request_types import Answer, Backend, Call, Guard
+from meshnode.models.request_types import Answer, Backend, BackendMiddleware, Call
 
 
 class _Reached:
@@ -25,7 +25,7 @@ class _Reached:
 _reached: ContextVar[_Reached | None] = ContextVar("reached", default=None)
 
 
-def has_reached(a_model: bool) -> None:
+def mark_reached(a_model: bool) -> None:
     """Record whether the current request reached a model."""
     if (reached := _reached.get()) is not None:
         reached.a_model = a_model
@@ -39,7 +39,7 @@ class _Free(Unreachable):
         self.error = error
 
 
-def counts_if_asked(guard: Guard) -> Guard:
+def billable_only(middleware: BackendMiddleware) -> BackendMiddleware:
     """Wrap accounting middleware so that it only charges for billable requests. Errors propagate unchanged."""
 
     def around(backend: Backend) -> Backend:
@@ -57,7 +57,7 @@ def counts_if_asked(guard: Guard) -> Guard:
             finally:
                 _reached.reset(token)
 
-        counted = guard(ask)
+        counted = middleware(ask)
 
         async def answer(call: Call) -> Answer:
             try:

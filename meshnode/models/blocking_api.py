@@ -21,7 +21,7 @@ from meshnode.models.request_types import Backend
 T = TypeVar("T")
 #: Runs a coroutine on the model service's event loop, from any thread.
 Submit: TypeAlias = Callable[[Coroutine[Any, Any, Any]], "Future[Any]"]
-LOOK_UP_S = 0.25  # polling interval, because a thread blocked on a lock cannot be interrupted
+POLL_INTERVAL_S = 0.25  # polling interval, because a thread blocked on a lock cannot be interrupted
 _END = object()
 
 
@@ -86,7 +86,7 @@ def _result(future: Future[T]) -> T:
     try:
         while True:
             try:
-                return future.result(LOOK_UP_S)
+                return future.result(POLL_INTERVAL_S)
             except TimeoutError:
                 if future.done():
                     return future.result()

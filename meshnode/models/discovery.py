@@ -13,9 +13,9 @@ import msgspec
 from meshnode.core.config.models import ModelSettings, checked
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.errors import ConfigError, MeshError
-from meshnode.models.http_client import Server
+from meshnode.models.http_client import HttpConnectionPool
 
-USUAL = {"vLLM": 8000, "llama.cpp": 8080, "Ollama": 11434}
+DEFAULT_PORTS = {"vLLM": 8000, "llama.cpp": 8080, "Ollama": 11434}
 TIMEOUT_S = 2.0
 
 
@@ -40,7 +40,7 @@ async def discover(ports: Iterable[int]) -> dict[str, ModelSettings]:
 
 
 async def _names_at(port: int) -> list[str]:
-    server = Server(_base(port), {}, connect_timeout_s=TIMEOUT_S)
+    server = HttpConnectionPool(_base(port), {}, connect_timeout_s=TIMEOUT_S)
     try:
         async with asyncio.timeout(TIMEOUT_S):
             reply = await server.get("models")

@@ -8,20 +8,20 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Mapping
 
-from meshnode.core.tracing import Spans
+from meshnode.core.tracing import SpanRecorder
 from meshnode.errors import MeshError, UnknownMethod
-from meshnode.models.error_messages import SERVER, waits_for
+from meshnode.models.error_messages import SERVER, format_wait_reason
 from meshnode.models.middleware.hedging import Hedges, hedged
-from meshnode.models.middleware.retry import Patience, ask_until_answered
+from meshnode.models.middleware.retry import ModelRetryPolicy, request_with_retry
 from meshnode.models.middleware.single_flight import Cache, with_sharing
 from meshnode.models.request_types import Answer, Call
-from meshnode.models.retry_waiters import Waits
-from meshnode.models.routing import Place, Routes
+from meshnode.models.retry_waiters import RetryWaiters
+from meshnode.models.routing import ModelLoadBalancer, RoutableEndpoint
 from meshnode.models.tracing import answer_within, begin_span
-from meshnode.models.upstream_errors import is_busy, may_do_better_elsewhere, said_in
+from meshnode.models.upstream_errors import is_busy, should_fail_over, summarize_error
 
 
-class Ways:
+class ModelDispatcher:
     """Sends model requests to local or remote endpoints.
 
     own: returns a model's local endpoint. others: returns its remote endpoints by node id. names: returns live members'
@@ -30,110 +30,112 @@ class Ways:
 
     def __init__(
         self,
-        own: Callable[[str], Place | None],
-        others: Callable[[str], Mapping[str, Place]],
+        own: Callable[[str], RoutableEndpoint | None],
+        others: Callable[[str], Mapping[str, RoutableEndpoint]],
         names: Callable[[], Mapping[str, str]],
         cache: Cache | None,
-        spans: Spans | None,
+        spans: SpanRecorder | None,
     ) -> None:
-        self._own = own
-        self._others = others
+        self._local = own
+        self._remote = others
         self._names = names
         self._spans = spans
-        self._routes = Routes(own, others)
+        self._routes = ModelLoadBalancer(own, others)
         self._hedges: dict[str, Hedges] = {}
-        self._ask = with_sharing(self._ask_somebody, cache)
-        self.patience = Patience()
-        self.waits = Waits()
+        self._ask = with_sharing(self._dispatch, cache)
+        self.patience = ModelRetryPolicy()
+        self.waits = RetryWaiters()
 
     def ask(self, call: Call) -> Awaitable[Answer]:
         """Send a request to any endpoint of its model."""
         span = None if self._spans is None else begin_span(self._spans, call)
         return self._ask(call) if span is None else answer_within(span, self._ask, call)
 
-    async def ask_each(self, call: Call, unknown: Callable[[str], MeshError]) -> Answer:
+    async def try_each(self, call: Call, unknown: Callable[[str], MeshError]) -> Answer:
         """Try each endpoint once until one responds. Never backs off, since the caller can use another model."""
         # Skip model groups, or two groups could call each other in a cycle.
-        failed = [place for place in self.places_of(call.model) if place.offer().chooses]
+        failed = [target for target in self.endpoints_of(call.model) if target.offer().chooses]
         outcome: Answer | MeshError = unknown(call.model)
         if failed:
             outcome = UnknownMethod(f"{call.model} is itself a model group; list its models in any_of instead")
-        while (place := self._routes.choose(call, failed)) is not None:
-            failed.append(place)
+        while (target := self._routes.choose(call, failed)) is not None:
+            failed.append(target)
             try:
-                outcome = await self._whose(place, call.model).answer(call)
+                outcome = await self._named(target, call.model).answer(call)
             except MeshError as error:
                 outcome = error
                 continue
-            if not may_do_better_elsewhere(outcome.status):
+            if not should_fail_over(outcome.status):
                 break
         if isinstance(outcome, MeshError):
             raise outcome
         return outcome
 
-    def _whose(self, place: Place, model: str) -> _Whose:
-        return _Whose(place, f"{self._names().get(place.node_id, place.node_id)}/{model}")
+    def _named(self, target: RoutableEndpoint, model: str) -> _NamedEndpoint:
+        return _NamedEndpoint(target, f"{self._names().get(target.node_id, target.node_id)}/{model}")
 
-    def places_of(self, model: str) -> list[Place]:
+    def endpoints_of(self, model: str) -> list[RoutableEndpoint]:
         """Return all endpoints of a model."""
-        own = self._own(model)
-        return [*self._others(model).values(), *([own] if own is not None else [])]
+        own = self._local(model)
+        return [*self._remote(model).values(), *([own] if own is not None else [])]
 
-    async def _ask_somebody(self, call: Call) -> Answer:
+    async def _dispatch(self, call: Call) -> Answer:
         if self._routes.may_hedge(call.model):
-            asked: list[Place] = []
+            used: list[RoutableEndpoint] = []
             hedges = self._hedges.setdefault(call.model, Hedges())
-            return await hedged(lambda: self._ask_one(call, asked), lambda: self._ask_another(call, asked), hedges)
-        return await self._ask_one(call, None)
+            return await hedged(lambda: self._send_with_retry(call, used), lambda: self._send_hedge(call, used), hedges)
+        return await self._send_with_retry(call, None)
 
-    async def _ask_one(self, call: Call, asked: list[Place] | None) -> Answer:
-        def choose(failed: Collection[_Whose]) -> _Whose | None:
-            place = self._routes.choose(call, [one.place for one in failed])
-            if place is None:
+    async def _send_with_retry(self, call: Call, used: list[RoutableEndpoint] | None) -> Answer:
+        def choose(failed: Collection[_NamedEndpoint]) -> _NamedEndpoint | None:
+            target = self._routes.choose(call, [one.target for one in failed])
+            if target is None:
                 return None
-            if asked is not None:
-                asked.append(place)
-            tried.append(self._whose(place, call.model))
+            if used is not None:
+                used.append(target)
+            tried.append(self._named(target, call.model))
             return tried[-1]
 
         def pause(pause_s: float) -> Awaitable[None]:
             return self.waits.pause(call.model, tried[-1].refusal, pause_s)
 
-        tried: deque[_Whose] = deque(maxlen=1)
-        answer, _ = await ask_until_answered(call, choose, self.patience, pause)
+        tried: deque[_NamedEndpoint] = deque(maxlen=1)
+        answer, _ = await request_with_retry(call, choose, self.patience, pause)
         return answer
 
-    def _ask_another(self, call: Call, asked: list[Place]) -> Awaitable[Answer] | None:
-        place = self._routes.choose(call, asked)
-        if place is None or not place.is_free:
+    def _send_hedge(self, call: Call, used: list[RoutableEndpoint]) -> Awaitable[Answer] | None:
+        target = self._routes.choose(call, used)
+        if target is None or not target.is_free:
             return None
 
         async def ask() -> Answer:
-            return await self._whose(place, call.model).answer(call)
+            return await self._named(target, call.model).answer(call)
 
         return ask()
 
 
-class _Whose:
+class _NamedEndpoint:
     """Labels an endpoint's responses and errors with its name. refusal: the last failure, shown during backoff."""
 
-    __slots__ = ("endpoint", "place", "refusal")
+    __slots__ = ("endpoint", "refusal", "target")
 
-    def __init__(self, place: Place, endpoint: str) -> None:
-        self.place = place
+    def __init__(self, target: RoutableEndpoint, endpoint: str) -> None:
+        self.target = target
         self.endpoint = endpoint
         self.refusal = ""
 
     async def answer(self, call: Call) -> Answer:
         """Send the request to the endpoint."""
         try:
-            answer = await self.place.answer(call)
+            answer = await self.target.answer(call)
         except MeshError as error:
-            self.refusal = waits_for(self.endpoint, str(error))
+            self.refusal = format_wait_reason(self.endpoint, str(error))
             error.args = (f"{self.endpoint}: {error}",)
             raise
         if answer.status >= 400:
             does = "refuses calls" if is_busy(answer.status) else "fails"
-            self.refusal = waits_for(self.endpoint, f"{SERVER} {does} ({said_in(answer.status, answer.body or b'')})")
+            self.refusal = format_wait_reason(
+                self.endpoint, f"{SERVER} {does} ({summarize_error(answer.status, answer.body or b'')})"
+            )
         answer.endpoint = answer.endpoint or self.endpoint  # a model group has already set the endpoint it chose
         return answer

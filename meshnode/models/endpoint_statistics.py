@@ -8,14 +8,14 @@ from collections.abc import Callable
 from time import monotonic
 
 from meshnode.models.request_types import Answer, Backend, Call, Usage
-from meshnode.models.upstream_errors import is_busy, is_fault, is_locked
+from meshnode.models.upstream_errors import is_auth_error, is_busy, is_fault
 
-_FORGOTTEN_S = 30.0
+_DECAY_S = 30.0
 _UNSERVED = frozenset({401, 403, 404})  # wrong API key or model name: every request will fail
 _WEIGHT = 0.2  # weight of the newest sample in a moving average
 
 
-class Figures:
+class EndpointStatistics:
     """Statistics of one endpoint since it opened. Timings are moving averages, 0 if unknown."""
 
     def __init__(self, changed: Callable[[], None]) -> None:
@@ -25,29 +25,29 @@ class Figures:
         self.tokens_s = 0.0
         self._first_token_s = 0.0
         self._first_token_at = 0.0
-        self._locked_at = -math.inf
+        self._key_rejected_at = -math.inf
 
     @property
-    def is_locked(self) -> bool:
+    def is_key_rejected(self) -> bool:
         """Whether the server recently rejected this node's API key. Expires, so that the key is retried."""
-        return monotonic() - self._locked_at < _FORGOTTEN_S
+        return monotonic() - self._key_rejected_at < _DECAY_S
 
-    def forget_refusal(self) -> bool:
+    def clear_key_rejection(self) -> bool:
         """Clear a recorded API key rejection, and return whether there was one."""
-        was_locked, self._locked_at = self.is_locked, -math.inf
+        was_locked, self._key_rejected_at = self.is_key_rejected, -math.inf
         return was_locked
 
-    def answered_with(self, status: int) -> None:
+    def record_status(self, status: int) -> None:
         """Record a response status."""
-        if is_locked(status):
-            self._locked_at = monotonic()
+        if is_auth_error(status):
+            self._key_rejected_at = monotonic()
         elif status < 400:
-            self._locked_at = -math.inf
+            self._key_rejected_at = -math.inf
 
     @property
     def first_token_s(self) -> float:
         """Time to first token. Halves every 30 s without a sample, so that a once-slow endpoint is retried."""
-        return self._first_token_s * float(0.5 ** ((monotonic() - self._first_token_at) / _FORGOTTEN_S))
+        return self._first_token_s * float(0.5 ** ((monotonic() - self._first_token_at) / _DECAY_S))
 
     def first_token(self, took_s: float) -> None:
         """Record a stream's time to first token."""
@@ -66,7 +66,7 @@ class Figures:
         self.in_flight += 1
         self.changed()
 
-    def ended(self, asked_at: float, *, well: bool | None, usage: Usage | None = None) -> None:
+    def ended(self, started_at: float, *, well: bool | None, usage: Usage | None = None) -> None:
         """Record the end of a request. `well` is None if it ended without a response or a server fault."""
         self.in_flight -= 1
         if not self.in_flight and self._idle is not None and not self._idle.done():
@@ -74,27 +74,27 @@ class Figures:
         if well is not None:
             self.answered += well
             self.failed += not well
-        if usage is not None and usage.completion > 1 and (took_s := monotonic() - asked_at) > 0:
+        if usage is not None and usage.completion > 1 and (took_s := monotonic() - started_at) > 0:
             self.tokens_s = smoothed(self.tokens_s, usage.completion / took_s)
         self.changed()
 
 
-def with_figures(backend: Backend, figures: Figures) -> Backend:
+def with_statistics(backend: Backend, statistics: EndpointStatistics) -> Backend:
     """Wrap a backend to record statistics for each request."""
 
     async def answer_measured(call: Call) -> Answer:
-        figures.began()
-        asked_at = monotonic()
+        statistics.began()
+        started_at = monotonic()
         try:
             answer = await backend(call)
         except BaseException as error:
-            figures.ended(asked_at, well=False if is_fault(call, error) else None)
+            statistics.ended(started_at, well=False if is_fault(call, error) else None)
             raise
         if answer.body is None:
-            figures.first_token(monotonic() - asked_at)
-        figures.answered_with(answer.status)
+            statistics.first_token(monotonic() - started_at)
+        statistics.record_status(answer.status)
         well = answer.status < 500 and answer.status not in _UNSERVED and not is_busy(answer.status)
-        answer.when_read(lambda error, usage: figures.ended(asked_at, well=well and error is None, usage=usage))
+        answer.when_read(lambda error, usage: statistics.ended(started_at, well=well and error is None, usage=usage))
         return answer
 
     return answer_measured

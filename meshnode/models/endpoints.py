@@ -12,18 +12,18 @@ from meshnode.core.text.redaction import register_secret, url_secrets
 from meshnode.errors import ConfigError
 from meshnode.models.advertisements import Offer, OfferState, next_version
 from meshnode.models.api_fallback import backend_of
-from meshnode.models.billable import counts_if_asked
-from meshnode.models.endpoint_statistics import Figures, with_figures
+from meshnode.models.billable import billable_only
+from meshnode.models.endpoint_statistics import EndpointStatistics, with_statistics
 from meshnode.models.limits.prices import price_of
 from meshnode.models.middleware.circuit_breaker import Breaker, with_breaker
 from meshnode.models.middleware.redaction import with_redaction
 from meshnode.models.middleware.throttle import Throttle, with_throttle
 from meshnode.models.middleware.timeouts import with_time_limits
 from meshnode.models.providers import Findable, provider_of
-from meshnode.models.request_types import Answer, Backend, Call, Guard, Usage
+from meshnode.models.request_types import Answer, Backend, BackendMiddleware, Call, Usage
 
-TRY_S = 1.0  # delay before the first health probe of a failing server; doubles each time
-TRY_MAX_S = 30.0
+PROBE_DELAY_S = 1.0  # delay before the first health probe of a failing server; doubles each time
+MAX_PROBE_DELAY_S = 30.0
 
 
 class Endpoint:
@@ -33,7 +33,12 @@ class Endpoint:
     """
 
     def __init__(
-        self, name: str, settings: ModelSettings, node_id: str, changed: Callable[[], None], guard: Guard | None = None
+        self,
+        name: str,
+        settings: ModelSettings,
+        node_id: str,
+        changed: Callable[[], None],
+        guard: BackendMiddleware | None = None,
     ) -> None:
         self.name = name
         self.node_id = node_id
@@ -44,11 +49,11 @@ class Endpoint:
             self._provider = provider_of(settings, self._key)
         except ConfigError as error:
             raise ConfigError(f"models.{name}: {error}") from None
-        self.figures = Figures(changed)
+        self.figures = EndpointStatistics(changed)
         self._price = price_of(name, settings)
         self._throttle = Throttle(settings.parallel)
         self._breaker = Breaker(opened=self._failed)
-        self._finding_out: asyncio.Task[None] | None = None
+        self._probe_task: asyncio.Task[None] | None = None
         self._version = 0
         self.on_answered: Callable[[float, float, float], None] | None = None
         limited = with_time_limits(
@@ -58,25 +63,27 @@ class Endpoint:
             total_s=settings.timeout_s,
         )
         if guard is not None:
-            limited = counts_if_asked(guard)(limited)
+            limited = billable_only(guard)(limited)
         limited = self._with_pace(limited)
-        self._backend = with_figures(with_breaker(with_throttle(limited, self._throttle), self._breaker), self.figures)
+        self._backend = with_statistics(
+            with_breaker(with_throttle(limited, self._throttle), self._breaker), self.figures
+        )
 
     def _with_pace(self, backend: Backend) -> Backend:
         """Report each successful request's concurrency, duration and tokens to `on_answered`."""
 
         async def answer(call: Call) -> Answer:
-            at_once, asked_at = self._throttle.running, time.monotonic()
+            running, started_at = self._throttle.running, time.monotonic()
             answer = await backend(call)
 
-            def over(error: BaseException | None, usage: Usage | None) -> None:
+            def on_done(error: BaseException | None, usage: Usage | None) -> None:
                 if error is None and answer_status < 400 and self.on_answered is not None:
                     tokens = 1 if usage is None else usage.completion or usage.prompt or 1
-                    beside = (at_once + self._throttle.running) / 2
-                    self.on_answered(max(1.0, beside), time.monotonic() - asked_at, tokens)
+                    concurrency = (running + self._throttle.running) / 2
+                    self.on_answered(max(1.0, concurrency), time.monotonic() - started_at, tokens)
 
             answer_status = answer.status  # the callback must not keep the response alive
-            answer.when_read(over)
+            answer.when_read(on_done)
             return answer
 
         return answer
@@ -103,23 +110,23 @@ class Endpoint:
     @property
     def state(self) -> OfferState:
         """The server's health, as advertised."""
-        if self._breaker.is_open or self.figures.is_locked:
+        if self._breaker.is_open or self.figures.is_key_rejected:
             return "failing"
         return "busy" if self._throttle.is_paused else "ok"
 
     @property
     def is_free(self) -> bool:
         """Whether the endpoint is healthy and has a free slot."""
-        return self.figures.in_flight < self._places and self.state == "ok"
+        return self.figures.in_flight < self._slots and self.state == "ok"
 
     @property
-    def _places(self) -> int:
+    def _slots(self) -> int:
         """The adaptive concurrency limit, at most the configured one."""
         return int(self._throttle.allowed)
 
     def try_again(self) -> bool:
         """Clear the cooldown, circuit breaker and key rejection. Return whether any was active."""
-        found = self._throttle.forget_rest(), self._breaker.forget(), self.figures.forget_refusal()
+        found = self._throttle.clear_cooldown(), self._breaker.reset(), self.figures.clear_key_rejection()
         return any(found)
 
     def offer(self) -> Offer:
@@ -130,7 +137,7 @@ class Endpoint:
             self.name,
             self._version,
             self.state,
-            self._places,
+            self._slots,
             figures.in_flight,
             round(figures.first_token_s * 1000, 1),
             round(figures.tokens_s, 1),
@@ -148,16 +155,16 @@ class Endpoint:
     def _failed(self) -> None:
         """Start health probes: routing avoids a failing endpoint, so requests may not reveal its recovery."""
         self.figures.changed()
-        if isinstance(self._provider, Findable) and (self._finding_out is None or self._finding_out.done()):
-            self._finding_out = asyncio.get_running_loop().create_task(self._find_out(self._provider))
+        if isinstance(self._provider, Findable) and (self._probe_task is None or self._probe_task.done()):
+            self._probe_task = asyncio.get_running_loop().create_task(self._probe(self._provider))
 
-    async def _find_out(self, provider: Findable) -> None:
-        pause_s = TRY_S
+    async def _probe(self, provider: Findable) -> None:
+        pause_s = PROBE_DELAY_S
         while self._breaker.is_open:
             await asyncio.sleep(pause_s)
-            pause_s = backoff_delay(pause_s, TRY_MAX_S)
+            pause_s = backoff_delay(pause_s, MAX_PROBE_DELAY_S)
             if await provider.is_there():
-                self._breaker.seems_well()
+                self._breaker.half_open()
                 self.figures.changed()
 
     async def retire(self) -> None:
@@ -169,7 +176,7 @@ class Endpoint:
 
     async def aclose(self) -> None:
         """Stop health probes and close the provider."""
-        if self._finding_out is not None:
-            self._finding_out.cancel()
-            await asyncio.wait([self._finding_out])
+        if self._probe_task is not None:
+            self._probe_task.cancel()
+            await asyncio.wait([self._probe_task])
         await self._provider.aclose()

@@ -14,42 +14,47 @@ _AGAIN = "; it is asked again in "
 _NO_PATH = ("", "not found", "status 404")
 
 
-def refused(endpoint: str, status: int, said: str, *, again_s: float = 0.0, tried_s: float = 0.0) -> str:
+def format_upstream_error(
+    endpoint: str, status: int, message: str, *, again_s: float = 0.0, tried_s: float = 0.0
+) -> str:
     """Format an upstream error. again_s: time until the next attempt. tried_s: time spent retrying."""
     node, _, model = endpoint.partition("/")
-    said = " ".join(said.split())[:500]
-    if status == 404 and model and "model" in said.lower():
-        said = f"its server has no such model; correct `model` in [models.{model}] ({said})"
-    elif status == 404 and model and said.lower().rstrip(".") in _NO_PATH:
-        said = f"its server has no such path (404); correct `base` in [models.{model}], most end in /v1"
-    return f"{endpoint or 'the model server'}: {said or f'status {status}'}{rest(again_s, node)}{tried(tried_s)}"
+    message = " ".join(message.split())[:500]
+    if status == 404 and model and "model" in message.lower():
+        message = f"its server has no such model; correct `model` in [models.{model}] ({message})"
+    elif status == 404 and model and message.lower().rstrip(".") in _NO_PATH:
+        message = f"its server has no such path (404); correct `base` in [models.{model}], most end in /v1"
+    return (
+        f"{endpoint or 'the model server'}: "
+        f"{message or f'status {status}'}{format_cooldown(again_s, node)}{format_retry_time(tried_s)}"
+    )
 
 
-def waits_for(endpoint: str, said: str) -> str:
+def format_wait_reason(endpoint: str, message: str) -> str:
     """Format a wait reason without the countdown: "small on b refuses calls (429: Rate limit reached)"."""
     node, _, model = endpoint.partition("/")
-    said = said.partition(_AGAIN)[0]
-    return f"{model} on {node}{said.removeprefix(SERVER) if said.startswith(SERVER) else f': {said}'}"
+    message = message.partition(_AGAIN)[0]
+    return f"{model} on {node}{message.removeprefix(SERVER) if message.startswith(SERVER) else f': {message}'}"
 
 
-def tried(took_s: float) -> str:
+def format_retry_time(took_s: float) -> str:
     """Format the time spent retrying; empty if under a second."""
-    return f"; tried for {lasting(took_s)}" if took_s >= 1 else ""
+    return f"; tried for {format_duration(took_s)}" if took_s >= 1 else ""
 
 
-def rest(again_s: float, node: str = "") -> str:
+def format_cooldown(again_s: float, node: str = "") -> str:
     """Format a cooldown and how to clear it on `node`; empty if it is short."""
     if again_s < LONG_S:
         return ""
-    return f"{again(again_s)}, or after `meshnode models reload` on {node or 'its node'}"
+    return f"{format_retry_delay(again_s)}, or after `meshnode models reload` on {node or 'its node'}"
 
 
-def again(again_s: float) -> str:
+def format_retry_delay(again_s: float) -> str:
     """Format the delay until the next attempt."""
-    return f"{_AGAIN}{lasting(again_s)}"
+    return f"{_AGAIN}{format_duration(again_s)}"
 
 
-def lasting(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
     """Format a duration: "7.4 s", "9 min 54 s", "2 h 5 min"."""
     if seconds < LONG_S:
         return f"{seconds:.1f} s"

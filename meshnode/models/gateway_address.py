@@ -30,7 +30,7 @@ class _Run:
         self.names = names
 
 
-class RunningHere:
+class RunningPrograms:
     """Tracks the programs running in this worker process. Each entry lives as long as its context.
 
     A thread started by a program has a fresh context, so its requests are attributed to the names that all running
@@ -40,13 +40,13 @@ class RunningHere:
     def __init__(self) -> None:
         self._here: ContextVar[_Run | None] = ContextVar("running_here", default=None)
         self._all: WeakSet[_Run] = WeakSet()
-        self._changing = threading.Lock()
+        self._lock = threading.Lock()
 
     def set(self, names: Names) -> None:
         """Register the program running in the current context."""
         run = _Run(names)
         self._here.set(run)
-        with self._changing:
+        with self._lock:
             self._all.add(run)
 
     def get(self) -> Names | None:
@@ -56,9 +56,9 @@ class RunningHere:
 
     def common(self) -> Names:
         """Return the names shared by all running programs, with "" where they differ."""
-        with self._changing:
+        with self._lock:
             names = [run.names for run in self._all]
-        program, run, mark = ({one[place] for one in names} for place in range(3))
+        program, run, mark = ({one[index] for one in names} for index in range(3))
         return _only(program), _only(run), _only(mark)
 
 
@@ -66,26 +66,26 @@ def _only(found: set[str]) -> str:
     return found.pop() if len(found) == 1 else ""
 
 
-running_here = RunningHere()
+running_here = RunningPrograms()
 
 
-class Reach(msgspec.Struct, frozen=True):
+class GatewayAddress(msgspec.Struct, frozen=True):
     """A gateway's API key and its base URL for OpenAI clients, e.g. "http://127.0.0.1:7705/v1"."""
 
     base: str
     key: str
 
     @classmethod
-    def at(cls, http: str, key: str) -> Reach:
+    def at(cls, http: str, key: str) -> GatewayAddress:
         """Return the gateway address of a node that serves HTTP at "host:port"."""
         return cls(f"http://{http}/v1", key)
 
     @property
     def environment(self) -> Mapping[str, str]:
         """Variables for the environment of worker processes."""
-        return {BASE_VARIABLE: self.base, KEY_VARIABLE: self.key, **self.past_proxies()}
+        return {BASE_VARIABLE: self.base, KEY_VARIABLE: self.key, **self.no_proxy_environment()}
 
-    def past_proxies(self) -> Mapping[str, str]:
+    def no_proxy_environment(self) -> Mapping[str, str]:
         """Return variables that make clients bypass HTTP_PROXY for the gateway and localhost.
 
         Empty if no proxy is configured.
@@ -94,8 +94,8 @@ class Reach(msgspec.Struct, frozen=True):
 
     def key_for(self, *, user: str = "", program: str = "", run: str = "", mark: str = "") -> str:
         """Return the API key with an attribution suffix, used for limits and spend reports."""
-        told = {"user": user, "program": program, "run": run, "mark": mark}
-        return f"{self.key}/{urlencode({name: value for name, value in told.items() if value})}".rstrip("/")
+        attribution = {"user": user, "program": program, "run": run, "mark": mark}
+        return f"{self.key}/{urlencode({name: value for name, value in attribution.items() if value})}".rstrip("/")
 
     def __repr__(self) -> str:
         return f"Reach({self.base!r})"  # without the key: it may end up in a log
@@ -115,7 +115,7 @@ def past_proxies(*hosts: str) -> Mapping[str, str]:
     return {"NO_PROXY": value, "no_proxy": value}
 
 
-def reach_here() -> Reach:
+def worker_gateway_address() -> GatewayAddress:
     """Return this worker's gateway address. Raises AppError outside a worker."""
     base, key = os.environ.get(BASE_VARIABLE), os.environ.get(KEY_VARIABLE)
     if not base or not key:
@@ -123,4 +123,4 @@ def reach_here() -> Reach:
             "no model gateway is available in this process: run the program on a node that serves "
             "HTTP, connect first (meshnode.connect), or use the output of `meshnode models env`"
         )
-    return Reach(base, key)
+    return GatewayAddress(base, key)

@@ -20,23 +20,23 @@ import httptools
 from meshnode.core.text.redaction import hide_in_text
 from meshnode.errors import ConfigError, MeshError, MeshTimeout, RemoteError, TooLarge, Unreachable
 from meshnode.models import http_proxy
-from meshnode.models.billable import has_reached
+from meshnode.models.billable import mark_reached
 
 MAX_BODY_BYTES = 64 * 1024 * 1024
 MAX_HEAD_BYTES = 64 * 1024
-THERE_S = 5.0
+PROBE_TIMEOUT_S = 5.0
 IDLE_S = 50.0  # many servers and routers drop connections that are idle for a minute
 _PAUSE_BYTES = 256 * 1024  # unread stream data above which reading pauses
 _EVENTS = "text/event-stream"
 
 
-class Stream:
+class ResponseBodyStream:
     """A streamed response body. Data that arrives between two reads is returned as one chunk."""
 
-    __slots__ = ("_bytes", "_ended", "_error", "_line", "_pieces", "_waiter")
+    __slots__ = ("_bytes", "_connection", "_ended", "_error", "_pieces", "_waiter")
 
-    def __init__(self, line: Line) -> None:
-        self._line: Line | None = line  # None once the response has ended
+    def __init__(self, connection: HttpConnection) -> None:
+        self._connection: HttpConnection | None = connection  # None once the response has ended
         self._pieces: list[bytes] = []
         self._bytes = 0
         self._ended = False
@@ -59,8 +59,8 @@ class Stream:
                 self._waiter = None
         piece = self._pieces[0] if len(self._pieces) == 1 else b"".join(self._pieces)
         self._pieces.clear()
-        if self._bytes > _PAUSE_BYTES and self._line is not None:
-            self._line.resume()
+        if self._bytes > _PAUSE_BYTES and self._connection is not None:
+            self._connection.resume()
         self._bytes = 0
         return piece
 
@@ -68,13 +68,13 @@ class Stream:
         """Stop reading, and abort the connection if the response is incomplete."""
         self._pieces.clear()
         self._ended = True
-        if self._line is not None:
-            self._line.hang_up()
-            self._line = None
+        if self._connection is not None:
+            self._connection.abort()
+            self._connection = None
 
     def __del__(self) -> None:
-        if self._line is not None:
-            self._line.hang_up()
+        if self._connection is not None:
+            self._connection.abort()
 
     def feed(self, pieces: list[bytes]) -> bool:
         """Buffer received data. Return False if reading should pause."""
@@ -85,7 +85,7 @@ class Stream:
 
     def end(self, error: Exception | None = None) -> None:
         """Mark the end of the stream, optionally with an error."""
-        self._line, self._ended, self._error = None, True, error
+        self._connection, self._ended, self._error = None, True, error
         self._wake()
 
     def _wake(self) -> None:
@@ -93,38 +93,40 @@ class Stream:
             self._waiter.set_result(None)
 
 
-class Reply:
+class UpstreamResponse:
     """An HTTP response: buffered in `body`, or a `stream` of server-sent events. Header names are lowercase."""
 
     __slots__ = ("body", "headers", "status", "stream")
 
-    def __init__(self, status: int, headers: dict[str, str], body: bytes | None, stream: Stream | None) -> None:
+    def __init__(
+        self, status: int, headers: dict[str, str], body: bytes | None, stream: ResponseBodyStream | None
+    ) -> None:
         self.status = status
         self.headers = headers
         self.body = body
         self.stream = stream
 
 
-class Line(asyncio.Protocol):
+class HttpConnection(asyncio.Protocol):
     """An HTTP connection with at most one request in flight."""
 
-    def __init__(self, server: Server) -> None:
+    def __init__(self, server: HttpConnectionPool) -> None:
         self._server = server
         self._parser = httptools.HttpResponseParser(self)
         self._transport: asyncio.Transport | None = None
-        self._reply: asyncio.Future[Reply] | None = None  # resolved by the first chunk or the full body
-        self._stream: Stream | None = None
+        self._reply: asyncio.Future[UpstreamResponse] | None = None  # resolved by the first chunk or the full body
+        self._stream: ResponseBodyStream | None = None
         self._status = 0
         self._headers: dict[str, str] = {}
         self._in_head = False
         self._head_bytes = 0
         self._body: list[bytes] = []
         self._body_bytes = 0
-        self._under_way = False
+        self._in_flight = False
         self._complete = False
-        self._keep = False
+        self._keep_alive = False
         self._ends_by_closing = False
-        self.heard = False  # whether any response bytes have arrived
+        self.received_data = False  # whether any response bytes have arrived
         self.idle_since = 0.0
 
     @property
@@ -132,7 +134,7 @@ class Line(asyncio.Protocol):
         """Whether the connection is still open."""
         return self._transport is not None and not self._transport.is_closing()
 
-    def ask(self, request: bytes, reply: asyncio.Future[Reply]) -> None:
+    def send(self, request: bytes, reply: asyncio.Future[UpstreamResponse]) -> None:
         """Send a request and resolve `reply` with the response."""
         assert self._transport is not None
         self._reply, self._stream = reply, None
@@ -140,12 +142,12 @@ class Line(asyncio.Protocol):
         self._body.clear()
         self._head_bytes = self._body_bytes = 0
         self._in_head = True
-        self._under_way, self._complete, self.heard = True, False, False
+        self._in_flight, self._complete, self.received_data = True, False, False
         self._transport.write(request)
 
-    def hang_up(self) -> None:
+    def abort(self) -> None:
         """Close the connection immediately, dropping any in-flight request."""
-        self._under_way = False
+        self._in_flight = False
         if self._transport is not None:
             self._transport.abort()
 
@@ -162,10 +164,10 @@ class Line(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Parse received bytes and forward stream data immediately."""
-        if not self._under_way:
-            self.hang_up()  # unsolicited data
+        if not self._in_flight:
+            self.abort()  # unsolicited data
             return
-        self.heard = True
+        self.received_data = True
         try:
             self._parser.feed_data(data)
         except httptools.HttpParserError as error:
@@ -183,20 +185,20 @@ class Line(asyncio.Protocol):
             if not self._stream.feed(self._body) and not self._complete and self._transport is not None:
                 self._transport.pause_reading()
             self._body.clear()
-            self._answer(None, self._stream)
+            self._resolve(None, self._stream)
         if self._complete:
-            self._finish(keep=self._keep)
+            self._finish(keep=self._keep_alive)
 
     def connection_lost(self, error: Exception | None) -> None:
         """Complete a close-delimited response, or fail the in-flight request."""
         self._transport = None
         self._server.lost(self)
-        if not self._under_way:
+        if not self._in_flight:
             return
         if self._ends_by_closing and error is None:
             self._finish(keep=False)
         else:
-            what = "hung up in the middle of its answer" if self.heard else "hung up without an answer"
+            what = "hung up in the middle of its answer" if self.received_data else "hung up without an answer"
             self._fail(self._server.fault(what, "broken_off"))
 
     # Parser callbacks.
@@ -212,7 +214,7 @@ class Line(asyncio.Protocol):
         self._status = self._parser.get_status_code()
         self._ends_by_closing = "content-length" not in headers and "transfer-encoding" not in headers
         if self._status == 200 and headers.get("content-type", "").startswith(_EVENTS):
-            self._stream = Stream(self)
+            self._stream = ResponseBodyStream(self)
 
     def on_body(self, body: bytes) -> None:
         """Buffer a body chunk, enforcing the size limit."""
@@ -225,42 +227,42 @@ class Line(asyncio.Protocol):
     def on_message_complete(self) -> None:
         """Mark the response complete, unless it is an interim (1xx) response."""
         self._complete = self._status >= 200
-        self._keep = self._parser.should_keep_alive()  # the parser resets after this callback
+        self._keep_alive = self._parser.should_keep_alive()  # the parser resets after this callback
         if not self._complete:
             self._headers, self._in_head = {}, True
 
     # Internals.
 
-    def _answer(self, body: bytes | None, stream: Stream | None) -> None:
+    def _resolve(self, body: bytes | None, stream: ResponseBodyStream | None) -> None:
         reply, self._reply = self._reply, None
         if reply is not None and not reply.done():
-            reply.set_result(Reply(self._status, self._headers, body, stream))
+            reply.set_result(UpstreamResponse(self._status, self._headers, body, stream))
 
     def _finish(self, *, keep: bool) -> None:
-        self._under_way = False
+        self._in_flight = False
         stream, self._stream = self._stream, None
         if stream is not None:
             stream.end()
-            self._answer(None, stream)
+            self._resolve(None, stream)
         else:
-            self._answer(b"".join(self._body), None)
+            self._resolve(b"".join(self._body), None)
         if keep:
             self._server.free(self)
         elif self._transport is not None:
             self._transport.close()
 
     def _fail(self, error: MeshError) -> None:
-        self._under_way = False
+        self._in_flight = False
         stream, self._stream = self._stream, None
         reply, self._reply = self._reply, None
         if reply is not None and not reply.done():
             reply.set_exception(error)
         elif stream is not None:
             stream.end(error)
-        self.hang_up()
+        self.abort()
 
 
-class Server:
+class HttpConnectionPool:
     """Connection pool for one model server. Paths are relative to `base`, "http(s)://host[:port]/path".
 
     headers: sent with each request. Raises ConfigError for an invalid URL.
@@ -290,28 +292,28 @@ class Server:
             **headers,
         }
         self._fixed = _lines(fixed)
-        self._idle: list[Line] = []
-        self._lines: set[Line] = set()
+        self._idle: list[HttpConnection] = []
+        self._connections: set[HttpConnection] = set()
         self._closed = False
 
-    async def post(self, path: str, body: bytes, headers: Mapping[str, str] | None = None) -> Reply:
+    async def post(self, path: str, body: bytes, headers: Mapping[str, str] | None = None) -> UpstreamResponse:
         """Send a POST request. Return at the first chunk of a stream, or else with the full body.
 
         Raises Unreachable, MeshTimeout (connect timeout), TooLarge, or RemoteError (`code` "broken_off" or
         "bad_answer"). Cancellation closes the connection.
         """
         head = f"POST {self._path}/{path}{self._query} HTTP/1.1\r\ncontent-length: {len(body)}\r\n"
-        return await self._ask(head.encode("latin-1") + self._fixed + _lines(headers or {}) + b"\r\n" + body)
+        return await self._request(head.encode("latin-1") + self._fixed + _lines(headers or {}) + b"\r\n" + body)
 
-    async def get(self, path: str) -> Reply:
+    async def get(self, path: str) -> UpstreamResponse:
         """Send a GET request. Raises the same errors as `post`."""
         head = f"GET {self._path}/{path}{self._query} HTTP/1.1\r\n"
-        return await self._ask(head.encode("latin-1") + self._fixed + b"\r\n")
+        return await self._request(head.encode("latin-1") + self._fixed + b"\r\n")
 
     async def is_there(self) -> bool:
         """Probe the server with a free request; any status below 500 counts as healthy."""
         try:
-            async with asyncio.timeout(THERE_S):
+            async with asyncio.timeout(PROBE_TIMEOUT_S):
                 return (await self.get("models")).status < 500
         except (MeshError, TimeoutError):
             return False
@@ -319,52 +321,54 @@ class Server:
     async def aclose(self) -> None:
         """Abort all connections. Further requests raise `Unreachable`."""
         self._closed = True
-        for line in list(self._lines):
-            line.hang_up()
+        for connection in list(self._connections):
+            connection.abort()
 
-    async def _ask(self, request: bytes) -> Reply:
+    async def _request(self, request: bytes) -> UpstreamResponse:
         while True:
-            line = self._kept()
-            was_kept = line is not None
-            if line is None:
-                has_reached(a_model=False)
-                line = await self._connected()
-            reply: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
-            has_reached(a_model=True)
-            line.ask(request, reply)
+            connection = self._take_idle()
+            reused = connection is not None
+            if connection is None:
+                mark_reached(a_model=False)
+                connection = await self._connect()
+            reply: asyncio.Future[UpstreamResponse] = asyncio.get_running_loop().create_future()
+            mark_reached(a_model=True)
+            connection.send(request, reply)
             try:
                 return await reply
             except RemoteError as error:
                 if error.code == "bad_answer":
-                    has_reached(a_model=False)
+                    mark_reached(a_model=False)
                 # Retry if the server closed a pooled connection just as we reused it: it never saw the request.
-                if not was_kept or line.heard:
+                if not reused or connection.received_data:
                     raise
             except asyncio.CancelledError:
-                line.hang_up()
+                connection.abort()
                 raise
 
-    def _kept(self) -> Line | None:
+    def _take_idle(self) -> HttpConnection | None:
         oldest = asyncio.get_running_loop().time() - IDLE_S
         while self._idle:
-            line = self._idle.pop()
-            if line.usable and line.idle_since > oldest:
-                return line
-            line.hang_up()
+            connection = self._idle.pop()
+            if connection.usable and connection.idle_since > oldest:
+                return connection
+            connection.abort()
         return None
 
-    async def _connected(self) -> Line:
+    async def _connect(self) -> HttpConnection:
         if self._closed:
             raise Unreachable(f"{self.origin} is no longer offered here")
         loop = asyncio.get_running_loop()
         try:
             async with asyncio.timeout(self._connect_timeout_s):
                 if self._proxy is None:
-                    _, line = await loop.create_connection(lambda: Line(self), self._host, self._port, ssl=self._ssl)
+                    _, connection = await loop.create_connection(
+                        lambda: HttpConnection(self), self._host, self._port, ssl=self._ssl
+                    )
                 else:
-                    way = await http_proxy.connected(self._proxy, self._host, self._port)
-                    _, line = await loop.create_connection(
-                        lambda: Line(self), sock=way, ssl=self._ssl, server_hostname=self._host
+                    tunnel = await http_proxy.open_tunnel(self._proxy, self._host, self._port)
+                    _, connection = await loop.create_connection(
+                        lambda: HttpConnection(self), sock=tunnel, ssl=self._ssl, server_hostname=self._host
                     )
         except TimeoutError:
             raise MeshTimeout(f"{self.origin}: no connection within {self._connect_timeout_s:g} s") from None
@@ -372,21 +376,21 @@ class Server:
             raise Unreachable(f"{self.origin}: {error.reason or 'TLS failed'}") from None
         except OSError as error:
             raise Unreachable(f"{self.origin}: {error.strerror or error}") from None
-        self._lines.add(line)
-        return line
+        self._connections.add(connection)
+        return connection
 
     # Connection callbacks.
 
-    def free(self, line: Line) -> None:
+    def free(self, connection: HttpConnection) -> None:
         """Return a connection to the pool."""
-        line.idle_since = asyncio.get_running_loop().time()
-        self._idle.append(line)
+        connection.idle_since = asyncio.get_running_loop().time()
+        self._idle.append(connection)
 
-    def lost(self, line: Line) -> None:
+    def lost(self, connection: HttpConnection) -> None:
         """Remove a closed connection from the pool."""
-        self._lines.discard(line)
-        if line in self._idle:
-            self._idle.remove(line)
+        self._connections.discard(connection)
+        if connection in self._idle:
+            self._idle.remove(connection)
 
     def fault(self, what: str, code: str) -> RemoteError:
         """Build the error for an invalid or incomplete response."""

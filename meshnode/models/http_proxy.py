@@ -18,28 +18,32 @@ def proxy_to(host: str) -> str | None:
     return None if proxy_bypass(host) else getproxies().get("https")
 
 
-async def connected(proxy: str, host: str, port: int) -> socket.socket:
+async def open_tunnel(proxy: str, host: str, port: int) -> socket.socket:
     """Open a tunnel to the host through the proxy. Raises Unreachable or OSError."""
     loop = asyncio.get_running_loop()
     parts = urlsplit(proxy if "//" in proxy else f"//{proxy}")
     (family, _, _, _, address), *_ = await loop.getaddrinfo(parts.hostname, parts.port or 8080, type=socket.SOCK_STREAM)
-    way = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
+    sock = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
     try:
-        way.setblocking(False)
-        await loop.sock_connect(way, address)
+        sock.setblocking(False)
+        await loop.sock_connect(sock, address)
         head = f"CONNECT {host}:{port} HTTP/1.1\r\nhost: {host}:{port}\r\n"
         if parts.username is not None:
-            who = f"{unquote(parts.username)}:{unquote(parts.password or '')}"
-            head += f"proxy-authorization: Basic {b64encode(who.encode()).decode()}\r\n"
-        await loop.sock_sendall(way, f"{head}\r\n".encode())
-        said = b""
+            credentials = f"{unquote(parts.username)}:{unquote(parts.password or '')}"
+            head += f"proxy-authorization: Basic {b64encode(credentials.encode()).decode()}\r\n"
+        await loop.sock_sendall(sock, f"{head}\r\n".encode())
+        response = b""
         # Read byte by byte, because data after the blank line belongs to the tunnel.
-        while not said.endswith(b"\r\n\r\n") and len(said) < _HEAD_BYTES and (more := await loop.sock_recv(way, 1)):
-            said += more
-        if said.split(b" ", 2)[1:2] != [b"200"]:
-            status = said.partition(b"\r\n")[0].decode("latin-1")[:100] or "connection closed"
+        while (
+            not response.endswith(b"\r\n\r\n")
+            and len(response) < _HEAD_BYTES
+            and (more := await loop.sock_recv(sock, 1))
+        ):
+            response += more
+        if response.split(b" ", 2)[1:2] != [b"200"]:
+            status = response.partition(b"\r\n")[0].decode("latin-1")[:100] or "connection closed"
             raise Unreachable(f"the proxy {parts.hostname} refused to connect to {host}: {status}")
     except BaseException:
-        way.close()
+        sock.close()
         raise
-    return way
+    return sock

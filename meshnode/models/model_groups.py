@@ -16,38 +16,38 @@ import msgspec
 from meshnode.core.config.models import ModelSettings
 from meshnode.errors import MeshError
 from meshnode.models.advertisements import Offer, OfferState, next_version
-from meshnode.models.endpoint_statistics import Figures, with_figures
+from meshnode.models.endpoint_statistics import EndpointStatistics, with_statistics
 from meshnode.models.request_types import Answer, Call, Usage
-from meshnode.models.upstream_errors import may_do_better_elsewhere
+from meshnode.models.upstream_errors import should_fail_over
 
-TRY_S = 20.0  # explore a model this long after its last request
-TRY_ONE_IN = 20  # at most one in this many requests explores
-FIRST = 3  # explore sooner until a model has this many samples
+EXPLORE_INTERVAL_S = 20.0  # explore a model this long after its last request
+EXPLORE_ONE_IN = 20  # at most one in this many requests explores
+MIN_SAMPLES = 3  # explore sooner until a model has this many samples
 WEIGHT = 0.15  # weight of the newest sample in a moving average
 OLD_WEIGHT = 0.5  # weight when the previous sample is old
 
 
-class Seen:
+class GroupMemberStatistics:
     """Moving averages for one group member: latency (`took_s`), cost (`usd`) and failure rate (`failed`)."""
 
     def __init__(self) -> None:
         self.calls = 0
         self.took_s = self.usd = self.failed = 0.0
-        self.at = -TRY_S
-        self._under_way: deque[float] = deque()
+        self.at = -EXPLORE_INTERVAL_S
+        self._in_flight: deque[float] = deque()
 
     def began(self, at: float) -> None:
         """Record the start of a request."""
         self.at = at
-        self._under_way.append(at)
+        self._in_flight.append(at)
 
     def ended(self, began: float, at: float, *, well: bool | None, usd: float = 0.0) -> None:
         """Record the end of a request. `well` is None if the outcome says nothing about the model."""
-        self._under_way.remove(began)
+        self._in_flight.remove(began)
         if well is None:
             return
         self.calls += 1
-        weight = max(1 / self.calls, OLD_WEIGHT if began - self.at > TRY_S / 2 else WEIGHT)
+        weight = max(1 / self.calls, OLD_WEIGHT if began - self.at > EXPLORE_INTERVAL_S / 2 else WEIGHT)
         self.failed += weight * ((not well) - self.failed)
         if well:
             self.took_s += weight * (at - began - self.took_s)
@@ -55,10 +55,10 @@ class Seen:
 
     def took(self, now: float) -> float:
         """Return the average latency, or the age of the oldest in-flight request if that is higher."""
-        return max(self.took_s, now - self._under_way[0]) if self._under_way else self.took_s
+        return max(self.took_s, now - self._in_flight[0]) if self._in_flight else self.took_s
 
 
-class Chooser:
+class ModelGroup:
     """A local model group. ask: tries each endpoint of a model once. price_of: converts usage to dollars."""
 
     def __init__(
@@ -73,16 +73,16 @@ class Chooser:
         self.name = name
         self.node_id = node_id
         self.settings = settings
-        self.figures = Figures(changed)
+        self.figures = EndpointStatistics(changed)
         self.preferred = settings.any_of[0]
         self.tries = False  # whether to explore other models, at some cost in time or money
-        self.seen = {model: Seen() for model in settings.any_of}
+        self.seen = {model: GroupMemberStatistics() for model in settings.any_of}
         self.on_call: Callable[[], None] | None = None
         self._ask = ask
         self._price_of = price_of
         self._since_try = 0
         self._version = 0
-        self._backend = with_figures(self._answer, self.figures)
+        self._backend = with_statistics(self._answer, self.figures)
 
     def answer(self, call: Call) -> Awaitable[Answer]:
         """Send a request to the group's models until one responds."""
@@ -96,7 +96,7 @@ class Chooser:
             except MeshError as error:
                 outcome = error
                 continue
-            if not may_do_better_elsewhere(outcome.status):
+            if not should_fail_over(outcome.status):
                 break
         assert outcome is not None, "there is at least one model"
         if isinstance(outcome, MeshError):
@@ -107,25 +107,25 @@ class Chooser:
         """Send a request to one model and record the outcome. Raises the same errors as `Models.ask`."""
         seen, began = self.seen[model], monotonic()
         seen.began(began)
-        self._looked_at()
+        self._notify()
         try:
             answer = await self._ask(msgspec.structs.replace(call, model=model))
         except BaseException as error:
             seen.ended(began, monotonic(), well=False if isinstance(error, MeshError) else None)
-            self._looked_at()
+            self._notify()
             raise
-        is_callers_fault = 400 <= answer.status < 500 and not may_do_better_elsewhere(answer.status)
+        is_callers_fault = 400 <= answer.status < 500 and not should_fail_over(answer.status)
         well = None if is_callers_fault else answer.status < 400
 
-        def over(error: BaseException | None, usage: Usage | None) -> None:
+        def on_done(error: BaseException | None, usage: Usage | None) -> None:
             usd = self._price_of(model, usage) if usage is not None else 0.0
             seen.ended(began, monotonic(), well=well and error is None, usd=usd)
-            self._looked_at()
+            self._notify()
 
-        answer.when_read(over)
+        answer.when_read(on_done)
         return answer
 
-    def _looked_at(self) -> None:
+    def _notify(self) -> None:
         if self.on_call is not None:
             self.on_call()
 
@@ -133,10 +133,10 @@ class Chooser:
         """Return the models in the order to try them."""
         others = [model for model in self.settings.any_of if model != self.preferred]
         self._since_try += 1
-        if self.tries and others and self._since_try >= TRY_ONE_IN:
+        if self.tries and others and self._since_try >= EXPLORE_ONE_IN:
             longest_ago = min(others, key=lambda model: self.seen[model].at)
             seen = self.seen[longest_ago]
-            if seen.calls < FIRST or monotonic() - seen.at >= TRY_S:
+            if seen.calls < MIN_SAMPLES or monotonic() - seen.at >= EXPLORE_INTERVAL_S:
                 self._since_try = 0
                 return [longest_ago, self.preferred, *(model for model in others if model != longest_ago)]
         return [self.preferred, *others]
@@ -173,7 +173,7 @@ class Chooser:
 
     def is_as(self, other: object) -> bool:
         """Return whether both groups have the same settings."""
-        return isinstance(other, Chooser) and self.settings == other.settings
+        return isinstance(other, ModelGroup) and self.settings == other.settings
 
     async def retire(self) -> None:
         """Wait for in-flight requests after the group is removed."""

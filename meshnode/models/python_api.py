@@ -11,9 +11,9 @@ from typing import Any, SupportsFloat, TypeAlias
 import msgspec
 
 from meshnode.core.decode_errors import UNDECODABLE
-from meshnode.core.sse import DONE, Events, data_of
+from meshnode.core.sse import DONE, SseParser, data_of
 from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError, Overloaded, RemoteError, UnknownMethod
-from meshnode.models.error_messages import refused
+from meshnode.models.error_messages import format_upstream_error
 from meshnode.models.json_bodies import encode
 from meshnode.models.request_types import Answer, Backend, Call, Form, Usage
 from meshnode.models.upstream_errors import RETRY_AFTER_MS, TRIED_S, error_of, is_busy
@@ -21,7 +21,7 @@ from meshnode.models.upstream_errors import RETRY_AFTER_MS, TRIED_S, error_of, i
 #: A single prompt, or a conversation of messages like {"role": "user", "content": "…"}.
 Messages: TypeAlias = str | Sequence[Mapping[str, Any]]
 
-_GIVE = "pass a string or a list of messages: [{'role': 'user', 'content': 'Why?'}]"
+_MESSAGES_HINT = "pass a string or a list of messages: [{'role': 'user', 'content': 'Why?'}]"
 _NO_MESSAGE = (str, bytes, int, float, list, tuple, type(None))  # other objects may serialize to a message
 
 
@@ -48,14 +48,14 @@ async def chat(
 ) -> Said:
     """Send a chat request and return the complete response."""
     answer = await ask(
-        _call(model, "chat", {"messages": _listed(messages), **fields}, timeout_s=timeout_s, reuse=reuse)
+        _call(model, "chat", {"messages": _as_messages(messages), **fields}, timeout_s=timeout_s, reuse=reuse)
     )
-    said = await _read(answer)
+    payload = await _read(answer)
     try:
-        text = said["choices"][0]["message"].get("content") or ""
+        text = payload["choices"][0]["message"].get("content") or ""
     except (KeyError, IndexError, TypeError, AttributeError):
         raise RemoteError(f"the response from {answer.endpoint} has no message", code="bad_answer") from None
-    return Said(text, answer.usage, answer.endpoint, said)
+    return Said(text, answer.usage, answer.endpoint, payload)
 
 
 async def stream(
@@ -68,11 +68,11 @@ async def stream(
     **fields: Any,
 ) -> AsyncIterator[str]:
     """Send a chat request and yield the response text as it arrives."""
-    body = {"messages": _listed(messages), **fields, "stream": True}
+    body = {"messages": _as_messages(messages), **fields, "stream": True}
     answer = await ask(_call(model, "chat", body, timeout_s=timeout_s, reuse=reuse, stream=True))
     if answer.status >= 400:
         await _read(answer)
-    events = Events()
+    events = SseParser()
     chunks = answer.chunks
     try:
         async for chunk in chunks:
@@ -87,26 +87,26 @@ async def embed(
     ask: Backend, model: str, texts: str | Sequence[str], *, timeout_s: float | None = None, **fields: Any
 ) -> list[list[float]]:
     """Return one embedding per text, in order."""
-    several = [texts] if isinstance(texts, str) else _as_list(texts)
-    if several is None:
+    items = [texts] if isinstance(texts, str) else _as_list(texts)
+    if items is None:
         raise InvalidInput(f"the texts are a {type(texts).__name__}; pass a string or a list of strings")
-    body = {"input": several, "encoding_format": "float", **fields}
+    body = {"input": items, "encoding_format": "float", **fields}
     answer = await ask(_call(model, "embeddings", body, timeout_s=timeout_s))
-    said = await _read(answer)
+    payload = await _read(answer)
     try:
-        found = sorted(said["data"], key=lambda one: one["index"])
+        found = sorted(payload["data"], key=lambda one: one["index"])
         return [list(one["embedding"]) for one in found]
     except (KeyError, TypeError):
         raise RemoteError(f"the response from {answer.endpoint} has no embeddings", code="bad_answer") from None
 
 
-def refusal_of(answer: Answer, body: bytes) -> MeshError:
+def exception_for(answer: Answer, body: bytes) -> MeshError:
     """Convert an error response to an exception."""
     error = error_of(body)
     busy, headers = is_busy(answer.status), answer.headers
     again_s = float(headers.get(RETRY_AFTER_MS, 0)) / 1000 if busy else 0.0
-    said, tried_s = str(error.get("message") or error.get("detail") or ""), float(headers.get(TRIED_S, 0))
-    message = refused(answer.endpoint, answer.status, said, again_s=again_s, tried_s=tried_s)
+    payload, tried_s = str(error.get("message") or error.get("detail") or ""), float(headers.get(TRIED_S, 0))
+    message = format_upstream_error(answer.endpoint, answer.status, payload, again_s=again_s, tried_s=tried_s)
     match answer.status:
         case 400 | 413 | 422:
             return InvalidInput(message)
@@ -123,14 +123,14 @@ def refusal_of(answer: Answer, body: bytes) -> MeshError:
 async def _read(answer: Answer) -> dict[str, Any]:
     body = await answer.read()
     if answer.status >= 400:
-        raise refusal_of(answer, body)
+        raise exception_for(answer, body)
     try:
-        said: dict[str, Any] = msgspec.json.decode(body, type=dict)
+        payload: dict[str, Any] = msgspec.json.decode(body, type=dict)
     except UNDECODABLE as error:
         raise RemoteError(
             f"the response from {answer.endpoint} is not a JSON object: {error}", code="bad_answer"
         ) from None
-    return said
+    return payload
 
 
 def _call(
@@ -160,26 +160,26 @@ def _as_list(given: Any) -> list[Any] | None:
     return list(given) if isinstance(given, Iterable) and not isinstance(given, bytes) else None
 
 
-def _listed(messages: Messages) -> list[Any]:
+def _as_messages(messages: Messages) -> list[Any]:
     if isinstance(messages, str):
         return [{"role": "user", "content": messages}]
-    several = None if isinstance(messages, Mapping) else _as_list(messages)
-    if several is None:
-        raise InvalidInput(f"the messages are a {type(messages).__name__}; {_GIVE}")
-    for place, one in enumerate(several):
+    items = None if isinstance(messages, Mapping) else _as_list(messages)
+    if items is None:
+        raise InvalidInput(f"the messages are a {type(messages).__name__}; {_MESSAGES_HINT}")
+    for index, one in enumerate(items):
         if isinstance(one, _NO_MESSAGE):
-            raise InvalidInput(f"message {place} is a {type(one).__name__}; {_GIVE}")
-    return several
+            raise InvalidInput(f"message {index} is a {type(one).__name__}; {_MESSAGES_HINT}")
+    return items
 
 
 def _text_of(data: bytes) -> str:
     if not data or data == DONE:
         return ""
     try:
-        said = msgspec.json.decode(data)
+        payload = msgspec.json.decode(data)
     except UNDECODABLE:
         raise RemoteError("the model server streamed invalid JSON", code="bad_answer") from None
-    if isinstance(said, dict) and said.get("error"):
+    if isinstance(payload, dict) and payload.get("error"):
         raise RemoteError(str(error_of(data).get("message")), code="broken_off")
-    choices = said.get("choices") if isinstance(said, dict) else None
+    choices = payload.get("choices") if isinstance(payload, dict) else None
     return (choices[0].get("delta") or {}).get("content") or "" if choices else ""

@@ -10,15 +10,15 @@ import msgspec
 
 from meshnode.errors import Closed, MeshError, RemoteError, Unreachable
 from meshnode.mesh import Mesh, Request
-from meshnode.models.advertisements import Offer, Told
+from meshnode.models.advertisements import NodeOffers, Offer
 from meshnode.models.request_types import Answer, Call, Usage
 
-MAX_PLACES = 4096  # cap on tracked endpoints, against bogus advertisements
+MAX_ENDPOINTS = 4096  # cap on tracked endpoints, against bogus advertisements
 PAUSE_S = 1.0  # an unreachable node is deprioritized this long; gossip handles longer outages
 TIMEOUT_S = 600.0
 
 
-class Part(msgspec.Struct, array_like=True, frozen=True):
+class ResponsePart(msgspec.Struct, array_like=True, frozen=True):
     """A complete response or one stream part. The first part has the status and headers, the last the usage.
 
     in_flight: the endpoint's current load, sent with a complete response or the last part.
@@ -32,11 +32,11 @@ class Part(msgspec.Struct, array_like=True, frozen=True):
     in_flight: int = -1
 
 
-class AskModel(Request[Part], array_like=True, frozen=True):
+class AskModel(Request[ResponsePart], array_like=True, frozen=True):
     """Request to a peer's local endpoint; never forwarded. The reply is streamed if `call.stream` is set."""
 
     command: ClassVar[str] = "mesh.models.ask"
-    reply: ClassVar[Any] = Part
+    reply: ClassVar[Any] = ResponsePart
 
     call: Call
 
@@ -48,13 +48,13 @@ class HasHeard(Request[bool], array_like=True, frozen=True):
     reply: ClassVar[Any] = bool
 
 
-class Elsewhere:
+class RemoteEndpoint:
     """A model on another node, with its last advertisement. names: returns live members' names by node id."""
 
-    def __init__(self, mesh: Mesh, node_id: str, told: Offer, names: Callable[[], Mapping[str, str]]) -> None:
+    def __init__(self, mesh: Mesh, node_id: str, advertised: Offer, names: Callable[[], Mapping[str, str]]) -> None:
         self.node_id = node_id
         self._names = names
-        self.told = told
+        self.advertised = advertised
         self._mesh = mesh
         self._in_flight = 0  # requests from this node
         self._unreachable_until = 0.0
@@ -67,12 +67,12 @@ class Elsewhere:
 
     def offer(self) -> Offer:
         """Return the advertisement, corrected by local observations."""
-        told = self.told
+        advertised = self.advertised
         failing = self._unreachable_until and asyncio.get_running_loop().time() < self._unreachable_until
         return msgspec.structs.replace(
-            told,
-            state="failing" if failing else told.state,
-            in_flight=max(told.in_flight, self._in_flight),
+            advertised,
+            state="failing" if failing else advertised.state,
+            in_flight=max(advertised.in_flight, self._in_flight),
         )
 
     async def answer(self, call: Call) -> Answer:
@@ -86,18 +86,18 @@ class Elsewhere:
             if isinstance(error, Unreachable | Closed):
                 self._unreachable_until = asyncio.get_running_loop().time() + PAUSE_S
             if isinstance(error, MeshError):
-                by_name(error, self.node_id, name)
+                use_node_name(error, self.node_id, name)
             raise
         self._unreachable_until = 0.0
-        answer.when_read(self._over)
+        answer.when_read(self._on_done)
         return answer
 
-    def _over(self, _: BaseException | None, __: Usage | None) -> None:
+    def _on_done(self, _: BaseException | None, __: Usage | None) -> None:
         self._in_flight -= 1
 
     async def _whole(self, call: Call) -> Answer:
         part = await self._mesh.request(self.node_id, AskModel(call), timeout_s=call.timeout_s or TIMEOUT_S)
-        self._heard(part)
+        self._update_load(part)
         return Answer(part.status, part.body, headers=part.headers, usage=part.usage)
 
     async def _streamed(self, call: Call, name: str) -> Answer:
@@ -111,16 +111,16 @@ class Elsewhere:
             raise
         if first.whole:
             await _close(parts)
-            self._heard(first)
+            self._update_load(first)
             return Answer(first.status, first.body, headers=first.headers, usage=first.usage)
         return Answer(first.status, chunks=_Parts(first, parts, self, name), headers=first.headers)
 
-    def _heard(self, part: Part) -> None:
+    def _update_load(self, part: ResponsePart) -> None:
         if part.in_flight >= 0:
-            self.told = msgspec.structs.replace(self.told, in_flight=part.in_flight)
+            self.advertised = msgspec.structs.replace(self.advertised, in_flight=part.in_flight)
 
 
-class Peers:
+class RemoteEndpoints:
     """Registry of other nodes' advertised models. Newer versions replace older ones.
 
     names: returns live members' names by node id.
@@ -129,30 +129,30 @@ class Peers:
     def __init__(self, mesh: Mesh, names: Callable[[], Mapping[str, str]]) -> None:
         self._mesh = mesh
         self._names = names
-        self._by_model: dict[str, dict[str, Elsewhere]] = {}
+        self._by_model: dict[str, dict[str, RemoteEndpoint]] = {}
         self._count = 0
 
-    def hear(self, node_id: str, offers: Iterable[Offer]) -> set[str]:
+    def merge(self, node_id: str, offers: Iterable[Offer]) -> set[str]:
         """Merge a node's offers, and return the models that became available there."""
-        well: set[str] = set()
+        available: set[str] = set()
         for offer in offers:
-            places = self._by_model.get(offer.model, {})
-            known = places.get(node_id)
-            if known is not None and offer.version <= known.told.version:
+            endpoints = self._by_model.get(offer.model, {})
+            known = endpoints.get(node_id)
+            if known is not None and offer.version <= known.advertised.version:
                 continue
             if offer.state == "gone":
                 # Stale gossip may re-add it, but its node keeps repeating the removal.
                 self._remove(offer.model, node_id)
                 continue
-            if offer.state == "ok" and (known is None or known.told.state != "ok"):
-                well.add(offer.model)
+            if offer.state == "ok" and (known is None or known.advertised.state != "ok"):
+                available.add(offer.model)
             if known is not None:
-                known.told = offer
-            elif self._count < MAX_PLACES:
-                self._by_model[offer.model] = places
-                places[node_id] = Elsewhere(self._mesh, node_id, offer, self._names)
+                known.advertised = offer
+            elif self._count < MAX_ENDPOINTS:
+                self._by_model[offer.model] = endpoints
+                endpoints[node_id] = RemoteEndpoint(self._mesh, node_id, offer, self._names)
                 self._count += 1
-        return well
+        return available
 
     def forget(self, node_id: str) -> None:
         """Remove all endpoints of a departed node."""
@@ -160,37 +160,43 @@ class Peers:
             self._remove(model, node_id)
 
     def _remove(self, model: str, node_id: str) -> None:
-        places = self._by_model.get(model, {})
-        if places.pop(node_id, None) is not None:
+        endpoints = self._by_model.get(model, {})
+        if endpoints.pop(node_id, None) is not None:
             self._count -= 1
-            if not places:
+            if not endpoints:
                 del self._by_model[model]
 
-    def of(self, model: str) -> Mapping[str, Elsewhere]:
+    def of(self, model: str) -> Mapping[str, RemoteEndpoint]:
         """Return a model's endpoints by node id."""
         return self._by_model.get(model, {})
 
-    def told(self) -> list[Told]:
+    def snapshot(self) -> list[NodeOffers]:
         """Return all offers as advertised, grouped by node."""
         by_node: dict[str, list[Offer]] = {}
-        for places in self._by_model.values():
-            for node_id, place in places.items():
-                by_node.setdefault(node_id, []).append(place.told)
-        return [Told(node_id, offers) for node_id, offers in sorted(by_node.items())]
+        for endpoints in self._by_model.values():
+            for node_id, endpoint in endpoints.items():
+                by_node.setdefault(node_id, []).append(endpoint.advertised)
+        return [NodeOffers(node_id, offers) for node_id, offers in sorted(by_node.items())]
 
     def offers(self) -> list[tuple[str, Offer]]:
         """Return (node id, offer) pairs, corrected by local observations."""
-        return [(place.node_id, place.offer()) for places in self._by_model.values() for place in places.values()]
+        return [
+            (endpoint.node_id, endpoint.offer())
+            for endpoints in self._by_model.values()
+            for endpoint in endpoints.values()
+        ]
 
 
 class _Parts:
     """The chunks of a response streamed by a peer."""
 
-    def __init__(self, first: Part, parts: AsyncIterator[Part], place: Elsewhere, name: str) -> None:
+    def __init__(
+        self, first: ResponsePart, parts: AsyncIterator[ResponsePart], endpoint: RemoteEndpoint, name: str
+    ) -> None:
         self._name = name
         self._first = first.body
         self._parts = parts
-        self._place = place
+        self._endpoint = endpoint
         self.usage = first.usage
 
     def __aiter__(self) -> AsyncIterator[bytes]:
@@ -204,11 +210,11 @@ class _Parts:
             try:
                 part = await self._parts.__anext__()
             except MeshError as error:
-                by_name(error, self._place.node_id, self._name)
+                use_node_name(error, self._endpoint.node_id, self._name)
                 raise RemoteError(f"the stream from the serving node broke off: {error}", code="broken_off") from error
             if part.usage is not None:
                 self.usage = part.usage
-                self._place._heard(part)
+                self._endpoint._update_load(part)
             if part.body:
                 return part.body
 
@@ -217,31 +223,33 @@ class _Parts:
         await _close(self._parts)
 
 
-async def told(answer: Answer, in_flight: Callable[[], int] = lambda: -1) -> AsyncGenerator[Part, None]:
+async def response_parts(
+    answer: Answer, in_flight: Callable[[], int] = lambda: -1
+) -> AsyncGenerator[ResponsePart, None]:
     """Yield a response as parts for a peer. Closing early aborts the upstream request.
 
     in_flight: returns the endpoint's load; called when the response ends.
     """
     if answer.body is not None:
-        yield Part(answer.body, answer.status, answer.headers, answer.usage, True, in_flight())
+        yield ResponsePart(answer.body, answer.status, answer.headers, answer.usage, True, in_flight())
         return
     chunks = answer.chunks
     head: tuple[int, Mapping[str, str]] = (answer.status, answer.headers)
     try:
         async for chunk in chunks:
-            yield Part(chunk, *head)
+            yield ResponsePart(chunk, *head)
             head = (0, {})
-        yield Part(b"", *head, answer.usage, False, in_flight())
+        yield ResponsePart(b"", *head, answer.usage, False, in_flight())
     finally:
         await chunks.aclose()
 
 
-def by_name(error: MeshError, node_id: str, name: str) -> None:
+def use_node_name(error: MeshError, node_id: str, name: str) -> None:
     """Replace a node's id with its name in an error message."""
     if name and node_id in str(error):
         error.args = (str(error).replace(node_id, name),)
 
 
-async def _close(parts: AsyncIterator[Part]) -> None:
+async def _close(parts: AsyncIterator[ResponsePart]) -> None:
     if (close := getattr(parts, "aclose", None)) is not None:
         await close()

@@ -101,7 +101,7 @@ class Chunks(Pieces, Protocol):
         ...
 
 
-Tell: TypeAlias = Callable[[BaseException | None, Usage | None], None]
+CompletionCallback: TypeAlias = Callable[[BaseException | None, Usage | None], None]
 
 
 class Answer:
@@ -129,14 +129,14 @@ class Answer:
         self.headers = headers if headers is not None else {}
         self._usage = usage
         self.endpoint = endpoint
-        self._read = None if chunks is None else Read(chunks)
+        self._read = None if chunks is None else TrackedStream(chunks)
 
     @property
     def chunks(self) -> Chunks:
         """The body as a stream; a buffered body is a single chunk."""
         if self._read is None:
             assert self.body is not None
-            return _Once(self.body, self._usage)
+            return _SingleChunk(self.body, self._usage)
         return self._read
 
     @property
@@ -160,27 +160,27 @@ class Answer:
         assert self._read is not None
         self._read.source = wrap(self._read.source)
 
-    def when_read(self, tell: Tell) -> None:
+    def when_read(self, tell: CompletionCallback) -> None:
         """Call `tell(error, usage)` once the response is fully read, fails, is closed or is garbage-collected.
 
         For a buffered response the call is immediate. Middleware uses this to release resources. The callback must not
         reference the response, or an abandoned response would stay alive.
         """
-        if self._read is None or self._read.over:
+        if self._read is None or self._read.done:
             tell(None, self.usage)
         else:
-            self._read.tells.append(tell)
+            self._read.callbacks.append(tell)
 
 
-class Read:
+class TrackedStream:
     """A response stream that runs callbacks when it ends."""
 
-    __slots__ = ("over", "source", "tells")
+    __slots__ = ("callbacks", "done", "source")
 
     def __init__(self, source: Chunks) -> None:
         self.source = source
-        self.over = False
-        self.tells: list[Tell] = []
+        self.done = False
+        self.callbacks: list[CompletionCallback] = []
 
     @property
     def usage(self) -> Usage | None:
@@ -211,14 +211,14 @@ class Read:
         self._end(None)
 
     def _end(self, error: BaseException | None) -> None:
-        if not self.over:
-            self.over = True
-            for tell in self.tells:
+        if not self.done:
+            self.done = True
+            for tell in self.callbacks:
                 tell(error, self.source.usage)
-            self.tells.clear()
+            self.callbacks.clear()
 
 
-class _Once:
+class _SingleChunk:
     def __init__(self, body: bytes, usage: Usage | None) -> None:
         self._body: bytes | None = body
         self.usage = usage
@@ -240,4 +240,4 @@ class _Once:
 #: RemoteError for an invalid response. Cancellation aborts the request.
 Backend: TypeAlias = Callable[[Call], Awaitable[Answer]]
 #: Middleware: wraps one backend in another.
-Guard: TypeAlias = Callable[[Backend], Backend]
+BackendMiddleware: TypeAlias = Callable[[Backend], Backend]

@@ -26,7 +26,7 @@ class _Wait(NamedTuple):
     is_long: bool
 
 
-class Waits:
+class RetryWaiters:
     """The requests in retry backoff on one node."""
 
     def __init__(self) -> None:

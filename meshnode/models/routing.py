@@ -23,12 +23,12 @@ from meshnode.models.advertisements import Offer
 from meshnode.models.request_types import Answer, Call
 
 MAX_CONVERSATIONS = 4096
-SLOWER = 4
-OWN = 1.25
-CROWDED = 1.5  # requests per slot above which queueing outweighs the prompt cache
+SLOW_FACTOR = 4
+LOCAL_PREFERENCE = 1.25
+MAX_STICKY_LOAD = 1.5  # requests per slot above which queueing outweighs the prompt cache
 
 
-class Place(Protocol):
+class RoutableEndpoint(Protocol):
     """A local or remote endpoint that requests can be routed to."""
 
     @property
@@ -50,42 +50,51 @@ class Place(Protocol):
         ...
 
 
-class Routes:
+class ModelLoadBalancer:
     """Chooses between a model's local and remote endpoints."""
 
-    def __init__(self, own: Callable[[str], Place | None], others: Callable[[str], Mapping[str, Place]]) -> None:
-        self._own = own
-        self._others = others
+    def __init__(
+        self, local: Callable[[str], RoutableEndpoint | None], others: Callable[[str], Mapping[str, RoutableEndpoint]]
+    ) -> None:
+        self._local = local
+        self._remote = others
         self._conversations: OrderedDict[bytes, str] = OrderedDict()
 
-    def choose(self, call: Call, failed: Collection[Place]) -> Place | None:
+    def choose(self, call: Call, failed: Collection[RoutableEndpoint]) -> RoutableEndpoint | None:
         """Return an endpoint that is not in `failed`, or None if there is none."""
-        own, others = self._own(call.model), self._others(call.model)
-        if own is not None and not others:
-            return own if own not in failed else None
-        offers = {place: place.offer() for place in others.values() if place not in failed}
-        if own is not None and own not in failed:
-            offers[own] = own.offer()
+        local, remote = self._local(call.model), self._remote(call.model)
+        if local is not None and not remote:
+            return local if local not in failed else None
+        offers = {endpoint: endpoint.offer() for endpoint in remote.values() if endpoint not in failed}
+        if local is not None and local not in failed:
+            offers[local] = local.offer()
         if len(offers) < 2:
             return next(iter(offers), None)
-        well = [place for place, offer in offers.items() if offer.state == "ok"] or list(offers)
-        key, goes_on = conversation_of(call)
-        before = self._conversations.get(key) if key is not None and goes_on else None
-        for place in well:
-            if place.node_id == before and _load(offers[place]) < CROWDED:
-                return place
-        fastest_ms = min(offers[place].first_token_ms for place in well)
-        chosen = min(chance.sample(well, min(2, len(well))), key=lambda place: _wait(offers[place], fastest_ms))
-        if own in well and own is not None and own.is_free and _load(offers[own]) <= OWN * _load(offers[chosen]):
-            chosen = own
+        healthy = [endpoint for endpoint, offer in offers.items() if offer.state == "ok"] or list(offers)
+        key, is_follow_up = conversation_of(call)
+        before = self._conversations.get(key) if key is not None and is_follow_up else None
+        for endpoint in healthy:
+            if endpoint.node_id == before and _load(offers[endpoint]) < MAX_STICKY_LOAD:
+                return endpoint
+        fastest_ms = min(offers[endpoint].first_token_ms for endpoint in healthy)
+        chosen = min(
+            chance.sample(healthy, min(2, len(healthy))), key=lambda endpoint: _wait(offers[endpoint], fastest_ms)
+        )
+        if (
+            local in healthy
+            and local is not None
+            and local.is_free
+            and _load(offers[local]) <= LOCAL_PREFERENCE * _load(offers[chosen])
+        ):
+            chosen = local
         if key is not None:
             self._remember(key, chosen.node_id)
         return chosen
 
     def may_hedge(self, model: str) -> bool:
         """Return whether a remote endpoint of the model enables hedging."""
-        others = self._others(model)
-        return bool(others) and any(place.offer().hedge for place in others.values())
+        remote = self._remote(model)
+        return bool(remote) and any(endpoint.offer().hedge for endpoint in remote.values())
 
     def _remember(self, key: bytes, node_id: str) -> None:
         self._conversations[key] = node_id
@@ -136,4 +145,4 @@ def _wait(offer: Offer, fastest_ms: float) -> float:
     Load already reflects a slow server, whose requests last longer. Time to first token only counts when it is so much
     worse than the best that the server should be avoided while others are idle.
     """
-    return _load(offer) * max(1.0, offer.first_token_ms / (SLOWER * fastest_ms + 1.0))
+    return _load(offer) * max(1.0, offer.first_token_ms / (SLOW_FACTOR * fastest_ms + 1.0))

@@ -21,27 +21,27 @@ from typing import TYPE_CHECKING, Any
 import structlog
 
 from consensus.machines.ledger import NANO, NONE, Rules
-from meshnode.core.config.models import Given, ModelSettings, limits_of, settings_of
+from meshnode.core.config.models import ModelConfigSource, ModelSettings, limits_of, settings_of
 from meshnode.core.decode_errors import UNDECODABLE
-from meshnode.core.tracing import Spans
+from meshnode.core.tracing import SpanRecorder
 from meshnode.errors import ConfigError, MeshError, MeshTimeout, UnknownMethod, Unreachable
 from meshnode.mesh import Caller, Mesh
 from meshnode.models import discovery, python_api
-from meshnode.models.advertisements import Offer, Told, WhatIsOffered, no_such_model, packed, unpacked
-from meshnode.models.dispatch import Ways
+from meshnode.models.advertisements import NodeOffers, Offer, WhatIsOffered, no_such_model, pack_offers, unpack_offers
+from meshnode.models.dispatch import ModelDispatcher
 from meshnode.models.endpoints import Endpoint
 from meshnode.models.limits.accounts import configured_rules
 from meshnode.models.limits.budget_calendar import WhatTime
 from meshnode.models.limits.middleware import warn_without_price, with_limits
 from meshnode.models.limits.remove_limit import IsConfigured
-from meshnode.models.limits.service import Limits, Waiting
-from meshnode.models.limits.spend_checkpoint import Remains
+from meshnode.models.limits.service import LimitService, Waiting
+from meshnode.models.limits.spend_checkpoint import SpendCheckpoint
 from meshnode.models.limits.spend_records import Spending, Spent
-from meshnode.models.model_groups import Chooser
-from meshnode.models.remote_endpoints import AskModel, HasHeard, Part, Peers, told
+from meshnode.models.model_groups import ModelGroup
+from meshnode.models.remote_endpoints import AskModel, HasHeard, RemoteEndpoints, ResponsePart, response_parts
 from meshnode.models.request_types import Answer, Call, Origin, Usage
 from meshnode.models.retry_waiters import Refusing
-from meshnode.programs.tasks.abandoned import unwanted
+from meshnode.programs.tasks.abandoned import abandoned_runs
 from meshnode.usage import Use
 
 if TYPE_CHECKING:
@@ -50,12 +50,12 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger("meshnode.models")
 
-TELL_S = 0.5  # minimum interval between advertisements, in a small mesh
+ADVERTISE_INTERVAL_S = 0.5  # minimum interval between advertisements, in a small mesh
 REFRESH_S = 15.0
-LEARN_S = 5.0  # timeout for fetching all offers from a member
+FETCH_OFFERS_TIMEOUT_S = 5.0  # timeout for fetching all offers from a member
 DISCOVER_S = 15.0
 MAX_LEFT = 1000
-OF_THE_MESH = "mesh/"  # prefix of mesh model names in DSPy programs
+MESH_MODEL_PREFIX = "mesh/"  # prefix of mesh model names in DSPy programs
 
 
 class Models:
@@ -68,47 +68,47 @@ class Models:
         self,
         mesh: Mesh,
         node_id: str,
-        config: Given,
+        config: ModelConfigSource,
         *,
         shout: Callable[[bytes], None],
         cache: Cache | None = None,
-        spans: Spans | None = None,
+        spans: SpanRecorder | None = None,
     ) -> None:
         self._mesh = mesh
         self._node_id = node_id
         self._config = config
-        self._shout = shout
+        self._broadcast = shout
         self._spans = spans
         self._cache = cache
-        self._endpoints: dict[str, Endpoint | Chooser] = {}
+        self._endpoints: dict[str, Endpoint | ModelGroup] = {}
         self._limited: dict[str, Rules] = {}  # locally configured user and program limits
         self._gone: dict[str, Offer] = {}  # withdrawn offers that peers may still hold
         self._retiring: set[asyncio.Task[None]] = set()
-        self._peers = Peers(mesh, lambda: self._names)
+        self._peers = RemoteEndpoints(mesh, lambda: self._names)
         self._names: dict[str, str] = {}  # live members' names by node id
         self._left: set[str] = set()  # ids of departed members; bounded by MAX_LEFT
         self._leaving = False
         self.in_flight = 0  # requests made through this node, until their responses are fully read
         self.admits: Callable[[Origin], bool] = lambda _: True  # whether the gateway accepts a request
         self._changed = asyncio.Event()
-        self._learned = asyncio.Event()  # set after the initial fetch of peers' offers
-        self._answering: Counter[str] = Counter()  # in-flight requests by calling node id
+        self._offers_fetched = asyncio.Event()  # set after the initial fetch of peers' offers
+        self._peer_requests: Counter[str] = Counter()  # in-flight requests by calling node id
         self.spending = Spending(config.data_dir)
-        self.limits = Limits(mesh, node_id, Remains(self.spending.book, self.spending.write))
-        mesh.serve(Spent, lambda asked, _: self.spending.sums(asked.by, asked.since, asked.only))
+        self.limits = LimitService(mesh, node_id, SpendCheckpoint(self.spending.database, self.spending.write))
+        mesh.serve(Spent, lambda request, _: self.spending.sums(request.by, request.since, request.only))
         mesh.serve(Waiting, lambda _, __: self.limits.waiting())
         mesh.serve(Refusing, lambda _, __: self._ways.waits.count() if "_ways" in vars(self) else {})
-        mesh.serve(IsConfigured, lambda asked, _: self._configures(asked.account))
+        mesh.serve(IsConfigured, lambda request, _: self._configures(request.account))
         mesh.serve(WhatTime, lambda _, __: time.time())
-        mesh.serve(AskModel, self._answer_peer)
+        mesh.serve(AskModel, self._handle_request)
         mesh.serve(HasHeard, lambda _, __: True)
-        mesh.serve(WhatIsOffered, self._tell_all)
+        mesh.serve(WhatIsOffered, self._handle_offers)
 
     # Requests.
 
     @cached_property
-    def _ways(self) -> Ways:
-        return Ways(self._endpoints.get, self._peers.of, lambda: self._names, self._cache, self._spans)
+    def _ways(self) -> ModelDispatcher:
+        return ModelDispatcher(self._endpoints.get, self._peers.of, lambda: self._names, self._cache, self._spans)
 
     async def ask(self, call: Call) -> Answer:
         """Send a request to any endpoint of its model in the mesh.
@@ -130,12 +130,12 @@ class Models:
     async def _ask(self, call: Call) -> Answer:
         if not self._is_known(call.model):
             with contextlib.suppress(TimeoutError):  # a node that has just joined may not have the offers yet
-                async with asyncio.timeout(LEARN_S):
-                    await self._learned.wait()
+                async with asyncio.timeout(FETCH_OFFERS_TIMEOUT_S):
+                    await self._offers_fetched.wait()
             if not self._is_known(call.model):
                 raise self._unknown(call.model)
         ask, mark = partial(self._ways.ask, call), call.origin.mark
-        answering = unwanted.ask(mark, ask) if mark else ask()
+        answering = abandoned_runs.guard(mark, ask) if mark else ask()
         if call.timeout_s is None:
             return await answering
         try:
@@ -172,14 +172,14 @@ class Models:
 
     def asked_by(self) -> dict[str, int]:
         """Return the number of in-flight requests from each peer, by node id."""
-        return {node_id: calls for node_id, calls in self._answering.items() if calls}
+        return {node_id: calls for node_id, calls in self._peer_requests.items() if calls}
 
     def waits(self, model: str) -> dict[str, float]:
         """Return the remaining backoff for a model in seconds, by reason."""
         return self._ways.waits.reasons(model) if "_ways" in vars(self) else {}
 
-    def _ask_each(self, call: Call) -> Awaitable[Answer]:
-        return self._ways.ask_each(call, self._unknown)
+    def _try_each(self, call: Call) -> Awaitable[Answer]:
+        return self._ways.try_each(call, self._unknown)
 
     def _price_of(self, model: str, usage: Usage) -> float:
         """Return the cost in dollars, or 0 if the price is unknown."""
@@ -187,23 +187,23 @@ class Models:
 
     def _known_price_of(self, model: str, usage: Usage) -> float | None:
         """Return the cost in dollars at the advertised price, or None if there is none."""
-        offers = (place.offer() for place in self._ways.places_of(model))
+        offers = (endpoint.offer() for endpoint in self._ways.endpoints_of(model))
         priced = next((offer for offer in offers if offer.usd_in >= 0), None)
         return (usage.prompt * priced.usd_in + usage.completion * priced.usd_out) / 1e6 if priced is not None else None
 
     def price(self, uses: Iterable[Use]) -> None:
         """Fill in the cost of mesh models used by DSPy programs, which only report tokens."""
         for use in uses:
-            if use.model.startswith(OF_THE_MESH) and not use.priced:
+            if use.model.startswith(MESH_MODEL_PREFIX) and not use.priced:
                 tokens = Usage(use.prompt_tokens, use.completion_tokens)
-                usd = self._known_price_of(use.model.removeprefix(OF_THE_MESH), tokens)
+                usd = self._known_price_of(use.model.removeprefix(MESH_MODEL_PREFIX), tokens)
                 if usd is not None:
                     use.priced, use.money = use.answered, round(usd * NANO)
 
     # Local endpoints.
 
     @property
-    def own(self) -> Mapping[str, Endpoint | Chooser]:
+    def own(self) -> Mapping[str, Endpoint | ModelGroup]:
         """This node's endpoints by model name."""
         return self._endpoints
 
@@ -215,10 +215,10 @@ class Models:
         """
         wanted = settings_of(self._config)
         if self._config.discover_models:
-            wanted = {**await discovery.discover(discovery.USUAL.values()), **wanted}
+            wanted = {**await discovery.discover(discovery.DEFAULT_PORTS.values()), **wanted}
         before = dict(self._endpoints)
         limited = limits_of(self._config)
-        made = self._made(wanted)  # build all endpoints before replacing any
+        made = self._build_endpoints(wanted)  # build all endpoints before replacing any
         for account in limited.keys() | self._limited.keys():
             rules = limited.get(account, NONE)
             if rules != self._limited.get(account) or self.limits.lacks(account, rules):
@@ -249,19 +249,21 @@ class Models:
         if models and "_ways" in vars(self):  # the dispatcher only exists after the first request
             self._ways.waits.wake(models)
 
-    def _made(self, wanted: dict[str, ModelSettings]) -> dict[str, Endpoint | Chooser]:
+    def _build_endpoints(self, wanted: dict[str, ModelSettings]) -> dict[str, Endpoint | ModelGroup]:
         """Build endpoints for new or changed models."""
         if not wanted:
             return {}
-        made: dict[str, Endpoint | Chooser] = {}
+        made: dict[str, Endpoint | ModelGroup] = {}
         for name, settings in wanted.items():
-            endpoint: Endpoint | Chooser
+            endpoint: Endpoint | ModelGroup
             if settings.any_of:
                 changed = self._changed.set
-                endpoint = Chooser(name, settings, self._node_id, changed, self._ask_each, self._price_of)
+                endpoint = ModelGroup(name, settings, self._node_id, changed, self._try_each, self._price_of)
             else:
-                guard = partial(with_limits, name=name, settings=settings, limits=self.limits, spending=self.spending)
-                endpoint = Endpoint(name, settings, self._node_id, self._changed.set, guard)
+                middleware = partial(
+                    with_limits, name=name, settings=settings, limits=self.limits, spending=self.spending
+                )
+                endpoint = Endpoint(name, settings, self._node_id, self._changed.set, middleware)
             known = self._endpoints.get(name)
             is_new = known is None or not known.is_as(endpoint)
             if is_new:
@@ -278,7 +280,7 @@ class Models:
         endpoint = self._endpoints.get(name) if scope == "model" else None
         return account in self._limited or (endpoint is not None and configured_rules(endpoint.settings) != NONE)
 
-    async def keep_found(self) -> None:
+    async def run_discovery(self) -> None:
         """Rediscover local model servers periodically, until cancelled."""
         while True:
             await asyncio.sleep(DISCOVER_S)
@@ -300,30 +302,30 @@ class Models:
 
     # Advertisements.
 
-    def hear(self, node_id: str, payload: bytes) -> None:
+    def on_advertisement(self, node_id: str, payload: bytes) -> None:
         """Handle a gossiped advertisement, ignoring late ones from departed nodes."""
         if node_id == self._node_id or node_id in self._left:
             return
         try:
-            self._wake(self._peers.hear(node_id, unpacked(payload)))
+            self._wake(self._peers.merge(node_id, unpack_offers(payload)))
         except UNDECODABLE:
             log.debug("cannot decode a model advertisement", peer=node_id)
 
-    async def keep_heard(self) -> None:
+    async def track_peers(self) -> None:
         """Fetch all offers from one member, then track membership changes until cancelled."""
         changes = self._mesh.watch()
         self._names = {member.node_id: member.name for member in self._mesh.members()}
         try:
-            await self._learn()
+            await self._fetch_offers()
         finally:
-            self._learned.set()
+            self._offers_fetched.set()
         async for change in changes:
             member = change.member
             if member.state in ("dead", "left"):
                 self._peers.forget(member.node_id)
                 self._names.pop(member.node_id, None)
-                if not self._answering[member.node_id]:
-                    del self._answering[member.node_id]
+                if not self._peer_requests[member.node_id]:
+                    del self._peer_requests[member.node_id]
                 if len(self._left) > MAX_LEFT:
                     self._left.clear()
                 self._left.add(member.node_id)
@@ -333,15 +335,15 @@ class Models:
             if change.before != member.state and member.state == "alive":
                 self._changed.set()  # a new or returning member needs our offers
 
-    async def keep_told(self) -> None:
+    async def run_advertiser(self) -> None:
         """Advertise this node's models on change and periodically, until cancelled."""
         while True:
             self._changed.clear()
             if self._endpoints or self._limited:
                 self.limits.declare()
-            self._tell()
+            self._advertise()
             # Scale the interval so that traffic per node stays constant as the mesh grows.
-            await asyncio.sleep(TELL_S * max(1, len(self._names) // 10))
+            await asyncio.sleep(ADVERTISE_INTERVAL_S * max(1, len(self._names) // 10))
             try:
                 async with asyncio.timeout(REFRESH_S if self._endpoints or self._gone else None):
                     await self._changed.wait()
@@ -352,7 +354,7 @@ class Models:
         """Stop offering models to peers, and restrict the gateway to the requests that `admits` accepts."""
         self._leaving = True
         self.admits = admits
-        self._tell()
+        self._advertise()
 
     async def drain(self, timeout_s: float) -> None:
         """Wait until this node's endpoints are idle, then return its quota and budget leases."""
@@ -362,55 +364,55 @@ class Models:
                     await endpoint.figures.idle()
                 await self.limits.give_back()
         except TimeoutError:
-            log.warning("timed out draining model requests", calls=self._answering.total())
+            log.warning("timed out draining model requests", calls=self._peer_requests.total())
 
-    def _tell(self) -> None:
+    def _advertise(self) -> None:
         try:
-            for payload in packed(self._news()):
-                self._shout(payload)
+            for payload in pack_offers(self._current_offers()):
+                self._broadcast(payload)
         except MeshError as error:
             log.debug("could not advertise models", error=str(error))  # gossip queue is full; retried soon
 
-    def _news(self) -> list[Offer]:
+    def _current_offers(self) -> list[Offer]:
         own = [endpoint.offer() for endpoint in self._endpoints.values()]
         gone = list(self._gone.values())
         return [_gone(offer) for offer in (*own, *gone)] if self._leaving else [*own, *map(_gone, gone)]
 
-    async def _learn(self) -> None:
+    async def _fetch_offers(self) -> None:
         for member in self._mesh.members():
             if member.node_id == self._node_id or member.state != "alive":
                 continue
             try:
-                known = await self._mesh.request(member.node_id, WhatIsOffered(), timeout_s=LEARN_S)
+                known = await self._mesh.request(member.node_id, WhatIsOffered(), timeout_s=FETCH_OFFERS_TIMEOUT_S)
             except MeshError:
                 continue  # an older or departing node; try the next
             for one in known:
                 if one.node_id != self._node_id:
-                    self._peers.hear(one.node_id, one.offers)
+                    self._peers.merge(one.node_id, one.offers)
             return
 
-    def _tell_all(self, _: WhatIsOffered, __: Caller) -> list[Told]:
+    def _handle_offers(self, _: WhatIsOffered, __: Caller) -> list[NodeOffers]:
         mine = [endpoint.offer() for endpoint in self._endpoints.values()]
-        return [*self._peers.told(), Told(self._node_id, mine)]
+        return [*self._peers.snapshot(), NodeOffers(self._node_id, mine)]
 
     # Peer request handlers.
 
-    def _answer_peer(self, message: AskModel, caller: Caller) -> Any:
+    def _handle_request(self, message: AskModel, caller: Caller) -> Any:
         endpoint = self._endpoints.get(message.call.model)
         if endpoint is None or self._leaving:
             raise Unreachable(f"this node no longer offers the model {message.call.model!r}")
         answer = self._streamed if message.call.stream else self._whole
         return answer(endpoint, message.call, caller.peer)
 
-    async def _whole(self, endpoint: Endpoint | Chooser, call: Call, peer: str) -> Part:
-        with self._answers(peer):
+    async def _whole(self, endpoint: Endpoint | ModelGroup, call: Call, peer: str) -> ResponsePart:
+        with self._track_request(peer):
             answer = await endpoint.answer(call)
             body = await answer.read()
-            return Part(body, answer.status, answer.headers, answer.usage, True, endpoint.figures.in_flight)
+            return ResponsePart(body, answer.status, answer.headers, answer.usage, True, endpoint.figures.in_flight)
 
-    async def _streamed(self, endpoint: Endpoint | Chooser, call: Call, peer: str) -> AsyncIterator[Part]:
-        with self._answers(peer):
-            parts = told(await endpoint.answer(call), lambda: endpoint.figures.in_flight)
+    async def _streamed(self, endpoint: Endpoint | ModelGroup, call: Call, peer: str) -> AsyncIterator[ResponsePart]:
+        with self._track_request(peer):
+            parts = response_parts(await endpoint.answer(call), lambda: endpoint.figures.in_flight)
             try:
                 async for part in parts:
                     yield part
@@ -418,12 +420,12 @@ class Models:
                 await parts.aclose()
 
     @contextmanager
-    def _answers(self, peer: str) -> Iterator[None]:
-        self._answering[peer] += 1
+    def _track_request(self, peer: str) -> Iterator[None]:
+        self._peer_requests[peer] += 1
         try:
             yield
         finally:
-            self._answering[peer] -= 1
+            self._peer_requests[peer] -= 1
 
     def _unknown(self, model: str) -> UnknownMethod:
         return no_such_model(model, {offer.model for _, offer in self.offers()})

@@ -14,7 +14,7 @@ from collections.abc import AsyncIterator
 import msgspec
 
 from meshnode.core.decode_errors import UNDECODABLE
-from meshnode.core.sse import Events, data_of
+from meshnode.core.sse import SseParser, data_of
 from meshnode.models.request_types import Pieces, Usage
 
 
@@ -37,7 +37,7 @@ class _Holder(msgspec.Struct):
     usage: _Usage | None = None
 
 
-class _Said(msgspec.Struct):
+class _UsageEvent(msgspec.Struct):
     """The usage-related fields of a stream event."""
 
     usage: _Usage | None = None
@@ -46,30 +46,30 @@ class _Said(msgspec.Struct):
     choices: list[msgspec.Raw] | None = None
 
 
-class _Whole(msgspec.Struct):
+class _UsageBody(msgspec.Struct):
     """The usage field of a buffered response."""
 
     usage: _Usage | None = None
 
 
-_said = msgspec.json.Decoder(_Said).decode
-_whole = msgspec.json.Decoder(_Whole).decode
+_decode_event = msgspec.json.Decoder(_UsageEvent).decode
+_decode_body = msgspec.json.Decoder(_UsageBody).decode
 
 
 def usage_in(body: bytes) -> Usage | None:
     """Return a buffered response's usage, if any. Raises one of UNDECODABLE unless it is a JSON object."""
-    usage = _whole(body).usage
-    return _added(Usage(), usage) if usage is not None else None
+    usage = _decode_body(body).usage
+    return _merge(Usage(), usage) if usage is not None else None
 
 
-def _added(known: Usage, told: _Usage) -> Usage:
+def _merge(known: Usage, reported: _Usage) -> Usage:
     """Return `known`, updated with the newly reported counts."""
-    details = told.prompt_tokens_details or told.input_tokens_details
-    cached = told.cache_read_input_tokens or (details.cached_tokens if details is not None else None)
-    prompt = told.prompt_tokens if told.prompt_tokens is not None else told.input_tokens
+    details = reported.prompt_tokens_details or reported.input_tokens_details
+    cached = reported.cache_read_input_tokens or (details.cached_tokens if details is not None else None)
+    prompt = reported.prompt_tokens if reported.prompt_tokens is not None else reported.input_tokens
     if prompt is not None:
-        prompt += (told.cache_read_input_tokens or 0) + (told.cache_creation_input_tokens or 0)
-    completion = told.completion_tokens if told.completion_tokens is not None else told.output_tokens
+        prompt += (reported.cache_read_input_tokens or 0) + (reported.cache_creation_input_tokens or 0)
+    completion = reported.completion_tokens if reported.completion_tokens is not None else reported.output_tokens
     return Usage(
         known.prompt if prompt is None else prompt,
         known.completion if completion is None else completion,
@@ -77,7 +77,7 @@ def _added(known: Usage, told: _Usage) -> Usage:
     )
 
 
-class Counted:
+class UsageCountingStream:
     """A stream that counts tokens in transit.
 
     show: whether the client requested usage. If not, usage-only chat events are dropped.
@@ -86,7 +86,7 @@ class Counted:
     def __init__(self, source: Pieces, *, show: bool) -> None:
         self._source = source
         self._show = show
-        self._events = Events()
+        self._events = SseParser()
         self.usage = Usage(estimated=True)
 
     def __aiter__(self) -> AsyncIterator[bytes]:
@@ -111,16 +111,16 @@ class Counted:
         """Count an event's tokens, and return whether to forward it."""
         if b'"usage"' in event:
             try:
-                said = _said(data_of(event))
+                decoded = _decode_event(data_of(event))
             except UNDECODABLE:
                 return True
-            holder = said if said.usage is not None else said.response or said.message
+            holder = decoded if decoded.usage is not None else decoded.response or decoded.message
             if holder is not None and holder.usage is not None:
                 # The output count in message_start is not final.
-                estimated = said.message is not None
-                self.usage = _added(self.usage, holder.usage)
+                estimated = decoded.message is not None
+                self.usage = _merge(self.usage, holder.usage)
                 self.usage.estimated = estimated
-                return self._show or bool(said.choices) or said.choices is None
+                return self._show or bool(decoded.choices) or decoded.choices is None
         if self.usage.estimated and b'"delta"' in event:
             self.usage.completion += 1  # nearly every server sends one token per event
         return True

@@ -12,13 +12,13 @@ from typing import Any
 import msgspec
 
 from meshnode.core.decode_errors import UNDECODABLE
-from meshnode.core.tracing import HEADER, Open, Spans, await_begun
+from meshnode.core.tracing import HEADER, OpenSpan, SpanRecorder, await_begun
 from meshnode.models.request_types import Answer, Backend, Call, Form, Usage
 
 _OPERATIONS: dict[Form, str] = {"embeddings": "embeddings"}  # all others are chats
 
 
-class _Asked(msgspec.Struct):
+class _RequestParameters(msgspec.Struct):
     """The sampling parameters of a request, in all API formats."""
 
     max_tokens: int | None = None
@@ -33,7 +33,7 @@ class _Choice(msgspec.Struct):
     finish_reason: str | None = None
 
 
-class _Said(msgspec.Struct):
+class _ResponseMetadata(msgspec.Struct):
     """The metadata of a buffered response."""
 
     id: str | None = None
@@ -42,21 +42,21 @@ class _Said(msgspec.Struct):
     stop_reason: str | None = None
 
 
-_asked = msgspec.json.Decoder(_Asked).decode
-_said = msgspec.json.Decoder(_Said).decode
+_decode_request = msgspec.json.Decoder(_RequestParameters).decode
+_decode_response = msgspec.json.Decoder(_ResponseMetadata).decode
 
 
-def begin_span(spans: Spans, call: Call) -> Open | None:
+def begin_span(spans: SpanRecorder, call: Call) -> OpenSpan | None:
     """Start a span for a request, or return None if the per-second span limit is reached."""
     origin = call.origin
-    if not origin.trace and spans.lets_by():
+    if not origin.trace and spans.should_skip():
         return None
     operation = _OPERATIONS.get(call.form, "chat")
     context = {HEADER: origin.trace} if origin.trace else None
     span = spans.begin(f"{operation} {call.model}", context, {})
     if span is None:
         return None
-    told: dict[str, Any] = {
+    attributes: dict[str, Any] = {
         "gen_ai.operation.name": operation,
         # Derived from the API format, since the client does not know the actual provider.
         "gen_ai.provider.name": "anthropic" if call.form == "messages" else "openai",
@@ -67,26 +67,26 @@ def begin_span(spans: Spans, call: Call) -> Open | None:
         "meshnode.caller": origin.node,
     }
     try:
-        asked = _asked(call.body)
+        request = _decode_request(call.body)
     except UNDECODABLE:
-        asked = _Asked()  # let the server report the invalid body
-    most = asked.max_completion_tokens or asked.max_output_tokens or asked.max_tokens
-    told |= {
-        "gen_ai.request.max_tokens": most,
-        "gen_ai.request.temperature": asked.temperature,
-        "gen_ai.request.top_p": asked.top_p,
-        "gen_ai.request.seed": asked.seed,
+        request = _RequestParameters()  # let the server report the invalid body
+    max_tokens = request.max_completion_tokens or request.max_output_tokens or request.max_tokens
+    attributes |= {
+        "gen_ai.request.max_tokens": max_tokens,
+        "gen_ai.request.temperature": request.temperature,
+        "gen_ai.request.top_p": request.top_p,
+        "gen_ai.request.seed": request.seed,
     }
-    _tell(span, told)
+    _set_attributes(span, attributes)
     return span
 
 
-async def answer_within(span: Open, backend: Backend, call: Call) -> Answer:
+async def answer_within(span: OpenSpan, backend: Backend, call: Call) -> Answer:
     """Send a request within a span that ends with the last response chunk."""
 
-    def over(error: BaseException | None, usage: Usage | None) -> None:
+    def on_done(error: BaseException | None, usage: Usage | None) -> None:
         if usage is not None:
-            _tell(
+            _set_attributes(
                 span,
                 {
                     "gen_ai.usage.input_tokens": usage.prompt,
@@ -103,24 +103,24 @@ async def answer_within(span: Open, backend: Backend, call: Call) -> Answer:
     elif answer.body is None:
         span.attributes["gen_ai.response.time_to_first_chunk"] = f"{perf_counter() - span.began:.6f}"
     elif call.form != "embeddings":
-        _tell(span, _told_by(answer.body))
-    answer.when_read(over)
+        _set_attributes(span, _response_attributes(answer.body))
+    answer.when_read(on_done)
     return answer
 
 
-def _told_by(body: bytes) -> dict[str, Any]:
+def _response_attributes(body: bytes) -> dict[str, Any]:
     try:
-        said = _said(body)
+        response = _decode_response(body)
     except UNDECODABLE:
         return {}
-    reasons = [said.stop_reason, *(choice.finish_reason for choice in said.choices)]
+    reasons = [response.stop_reason, *(choice.finish_reason for choice in response.choices)]
     return {
-        "gen_ai.response.id": said.id,
-        "gen_ai.response.model": said.model,
+        "gen_ai.response.id": response.id,
+        "gen_ai.response.model": response.model,
         "gen_ai.response.finish_reasons": ",".join(filter(None, reasons)),
     }
 
 
-def _tell(span: Open, told: dict[str, Any]) -> None:
+def _set_attributes(span: OpenSpan, attributes: dict[str, Any]) -> None:
     """Set the non-empty values as string attributes of the span."""
-    span.attributes.update((name, str(value)) for name, value in told.items() if value not in (None, ""))
+    span.attributes.update((name, str(value)) for name, value in attributes.items() if value not in (None, ""))

@@ -69,45 +69,45 @@ def is_busy(status: int) -> bool:
     return category_of_status(status) is Category.BUSY
 
 
-def is_repeatable(status: int) -> bool:
+def is_retryable(status: int) -> bool:
     """Return whether a status is retryable on the same endpoint by default."""
     return category_of_status(status).helps is Helps.LATER
 
 
-def is_locked(status: int) -> bool:
+def is_auth_error(status: int) -> bool:
     """Return whether a status means that the API key was rejected."""
     return status in (401, 403)
 
 
-def may_do_better_elsewhere(status: int) -> bool:
+def should_fail_over(status: int) -> bool:
     """Return whether to try another endpoint: this one is failing, overloaded or rejects its API key."""
-    return is_repeatable(status) or is_locked(status)
+    return is_retryable(status) or is_auth_error(status)
 
 
-def explained(api: str, status: int, headers: Mapping[str, str], body: bytes) -> dict[str, str]:
+def with_retry_headers(api: str, status: int, headers: Mapping[str, str], body: bytes) -> dict[str, str]:
     """Return an error response's headers with normalized retry and rate limit headers added."""
-    told = dict(headers)
-    if not is_repeatable(status) or told.get(SHOULD_RETRY) == "false":
-        return told
+    result = dict(headers)
+    if not is_retryable(status) or result.get(SHOULD_RETRY) == "false":
+        return result
     error = error_of(body)
-    wait_s = wait_of(headers, error)
+    wait_s = retry_delay(headers, error)
     for what, quota in _quotas(error):
-        told.setdefault(f"x-ratelimit-limit-{what}", quota)
+        result.setdefault(f"x-ratelimit-limit-{what}", quota)
     if _is_final(api, status, error, wait_s):
-        told[SHOULD_RETRY] = "false"
+        result[SHOULD_RETRY] = "false"
     elif wait_s is not None:
-        told[RETRY_AFTER_MS] = str(round(min(wait_s, LONGEST_WAIT_S) * 1000))
-    return told
+        result[RETRY_AFTER_MS] = str(round(min(wait_s, LONGEST_WAIT_S) * 1000))
+    return result
 
 
-def refusal_in(events: bytes) -> tuple[int, bytes] | None:
+def leading_error(events: bytes) -> tuple[int, bytes] | None:
     """Return the status and body of a stream's first event if it is an error."""
     data = data_of(events.partition(b"\n\n")[0])
     try:
-        said = msgspec.json.decode(data)
+        content = msgspec.json.decode(data)
     except UNDECODABLE:
         return None
-    if not isinstance(said, dict) or not said.get("error"):
+    if not isinstance(content, dict) or not content.get("error"):
         return None
     error = error_of(data)
     code = error.get("code") or error.get("status_code")
@@ -117,7 +117,7 @@ def refusal_in(events: bytes) -> tuple[int, bytes] | None:
     return status, data
 
 
-def wait_of(headers: Mapping[str, str], error: Mapping[str, Any]) -> float | None:
+def retry_delay(headers: Mapping[str, str], error: Mapping[str, Any]) -> float | None:
     """Return the retry delay in seconds, or None if the server gave none."""
     for found in _waits(headers, error):
         if found is not None and found >= 0:
@@ -180,21 +180,21 @@ def _details(error: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
 def error_of(body: bytes) -> dict[str, Any]:
     """Extract the error object from any vendor's body; empty if there is none."""
     try:
-        said = msgspec.json.decode(body)
+        content = msgspec.json.decode(body)
     except UNDECODABLE:
         return {}
-    if isinstance(said, list) and said:
-        said = said[0]  # Gemini's streams
-    error = said.get("error", said) if isinstance(said, dict) else said
+    if isinstance(content, list) and content:
+        content = content[0]  # Gemini's streams
+    error = content.get("error", content) if isinstance(content, dict) else content
     if isinstance(error, dict):
         return {name: value if _is_plain(value) else str(value) for name, value in error.items()}
     return {"message": str(error)}
 
 
-def said_in(status: int, body: bytes) -> str:
+def summarize_error(status: int, body: bytes) -> str:
     """Summarize an error response: "429: Rate limit reached"."""
-    said = " ".join(str(error_of(body).get("message") or "").split())
-    return f"{status}: {said[:200]}" if said else str(status)
+    content = " ".join(str(error_of(body).get("message") or "").split())
+    return f"{status}: {content[:200]}" if content else str(status)
 
 
 def _is_plain(value: Any) -> bool:

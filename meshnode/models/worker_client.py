@@ -32,7 +32,7 @@ from meshnode.models.worker_socket import (
 )
 
 T = TypeVar("T")
-_making = threading.Lock()
+_client_lock = threading.Lock()
 _decode = msgspec.msgpack.Decoder(WorkerResponse).decode
 
 
@@ -51,9 +51,9 @@ class _Connection:
         """Send a model request to the node, and re-raise any error it reports."""
         writer = await self._connected()
         number = next(self._numbers)
-        answered = self._waiting[number] = asyncio.Queue()
+        received = self._waiting[number] = asyncio.Queue()
         writer.write(framed(encode(WorkerRequest(number, call))))
-        chunks = _Chunks(answered, lambda: self._give_up(number))
+        chunks = _Chunks(received, lambda: self._cancel(number))
         try:
             first = await chunks.next()
         except BaseException:
@@ -82,7 +82,7 @@ class _Connection:
         finally:
             del self._waiting[number]
 
-    def _give_up(self, number: int) -> None:
+    def _cancel(self, number: int) -> None:
         if self._waiting.pop(number, None) is not None and self._writer is not None:
             self._writer.write(framed(encode(WorkerRequest(number))))
 
@@ -99,9 +99,9 @@ class _Connection:
     async def _read(self, reader: asyncio.StreamReader) -> None:
         try:
             while True:
-                answered = _decode(await read_frame(reader, FRAME_BYTES))
-                if (queue := self._waiting.get(answered.id)) is not None:
-                    queue.put_nowait(answered)
+                received = _decode(await read_frame(reader, FRAME_BYTES))
+                if (queue := self._waiting.get(received.id)) is not None:
+                    queue.put_nowait(received)
         except (asyncio.IncompleteReadError, ConnectionError, *UNDECODABLE):
             if self._writer is not None:
                 self._writer.close()
@@ -115,20 +115,20 @@ class _Connection:
 class _Chunks:
     """The remaining chunks of one response."""
 
-    def __init__(self, answered: asyncio.Queue[WorkerResponse], give_up: Callable[[], None]) -> None:
-        self._answered = answered
-        self._give_up = give_up
+    def __init__(self, received: asyncio.Queue[WorkerResponse], cancel: Callable[[], None]) -> None:
+        self._responses = received
+        self._cancel = cancel
         self.first = b""
         self.usage: Usage | None = None
 
     async def next(self) -> WorkerResponse | None:
         """Return the next part, or None at the end. Raises any error that the node reports."""
-        answered = await self._answered.get()
-        if answered.part is not None:
-            return answered
+        received = await self._responses.get()
+        if received.part is not None:
+            return received
         await self.aclose()
-        if answered.code:
-            raise error_of(answered.code, answered.message, answered.retry_after_s)
+        if received.code:
+            raise error_of(received.code, received.message, received.retry_after_s)
         return None
 
     def __aiter__(self) -> AsyncIterator[bytes]:
@@ -138,15 +138,15 @@ class _Chunks:
         if self.first:
             first, self.first = self.first, b""
             return first
-        while (answered := await self.next()) is not None and answered.part is not None:
-            self.usage = answered.part.usage or self.usage
-            if answered.part.body:
-                return answered.part.body
+        while (received := await self.next()) is not None and received.part is not None:
+            self.usage = received.part.usage or self.usage
+            if received.part.body:
+                return received.part.body
         raise StopAsyncIteration
 
     async def aclose(self) -> None:
         """Cancel the request on the node."""
-        self._give_up()
+        self._cancel()
 
 
 class WorkerClient:
@@ -183,8 +183,8 @@ class WorkerClient:
         return answer
 
 
-def _count(model: str, error: BaseException | None, told: Usage | None) -> None:
-    tokens = told or Usage()
+def _count(model: str, error: BaseException | None, reported: Usage | None) -> None:
+    tokens = reported or Usage()
     failure = None if error is None else str(error)
     usage.count(
         model,
@@ -202,7 +202,7 @@ def _client(path: str, _pid: int) -> WorkerClient:
 
 def client_for(path: str) -> WorkerClient:
     """Return this process's client for a worker socket. A forked child gets its own, since it inherits no threads."""
-    with _making:
+    with _client_lock:
         return _client(path, os.getpid())
 
 

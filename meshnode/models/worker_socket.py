@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from meshnode.core.host.unix_socket import LocalDoor, framed, read_frame
+from meshnode.core.host.unix_socket import UnixSocketServer, framed, read_frame
 from meshnode.errors import MeshError
 from meshnode.models.cache import KEY_BYTES, WAIT_VARIABLE
-from meshnode.models.remote_endpoints import Part, told
+from meshnode.models.remote_endpoints import ResponsePart, response_parts
 from meshnode.models.request_types import Backend, Call
 
 if TYPE_CHECKING:
@@ -56,7 +56,7 @@ class WorkerResponse(msgspec.Struct, array_like=True, frozen=True):
     """
 
     id: int
-    part: Part | None = None
+    part: ResponsePart | None = None
     endpoint: str = ""
     code: str = ""
     message: str = ""
@@ -75,7 +75,7 @@ class WorkerSocket:
         self._backend = backend
         self._cache = cache
         self._cache_timeout_s = cache_timeout_s
-        self._server = LocalDoor(self._serve)
+        self._server = UnixSocketServer(self._serve)
         self.open, self.close = self._server.open, self._server.close
 
     @property
@@ -120,7 +120,7 @@ class WorkerSocket:
         last = WorkerResponse(request_id)
         try:
             response = await self._backend(call)
-            parts = told(response)
+            parts = response_parts(response)
             try:
                 async for part in parts:
                     writer.write(framed(encode(WorkerResponse(request_id, part, response.endpoint))))

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from meshnode.core.addresses import has_port, is_here, join_address, split_address
+from meshnode.core.addresses import has_port, is_local_address, join_address, split_address
 
 if TYPE_CHECKING:
     from meshnode.core.config.node import Config
@@ -40,7 +40,7 @@ def new_host_of(config: Config, host: str, peers: Iterable[str]) -> str | None:
 
     peers: member addresses ("host:port") used for the route lookup. Gaining an extra address is not a move.
     """
-    if not may_move(config) or is_here(host):
+    if not may_move(config) or is_local_address(host):
         return None
     literal = [address for address in (*config.seeds, *peers) if _is_ip(split_address(address)[0])]
     found = _outgoing_host(literal, socket.AF_INET6 if ":" in config.bind else socket.AF_INET)
@@ -100,10 +100,10 @@ def _interface_addresses(family: socket.AddressFamily) -> Iterator[str]:
                 if not address.is_loopback and not address.is_link_local:
                     yield str(address)
         return
-    with socket.socket(family, socket.SOCK_DGRAM) as asking:
+    with socket.socket(family, socket.SOCK_DGRAM) as probe:
         for _, name in socket.if_nameindex():
             with contextlib.suppress(OSError):  # it has none
-                answer = fcntl.ioctl(asking, _SIOCGIFADDR, struct.pack("256s", name.encode()[:15]))
-                place = ipaddress.IPv4Address(answer[20:24])
-                if not place.is_loopback and not place.is_link_local:
-                    yield str(place)
+                answer = fcntl.ioctl(probe, _SIOCGIFADDR, struct.pack("256s", name.encode()[:15]))
+                ipv4 = ipaddress.IPv4Address(answer[20:24])
+                if not ipv4.is_loopback and not ipv4.is_link_local:
+                    yield str(ipv4)

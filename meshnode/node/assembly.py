@@ -18,27 +18,27 @@ from meshnode.cluster.membership.settings import PROFILES
 from meshnode.cluster.security.factory import open_security
 from meshnode.core.node_identity import PEERS_FILE, Identity, load_mesh_id
 from meshnode.core.runtime.task_supervisor import Supervisor
-from meshnode.core.tracing import Spans
+from meshnode.core.tracing import SpanRecorder
 from meshnode.errors import MeshError
 from meshnode.mesh import Member, MemberChange
 from meshnode.models.advertisements import EVENT
 from meshnode.models.cache.service import LmCache
 from meshnode.models.cache.store import Store
-from meshnode.models.gateway_address import Reach
+from meshnode.models.gateway_address import GatewayAddress
 from meshnode.models.service import Models
 from meshnode.models.worker_socket import WorkerSocket
-from meshnode.node.components import Parts
-from meshnode.node.controllers.node_bindings import turn_cache, turn_models, turn_workers
+from meshnode.node.components import NodeComponents
+from meshnode.node.controllers.node_bindings import tune_cache, tune_models, tune_workers
 from meshnode.node.controllers.service import Controllers
 from meshnode.node.direct_links import LinkNegotiator
 from meshnode.node.dispatch import Dispatch
 from meshnode.node.events import NodeEvents
 from meshnode.node.facade import NodeMesh
-from meshnode.node.listeners import Bound, bind, record_of
-from meshnode.node.member_directory import Directory
-from meshnode.node.membership_log import RollCall
-from meshnode.node.state_backend import Home
-from meshnode.node.task_service import Work
+from meshnode.node.listeners import BoundSockets, bind, record_of
+from meshnode.node.member_directory import MemberDirectory
+from meshnode.node.membership_log import MembershipLog
+from meshnode.node.state_backend import NodeStateBackend
+from meshnode.node.task_service import TaskService
 from meshnode.optimisation.demos import Demos
 from meshnode.programs.import_guard import refuse_while_loading
 from meshnode.state.replication.messages import RAFT, REACHED, SUBMIT, SUBMITTED
@@ -48,7 +48,7 @@ from meshnode.state.variables import Variables
 from meshnode.workers.ecosystems.service import Ecosystems
 
 if TYPE_CHECKING:
-    from meshnode.cluster.security.keyed_mesh import Secured
+    from meshnode.cluster.security.keyed_mesh import MeshSecurity
     from meshnode.core.config.node import Config
     from meshnode.programs.app import App
 
@@ -60,15 +60,15 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
     app: App | None
     identity: Identity
     name: str
-    directory: Directory
+    directory: MemberDirectory
     dispatch: Dispatch
     mesh: NodeMesh
-    spans: Spans | None
+    spans: SpanRecorder | None
     model_key: str | None  # None: this node has no model gateway
     fail: Callable[[Exception], None]
     stack: AsyncExitStack
 
-    async def make(self) -> Parts:
+    async def make(self) -> NodeComponents:
         """Build all components, ready to join. Call once. Raises ConfigError or AppError."""
         refuse_while_loading("start a node")
         config, node_id = self.config, self.identity.node_id
@@ -76,7 +76,7 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
             self.dispatch.serve_user(name, handler)
         secured = open_security(config, self.identity)
         bound = await bind(node_id, config, self.dispatch, secured, self.stack)
-        work = Work(self.app, config, self.mesh, self.spans)
+        work = TaskService(self.app, config, self.mesh, self.spans)
         membership = self._membership(bound, work, secured)
         events = self._events(membership)
         if config.direct_links:
@@ -85,11 +85,11 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
             self.dispatch.on_left(links.peer_left)
         replication = self._replication(bound)
         # A broken link is the first sign of a failure, so probe the peer immediately.
-        self.dispatch.on_left(membership.doubt)
+        self.dispatch.on_left(membership.probe_on_hint)
         self.dispatch.on_left(replication.lost)
-        home = Home(config.variables_url, self.mesh, self.spans)
-        self.stack.push_async_callback(home.close)
-        self.mesh.keep_variables_in(home.state)
+        backend = NodeStateBackend(config.variables_url, self.mesh, self.spans)
+        self.stack.push_async_callback(backend.close)
+        self.mesh.keep_variables_in(backend.state)
         declared = self.app.variables if self.app is not None else {}
         demos = Demos(
             self.mesh,
@@ -97,7 +97,7 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
             public_key=self.identity.public_key,
             mesh_id=lambda: membership.mesh_id or "",
             data_dir=config.data_dir,
-            weights_in=lambda: home.state,
+            weights_in=lambda: backend.state,
         )
         demos.serve()
         controllers = None if config.role == "client" else Controllers(self.mesh, config.controllers, config.data_dir)
@@ -106,7 +106,7 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
         work.price_by(models.price)
         environment = await self._worker_socket(models, lm_cache)
         if bound.http is not None and self.model_key is not None:
-            environment = {**environment, **Reach.at(bound.http, self.model_key).environment}
+            environment = {**environment, **GatewayAddress.at(bound.http, self.model_key).environment}
         ecosystems = Ecosystems(
             self.mesh,
             self.app,
@@ -116,7 +116,7 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
             serve=self.dispatch.serve_user,
             spans=self.spans,
         )
-        parts = Parts(
+        parts = NodeComponents(
             config=config,
             channels=bound.channels,
             http_listener=bound.http_listener,
@@ -126,9 +126,9 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
             membership=membership,
             events=events,
             replication=replication,
-            home=home,
-            variables=Variables(home.state, declared, self.name),
-            sessions=Sessions(home.state, declared, node_id, self.name),
+            home=backend,
+            variables=Variables(backend.state, declared, self.name),
+            sessions=Sessions(backend.state, declared, node_id, self.name),
             demos=demos,
             lm_cache=lm_cache,
             models=models,
@@ -139,7 +139,7 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
         await self._start(parts, environment)
         return parts
 
-    def _membership(self, bound: Bound, work: Work, secured: Secured | None) -> Membership:
+    def _membership(self, bound: BoundSockets, work: TaskService, secured: MeshSecurity | None) -> Membership:
         config, channels = self.config, bound.channels
 
         def introduce(member: Member) -> None:
@@ -148,20 +148,20 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
         def forget(member: Member) -> None:
             channels.drop_peer(member.node_id)
 
-        roll_call = RollCall(self.identity.node_id, self.directory.members)
-        self.stack.callback(roll_call.tell)
+        membership_log = MembershipLog(self.identity.node_id, self.directory.members)
+        self.stack.callback(membership_log.flush)
 
         def changed(change: MemberChange) -> None:
-            self.directory.take(change)
-            roll_call.take(change)
+            self.directory.apply(change)
+            membership_log.record(change)
 
-        public_key = secured.doors.public_key if secured else b""
+        public_key = secured.allowlist.public_key if secured else b""
         membership = Membership(
             record_of(self.identity.node_id, self.name, config, bound, programs=work.programs, public_key=public_key),
             bound.gossip,
             request=self.dispatch.request,
-            introduce=secured.doors.introduce if secured else introduce,
-            forget=secured.doors.forget if secured else forget,
+            introduce=secured.allowlist.introduce if secured else introduce,
+            forget=secured.allowlist.forget if secured else forget,
             changed=changed,
             forgotten=self.directory.forget,
             peers_file=config.data_dir / PEERS_FILE if config.data_dir is not None else None,
@@ -185,7 +185,7 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
             events.on_query(name, listener)
         return events
 
-    def _replication(self, bound: Bound) -> Replication:
+    def _replication(self, bound: BoundSockets) -> Replication:
         channel = bound.channels["coordination"]
         replication = Replication(
             self.mesh,
@@ -227,7 +227,7 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
             cache=cache,
             spans=self.spans,
         )
-        events.on_event(EVENT, models.hear)
+        events.on_event(EVENT, models.on_advertisement)
         self.stack.push_async_callback(models.aclose)
         await models.reload()
         return models
@@ -241,20 +241,20 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
         await server.open()
         return server.environment
 
-    async def _start(self, parts: Parts, environment: Mapping[str, str]) -> None:
+    async def _start(self, parts: NodeComponents, environment: Mapping[str, str]) -> None:
         self.stack.push_async_callback(parts.work.close)
         self.stack.push_async_callback(parts.ecosystems.close)
         await parts.work.start(parts.membership.set_load, environment, offer=parts.membership.set_programs)
         if parts.controllers is not None:
-            self.stack.callback(parts.controllers.keep)
-            turn_workers(parts.controllers, parts.work, self.config.worker_threads)
-            turn_cache(parts.controllers, parts.lm_cache)
+            self.stack.callback(parts.controllers.save)
+            tune_workers(parts.controllers, parts.work, self.config.worker_threads)
+            tune_cache(parts.controllers, parts.lm_cache)
             metrics = self.app.metrics if self.app is not None else {}
-            turn_models(parts.controllers, parts.models, metrics, parts.supervisor)
+            tune_models(parts.controllers, parts.models, metrics, parts.supervisor)
         self.stack.push_async_callback(parts.membership.close)
         await parts.membership.start()
         self.stack.push_async_callback(parts.replication.close)
         self.stack.push_async_callback(parts.supervisor.close)
         self.stack.push_async_callback(parts.demos.close)
         parts.demos.resume()
-        parts.work.tell()  # before joining, so that the first exchange carries it
+        parts.work.advertise()  # before joining, so that the first exchange carries it

@@ -19,17 +19,17 @@ import structlog
 from meshnode.core.config.node import Config
 from meshnode.errors import AppError, Closed
 from meshnode.evaluation.scheduler.eligible_nodes import versions_of
-from meshnode.integrations.dspy_provider import offer, own_place
+from meshnode.integrations.dspy_provider import bind_gateway_socket, offer
 from meshnode.mesh import Member
 from meshnode.models.blocking_api import BlockingModels
-from meshnode.models.gateway_address import Reach
+from meshnode.models.gateway_address import GatewayAddress
 from meshnode.node import Node
-from meshnode.node.join_progress import tell_while_joining
+from meshnode.node.join_progress import report_join_progress
 from meshnode.programs.app import check_app, load_app
 from meshnode.programs.import_guard import refuse_while_loading
-from meshnode.server.gateway.loopback_server import private_door
+from meshnode.server.gateway.loopback_server import loopback_gateway
 from meshnode.state.blocking_api import BlockingSession, BlockingVariables
-from meshnode.workers.deploy.version_check import warn_of_others
+from meshnode.workers.deploy.version_check import warn_of_version_mismatch
 from meshnode.workers.ecosystems.blocking_api import BlockingEcosystems
 
 if TYPE_CHECKING:
@@ -63,12 +63,12 @@ class BlockingMesh:
         self._waiting: dict[Future[Any], tuple[Coroutine[Any, Any, Any], ...]] = {}  # for what runs on the loop
         self._answering: set[asyncio.Task[Any]] = set()
         self._ending = False
-        self._told_of_model = False
-        self._told_of_version: set[str] = set()
+        self._warned_of_model = False
+        self._warned_of_version: set[str] = set()
         self._pid = os.getpid()
         self._link: Link | None = None
         self._shared_cache: SharedCache | None = None
-        self._door: HttpServer | None = None
+        self._gateway: HttpServer | None = None
         self._loop = _new_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="meshnode", daemon=True)
         self._thread.start()
@@ -125,8 +125,8 @@ class BlockingMesh:
         Without `run`, it works like `Node.session`: its variables are removed when it ends.
         """
         if run is not None:
-            kept: DspySession = self._dspy("session").DspySession(self._linked(), run, runs)
-            return kept
+            recorded: DspySession = self._dspy("session").DspySession(self._linked(), run, runs)
+            return recorded
         return BlockingSession(self._run, self._node.session(ttl_s=ttl_s, metadata=metadata))
 
     def slots(self) -> int:
@@ -170,8 +170,8 @@ class BlockingMesh:
 
         `on_progress` is called on the node's thread. If every example failed, the log has the first one's error.
         """
-        self._tell_of_version(program)
-        self._tell_of_model(program, f"mesh.Evaluate(devset=…, metric=…)(mesh.remote({program!r}))")
+        self._warn_of_version(program)
+        self._warn_of_model(program, f"mesh.Evaluate(devset=…, metric=…)(mesh.remote({program!r}))")
         result = self._run(
             self._node.evaluate(
                 program, examples, metric=metric, distributed=distributed, on_progress=on_progress, **options
@@ -198,7 +198,7 @@ class BlockingMesh:
         path). Raises AppError for an unknown program.
         """
         made = self._dspy("proxy").remote(self._linked(), name, program)
-        self._tell_of_version(name)
+        self._warn_of_version(name)
         return made
 
     def local(self, program: Any) -> Any:
@@ -272,24 +272,24 @@ class BlockingMesh:
         self, program: str, examples: Iterable[Any] | AsyncIterator[Any] | str | Path, **options: Any
     ) -> OptimisationResult:
         """Look for the best state of a program and wait for the result; see `Node.optimize`."""
-        self._tell_of_version(program)
-        self._tell_of_model(program, f"mesh.RandomSearch(metric=…).compile(mesh.remote({program!r}), trainset=…)")
+        self._warn_of_version(program)
+        self._warn_of_model(program, f"mesh.RandomSearch(metric=…).compile(mesh.remote({program!r}), trainset=…)")
         return self._run(self._node.optimize(program, examples, **options))
 
-    def _tell_of_version(self, program: str) -> None:
+    def _warn_of_version(self, program: str) -> None:
         """Warn, once per program, if nodes run a different version of it."""
         app = self._node.app
-        if app is None or program in self._told_of_version:
+        if app is None or program in self._warned_of_version:
             return
         if theirs := versions_of(self.members(), program):
-            self._told_of_version.add(program)
-            warn_of_others(app, program, theirs)
+            self._warned_of_version.add(program)
+            warn_of_version_mismatch(app, program, theirs)
 
-    def _tell_of_model(self, program: str, instead: str) -> None:
+    def _warn_of_model(self, program: str, instead: str) -> None:
         """Warn once if the model configured in DSPy is not the one that will be used."""
         app = self._node.app
-        if app is not None and "dspy" in sys.modules and not self._told_of_model:
-            self._told_of_model = self._dspy("default_lm").warn_of_another(app, program, instead)
+        if app is not None and "dspy" in sys.modules and not self._warned_of_model:
+            self._warned_of_model = self._dspy("default_lm").warn_of_another(app, program, instead)
 
     def run_pipeline(self, pipeline: Pipeline, inputs: Mapping[str, Any], **options: Any) -> PipelineResult:
         """Run a graph of steps over the mesh and wait for the result; see `meshnode.pipelines`."""
@@ -309,8 +309,8 @@ class BlockingMesh:
             self._stop_loop(self._leave())  # interrupted, it still runs to its end
 
     async def _leave(self) -> None:
-        if self._door is not None:
-            await self._door.close()
+        if self._gateway is not None:
+            await self._gateway.close()
         await self._node.stop()
 
     def __enter__(self) -> BlockingMesh:
@@ -321,13 +321,13 @@ class BlockingMesh:
     ) -> None:
         self.close()
 
-    def _reach_models(self) -> Reach:
+    def _reach_models(self) -> GatewayAddress:
         """Start a private model gateway for this process. Never blocks, so it is safe on the node's loop.
 
         Unlike the node's HTTP server, it keeps its address across reconnects.
         """
-        self._door, reach = private_door(self._node.models, own_place())
-        self._submit(self._door.start())
+        self._gateway, reach = loopback_gateway(self._node.models, bind_gateway_socket())
+        self._submit(self._gateway.start())
         return reach
 
     def _submit(self, work: Coroutine[Any, Any, T]) -> Future[T]:
@@ -347,7 +347,7 @@ class BlockingMesh:
         self._waiting[future] = answering, work
         future.add_done_callback(lambda _: self._waiting.pop(future, None))
         if self._loop.is_closed():
-            self._give_up()
+            self._fail_pending()
         return future
 
     async def _answer(self, work: Coroutine[Any, Any, T]) -> T:
@@ -363,7 +363,7 @@ class BlockingMesh:
         finally:
             self._answering.discard(task)
 
-    def _give_up(self) -> None:
+    def _fail_pending(self) -> None:
         """Fail the calls that were submitted after the loop stopped."""
         for future, begun in list(self._waiting.items()):
             with suppress(InvalidStateError):
@@ -388,7 +388,7 @@ class BlockingMesh:
         asyncio.run_coroutine_threadsafe(self._end(*last), self._loop)
         self._thread.join()
         self._loop.close()
-        self._give_up()
+        self._fail_pending()
 
     async def _end(self, *last: Awaitable[None]) -> None:
         """Stop the loop after `last` and all cancelled tasks have finished. Pending calls fail with Closed.
@@ -423,11 +423,11 @@ def connect(*seeds: str, app: App | str | None = None, **settings: Any) -> Block
 
 async def _start(config: Config, app: App | None) -> Node:
     node = Node(config, app=app)
-    telling = asyncio.create_task(tell_while_joining(config))
+    reporter = asyncio.create_task(report_join_progress(config))
     try:
         await node.start()
     finally:
-        telling.cancel()
+        reporter.cancel()
     return node
 
 

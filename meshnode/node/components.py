@@ -13,15 +13,15 @@ from channels.transport import Channels
 from meshnode.cluster.membership.service import Membership
 from meshnode.cluster.security.factory import warn_if_open
 from meshnode.core.addresses import split_address
-from meshnode.core.node_identity import begin_founding, end_founding, is_founding, keep_mesh_id
+from meshnode.core.node_identity import begin_founding, end_founding, is_founding, save_mesh_id
 from meshnode.core.runtime.task_supervisor import Supervisor
 from meshnode.errors import ConfigError
 from meshnode.models.service import Models
 from meshnode.node.addresses import may_move, new_host_of
 from meshnode.node.controllers.service import Controllers
 from meshnode.node.events import NodeEvents
-from meshnode.node.state_backend import Home
-from meshnode.node.task_service import Work
+from meshnode.node.state_backend import NodeStateBackend
+from meshnode.node.task_service import TaskService
 from meshnode.optimisation.demos import Demos
 from meshnode.server.health import model_health
 from meshnode.state.replication.service import Replication
@@ -31,7 +31,7 @@ from meshnode.usage import Tally, use_of
 from meshnode.workers.ecosystems.service import Ecosystems
 
 if TYPE_CHECKING:
-    from meshnode.cluster.security.keyed_mesh import Secured
+    from meshnode.cluster.security.keyed_mesh import MeshSecurity
     from meshnode.core.config.node import Config
     from meshnode.models.cache.service import LmCache
 
@@ -41,19 +41,19 @@ _ADDRESS_S = 2.0  # interval between checks of the advertised address
 _REGISTERED_S = 2.0  # how long a start waits for the variables that the app declares
 
 
-class Parts(msgspec.Struct, frozen=True, kw_only=True):
+class NodeComponents(msgspec.Struct, frozen=True, kw_only=True):
     """A node's components, in the order that `meshnode.node.assembly` creates them."""
 
     config: Config
     channels: Channels
     http_listener: socket.socket | None  # None: this node serves no HTTP
     http: str | None  # the local "host:port" of the HTTP listener
-    secured: Secured | None  # None: this mesh has no key
-    work: Work
+    secured: MeshSecurity | None  # None: this mesh has no key
+    work: TaskService
     membership: Membership
     events: NodeEvents
     replication: Replication
-    home: Home
+    home: NodeStateBackend
     variables: Variables
     sessions: Sessions
     demos: Demos
@@ -69,13 +69,13 @@ class Parts(msgspec.Struct, frozen=True, kw_only=True):
         expect = config.bootstrap_expect
         if self.membership.mesh_id is None and (expect or 1) > 1 and not config.seeds:
             raise ConfigError(f"bootstrap_expect {expect}, but no seeds; name the other nodes as seeds")
-        self.work.tell_version(self._follow_version)
+        self.work.on_version(self._follow_version)
         founded = await self.membership.join(config.seeds, config.join_timeout_s, expect=expect)
         mesh_id = self.membership.mesh_id
         assert mesh_id is not None
         if founded:
             begin_founding(config.data_dir)
-        keep_mesh_id(config.data_dir, mesh_id)
+        save_mesh_id(config.data_dir, mesh_id)
         warn_if_open(self.config, self.secured)
         if self.secured is not None:
             self.supervisor.start("certificates", self.secured.watch_certificates)
@@ -87,10 +87,10 @@ class Parts(msgspec.Struct, frozen=True, kw_only=True):
         self.supervisor.start("variables of others", lambda: self.home.watch(self.membership.set_home))
         self.work.follow(self.home.state, self.variables.all)
         await self.ecosystems.start(self.home.state, self.variables.all)
-        self.supervisor.start("models of others", self.models.keep_heard)
-        self.supervisor.start("own models", self.models.keep_told)
+        self.supervisor.start("models of others", self.models.track_peers)
+        self.supervisor.start("own models", self.models.run_advertiser)
         if config.discover_models:
-            self.supervisor.start("models found here", self.models.keep_found)
+            self.supervisor.start("models found here", self.models.run_discovery)
         if self.controllers is not None:
             self.supervisor.start("controllers", self.controllers.run)
 
@@ -128,11 +128,11 @@ class Parts(msgspec.Struct, frozen=True, kw_only=True):
         await self.sessions.close()
         await self.replication.retire()
 
-    def _asked(self) -> list[dict[str, Any]]:
+    def _model_usage(self) -> list[dict[str, Any]]:
         """Return the model usage of local programs and roles."""
-        asked = Tally()
-        asked.add(map(use_of, (*self.work.models(), *self.ecosystems.models.describe())))
-        return asked.describe()
+        usage = Tally()
+        usage.add(map(use_of, (*self.work.models(), *self.ecosystems.models.describe())))
+        return usage.describe()
 
     def health(self) -> dict[str, Any]:
         """Return the health of each component."""
@@ -143,7 +143,7 @@ class Parts(msgspec.Struct, frozen=True, kw_only=True):
             "channels": {"status": "ok"},
             **self.home.health(),
             "workers": {"status": "degraded" if workers.get("given_up") else "ok", **workers},
-            "model": model_health(self._asked()),
+            "model": model_health(self._model_usage()),
             "ecosystems": self.ecosystems.health(),
             **({"controllers": self.controllers.health()} if self.controllers is not None else {}),
             **({"lm_cache": {"status": "ok", **self.lm_cache.statistics()}} if self.lm_cache is not None else {}),

@@ -20,9 +20,9 @@ from channels.text import with_readable_text
 from channels.transport import Channel, ChannelName, Channels, FaultError, Incoming, Reply
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.serialization import pack, unpack
-from meshnode.core.task_context import answer_at, depth_heard
+from meshnode.core.task_context import call_at_depth, decode_tool_depth
 from meshnode.core.tracebacks import redacted_fault
-from meshnode.core.tracing import Open, Spans, await_within, opened_here
+from meshnode.core.tracing import OpenSpan, SpanRecorder, await_within, last_opened_span
 from meshnode.errors import MeshError, Unreachable
 from meshnode.mesh import Caller, Event, R, Request, Responder
 from meshnode.node.admission import INTERNAL_PREFIX
@@ -58,12 +58,12 @@ class Dispatch:
     spans: the tracer; None disables tracing.
     """
 
-    def __init__(self, spans: Spans | None = None) -> None:
+    def __init__(self, spans: SpanRecorder | None = None) -> None:
         self.spans = spans
         # Called with (command, peer) before each request; raises MeshError to reject it. None accepts everything.
         self.admit: Callable[[str, str], None] | None = None
         self._responders: dict[str, Callable[[Incoming], Reply]] = {}
-        self._came_over: dict[str, ChannelName] = {}
+        self._channel_by_command: dict[str, ChannelName] = {}
         self._decoders: dict[type, msgspec.msgpack.Decoder[Any]] = {}
         self._channels: Mapping[ChannelName, Channel] = {}
         self._on_left: list[Callable[[str], None]] = []
@@ -84,15 +84,17 @@ class Dispatch:
                 message = decode(incoming.body)
             except UNDECODABLE as error:
                 raise FaultError(Fault("malformed", f"{incoming.command}: {error}")) from None
-            return self._told(responder(message, Caller(incoming.peer, incoming.deadline, incoming.context)), _encode)
+            return self._encode_result(
+                responder(message, Caller(incoming.peer, incoming.deadline, incoming.context)), _encode
+            )
 
         self._responders[kind.command] = answer
-        self._came_over[kind.command] = kind.channel
+        self._channel_by_command[kind.command] = kind.channel
 
     def channel_of(self, command: str) -> ChannelName | None:
         """Return a command's channel, or None if it has no handler here."""
         is_users = command in self._responders and not command.startswith(OURS)
-        return self._came_over.get(command, "inference" if is_users else None)
+        return self._channel_by_command.get(command, "inference" if is_users else None)
 
     def serve_raw(self, command: str, receive: Callable[[str, bytes], None]) -> None:
         """Register a receiver of undecoded casts, for protocols with their own encoding."""
@@ -110,12 +112,14 @@ class Dispatch:
 
         def answer(incoming: Incoming) -> Reply:
             caller = Context(incoming.peer, incoming.deadline, incoming.context)
-            if incoming.context is not None and (depth := depth_heard(incoming.context)):
-                reply: Reply = answer_at(depth, lambda: self._told(handler(unpack(incoming.body), caller), pack))
+            if incoming.context is not None and (depth := decode_tool_depth(incoming.context)):
+                reply: Reply = call_at_depth(
+                    depth, lambda: self._encode_result(handler(unpack(incoming.body), caller), pack)
+                )
                 return reply
             outcome = handler(unpack(incoming.body), caller)
             # Most are coroutines.
-            return self._later(outcome, pack) if type(outcome) is CoroutineType else self._told(outcome, pack)
+            return self._later(outcome, pack) if type(outcome) is CoroutineType else self._encode_result(outcome, pack)
 
         self._responders[name] = answer
 
@@ -139,14 +143,14 @@ class Dispatch:
         except BaseException as error:
             raise self._fault(error) from error
 
-    def on_left(self, tell: Callable[[str], None]) -> None:
+    def on_left(self, callback: Callable[[str], None]) -> None:
         """Register a callback that receives the peer whenever a link breaks."""
-        self._on_left.append(tell)
+        self._on_left.append(callback)
 
     def left(self, peer: str) -> None:
         """Notify the callbacks that the link to a peer broke."""
-        for tell in self._on_left:
-            tell(peer)
+        for callback in self._on_left:
+            callback(peer)
 
     def methods(self) -> list[str]:
         """The users' handlers on this node, sorted."""
@@ -156,11 +160,11 @@ class Dispatch:
         """Send a typed request and decode the reply."""
         kind = type(message)
         reply: R = self._decode_reply(
-            kind, await self.ask(kind.channel, peer, kind.command, _encode(message), timeout_s)
+            kind, await self.request_raw(kind.channel, peer, kind.command, _encode(message), timeout_s)
         )
         return reply
 
-    def ask(
+    def request_raw(
         self,
         name: ChannelName,
         peer: str,
@@ -173,17 +177,17 @@ class Dispatch:
         channel, spans = self._channels.get(name) or self._channel(name), self.spans
         if spans is None:
             return channel.request(peer, command, body, timeout_s=timeout_s, context=context)
-        if spans.passing > 0 and opened_here() is None:  # inlined sampling check: this is the hot path
+        if spans.passing > 0 and last_opened_span() is None:  # inlined sampling check: this is the hot path
             spans.passing -= 1
             return channel.request(peer, command, body, timeout_s=timeout_s, context=context)
         span = self._begin(command)
         if span is None:
             return channel.request(peer, command, body, timeout_s=timeout_s, context=context)
         span.attributes["peer"] = peer
-        told = span.context if context is None else {**span.context, **context}
-        return await_within(span, channel.request(peer, command, body, timeout_s=timeout_s, context=told))
+        headers = span.context if context is None else {**span.context, **context}
+        return await_within(span, channel.request(peer, command, body, timeout_s=timeout_s, context=headers))
 
-    def _begin(self, command: str, incoming: Incoming | None = None) -> Open | None:
+    def _begin(self, command: str, incoming: Incoming | None = None) -> OpenSpan | None:
         # Monitoring requests are not traced.
         if self.spans is None or command.startswith(OBSERVING):
             return None
@@ -262,7 +266,7 @@ class Dispatch:
         self.failures[category_of(error)] += 1
         return FaultError(redacted_fault(error))
 
-    def _told(self, answer: Any, encode: Callable[[Any], bytes]) -> Reply:
+    def _encode_result(self, answer: Any, encode: Callable[[Any], bytes]) -> Reply:
         """Encode a responder's result: a value, an awaitable or a stream."""
         kind = answer.__class__
         if kind in _VALUES:  # fast path: the attribute checks below are slow

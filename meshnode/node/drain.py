@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from meshnode.core.config.node import Config
     from meshnode.models.request_types import Origin
     from meshnode.node.admission import Admission
-    from meshnode.node.components import Parts
+    from meshnode.node.components import NodeComponents
     from meshnode.node.dispatch import Dispatch
 
 log = structlog.get_logger("meshnode.drain")
@@ -41,7 +41,7 @@ def drain_timeout_s(config: Config, *, graceful: bool) -> float:
 class Drain:
     """Drains one node."""
 
-    def __init__(self, parts: Parts, dispatch: Dispatch, admission: Admission) -> None:
+    def __init__(self, parts: NodeComponents, dispatch: Dispatch, admission: Admission) -> None:
         self._parts = parts
         self._dispatch = dispatch
         self._admission = admission

@@ -9,18 +9,18 @@ from typing import Any
 from msgspec.structs import replace
 
 from meshnode.core.serialization import pack, unpack
-from meshnode.core.task_context import depth_told, tool_depth
+from meshnode.core.task_context import encode_tool_depth, tool_depth
 from meshnode.errors import InvalidInput, MeshError, Unreachable
 from meshnode.evaluation.scheduler.messages import RunTask
 from meshnode.mesh import E, Event, Member, MemberChange, R, Request, Responder, State
 from meshnode.node.dispatch import Dispatch
-from meshnode.node.member_directory import Directory
+from meshnode.node.member_directory import MemberDirectory
 
 
 class NodeMesh:
     """The `meshnode.mesh.Mesh` of one node. Unreachable errors say whether the peer died or left."""
 
-    def __init__(self, node_id: str, directory: Directory, dispatch: Dispatch) -> None:
+    def __init__(self, node_id: str, directory: MemberDirectory, dispatch: Dispatch) -> None:
         self._node_id = node_id
         self._directory = directory
         self._dispatch = dispatch
@@ -66,7 +66,7 @@ class NodeMesh:
         try:
             return await self._dispatch.request(node_id, message, timeout_s=timeout_s)
         except Unreachable:
-            self._directory.refuse_if_gone(node_id)
+            self._directory.raise_if_gone(node_id)
             raise
 
     async def call(self, peer: str, method: str, args: Any, *, timeout_s: float = 30.0) -> Any:
@@ -75,11 +75,13 @@ class NodeMesh:
             raise InvalidInput(f"a handler's name must be a string, not a {type(method).__name__}")
         directory = self._directory
         node_id = peer if directory.has(peer) else directory.resolve(peer)
-        context = depth_told() if tool_depth.get() else None
+        context = encode_tool_depth() if tool_depth.get() else None
         try:
-            return unpack(await self._dispatch.ask("inference", node_id, method, pack(args), timeout_s, context))
+            return unpack(
+                await self._dispatch.request_raw("inference", node_id, method, pack(args), timeout_s, context)
+            )
         except Unreachable:
-            directory.refuse_if_gone(node_id)
+            directory.raise_if_gone(node_id)
             raise
 
     async def stream(self, peer: str, message: Request[R], *, timeout_s: float = 30.0) -> AsyncIterator[R]:
@@ -90,7 +92,7 @@ class NodeMesh:
                 async for part in parts:
                     yield part
         except Unreachable:
-            self._directory.refuse_if_gone(node_id)
+            self._directory.raise_if_gone(node_id)
             raise
 
     async def cast(self, peer: str, message: Event) -> None:
@@ -99,7 +101,7 @@ class NodeMesh:
         try:
             await self._dispatch.cast(node_id, message)
         except Unreachable:
-            self._directory.refuse_if_gone(node_id)
+            self._directory.raise_if_gone(node_id)
             raise
 
     def publish(self, message: Event) -> None:

@@ -7,14 +7,14 @@ import socket
 from meshnode.node.addresses import host_of
 from meshnode.node.controllers.routes import AdviceRoutes
 from meshnode.server.app import build
-from meshnode.server.gateway.app import Door
+from meshnode.server.gateway.app import ModelGateway
 from meshnode.server.http_server import HttpServer
-from meshnode.server.node_protocol import Served
+from meshnode.server.node_protocol import ServedNode
 
 
-def server_of(node: Served, listener: socket.socket, *, token: str, model_key: str) -> HttpServer:
+def server_of(node: ServedNode, listener: socket.socket, *, token: str, model_key: str) -> HttpServer:
     """Return the node's HTTP server, not yet started."""
-    door = Door(
+    gateway = ModelGateway(
         node.models,
         model_key,
         is_open=lambda: node.standing != "joining",
@@ -22,4 +22,6 @@ def server_of(node: Served, listener: socket.socket, *, token: str, model_key: s
     )
     hosts, origins = [host_of(node.config)], node.config.model_origins
     routes = AdviceRoutes(node).routes()
-    return HttpServer(build(node, token=token, hosts=hosts, door=door, origins=origins, extra_routes=routes), listener)
+    return HttpServer(
+        build(node, token=token, hosts=hosts, door=gateway, origins=origins, extra_routes=routes), listener
+    )

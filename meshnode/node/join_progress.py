@@ -16,13 +16,13 @@ if TYPE_CHECKING:  # avoids importing the config parser at run time
 log = structlog.get_logger("meshnode.start")
 
 
-def log_that_it_tries(seeds: str, seconds_left: int) -> None:
+def log_join_progress(seeds: str, seconds_left: int) -> None:
     """Log that the node is still trying to join."""
     log.warning("no seed has accepted this node yet; retrying", seeds=seeds, seconds_left=seconds_left)
 
 
-async def tell_while_joining(
-    config: Config, tell: Callable[[str, int], None] = log_that_it_tries, pause_s: float = 1.0
+async def report_join_progress(
+    config: Config, report: Callable[[str, int], None] = log_join_progress, pause_s: float = 1.0
 ) -> None:
     """Report the seeds and the remaining time at growing intervals, until cancelled."""
     if not config.seeds:
@@ -31,5 +31,5 @@ async def tell_while_joining(
     deadline = loop.time() + config.join_timeout_s
     while True:
         await asyncio.sleep(pause_s)
-        tell(", ".join(config.seeds), max(0, round(deadline - loop.time())))
+        report(", ".join(config.seeds), max(0, round(deadline - loop.time())))
         pause_s = backoff_delay(pause_s, 10.0)

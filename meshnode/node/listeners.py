@@ -20,7 +20,7 @@ from channels.zeromq import open_channels
 from consensus.machines import formats
 from meshnode import __version__
 from meshnode.cluster.membership.messages import Record
-from meshnode.cluster.membership.release_info import NOT_REACHED, About
+from meshnode.cluster.membership.release_info import NOT_REACHED, ReleaseInfo
 from meshnode.cluster.membership.udp_transport import open_socket
 from meshnode.core.addresses import join_address, split_address
 from meshnode.errors import ConfigError, from_fault
@@ -29,15 +29,15 @@ from meshnode.node.addresses import GOSSIP, HTTP, advertised_port, host_of, http
 from meshnode.server.http_server import listen
 
 if TYPE_CHECKING:
-    from meshnode.cluster.security.keyed_mesh import Secured
+    from meshnode.cluster.security.keyed_mesh import MeshSecurity
     from meshnode.core.config.node import Config
     from meshnode.node.dispatch import Dispatch
 
-PAIRS = 20
+PORT_ATTEMPTS = 20
 _CHANNEL_OFFSETS: dict[ChannelName, int] = {"inference": 1, "coordination": 2, "telemetry": 3, "real_time": 4}
 
 
-class Bound(msgspec.Struct, frozen=True):
+class BoundSockets(msgspec.Struct, frozen=True):
     """A node's bound sockets."""
 
     channels: Channels
@@ -48,8 +48,8 @@ class Bound(msgspec.Struct, frozen=True):
 
 
 async def bind(
-    node_id: str, config: Config, dispatch: Dispatch, secured: Secured | None, stack: AsyncExitStack
-) -> Bound:
+    node_id: str, config: Config, dispatch: Dispatch, secured: MeshSecurity | None, stack: AsyncExitStack
+) -> BoundSockets:
     """Bind all sockets and register their cleanup on `stack`. Raises ConfigError."""
     base = config.port
     with _as_config_error():
@@ -60,7 +60,7 @@ async def bind(
             handler=dispatch.handle,
             make_error=from_fault,
             left=dispatch.left,
-            security=secured.doors.security if secured else None,
+            security=secured.allowlist.security if secured else None,
         )
         stack.push_async_callback(channels.close)
         dispatch.attach(channels)
@@ -69,7 +69,7 @@ async def bind(
         if link_listener is not None:
             stack.callback(link_listener.close)
     listener = _listen(config, stack)
-    return Bound(
+    return BoundSockets(
         channels,
         gossip,
         link_listener,
@@ -81,7 +81,7 @@ async def bind(
 def _gossip_and_link_listener(config: Config) -> tuple[socket.socket, socket.socket | None]:
     """Gossip's socket, and the listener for direct links on the same TCP port, if enabled and free."""
     port = config.port + GOSSIP if config.port else 0
-    for tries_left in reversed(range(1 if port else PAIRS)):
+    for tries_left in reversed(range(1 if port else PORT_ATTEMPTS)):
         gossip = open_socket(config.bind, port, transport=config.gossip_transport)
         if not config.direct_links or config.role != "node" or config.gossip_transport != "udp":
             break
@@ -93,7 +93,7 @@ def _gossip_and_link_listener(config: Config) -> tuple[socket.socket, socket.soc
 
 
 def record_of(
-    node_id: str, node_name: str, config: Config, bound: Bound, *, programs: tuple[str, ...], public_key: bytes
+    node_id: str, node_name: str, config: Config, bound: BoundSockets, *, programs: tuple[str, ...], public_key: bytes
 ) -> Record:
     """Return the record that this node announces on joining. `public_key` is empty in an unencrypted mesh."""
     host = host_of(config)
@@ -111,12 +111,12 @@ def record_of(
         role=config.role,
         channels={name: advertised(name, address) for name, address in bound.channels.addresses.items()},
         http=bound.http or "",
-        tags=About(
+        tags=ReleaseInfo(
             release=__version__,
             format=formats.NEWEST,
             home="" if config.variables_url is None else NOT_REACHED,
             direct_links=config.direct_links,
-        ).within(_tags_of(config)),
+        ).add_to(_tags_of(config)),
         programs=programs,
         key=public_key,
     )

@@ -15,10 +15,10 @@ from meshnode.mesh import Member, MemberChange, MemberState
 _PREFERENCE: dict[MemberState, int] = {"alive": 0, "suspect": 1, "left": 2, "dead": 3}
 
 
-EACH = 8  # buffered changes per member
+MAX_CHANGES_PER_MEMBER = 8  # buffered changes per member
 
 
-class Watch(AsyncIterator[MemberChange]):
+class MemberWatch(AsyncIterator[MemberChange]):
     """An ordered stream of membership changes, which ends when it is garbage-collected.
 
     The buffer is bounded per member: updates without a state change are coalesced, and only the latest state changes
@@ -43,7 +43,7 @@ class Watch(AsyncIterator[MemberChange]):
             return
         else:
             own.append(number)
-            if len(own) > EACH:
+            if len(own) > MAX_CHANGES_PER_MEMBER:
                 oldest = self._waiting.pop(own.pop(0))
                 self._waiting[own[0]] = MemberChange(self._waiting[own[0]].member, oldest.before)
         self._waiting[number] = change
@@ -70,7 +70,7 @@ class Watch(AsyncIterator[MemberChange]):
         return change
 
 
-class Directory:
+class MemberDirectory:
     """Members by id and name. A shared name resolves to a live member, then to the newest."""
 
     def __init__(self) -> None:
@@ -78,10 +78,10 @@ class Directory:
         self.has: Callable[[str], bool] = self._by_id.__contains__  # whether this is the id of a member
         self._by_name: dict[str, dict[str, Member]] = {}
         self._sorted: list[tuple[str, str]] = []  # (name, id), kept sorted because listing is frequent
-        self._watches: WeakSet[Watch] = WeakSet()
+        self._watches: WeakSet[MemberWatch] = WeakSet()
         self._gone_at: dict[str, float] = {}  # monotonic time of each observed departure
 
-    def take(self, change: MemberChange) -> None:
+    def apply(self, change: MemberChange) -> None:
         """Apply a membership change and notify watchers."""
         member = change.member
         known = self._by_id.get(member.node_id)
@@ -121,7 +121,7 @@ class Directory:
         best = min(holders.values(), key=lambda member: (_PREFERENCE[member.state], -member.incarnation))
         return best.node_id
 
-    def refuse_if_gone(self, node_id: str) -> None:
+    def raise_if_gone(self, node_id: str) -> None:
         """Raise a descriptive Unreachable if the member is dead or has left."""
         member = self._by_id.get(node_id)
         if member is None or member.state in ("alive", "suspect"):
@@ -135,9 +135,9 @@ class Directory:
         """Return all members, sorted by name and id."""
         return [self._by_id[node_id] for _, node_id in self._sorted]
 
-    def watch(self) -> Watch:
+    def watch(self) -> MemberWatch:
         """Return a stream of future changes; see `MemberWatch` for buffering."""
-        watch = Watch()
+        watch = MemberWatch()
         self._watches.add(watch)
         return watch
 

@@ -15,10 +15,10 @@ log = structlog.get_logger("meshnode.members")
 GATHER_S = 1.0
 NAMED = 8  # names listed per line; the rest are counted
 
-What: TypeAlias = Literal["died, or can't be reached", "left", "joined", "came back"]
+MemberTransition: TypeAlias = Literal["died, or can't be reached", "left", "joined", "came back"]
 
 
-class RollCall:
+class MembershipLog:
     """Logs nodes that join, leave, die or return. `me` is this node's id.
 
     Clients join and leave with every command, so they are logged at debug level.
@@ -28,39 +28,39 @@ class RollCall:
         self._me = me
         self._members = members
         self._since = 0  # incarnations begin with the moment of the start, so a younger node joined after this one
-        self._heard: dict[What, dict[str, str]] = {}  # names by id, most recent last
+        self._pending: dict[MemberTransition, dict[str, str]] = {}  # names by id, most recent last
         self._timer: asyncio.TimerHandle | None = None
 
-    def take(self, change: MemberChange) -> None:
+    def record(self, change: MemberChange) -> None:
         """Record a membership change."""
         member = change.member
         if member.node_id == self._me:
             self._since = self._since or member.incarnation
             return
-        if (what := self._what(change)) is None:
+        if (transition := self._transition(change)) is None:
             return
         if member.role == "client":
-            log.debug(f"client {member.name} {what}")
+            log.debug(f"client {member.name} {transition}")
             return
-        self._heard[what] = {**self._heard.pop(what, {}), member.node_id: member.name}
+        self._pending[transition] = {**self._pending.pop(transition, {}), member.node_id: member.name}
         if self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(GATHER_S, self.tell)
+            self._timer = asyncio.get_running_loop().call_later(GATHER_S, self.flush)
 
-    def tell(self) -> None:
+    def flush(self) -> None:
         """Log the pending changes."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        heard, self._heard = self._heard, {}
-        if not heard:
+        pending, self._pending = self._pending, {}
+        if not pending:
             return
         others = (one for one in self._members() if one.node_id != self._me and one.role == "node")
         there = sum(one.state in ("alive", "suspect") for one in others)
-        for what, names in heard.items():
-            level = log.warning if what == "died, or can't be reached" else log.info
-            level(f"{_listed(sorted(names.values()))} {what}", others_there=there)
+        for transition, names in pending.items():
+            level = log.warning if transition == "died, or can't be reached" else log.info
+            level(f"{_listed(sorted(names.values()))} {transition}", others_there=there)
 
-    def _what(self, change: MemberChange) -> What | None:
+    def _transition(self, change: MemberChange) -> MemberTransition | None:
         was_there, is_there = (state in ("alive", "suspect") for state in (change.before, change.member.state))
         if was_there == is_there:
             return None
@@ -77,5 +77,5 @@ def _listed(names: list[str]) -> str:
     if len(names) == 1:
         return names[0]
     more = len(names) - NAMED
-    told = ", ".join(names[:NAMED]) + (f" and {more} more" if more > 0 else "")
-    return f"{len(names)} nodes ({told})"
+    listed = ", ".join(names[:NAMED]) + (f" and {more} more" if more > 0 else "")
+    return f"{len(names)} nodes ({listed})"

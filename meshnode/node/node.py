@@ -24,27 +24,27 @@ from meshnode.core.config.node import Config
 from meshnode.core.config.secrets import secret_values
 from meshnode.core.host import failed_writes, file_descriptors
 from meshnode.core.host.node_registry import node_token
-from meshnode.core.logs import log_as_a_library, logging_of, restore_logs, the_node_here
+from meshnode.core.logs import log_as_a_library, log_context, register_node_context, restore_logs
 from meshnode.core.node_identity import Identity, load_identity
 from meshnode.core.text.redaction import register_secret
-from meshnode.core.tracing import Spans, within
+from meshnode.core.tracing import SpanRecorder, within
 from meshnode.errors import Closed, ConfigError, InvalidInput, MeshError
-from meshnode.evaluation.active_runs import UnderWay
-from meshnode.evaluation.autosave import kept_unasked
+from meshnode.evaluation.active_runs import ActiveEvaluations
+from meshnode.evaluation.autosave import autosave_journal
 from meshnode.evaluation.coordinator import evaluate
-from meshnode.evaluation.options import EVALUATE, OPTIMIZE, check_asked, check_options
+from meshnode.evaluation.options import EVALUATE, OPTIMIZE, check_options, check_program_and_metric
 from meshnode.evaluation.state_loading import state_as_json
 from meshnode.mesh import Member, MemberChange
 from meshnode.node.admission import Admission
 from meshnode.node.assembly import Assembly
-from meshnode.node.components import Parts
+from meshnode.node.components import NodeComponents
 from meshnode.node.data_directory import hold
 from meshnode.node.dispatch import Dispatch
 from meshnode.node.drain import Drain, drain_timeout_s
 from meshnode.node.events import NodeEvents
 from meshnode.node.facade import NodeMesh
 from meshnode.node.http_setup import server_of
-from meshnode.node.member_directory import Directory
+from meshnode.node.member_directory import MemberDirectory
 from meshnode.node.quorum_diagnosis import lost_quorum
 from meshnode.optimisation.optimizer import optimize
 from meshnode.optimisation.search_space import by_name, domains
@@ -53,11 +53,11 @@ from meshnode.programs.state_validation import check_values
 from meshnode.programs.tasks.tool_calls import call_tool
 from meshnode.server.gateway.api_key import model_key
 from meshnode.server.health import state_health, write_health
-from meshnode.server.status.peer_handlers import answer_viewers
+from meshnode.server.status.peer_handlers import register_status_handlers
 from meshnode.workers.deploy.initial_app import load_accepted
 
 if TYPE_CHECKING:
-    from meshnode.cluster.security.keyed_mesh import Secured
+    from meshnode.cluster.security.keyed_mesh import MeshSecurity
     from meshnode.evaluation.results import EvaluationResult, Progress
     from meshnode.models.service import Models
     from meshnode.optimisation.demos import Demos
@@ -95,15 +95,15 @@ class Node:
         self.token = node_token(self.config.token_file)
         self.model_key = model_key(self.config.model_key_file) if self.config.http else None
         register_secret(self.token, self.model_key, *secret_values(self.config.model_dump(mode="json")))
-        self.directory = Directory()
-        self.spans = Spans(self.name) if self.config.spans else None
+        self.directory = MemberDirectory()
+        self.spans = SpanRecorder(self.name) if self.config.spans else None
         self.dispatch = Dispatch(self.spans)
         self._admission = Admission(self.node_id, self.name)
         self.dispatch.admit = self._admission.assembling
         self.mesh = NodeMesh(self.identity.node_id, self.directory, self.dispatch)
-        self.under_way = UnderWay()
+        self.under_way = ActiveEvaluations()
         self._failed_writes = failed_writes.FailedWrites()
-        self._parts: Parts | None = None
+        self._parts: NodeComponents | None = None
         self._stack: AsyncExitStack | None = None
         self._serving = self._joined = False
         self._left = asyncio.Event()
@@ -113,14 +113,14 @@ class Node:
 
     async def start(self) -> None:
         """Start all parts, join, and serve. Once only."""
-        with logging_of(self._where), self._failed_writes.active():
+        with log_context(self._log_fields), self._failed_writes.active():
             await self._start()
 
     async def _start(self) -> None:
         if self._stack is not None:
             raise MeshError("this node was started before; make a new one")
         self._stack = AsyncExitStack()
-        self._stack.callback(the_node_here(self._where))
+        self._stack.callback(register_node_context(self._log_fields))
         try:
             if self.config.data_dir is not None:
                 self._stack.callback(hold(self.config.data_dir))
@@ -167,7 +167,7 @@ class Node:
         )
 
     async def _serve_http(self, listener: socket.socket, model_key: str, stack: AsyncExitStack) -> None:
-        answer_viewers(self)
+        register_status_handlers(self)
         server = server_of(self, listener, token=self.token, model_key=model_key)
         stack.push_async_callback(server.close)
         await server.start()
@@ -200,7 +200,7 @@ class Node:
     async def stop(self) -> None:
         """Leave and close all components. Idempotent and shielded from cancellation."""
         if self._stopping is None:
-            with logging_of(self._where), self._failed_writes.active():
+            with log_context(self._log_fields), self._failed_writes.active():
                 self._stopping = asyncio.get_running_loop().create_task(self._stop())
         await asyncio.shield(self._stopping)
 
@@ -399,18 +399,18 @@ class Node:
         """
         if self._left.is_set():
             raise Closed("this node is leaving; use another node")
-        check_asked(program, metric)
+        check_program_and_metric(program, metric)
         check_options(EVALUATE, {"distributed": distributed, "on_progress": on_progress, "keep": keep, **options})
         if (state := options.get("state")) is not None:
             options["state"] = state = state_as_json(state)
             check_values(state, self._described())
-        async with AsyncExitStack() as around:
-            note = around.enter_context(self.under_way.watch(program, on_progress))
-            around.enter_context(within(self.spans, f"evaluate {program}"))
-            around.enter_context(self._failed_writes.active())
+        async with AsyncExitStack() as scope:
+            note = scope.enter_context(self.under_way.watch(program, on_progress))
+            scope.enter_context(within(self.spans, f"evaluate {program}"))
+            scope.enter_context(self._failed_writes.active())
             if keep and options.get("run") is None and options.get("runs") is None:
-                unasked = kept_unasked(program, metric=metric, state=state)
-                options["run"] = await around.enter_async_context(unasked)
+                saved_run = autosave_journal(program, metric=metric, state=state)
+                options["run"] = await scope.enter_async_context(saved_run)
             return await evaluate(
                 self.mesh,
                 program,
@@ -418,7 +418,7 @@ class Node:
                 metric=metric,
                 distributed=distributed,
                 on_progress=note,
-                **{"task_timeout_s": self._task_time(program), "retry_timeouts": False, **options},
+                **{"task_timeout_s": self._task_timeout(program), "retry_timeouts": False, **options},
             )
 
     async def optimize(
@@ -440,12 +440,12 @@ class Node:
         """
         if self._left.is_set():
             raise Closed("this node is leaving; use another node")
-        check_asked(program, options.get("metric", "exact"))
+        check_program_and_metric(program, options.get("metric", "exact"))
         check_options(OPTIMIZE, {"keep": keep, **options})
         if wanted := by_name(variables):
             await self.variables.state.synced()
         given = domains(wanted, self._described())
-        options = {"task_timeout_s": self._task_time(program), **options}
+        options = {"task_timeout_s": self._task_timeout(program), **options}
         with within(self.spans, f"optimize {program}"), self._failed_writes.active():
             return await optimize(self.mesh, program, examples, variables=given, keep=keep, **options)
 
@@ -458,7 +458,7 @@ class Node:
             )
         return await pipeline.run(self.mesh, inputs, **{"span": lambda name, _: within(self.spans, name), **options})
 
-    def _task_time(self, program: str) -> float:
+    def _task_timeout(self, program: str) -> float:
         """Return the default task timeout: the program's own, or else the configured one."""
         declared = self.app.time_limits.get(program) if self.app is not None else None
         return (declared.timeout_s if declared is not None else None) or self.config.task_timeout_s
@@ -468,13 +468,13 @@ class Node:
         declared = [{"type": one.kind, **asdict(one)} for one in self.variables.declared.values()]
         return [*declared, *self.variables.describe()]
 
-    def _secured(self) -> Secured:
+    def _secured(self) -> MeshSecurity:
         secured = self._running().secured
         if secured is None:
             raise ConfigError("this mesh has no key; make one with `meshnode keygen` and start its nodes with it")
         return secured
 
-    def _where(self, operation: str | None) -> dict[str, Any]:
+    def _log_fields(self, operation: str | None) -> dict[str, Any]:
         """Return this node's fields for a log record."""
         where: dict[str, Any] = {"node": self.name}
         if self._parts is not None and (term := self._parts.replication.status().term):
@@ -483,7 +483,7 @@ class Node:
             where["channel"] = channel
         return where
 
-    def _running(self) -> Parts:
+    def _running(self) -> NodeComponents:
         if self._parts is None:
             raise MeshError("the node is not started; use `async with Node(...)`")
         return self._parts

@@ -18,8 +18,8 @@ def lost_quorum(status: Mapping[str, Any], member: Callable[[str], Member | None
         return None
     known = {voter: member(voter) for voter in voters}
     gone = [voter for voter, one in known.items() if one is None or one.state != "alive"]
-    there = len(voters) - len(gone)
-    if there > len(voters) // 2:
+    alive = len(voters) - len(gone)
+    if alive > len(voters) // 2:
         return None
     names = ", ".join(sorted(one.name if (one := known[voter]) is not None else voter[:12] for voter in gone))
-    return f"no leader: {there} of {len(voters)} voters {'is' if there == 1 else 'are'} there; bring back {names}"
+    return f"no leader: {alive} of {len(voters)} voters {'is' if alive == 1 else 'are'} there; bring back {names}"

@@ -23,7 +23,7 @@ from contextvars import Token
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from meshnode.core.config.state_url import HomeUrl, read_url
+from meshnode.core.config.state_url import StateBackendUrl, read_url
 from meshnode.core.logs import log_as_a_library
 from meshnode.errors import Closed, ConfigError, NoLeader
 from meshnode.state.backends.log_backed_state import LogState
@@ -39,12 +39,12 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-def open_home(url: str) -> LogState:
+def open_backend(url: str) -> LogState:
     """Open the state backend at a URL, connecting lazily. Raises ConfigError."""
     return LogState(_log_at(read_url(url)))
 
 
-def _log_at(home: HomeUrl) -> Log:
+def _log_at(home: StateBackendUrl) -> Log:
     if not home.is_redis:
         return memory_log(home.prefix)
     try:
@@ -62,7 +62,7 @@ class VariablesAt:
     def __init__(self, url: str, app: App | None, writer: str, timeout_s: float) -> None:
         # Left to itself, structlog prints tracebacks with all local variables: the URL's password would be among them.
         log_as_a_library()
-        self._state = open_home(url)
+        self._state = open_backend(url)
         self._variables = Variables(self._state, app.variables if app is not None else {}, writer)
         self._timeout_s = timeout_s
         self._loop: asyncio.AbstractEventLoop | None = None

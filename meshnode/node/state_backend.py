@@ -13,57 +13,57 @@ from typing import TYPE_CHECKING, Any
 import structlog
 
 from meshnode.cluster.membership.release_info import NOT_REACHED
-from meshnode.core.tracing import Spans
+from meshnode.core.tracing import SpanRecorder
 from meshnode.errors import NoLeader
 from meshnode.mesh import Member, Mesh, State
-from meshnode.node.standalone_variables import open_home
+from meshnode.node.standalone_variables import open_backend
 
 if TYPE_CHECKING:
     from meshnode.state.backends.log_backed_state import LogState
 
 log = structlog.get_logger("meshnode.home")
 
-REACH_S = 5.0  # how long startup waits for the backend
-LOOK_S = 1.0
+CONNECT_TIMEOUT_S = 5.0  # how long startup waits for the backend
+POLL_INTERVAL_S = 1.0
 
 
-class Home:
+class NodeStateBackend:
     """A node's state backend. `state` is the active state; `external` is also set if that is outside the mesh."""
 
-    def __init__(self, url: str | None, mesh: Mesh, spans: Spans | None) -> None:
-        self.elsewhere: LogState | None = None
+    def __init__(self, url: str | None, mesh: Mesh, spans: SpanRecorder | None) -> None:
+        self.external: LogState | None = None
         self.state: State = mesh.state
         self._mesh = mesh
         self._differing: list[str] = []
         if url is not None:
-            self.state = self.elsewhere = open_home(url)
-            self.elsewhere.spans = spans
+            self.state = self.external = open_backend(url)
+            self.external.spans = spans
 
     async def open(self) -> None:
         """Connect, continuing without the backend if it is unreachable. Raises ConfigError if it is unusable."""
-        if self.elsewhere is not None:
+        if self.external is not None:
             with contextlib.suppress(NoLeader):  # it is in the log, and in /health
-                await self.elsewhere.synced(REACH_S)
+                await self.external.synced(CONNECT_TIMEOUT_S)
 
-    async def watch(self, tell: Callable[[str], None]) -> None:
+    async def watch(self, advertise: Callable[[str], None]) -> None:
         """Advertise this node's backend and detect peers that use a different one."""
-        told = ""
+        reported = ""
         while True:
-            if self.elsewhere is not None and self.elsewhere.home != told:  # connected, or the backend was reset
-                told = self.elsewhere.home
-                tell(told)
+            if self.external is not None and self.external.home != reported:  # connected, or the backend was reset
+                reported = self.external.home
+                advertise(reported)
             changes = self._mesh.watch()  # earlier changes are already reflected in the members
             self._compare(self._mesh.members())
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(None if self.elsewhere is None else LOOK_S):
+                async with asyncio.timeout(None if self.external is None else POLL_INTERVAL_S):
                     async for change in changes:
-                        if self._differing or change.before != change.member.state or change.member.home != told:
+                        if self._differing or change.before != change.member.state or change.member.home != reported:
                             break
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     def _compare(self, members: list[Member]) -> None:
-        mine = "" if self.elsewhere is None else self.elsewhere.home
-        if self.elsewhere is not None and not mine:
+        mine = "" if self.external is None else self.external.home
+        if self.external is not None and not mine:
             return  # it was not reached yet
         known = (mine, NOT_REACHED)
         found = [one.name for one in members if one.state == "alive" and one.role == "node" and one.home not in known]
@@ -79,22 +79,22 @@ class Home:
     @property
     def name(self) -> str:
         """The backend's display name."""
-        return "the mesh" if self.elsewhere is None else self.elsewhere.name
+        return "the mesh" if self.external is None else self.external.name
 
     def health(self) -> dict[str, Any]:
         """Return the `/health` component; empty if all nodes store variables in the mesh."""
-        trouble = None if self.elsewhere is None or self.elsewhere.trouble is None else str(self.elsewhere.trouble)
-        if self.elsewhere is None and not self._differing:
+        trouble = None if self.external is None or self.external.trouble is None else str(self.external.trouble)
+        if self.external is None and not self._differing:
             return {}
         if trouble is None and self._differing:
             trouble = (
                 f"state backend differs from that of {', '.join(self._differing)}; start all nodes with the "
                 "same --variables"
             )
-        told = {"status": "ok" if trouble is None else "degraded", "home": self.name, "problem": trouble}
-        return {"variables": {**told, "elsewhere": self._differing}}
+        reported = {"status": "ok" if trouble is None else "degraded", "home": self.name, "problem": trouble}
+        return {"variables": {**reported, "elsewhere": self._differing}}
 
     async def close(self) -> None:
         """Close the external backend."""
-        if self.elsewhere is not None:
-            await self.elsewhere.close()
+        if self.external is not None:
+            await self.external.close()

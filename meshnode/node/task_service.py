@@ -14,16 +14,16 @@ from msgspec.structs import replace
 
 from meshnode.core.text.redaction import hide_in_text
 from meshnode.core.text.suggestions import did_you_mean
-from meshnode.core.tracing import Spans, await_within, within
+from meshnode.core.tracing import SpanRecorder, await_within, within
 from meshnode.errors import Closed, InvalidInput, MeshError, UnknownMethod, Unreachable
 from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
 from meshnode.mesh import Caller, Mesh, State
 from meshnode.programs.roles import Group
 from meshnode.programs.tasks.tool_calls import ToolRouter
-from meshnode.state.notify_workers import Pushing
+from meshnode.state.notify_workers import VariablePusher
 from meshnode.usage import Use
-from meshnode.workers.deploy.initial_app import Awaited
-from meshnode.workers.deploy.receiver import Hosting, open_kept
+from meshnode.workers.deploy.initial_app import PendingApp
+from meshnode.workers.deploy.receiver import AppReceiver, open_app_store
 from meshnode.workers.deploy.reload import Reload, Reloaded
 from meshnode.workers.jobs import NoWorker
 from meshnode.workers.pool import Limits, ThreadPool, WorkerPool
@@ -37,17 +37,17 @@ if TYPE_CHECKING:
 log = structlog.get_logger("meshnode.work")
 
 
-class Work:
+class TaskService:
     """Owns a node's worker pool. A client starts one lazily, when it first runs a task itself."""
 
-    def __init__(self, app: App | None, config: Config, mesh: Mesh, spans: Spans | None) -> None:
+    def __init__(self, app: App | None, config: Config, mesh: Mesh, spans: SpanRecorder | None) -> None:
         self._app = app
         self._config = config
         self._spans = spans
         self._load: Callable[[int, int], None] | None = None
         self._offer: Callable[[Iterable[str]], None] | None = None
         self._price: Callable[[Iterable[Use]], None] = lambda _: None
-        self._tell_version: Callable[[str], None] | None = None
+        self._on_version: Callable[[str], None] | None = None
         self._withdrawn = False
         self._version = ""  # the advertised app version
         # Thread workers see the current declarations; processes see those they loaded.
@@ -55,20 +55,20 @@ class Work:
         self._offered: frozenset[str] = frozenset(app.offered) if app is not None else frozenset()
         self._environment: Mapping[str, str] = {}
         self._tools = ToolRouter(mesh, self.call_tool)
-        self._kept = open_kept(config)
-        self._folder = self._kept.folder if self._kept is not None else None
+        self._app_store = open_app_store(config)
+        self._folder = self._app_store.folder if self._app_store is not None else None
         self._hosts: WeakSet[ProcessHost] = WeakSet()  # hosts that follow pushed apps
-        self._hosting = Hosting(mesh, self._kept, self._load_from, self._folders)
-        self._hosting.serve()
+        self._receiver = AppReceiver(mesh, self._app_store, self._load_from, self._folders)
+        self._receiver.serve()
         self._mesh = mesh
         self._variables: State | None = None
         self._read_variables: Callable[[], Mapping[str, Any]] = dict
-        self._pushing: Pushing | None = None  # pushes variables to the workers
+        self._pushing: VariablePusher | None = None  # pushes variables to the workers
         self._pool: WorkerPool | None = None
         self._starting: asyncio.Task[WorkerPool] | None = None
         self._resizing: asyncio.Task[None] | None = None
         self._own: asyncio.Task[WorkerPool] | None = None  # fallback thread pool
-        self._pushing_beside: Pushing | None = None
+        self._pushing_beside: VariablePusher | None = None
         mesh.serve(Reload, self.reload)
         self._offers = config.role == "node" and app is not None and config.workers > 0
         self.workers = config.workers  # the target count
@@ -97,14 +97,14 @@ class Work:
     def _is_awaited(self) -> bool:
         if self._app is None:
             return False
-        return isinstance(self._app, Awaited)
+        return isinstance(self._app, PendingApp)
 
-    def tell_version(self, tell: Callable[[str], None]) -> None:
+    def on_version(self, callback: Callable[[str], None]) -> None:
         """Register a callback for the workers' app version, called now and on each change."""
-        self._tell_version = tell
-        self.tell()
+        self._on_version = callback
+        self.advertise()
 
-    def tell(self) -> None:
+    def advertise(self) -> None:
         """Advertise the current load, and the programs and app version if they changed."""
         if self._load is None or not self._offers or self._pool is None:
             return
@@ -117,9 +117,9 @@ class Work:
                 except MeshError as error:
                     log.error("failed to advertise this node's programs", error=str(error))
         versions = self._pool.versions  # several only while new workers take over, none while there is no worker
-        if self._tell_version is not None and len(versions) == 1 and versions[0] != self._version:
+        if self._on_version is not None and len(versions) == 1 and versions[0] != self._version:
             self._version = versions[0]
-            self._tell_version(self._version)
+            self._on_version(self._version)
 
     async def reload(self, _: Reload, __: Caller) -> Reloaded:
         """Reload the app in all workers. See `Reload` for errors."""
@@ -134,20 +134,20 @@ class Work:
     async def _load_from(self, folder: Path | None) -> Reloaded:
         """Switch to the app in a folder, rolling back if it does not load."""
         before = self._folder
-        self._look_in(folder)
+        self._set_folder(folder)
         try:
             if self._pool is None:
                 await self._started()
             else:
                 await self._pool.reload()
         except BaseException:
-            self._look_in(before)
+            self._set_folder(before)
             raise
-        self.tell()
+        self.advertise()
         assert self._pool is not None, "it was started"
         return Reloaded(self._pool.version, sorted(self._pool.programs()))
 
-    def _look_in(self, folder: Path | None) -> None:
+    def _set_folder(self, folder: Path | None) -> None:
         self._folder = folder
         for host in self._hosts:
             host.folder = folder
@@ -157,7 +157,7 @@ class Work:
 
     def new_host(self) -> ProcessHost | None:
         """Return a worker host that follows pushed apps, or None if pushes are disabled."""
-        if self._kept is None or self._app is None or self._app.location is None:
+        if self._app_store is None or self._app is None or self._app.location is None:
             return None
         host = ProcessHost(self._app.location, self._environment, folder=self._folder)
         self._hosts.add(host)
@@ -173,7 +173,7 @@ class Work:
     @property
     def needs_variables(self) -> bool:
         """Whether the app declares variables, or may have been replaced by a pushed one that does."""
-        return self._app is not None and (bool(self._app.variables) or self._kept is not None)
+        return self._app is not None and (bool(self._app.variables) or self._app_store is not None)
 
     @property
     def may_resize(self) -> bool:
@@ -204,8 +204,8 @@ class Work:
         if self._app is None or message.program not in programs:
             raise self._unknown(message.program, programs)
         pool = self._pool or await self._started()
-        if not self._runs_own and is_live and self._is_declared_beside(message, pool):
-            pool = await self._beside()
+        if not self._runs_own and is_live and self._needs_fallback_pool(message, pool):
+            pool = await self._fallback_pool()
         for pushing in (self._pushing, self._pushing_beside):
             if pushing is not None:
                 await pushing.prepare(message.after, is_required=self.needs_variables)
@@ -226,15 +226,15 @@ class Work:
             trace=None if span is None else {"trace": span.trace, "span": span.id},
         )
         running = asyncio.ensure_future(pool.run(task))
-        asyncio.get_running_loop().call_soon(self.tell)  # after this tick's tasks have taken their slots
+        asyncio.get_running_loop().call_soon(self.advertise)  # after this tick's tasks have taken their slots
         try:
             result = await (running if span is None else await_within(span, running))
         except NoWorker as error:
             raise Unreachable(str(error)) from None  # the task is not to blame: let another node have it
         finally:
-            self.tell()
+            self.advertise()
         if span is not None:
-            span.tell_work(f"run {message.program}", result.seconds, worker=str(result.worker))
+            span.record_child(f"run {message.program}", result.seconds, worker=str(result.worker))
         if result.account is not None:
             self._price(result.account.uses)
         return replace(result, version=pool.version_of(result.worker))
@@ -248,7 +248,7 @@ class Work:
         whose = "this app" if self._config.role == "client" else "this node"
         return UnknownMethod(f"{whose} has no program {program!r}; {hint}its programs: {known}")
 
-    def _is_declared_beside(self, message: RunTask, pool: WorkerPool) -> bool:
+    def _needs_fallback_pool(self, message: RunTask, pool: WorkerPool) -> bool:
         """Whether the program, or the metric, was declared outside of the modules that worker processes load."""
         assert self._app is not None, "it has the program"
         metric = self._app.metrics.get(message.metric or "")
@@ -257,18 +257,18 @@ class Work:
             getattr(metric, "__module__", None) == "__main__" and not is_script
         )
 
-    async def _beside(self) -> WorkerPool:
+    async def _fallback_pool(self) -> WorkerPool:
         """Return the fallback thread pool, for declarations that worker processes cannot import."""
         if self._own is None:
-            self._own = asyncio.get_running_loop().create_task(self._open_beside())
+            self._own = asyncio.get_running_loop().create_task(self._open_fallback_pool())
         return await asyncio.shield(self._own)
 
-    async def _open_beside(self) -> WorkerPool:
+    async def _open_fallback_pool(self) -> WorkerPool:
         assert self._app is not None, "it has the program"
         pool = ThreadPool(self._app, threads=self._config.worker_threads, on_tool_call=self._tools.route)
         await pool.start()
         if self._variables is not None:
-            self._pushing_beside = Pushing(self._variables, self._read_variables, pool.set_variables)
+            self._pushing_beside = VariablePusher(self._variables, self._read_variables, pool.set_variables)
         return pool
 
     async def call_tool(self, name: str, args: Mapping[str, Any], *, timeout_s: float = 30.0) -> Any:
@@ -292,7 +292,7 @@ class Work:
         """Push the variables that `read` gives to the workers, now and after each change; later runs see them."""
         self._variables, self._read_variables = state, read
         if self._pool is not None:
-            self._pushing = Pushing(state, read, self._pool.set_variables)
+            self._pushing = VariablePusher(state, read, self._pool.set_variables)
 
     def statistics(self) -> dict[str, Any]:
         """Return the pool's statistics and health; empty if there is no pool.
@@ -302,11 +302,11 @@ class Work:
         if self._pool is None:
             waits = "no app runs here yet; deploy one with `meshnode app push`"
             return {"status": "degraded", "problem": waits} if self._is_awaited() else {}
-        figures, trouble = self._pool.statistics(), self._pool.trouble
-        figures["unbuilt"] = {name: hide_in_text(why) for name, why in figures["unbuilt"].items()}
-        problem = "; ".join(figures["unbuilt"].values())
-        status = "degraded" if trouble or problem or figures["given_up"] else "ok"
-        return {"status": status, "trouble": trouble or None, "problem": problem or None, **figures}
+        stats, trouble = self._pool.statistics(), self._pool.trouble
+        stats["unbuilt"] = {name: hide_in_text(why) for name, why in stats["unbuilt"].items()}
+        problem = "; ".join(stats["unbuilt"].values())
+        status = "degraded" if trouble or problem or stats["given_up"] else "ok"
+        return {"status": status, "trouble": trouble or None, "problem": problem or None, **stats}
 
     def models(self) -> list[dict[str, Any]]:
         """Return the cumulative model usage of this node's programs."""
@@ -315,7 +315,7 @@ class Work:
     def withdraw(self) -> None:
         """Advertise no slots: peers send no more tasks, but keep waiting for those that run here."""
         self._withdrawn = True
-        self.tell()
+        self.advertise()
 
     async def drain(self, timeout_s: float) -> None:
         """Take no more tasks and wait for those that run."""
@@ -324,7 +324,7 @@ class Work:
 
     async def close(self) -> None:
         """End the workers."""
-        await self._hosting.close()
+        await self._receiver.close()
         for pushing in (self._pushing, self._pushing_beside):
             if pushing is not None:
                 pushing.stop()
@@ -353,7 +353,7 @@ class Work:
             threads=self._config.worker_threads,
             limits=Limits(memory_limit_bytes=memory_mb * 2**20 if memory_mb else None),
             on_tool_call=self._tools.route,
-            on_change=self.tell,
+            on_change=self.advertise,
             host=self.new_host(),
             environment=self._environment,
         )
@@ -365,7 +365,7 @@ class Work:
             raise
         self._pool = pool
         if self._variables is not None:
-            self._pushing = Pushing(self._variables, self._read_variables, pool.set_variables)
+            self._pushing = VariablePusher(self._variables, self._read_variables, pool.set_variables)
         return pool
 
 

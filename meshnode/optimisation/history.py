@@ -19,10 +19,10 @@ from typing import Any
 import msgspec
 
 from meshnode.errors import InvalidInput
-from meshnode.evaluation.journal import SPAN, Journal, RunJournal, who
+from meshnode.evaluation.journal import SPAN, Journal, RunJournal, user_at_host
 from meshnode.evaluation.results import EvaluationResult
-from meshnode.evaluation.store.run_liveness import SignsOfLife, take_up
-from meshnode.evaluation.store.runs import Run, Runs, RunWriter, State, run_called
+from meshnode.evaluation.store.run_liveness import RunHeartbeat, claim_run
+from meshnode.evaluation.store.runs import Run, Runs, RunWriter, State, resolve_run
 from meshnode.optimisation.search_space import Trial, best_of
 
 KIND = "optimisation"
@@ -35,17 +35,17 @@ class History:
     """One run in a store. `known` are the trials of its last checkpoint, by number."""
 
     def __init__(
-        self, runs: RunWriter, run: Run, known: Mapping[int, Trial], told: Mapping[int, float], every: int
+        self, runs: RunWriter, run: Run, known: Mapping[int, Trial], scores: Mapping[int, float], every: int
     ) -> None:
         self.run_id = run.run_id
         self.known = known
         self._runs = runs
         self._run = run
         self._every = every
-        self._told = set(told)  # trials whose score is stored
-        self._best = max(told.values(), default=-1.0)
-        self._kept = len(known)
-        self._signs = SignsOfLife(runs, run.run_id)
+        self._recorded = set(scores)  # trials whose score is stored
+        self._best = max(scores.values(), default=-1.0)
+        self._checkpointed = len(known)
+        self._heartbeat = RunHeartbeat(runs, run.run_id)
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="history")
 
     @property
@@ -55,7 +55,7 @@ class History:
 
     def journal(self, number: int) -> Journal | None:
         """Return the journal for a trial's rows."""
-        return RunJournal(self._runs, self._run, first=number * SPAN, end=go_on)
+        return RunJournal(self._runs, self._run, first=number * SPAN, end=leave_run_open)
 
     async def add(self, trial: Trial, done: Sequence[Trial]) -> None:
         """Record a finished trial. `done` lists all finished trials, including this one."""
@@ -67,22 +67,22 @@ class History:
         self._thread.shutdown(wait=False)
 
     def _add(self, trial: Trial, done: list[Trial]) -> None:
-        if trial.is_scored and trial.number not in self._told:
-            self._told.add(trial.number)
+        if trial.is_scored and trial.number not in self._recorded:
+            self._recorded.add(trial.number)
             self._runs.append_metric(self.run_id, "score", trial.score, step=trial.number)
             if trial.score > self._best:
                 self._best = trial.score
                 self._runs.append_metric(self.run_id, "best", trial.score, step=trial.number)
-        if len(done) >= self._kept + self._every:
+        if len(done) >= self._checkpointed + self._every:
             self._checkpoint(done)
 
     def _checkpoint(self, done: list[Trial]) -> None:
         self._runs.checkpoint(self.run_id, len(done), _encode(done))
-        self._kept = len(done)
+        self._checkpointed = len(done)
 
     def _end(self, state: State, done: list[Trial]) -> None:
-        self._signs.end()
-        if len(done) > self._kept:
+        self._heartbeat.end()
+        if len(done) > self._checkpointed:
             self._checkpoint(done)
         summary: dict[str, Any] | None = None
         if done:
@@ -95,12 +95,14 @@ class History:
 
 def begin(runs: Runs, program: str, settings: Mapping[str, Any], *, every: int) -> History:
     """Create a run. Blocks; raises StorageError."""
-    return History(runs, runs.create_run(program, kind=KIND, settings={**settings, "by": who()}), {}, {}, every)
+    return History(
+        runs, runs.create_run(program, kind=KIND, settings={**settings, "by": user_at_host()}), {}, {}, every
+    )
 
 
 def resume(runs: Runs, run_id: str, program: str, settings: Mapping[str, Any], *, every: int) -> History:
     """Resume a run. Blocks. Raises StorageError, or InvalidInput if it is unknown or its settings differ."""
-    run = run_called(runs, run_id)
+    run = resolve_run(runs, run_id)
     run_id = run.run_id
     if run.kind != KIND:
         raise InvalidInput(f"run {run_id} is an {run.kind}; resume it with that command")
@@ -111,16 +113,16 @@ def resume(runs: Runs, run_id: str, program: str, settings: Mapping[str, Any], *
             raise InvalidInput(
                 f"run {run_id} has {name} {before!r}, not {now[name]!r}; resume it with its original settings"
             )
-    take_up(runs, run_id)
-    told = {point.step: point.value for point in runs.load_history(run_id, "score")}
-    return History(runs, run, {trial.number: trial for trial in load_trials(runs, run_id)}, told, every)
+    claim_run(runs, run_id)
+    scores = {point.step: point.value for point in runs.load_history(run_id, "score")}
+    return History(runs, run, {trial.number: trial for trial in load_trials(runs, run_id)}, scores, every)
 
 
 def load_trials(runs: Runs, run_id: str) -> list[Trial]:
     """The trials of the last checkpoint, in order of their numbers. Blocks."""
-    kept = runs.load_checkpoint(run_id)
-    return sorted(_decode(kept.state), key=lambda trial: trial.number) if kept is not None else []
+    checkpoint = runs.load_checkpoint(run_id)
+    return sorted(_decode(checkpoint.state), key=lambda trial: trial.number) if checkpoint is not None else []
 
 
-def go_on(_: EvaluationResult | None) -> None:
+def leave_run_open(_: EvaluationResult | None) -> None:
     """Do nothing: the run stays open when a trial ends."""

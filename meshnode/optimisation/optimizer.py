@@ -25,14 +25,14 @@ from meshnode.evaluation.dataset import Examples, read_all
 from meshnode.evaluation.metrics import Metric
 from meshnode.evaluation.results import EvaluationResult, Row, plain
 from meshnode.evaluation.scheduler.node_tracker import Distributed
-from meshnode.evaluation.scheduler.plan import Limits
+from meshnode.evaluation.scheduler.plan import SchedulerLimits
 from meshnode.evaluation.state_loading import state_as_object
 from meshnode.evaluation.store.runs import Runs
 from meshnode.mesh import Mesh
 from meshnode.optimisation import registry
 from meshnode.optimisation.autosave import open_history
 from meshnode.optimisation.history import History
-from meshnode.optimisation.rate_limiter import Pace
+from meshnode.optimisation.rate_limiter import RunRateLimiter
 from meshnode.optimisation.results import OptimisationProgress, OptimisationResult
 from meshnode.optimisation.search_space import Candidate, Domain, Space, State, Trial, best_of, digest
 from meshnode.optimisation.state_precheck import takes_state
@@ -117,12 +117,12 @@ async def optimize(
         if instructions:
             log.warning(f"program {program!r} takes no instructions, so only variables are tried")
         train, max_demos, instructions = None, 0, ()
-    taught = await read_all(train) if train is not None else []
+    training = await read_all(train) if train is not None else []
     if train is None and max_demos > 0:
-        scored, taught = _split(scored, plan.seed)
+        scored, training = _split(scored, plan.seed)
     space = Space(
         base=base,
-        demos=taught,
+        demos=training,
         max_demos=max_demos,
         instructions=instructions,
         variables=dict(variables or {}),
@@ -130,8 +130,8 @@ async def optimize(
     if not space.axes:
         raise InvalidInput("nothing varies: allow demos (max_demos), or give instructions or variables to try")
     strategy = registry.make(plan.strategy, space, random.Random(plan.seed), plan.options)
-    told = {**_told(plan, space), "examples": _digest(scored), "train": _digest(taught)}
-    async with open_history(run, runs, program, told, every=plan.checkpoint_every, keep=keep) as history:
+    description = {**_resume_settings(plan, space), "examples": _digest(scored), "train": _digest(training)}
+    async with open_history(run, runs, program, description, every=plan.checkpoint_every, keep=keep) as history:
         if on_run is not None and history is not None:
             on_run(history.run_id)
         return await Optimizer(mesh, program, scored, space, plan, history, on_progress=on_progress).run(strategy)
@@ -158,8 +158,8 @@ class Optimizer:
         self._plan = plan
         self._history = history
         self._on_progress = on_progress
-        self._pace = Pace(plan.rate) if plan.rate is not None else None
-        self._seats = asyncio.Semaphore(plan.parallel)
+        self._pace = RunRateLimiter(plan.rate) if plan.rate is not None else None
+        self._slots = asyncio.Semaphore(plan.parallel)
         self._scores: dict[str, Trial] = {}  # by the state's digest
         self._evaluated = 0
         self._started = asyncio.get_running_loop().time()
@@ -214,7 +214,7 @@ class Optimizer:
         key = digest(candidate.state)
         trial = self._known(number, key)
         if trial is None:
-            async with self._seats:
+            async with self._slots:
                 same = None if candidate.collect else self._scores.get(key)
                 trial = await self._evaluate(number, candidate) if same is None else _repeat(number, candidate, same)
         if trial.is_scored:
@@ -235,7 +235,7 @@ class Optimizer:
 
     async def _evaluate(self, number: int, candidate: Candidate) -> Trial:
         plan = self._plan
-        over = [self._space.demos[place] for place in candidate.collect] if candidate.collect else self._examples
+        over = [self._space.demos[index] for index in candidate.collect] if candidate.collect else self._examples
         settings = Settings(
             metric=plan.metric,
             distributed=plan.distributed,
@@ -246,7 +246,7 @@ class Optimizer:
             keep_results=bool(candidate.collect),
             run_id="" if self._history is None else f"{self._history.run_id}.{number}",
             # Hedged requests would waste the rate limit.
-            limits=Limits() if self._pace is None else replace(Limits(), hedge_factor=0.0),
+            limits=SchedulerLimits() if self._pace is None else replace(SchedulerLimits(), hedge_factor=0.0),
             seed=plan.seed,
             pace=self._pace,
         )
@@ -276,10 +276,10 @@ class Optimizer:
             )
         self._evaluated += result.examples - result.resumed
         why = failures[0].error if failures else None
-        told = f"{why.type}: {why.message}" if why is not None else ""
-        if why is not None and number == 0 and result.failed == result.examples and self._is_beyond_states(why.type):
+        description = f"{why.type}: {why.message}" if why is not None else ""
+        if why is not None and number == 0 and result.failed == result.examples and self._is_setup_error(why.type):
             raise MeshError(
-                f"each example failed for a reason that no candidate can change: {told}; fix it and start again"
+                f"each example failed for a reason that no candidate can change: {description}; fix it and start again"
             )
         return Trial(
             number=number,
@@ -288,10 +288,10 @@ class Optimizer:
             examples=result.examples,
             failed=result.failed,
             demos=self._solved(over, result) if candidate.collect else [],
-            error=told,
+            error=description,
         )
 
-    def _is_beyond_states(self, error: str) -> bool:
+    def _is_setup_error(self, error: str) -> bool:
         """Return whether the error concerns a key, model or file, and no variable could select another."""
         return not self._space.variables and category_of_name(error).severity is Severity.ERROR
 
@@ -344,14 +344,14 @@ def _split(examples: Sequence[Mapping[str, Any]], seed: int) -> tuple[list[Mappi
     if len(examples) < 2:
         raise InvalidInput("one example can't be both shown and scored; give more, or a separate train set")
     order = random.Random(seed).sample(range(len(examples)), len(examples))
-    taught = set(order[: len(examples) // 2])
+    training = set(order[: len(examples) // 2])
     return (
-        [example for place, example in enumerate(examples) if place not in taught],
-        [example for place, example in enumerate(examples) if place in taught],
+        [example for index, example in enumerate(examples) if index not in training],
+        [example for index, example in enumerate(examples) if index in training],
     )
 
 
-def _told(plan: Plan, space: Space) -> dict[str, Any]:
+def _resume_settings(plan: Plan, space: Space) -> dict[str, Any]:
     """Return the settings that must match when the run is resumed."""
     metric = plan.metric
     return {

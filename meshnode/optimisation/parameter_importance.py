@@ -16,24 +16,24 @@ from meshnode.core.text.json_text import to_json
 from meshnode.optimisation.search_space import Trial
 
 PARTS = 5
-LEAST_TRIALS = 4
+MIN_TRIALS = 4
 
 
 def importance_of(trials: Iterable[Trial]) -> list[dict[str, Any]]:
     """[{setting, share, best, mean}], the most important first; `best` is the value that scored most on average."""
     scored = [trial for trial in trials if trial.is_scored and not trial.error]
-    if len(scored) < LEAST_TRIALS:
+    if len(scored) < MIN_TRIALS:
         return []
     columns: defaultdict[str, dict[int, Any]] = defaultdict(dict)
-    for place, trial in enumerate(scored):
+    for index, trial in enumerate(scored):
         for name, value in _settings(trial.candidate.state).items():
-            columns[name][place] = value
+            columns[name][index] = value
     found = []
     for name, values in columns.items():
         groups: defaultdict[Hashable, list[float]] = defaultdict(list)
-        for place, value in zip(values, _grouped(list(values.values())), strict=True):
-            groups[value].append(scored[place].score)
-        share = _between(list(groups.values()))
+        for index, value in zip(values, _grouped(list(values.values())), strict=True):
+            groups[value].append(scored[index].score)
+        share = _eta_squared(list(groups.values()))
         if share is not None:
             best = max(groups, key=lambda value: fmean(groups[value]))
             found.append(
@@ -43,11 +43,11 @@ def importance_of(trials: Iterable[Trial]) -> list[dict[str, Any]]:
 
 
 def _settings(state: Mapping[str, Any]) -> dict[str, Any]:
-    told = dict(state.get("variables") or {})
+    settings = dict(state.get("variables") or {})
     if "instructions" in state:
-        told["instructions"] = state["instructions"]
-    told["number of demos"] = len(state.get("demos", ()))
-    return told
+        settings["instructions"] = state["instructions"]
+    settings["number of demos"] = len(state.get("demos", ()))
+    return settings
 
 
 def _grouped(values: Sequence[Any]) -> list[Hashable]:
@@ -55,12 +55,12 @@ def _grouped(values: Sequence[Any]) -> list[Hashable]:
     if numbers and len(set(values)) > PARTS:
         cuts = quantiles(values, n=PARTS)
         edges = [min(values), *cuts, max(values)]
-        places = [sum(value > cut for cut in cuts) for value in values]
-        return [f"{edges[place]:.3g} to {edges[place + 1]:.3g}" for place in places]
+        bins = [sum(value > cut for cut in cuts) for value in values]
+        return [f"{edges[index]:.3g} to {edges[index + 1]:.3g}" for index in bins]
     return [value if isinstance(value, str) else to_json(value).decode() for value in values]
 
 
-def _between(groups: list[list[float]]) -> float | None:
+def _eta_squared(groups: list[list[float]]) -> float | None:
     """Return eta squared, or None if there is too little data."""
     count = sum(map(len, groups))
     if len(groups) < 2 or count <= len(groups):

@@ -18,22 +18,22 @@ from meshnode.core.text.terminal_escaping import visible
 from meshnode.evaluation.results import Progress
 from meshnode.optimisation.results import OptimisationProgress
 
-Told: TypeAlias = Progress | OptimisationProgress
+AnyProgress: TypeAlias = Progress | OptimisationProgress
 
 NODES_SHOWN = 6
 LINE_EVERY_S = 10.0  # when the stream is not a terminal
 
 
-def show_progress(label: str = "", *, to: TextIO | None = None) -> Callable[[Told], None]:
+def show_progress(label: str = "", *, to: TextIO | None = None) -> Callable[[AnyProgress], None]:
     """Return a callback that displays progress in place. Text goes to `to`, or stderr."""
     display = None if to is not None else _notebook_display()
     if display is not None:
-        return _Cell(label, display)
+        return _NotebookDisplay(label, display)
     stream = to if to is not None else sys.stderr
-    return _Line(label, stream) if stream.isatty() else _Log(label, stream)
+    return _TerminalDisplay(label, stream) if stream.isatty() else _LogDisplay(label, stream)
 
 
-def describe(progress: Told) -> str:
+def describe(progress: AnyProgress) -> str:
     """One line: done of total, score, failures, rate, time left, and what each node did."""
     total = _total(progress)
     parts = [f"{progress.done}/{total}" if total else f"{progress.done}", f"score {progress.score:.2f}"]
@@ -54,7 +54,7 @@ def describe(progress: Told) -> str:
 class _Shown:
     """A notebook display object, rendered as HTML or plain text."""
 
-    def __init__(self, label: str, progress: Told) -> None:
+    def __init__(self, label: str, progress: AnyProgress) -> None:
         self._label, self._progress = label, progress
 
     def __repr__(self) -> str:
@@ -67,14 +67,14 @@ class _Shown:
         return f"<div>{html.escape(self._label)} {bar}<code>{html.escape(describe(progress))}</code></div>"
 
 
-class _Cell:
+class _NotebookDisplay:
     """Updates one notebook output in place."""
 
     def __init__(self, label: str, display: Any) -> None:
         self._label, self._display = label, display
         self._handle: Any = None
 
-    def __call__(self, progress: Told) -> None:
+    def __call__(self, progress: AnyProgress) -> None:
         shown = _Shown(self._label, progress)
         if self._handle is None:
             self._handle = self._display(shown, display_id=True)
@@ -82,37 +82,37 @@ class _Cell:
             self._handle.update(shown)
 
 
-class _Line:
+class _TerminalDisplay:
     """Overwrites one terminal line until the run finishes."""
 
     def __init__(self, label: str, stream: TextIO) -> None:
         self._label, self._stream = label, stream
 
-    def __call__(self, progress: Told) -> None:
+    def __call__(self, progress: AnyProgress) -> None:
         text = f"{self._label} {describe(progress)}".strip()
         self._stream.write(f"\r\x1b[K{visible(text)}" + ("\n" if _is_done(progress) else ""))
         self._stream.flush()
 
 
-class _Log:
+class _LogDisplay:
     """Prints a line periodically and at the end."""
 
     def __init__(self, label: str, stream: TextIO) -> None:
         self._label, self._stream = label, stream
         self._next_at = time.monotonic() + LINE_EVERY_S
 
-    def __call__(self, progress: Told) -> None:
+    def __call__(self, progress: AnyProgress) -> None:
         if _is_done(progress) or time.monotonic() >= self._next_at:
             self._next_at = time.monotonic() + LINE_EVERY_S
             self._stream.write(visible(f"{self._label} {describe(progress)}".strip()) + "\n")
             self._stream.flush()
 
 
-def _total(progress: Told) -> int | None:
+def _total(progress: AnyProgress) -> int | None:
     return progress.budget if isinstance(progress, OptimisationProgress) else progress.total
 
 
-def _is_done(progress: Told) -> bool:
+def _is_done(progress: AnyProgress) -> bool:
     total = _total(progress)
     return total is not None and progress.done >= total
 

@@ -8,7 +8,7 @@ import math
 from meshnode.errors import InvalidInput
 
 
-class Pace:
+class RunRateLimiter:
     """Await an instance before each send: any `n` sends span at least `(n - 1) / rate` seconds.
 
     Only sends are spaced, retries included. A node may still run queued tasks in a burst, for example after building a

@@ -73,7 +73,7 @@ class OptimisationProgress(msgspec.Struct, frozen=True, kw_only=True):
 def summary(trial: Trial) -> dict[str, Any]:
     """Summarize a trial for JSON, with a count in place of its demos."""
     state = trial.candidate.state
-    told: dict[str, Any] = {
+    fields: dict[str, Any] = {
         "number": trial.number,
         "score": trial.score,
         "failed": trial.failed,
@@ -82,11 +82,11 @@ def summary(trial: Trial) -> dict[str, Any]:
         "parents": list(trial.candidate.parents),
     }
     if "instructions" in state:
-        told["instructions"] = state["instructions"]
+        fields["instructions"] = state["instructions"]
     if state.get("variables"):
-        told["variables"] = dict(state["variables"])
+        fields["variables"] = dict(state["variables"])
     if not trial.is_scored:
-        told["collected"] = len(trial.demos)
+        fields["collected"] = len(trial.demos)
     if trial.error:
-        told["error"] = trial.error
-    return told
+        fields["error"] = trial.error
+    return fields

@@ -9,7 +9,7 @@ from typing import Any, TypeAlias
 
 import msgspec
 
-from meshnode.core.text.parse_values import json_or_text, typed_list
+from meshnode.core.text.parse_values import json_or_text, parse_typed_list
 from meshnode.core.text.suggestions import did_you_mean
 from meshnode.errors import InvalidInput
 from meshnode.state.variable_declarations import declared_as
@@ -158,7 +158,7 @@ def _checked(name: str, domain: Domain | Sequence[Any] | str | None, described: 
     variable = declared_as(described)
     try:
         if isinstance(domain, str):
-            domain = typed_list(domain, variable.kind, variable.choices or ())
+            domain = parse_typed_list(domain, variable.kind, variable.choices or ())
     except InvalidInput as error:
         raise InvalidInput(f"variable {name!r}: {error}") from None
     if isinstance(domain, Range):

@@ -70,11 +70,11 @@ class Bootstrap:
 
     def _teacher(self) -> Candidate:
         # Keep the teacher's demos and inputs disjoint, or it would copy the answers.
-        places = self._rng.sample(range(len(self._space.demos)), len(self._space.demos))
-        shown = min(self._space.shown, len(places) // 2)
-        asked = places[shown : shown + self._collect]
-        state = {**self._space.base, "demos": [dict(self._space.demos[place]) for place in places[:shown]]}
-        return Candidate(state, note="teacher", collect=tuple(asked))
+        indices = self._rng.sample(range(len(self._space.demos)), len(self._space.demos))
+        shown = min(self._space.shown, len(indices) // 2)
+        inputs = indices[shown : shown + self._collect]
+        state = {**self._space.base, "demos": [dict(self._space.demos[index]) for index in indices[:shown]]}
+        return Candidate(state, note="teacher", collect=tuple(inputs))
 
 
 class Beam:
@@ -93,9 +93,11 @@ class Beam:
             return [Candidate(variation.draw(self._space, self._rng), note="drawn") for _ in range(count)]
         return [
             Candidate(
-                variation.mutate(kept.candidate.state, self._space, self._rng), parents=(kept.number,), note="changed"
+                variation.mutate(parent.candidate.state, self._space, self._rng),
+                parents=(parent.number,),
+                note="changed",
             )
-            for kept in self._beam
+            for parent in self._beam
             for _ in range(self._branches)
         ]
 

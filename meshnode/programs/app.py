@@ -39,12 +39,12 @@ from pathlib import Path
 from types import MappingProxyType, ModuleType
 from typing import Any, Literal, TypeAlias, TypeVar, get_args
 
-from meshnode.core.tracebacks import one_line, where
+from meshnode.core.tracebacks import error_location, one_line
 from meshnode.errors import AppError
 from meshnode.programs.import_guard import loading_files
 from meshnode.programs.import_guard import refuse_while_loading as refuse_while_loading  # released under this module
 from meshnode.programs.roles import Ecosystem, Group, builders_of, group_of, leaves
-from meshnode.programs.tasks.timeouts import Declared
+from meshnode.programs.tasks.timeouts import ProgramTimeouts
 from meshnode.programs.tools import Tool
 from meshnode.state.variable_declarations import Variable, declare
 
@@ -76,7 +76,7 @@ class App:
 
     def __init__(self) -> None:
         self._programs: dict[str, Callable[[], Any]] = {}
-        self._time_limits: dict[str, Declared] = {}
+        self._time_limits: dict[str, ProgramTimeouts] = {}
         self._keeps: dict[str, Keeps] = {}
         self._handlers: dict[str, Callable[[Any, Any], Any]] = {}
         self._event_listeners: dict[str, Callable[[Any, Any], Any]] = {}
@@ -113,7 +113,7 @@ class App:
         """
         if keeps not in KEEPS:
             raise AppError(f"program {name!r}: keeps={keeps!r}; it is one of {', '.join(map(repr, KEEPS))}")
-        declared = Declared(timeout_s, build_timeout_s)
+        declared = ProgramTimeouts(timeout_s, build_timeout_s)
         declared.check(name)
         declare = self._declare("program", name, self._programs, arguments=0)
         self._time_limits[name] = declared
@@ -152,8 +152,10 @@ class App:
     def lm(self, builder: F) -> F:
         """Declare the app's language model by its builder: a function without arguments that each worker calls once."""
         if self._lm is not None and not self.is_interactive:
-            raise AppError(f"@app.lm is declared twice ({_place(self._lm)} and {_place(builder)}); keep one")
-        _check_shape("lm", "lm", builder, 0)
+            raise AppError(
+                f"@app.lm is declared twice ({_source_location(self._lm)} and {_source_location(builder)}); keep one"
+            )
+        _check_signature("lm", "lm", builder, 0)
         self._lm = builder
         return builder
 
@@ -216,7 +218,7 @@ class App:
         return self._newest(self._programs, lambda app: app._programs)
 
     @property
-    def time_limits(self) -> Mapping[str, Declared]:
+    def time_limits(self) -> Mapping[str, ProgramTimeouts]:
         """Build and run timeouts by program name."""
         return self._newest(self._time_limits, lambda app: app._time_limits)
 
@@ -283,7 +285,7 @@ class App:
             raise AppError(f'@app.{kind} needs a name; write @app.{kind}("{getattr(name, "__name__", "name")}")')
 
         def take(function: F) -> F:
-            _check_shape(kind, name, function, arguments)
+            _check_signature(kind, name, function, arguments)
             self._add(kind, name, known, function)
             return function
 
@@ -293,7 +295,7 @@ class App:
         if not _NAME.fullmatch(name):
             raise AppError(f"{kind} {name!r}: a name is a letter, then at most 127 letters, digits, '_', '.' or '-'")
         if name in known and not self.is_interactive:
-            places = " and ".join(filter(None, (_place(known[name]), _place(value))))
+            places = " and ".join(filter(None, (_source_location(known[name]), _source_location(value))))
             raise AppError(f"{kind} {name!r} is declared twice{f' ({places})' if places else ''}; rename one")
         known[name] = value
 
@@ -425,7 +427,7 @@ def _signals_left_alone() -> Iterator[None]:
 
 def _load_module(location: str, name: str, folder: Path | None) -> ModuleType:
     # Bytecode is validated by size and mtime in whole seconds, so a quick edit could load stale code. Write none.
-    kept, sys.dont_write_bytecode = sys.dont_write_bytecode, True
+    previous, sys.dont_write_bytecode = sys.dont_write_bytecode, True
     try:
         if name.endswith(".py"):
             return _load_file(location, Path(folder or "", name))
@@ -439,7 +441,7 @@ def _load_module(location: str, name: str, folder: Path | None) -> ModuleType:
             raise AppError(f"app {location!r}: there is no module {name!r} here ({where}) or installed") from None
         raise AppError(f"app {location!r}: importing it raised {one_line(error)}{_at(error)}") from error
     finally:
-        sys.dont_write_bytecode = kept
+        sys.dont_write_bytecode = previous
 
 
 def _load_file(location: str, path: Path) -> ModuleType:
@@ -461,17 +463,17 @@ def _load_file(location: str, path: Path) -> ModuleType:
 
 
 def _at(error: BaseException) -> str:
-    place = where(error)
+    place = error_location(error)
     return f" ({place})" if place else ""
 
 
-def _place(value: Any) -> str:
+def _source_location(value: Any) -> str:
     function = getattr(value, "function", value)  # a tool's own
     code = getattr(inspect.unwrap(function) if callable(function) else function, "__code__", None)
     return f"{Path(code.co_filename).name}:{code.co_firstlineno}" if code is not None else ""
 
 
-def _check_shape(kind: str, name: str, function: Callable[..., Any], arguments: int) -> None:
+def _check_signature(kind: str, name: str, function: Callable[..., Any], arguments: int) -> None:
     if not callable(function):
         raise AppError(f"{kind} {name!r}: declare a function, not a {type(function).__name__}")
     try:
@@ -481,6 +483,6 @@ def _check_shape(kind: str, name: str, function: Callable[..., Any], arguments: 
     try:
         signature.bind(*[None] * arguments)
     except TypeError:
-        place = _place(function)
+        place = _source_location(function)
         at = f" ({place})" if place else ""
         raise AppError(f"{kind} {name!r}{at}: the function must take {_SHAPES[kind]}") from None

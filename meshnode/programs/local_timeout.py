@@ -11,7 +11,7 @@ from typing import TypeVar
 
 from meshnode.core.runtime.thread_interrupt import raise_in_thread
 from meshnode.programs.app import App
-from meshnode.programs.tasks.timeouts import UNDECLARED, ran_late
+from meshnode.programs.tasks.timeouts import UNDECLARED, run_timeout_error
 
 T = TypeVar("T")
 
@@ -42,7 +42,7 @@ def run_in_time(app: App | None, program: str, run: Callable[[], T]) -> T:
         if not outcome.done():  # late, or Ctrl-C
             raise_in_thread(thread, _Late)
             if isinstance(error, TimeoutError):
-                raise ran_late(program, declared.timeout_s, declared) from None
+                raise run_timeout_error(program, declared.timeout_s, declared) from None
         raise
 
 
@@ -56,4 +56,4 @@ async def await_in_time(app: App | None, program: str, run: Awaitable[T]) -> T:
     except TimeoutError:
         if not limit.expired() or declared.timeout_s is None:
             raise
-        raise ran_late(program, declared.timeout_s, declared) from None
+        raise run_timeout_error(program, declared.timeout_s, declared) from None

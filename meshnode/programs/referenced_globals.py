@@ -13,12 +13,12 @@ import types
 from collections.abc import Iterator
 from typing import Any
 
-_NOT_THEIRS = {"meshnode", "channels", "consensus", "dspy", *sys.stdlib_module_names}
+_LIBRARY_PACKAGES = {"meshnode", "channels", "consensus", "dspy", *sys.stdlib_module_names}
 _INSTALLED = ("/site-packages/", "/dist-packages/")
 _NOTHING = object()
 
 
-class Reached:
+class ReferencedGlobals:
     """A snapshot of the globals reachable from some functions and classes. `functions`: all reachable functions."""
 
     def __init__(self, *starts: Any) -> None:
@@ -26,22 +26,22 @@ class Reached:
         self._names: list[tuple[dict[str, Any], str, Any]] = []  # (namespace, name, value)
         self._seen: set[int] = set()
         # An app that is installed is the user's own, too.
-        self._homes = {str(getattr(start, "__module__", "")).partition(".")[0] for start in starts} - _NOT_THEIRS
+        self._homes = {str(getattr(start, "__module__", "")).partition(".")[0] for start in starts} - _LIBRARY_PACKAGES
         for start in starts:
             self._follow(start, makes=True)
-        written = {(id(space), name) for function in self.functions for space, name in _written(function)}
+        written = {(id(namespace), name) for function in self.functions for namespace, name in _written(function)}
         self._names = [each for each in self._names if (id(each[0]), each[1]) not in written]
 
     def is_current(self) -> bool:
         """Whether no global was rebound, ignoring those that the code assigns itself."""
-        return all(space.get(name, _NOTHING) is value for space, name, value in self._names)
+        return all(namespace.get(name, _NOTHING) is value for namespace, name, value in self._names)
 
     def _follow(self, value: Any, *, makes: bool = False) -> None:
         """Visit a function or class. makes: it runs at build time, so the data it reads is tracked too."""
         if isinstance(value, functools.partial):
             value = value.func
         value = inspect.unwrap(getattr(value, "__func__", value)) if callable(value) else value
-        if id(value) in self._seen or not self._is_theirs(value):
+        if id(value) in self._seen or not self._is_user_code(value):
             return
         if isinstance(value, type):
             self._seen.add(id(value))
@@ -60,19 +60,19 @@ class Reached:
                     self._follow(with_value)
             self._read(value.__globals__, names_in(value.__code__), makes=makes)
 
-    def _read(self, space: dict[str, Any], names: frozenset[str], *, makes: bool) -> None:
+    def _read(self, namespace: dict[str, Any], names: frozenset[str], *, makes: bool) -> None:
         for name in names:
-            value = space.get(name, _NOTHING)
+            value = namespace.get(name, _NOTHING)
             if value is _NOTHING:
                 continue
             if isinstance(value, types.FunctionType | type) or makes:
-                self._names.append((space, name, value))
-            if isinstance(value, types.ModuleType) and id(value) not in self._seen and self._is_theirs(value):
+                self._names.append((namespace, name, value))
+            if isinstance(value, types.ModuleType) and id(value) not in self._seen and self._is_user_code(value):
                 self._seen.add(id(value))
                 self._read(vars(value), names, makes=False)
             self._follow(value)
 
-    def _is_theirs(self, value: Any) -> bool:
+    def _is_user_code(self, value: Any) -> bool:
         name = value.__name__ if isinstance(value, types.ModuleType) else getattr(value, "__module__", None)
         return isinstance(name, str) and (name.partition(".")[0] in self._homes or _is_own(name.partition(".")[0]))
 
@@ -109,7 +109,7 @@ def _content(cell: types.CellType) -> Any:
 def _is_own(root: str) -> bool:
     if root == "__main__":
         return True
-    if root in _NOT_THEIRS:
+    if root in _LIBRARY_PACKAGES:
         return False
     module = sys.modules.get(root)
     places = [getattr(module, "__file__", None) or "", *(f"{path}/" for path in getattr(module, "__path__", ()))]

@@ -36,9 +36,9 @@ Strategy: TypeAlias = Literal["one_for_one", "rest_for_one", "one_for_all"]
 COORDINATOR = "coordinator"
 MONITOR = "monitor"
 #: Roles that are optional by default.
-SPARED = ("cache", MONITOR)
-SPARED_TIMEOUT_S = 5.0  # default timeout of an optional role
-COORDINATED = 64  # default concurrency of a coordinator, which mostly waits
+OPTIONAL_ROLES = ("cache", MONITOR)
+OPTIONAL_TIMEOUT_S = 5.0  # default timeout of an optional role
+COORDINATOR_CONCURRENCY = 64  # default concurrency of a coordinator, which mostly waits
 
 _NAME = re.compile(r"[A-Za-z][A-Za-z0-9_-]{0,63}")
 _ROLE = re.compile(r"[A-Za-z][A-Za-z0-9_]{0,63}")
@@ -181,15 +181,15 @@ def group_of(declared: Ecosystem, path: str | None = None) -> Group:
 
 
 def _role_of(name: str, part: Part, path: str) -> Role:
-    needed = name not in SPARED if part.needed is None else part.needed
+    needed = name not in OPTIONAL_ROLES if part.needed is None else part.needed
     return Role(
         name=name,
         program=part.run if isinstance(part.run, str) else "" if isinstance(part.run, Ecosystem) else path,
         needed=needed,
         tags=dict(part.tags),
-        timeout_s=part.timeout_s or (0.0 if needed else SPARED_TIMEOUT_S),
+        timeout_s=part.timeout_s or (0.0 if needed else OPTIONAL_TIMEOUT_S),
         by=part.by,
-        parallel=part.parallel or (COORDINATED if name == COORDINATOR else 0),
+        parallel=part.parallel or (COORDINATOR_CONCURRENCY if name == COORDINATOR else 0),
         group=group_of(part.run, path) if isinstance(part.run, Ecosystem) else None,
     )
 

@@ -16,7 +16,7 @@ from meshnode.state.variable_declarations import Variable, declared_as
 
 #: The error text, in every release, for a program that accepts no state.
 TAKES_NONE = "it was sent a state but takes none"
-_OURS = ("variables", "instructions", "demos")
+_RESERVED_KEYS = ("variables", "instructions", "demos")
 
 
 def variables_of(state: Mapping[str, Any], declared: Mapping[str, Variable[Any]]) -> dict[str, Any]:
@@ -56,11 +56,11 @@ def check_keys(state: Mapping[str, Any], declared: Mapping[str, Variable[Any]]) 
     if {"state", "score"} <= state.keys():
         raise AppError("this is the output of `meshnode optimize --json`; pass the value under 'state'")
     for key in state:
-        if key in _OURS:
+        if key in _RESERVED_KEYS:
             continue
         if key in declared:
             raise AppError(f"its state has {key!r} at the top; it belongs under 'variables'")
-        near = closest_match(key.strip().lower(), _OURS, cutoff=0.85)
+        near = closest_match(key.strip().lower(), _RESERVED_KEYS, cutoff=0.85)
         # A program may have its own key "instruction", but a near miss of "variables" is a typo.
         if near and (near == "variables" or key.strip().lower() == near):
             raise AppError(f"its state has {key!r}; did you mean {near!r}?")

@@ -61,7 +61,7 @@ class Tool:
 
 
 def _arguments_of(name: str, function: Callable[..., Any], text: str) -> type[msgspec.Struct]:
-    told = dict(_PARAMETER_LINE.findall(text))
+    descriptions = dict(_PARAMETER_LINE.findall(text))
     fields: list[Any] = []
     try:
         hints = get_type_hints(function, include_extras=True)
@@ -69,8 +69,8 @@ def _arguments_of(name: str, function: Callable[..., Any], text: str) -> type[ms
             if parameter.kind not in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY):
                 raise AppError(f"tool {name!r}: {parameter} has no name of its own; give each argument one")
             kind = hints.get(parameter.name, Any)
-            if parameter.name in told:
-                kind = Annotated[kind, msgspec.Meta(description=told[parameter.name])]
+            if parameter.name in descriptions:
+                kind = Annotated[kind, msgspec.Meta(description=descriptions[parameter.name])]
             if parameter.default is parameter.empty:
                 fields.append((parameter.name, kind))
             else:

@@ -34,7 +34,7 @@ HEADERS = {
 SAFE_METHODS = frozenset({"GET", "HEAD"})
 
 
-class Door(Protocol):
+class GatewayApp(Protocol):
     """The model gateway under /v1, which checks its own API key."""
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -50,7 +50,7 @@ class Door(Protocol):
         ...
 
 
-class Guard:
+class AccessControl:
     """Access control around an ASGI app and, optionally, the model gateway (`door`).
 
     hosts: allowed host names besides localhost and IP literals. origins: the gateway's CORS origins, such as
@@ -63,7 +63,7 @@ class Guard:
         *,
         token: str,
         hosts: Iterable[str] = (),
-        door: Door | None = None,
+        door: GatewayApp | None = None,
         origins: Iterable[str] = (),
     ) -> None:
         if not token:
@@ -72,7 +72,7 @@ class Guard:
         self._token = token.encode()
         self._hosts = {"localhost"} | {host.lower() for host in hosts if host}
         self._has_full_name = False
-        self._door = door
+        self._gateway = door
         self._origins = {origin.lower() for origin in origins}
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -81,12 +81,12 @@ class Guard:
             return
         headers = _Headers(scope["headers"])
         await self._learn_full_name(headers.one("host") or "")
-        if self._door is not None and scope["path"].startswith("/v1/"):
-            await self._at_the_door(self._door, headers, scope, receive, send)
+        if self._gateway is not None and scope["path"].startswith("/v1/"):
+            await self._handle_gateway(self._gateway, headers, scope, receive, send)
             return
-        refusal = self._refusal(scope["method"], headers)
+        refusal = self._check_request(scope["method"], headers)
         if refusal is not None:
-            if refusal[0] == 401 and self._door is not None and self._door.lacks_prefix(scope["path"]):
+            if refusal[0] == 401 and self._gateway is not None and self._gateway.lacks_prefix(scope["path"]):
                 refusal = 404, "unknown_command", f"the model API is under /v1: http://{headers.one('host')}/v1"
             await _refuse(send, *refusal)
             return
@@ -110,10 +110,12 @@ class Guard:
             self._has_full_name = True
             self._hosts.add((await asyncio.to_thread(socket.getfqdn)).lower())
 
-    async def _at_the_door(self, door: Door, headers: _Headers, scope: Scope, receive: Receive, send: Send) -> None:
+    async def _handle_gateway(
+        self, door: GatewayApp, headers: _Headers, scope: Scope, receive: Receive, send: Send
+    ) -> None:
         origin = headers.one("origin")
         if origin is None or origin.lower() not in self._origins:
-            refusal = self._stranger(scope["method"], headers)
+            refusal = self._check_origin(scope["method"], headers)
             if refusal is None:
                 await door(scope, receive, send)
                 return
@@ -142,8 +144,8 @@ class Guard:
 
         await door(scope, receive, send_allowed)
 
-    def _refusal(self, method: str, headers: _Headers) -> tuple[int, str, str] | None:
-        refusal = self._stranger(method, headers)
+    def _check_request(self, method: str, headers: _Headers) -> tuple[int, str, str] | None:
+        refusal = self._check_origin(method, headers)
         if refusal is None and method not in SAFE_METHODS and not self._has_token(headers.one("authorization")):
             return (
                 401,
@@ -152,7 +154,7 @@ class Guard:
             )
         return refusal
 
-    def _stranger(self, method: str, headers: _Headers) -> tuple[int, str, str] | None:
+    def _check_origin(self, method: str, headers: _Headers) -> tuple[int, str, str] | None:
         """Return the error for a disallowed host, origin or site, regardless of credentials."""
         host = headers.one("host")
         if host is None or not self._is_ours(host):

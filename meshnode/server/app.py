@@ -25,12 +25,12 @@ from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.text.json_text import from_json
 from meshnode.core.text.redaction import hide_secrets
 from meshnode.errors import InvalidInput, MeshError, OutcomeUnknown
-from meshnode.server.access_control import Door, Guard
+from meshnode.server.access_control import AccessControl, GatewayApp
 from meshnode.server.health import why_not_ready
-from meshnode.server.node_protocol import Served
+from meshnode.server.node_protocol import ServedNode
 from meshnode.server.prometheus import exporter
 from meshnode.server.request_body import read_body
-from meshnode.server.responses import answer, error_answer, mesh_error_answer
+from meshnode.server.responses import error_response, json_response, mesh_error_response
 from meshnode.server.routes import dashboard
 from meshnode.server.routes.demos import DemoRoutes
 from meshnode.server.routes.deploy import AppRoutes
@@ -46,7 +46,7 @@ from meshnode.server.routes.status_stream import EventsEndpoint
 from meshnode.server.routes.tap import TapRoutes
 from meshnode.server.routes.variables import VariableRoutes
 from meshnode.server.staleness import StaleHeader
-from meshnode.server.status.mesh_status import Picture
+from meshnode.server.status.mesh_status import LiveMeshStatus
 
 MAX_CALL_BYTES = 16 * 1024 * 1024
 _WHILE_JOINING = ("/healthz", "/readyz")
@@ -64,11 +64,11 @@ class CallBody(msgspec.Struct, forbid_unknown_fields=True):
 
 
 def build(
-    node: Served,
+    node: ServedNode,
     *,
     token: str,
     hosts: Iterable[str] = (),
-    door: Door | None = None,
+    door: GatewayApp | None = None,
     origins: Iterable[str] = (),
     extra_routes: Iterable[Route] = (),
 ) -> ASGIApp:
@@ -79,7 +79,7 @@ def build(
     extra_routes: routes of higher layers, served behind the same access control.
     """
     routes = _Routes(node)
-    picture = Picture(node)
+    mesh_status = LiveMeshStatus(node)
     app = Starlette(
         routes=[
             Route("/healthz", routes.live),
@@ -103,15 +103,15 @@ def build(
             *ModelRoutes(node).routes(),
             *EcosystemRoutes(node).routes(),
             *extra_routes,
-            Route("/events", EventsEndpoint(picture)),
+            Route("/events", EventsEndpoint(mesh_status)),
             *TapRoutes(node).routes(),
             *dashboard.routes(node),
         ],
-        middleware=[Middleware(_Answered, node=node), Middleware(StaleHeader, node=node)],
+        middleware=[Middleware(_ShutdownErrors, node=node), Middleware(StaleHeader, node=node)],
         exception_handlers={MeshError: _on_mesh_error, HTTPException: _on_http_error, Exception: _on_crash},
     )
-    return Guard(
-        _Joined(node, app),
+    return AccessControl(
+        _RequireJoined(node, app),
         token=token,
         hosts=[socket.gethostname(), str(node.ready.get("name") or ""), *hosts],
         door=door,
@@ -120,7 +120,7 @@ def build(
 
 
 class _Routes:
-    def __init__(self, node: Served) -> None:
+    def __init__(self, node: ServedNode) -> None:
         self._node = node
         self._metrics: Callable[[], bytes] | None = None
         self._leaving: asyncio.Task[None] | None = None
@@ -141,21 +141,21 @@ class _Routes:
         """Return per-component and overall health. Always 200; use `/readyz` to route traffic."""
         components = hide_secrets(self._node.health())  # errors may quote secrets
         degraded = any(part.get("status") not in ("ok", "off") for part in components.values())
-        return answer({"status": "degraded" if degraded else "ok", "components": components})
+        return json_response({"status": "degraded" if degraded else "ok", "components": components})
 
     async def status(self, _: Request) -> Response:
         """Return the node's status, as printed by `meshnode status --json`."""
-        return answer(self._node.status())
+        return json_response(self._node.status())
 
     async def tools(self, _: Request) -> Response:
         """This node's tools with their schemas, as `meshnode tools --json` prints them."""
-        return answer(self._node.tools())
+        return json_response(self._node.tools())
 
     async def config(self, _: Request) -> Response:
         """Return the effective config and each value's source, with secrets redacted."""
         config = self._node.config
         values = hide_secrets(config.model_dump(mode="json"))
-        return answer({"values": values, "set": sorted(config.model_fields_set), "sources": config.sources})
+        return json_response({"values": values, "set": sorted(config.model_fields_set), "sources": config.sources})
 
     async def metrics(self, _: Request) -> Response:
         """Return metrics in the Prometheus text format."""
@@ -172,36 +172,36 @@ class _Routes:
         if body.timeout_s is not None and not 0 < body.timeout_s <= 86_400:
             raise InvalidInput(f"timeout_s: must be above 0 and at most 86400, got {body.timeout_s}")
         peer = body.to if body.to is not None else str(self._node.ready["node_id"])
-        return answer({"result": await self._node.call(peer, body.method, body.args, timeout_s=body.timeout_s)})
+        return json_response({"result": await self._node.call(peer, body.method, body.args, timeout_s=body.timeout_s)})
 
     async def leave(self, _: Request) -> Response:
         """Start leaving in the background, so that the response is sent before the server stops."""
         if self._leaving is None:
             self._leaving = asyncio.get_running_loop().create_task(self._node.leave(), name="leave")
             self._leaving.add_done_callback(_log_failed_leave)
-        return answer({"leaving": self._node.ready["name"], "pid": self._node.ready["pid"]}, 202)
+        return json_response({"leaving": self._node.ready["name"], "pid": self._node.ready["pid"]}, 202)
 
 
-class _Joined:
+class _RequireJoined:
     """Middleware that serves only the liveness and readiness probes while the node is joining."""
 
-    def __init__(self, node: Served, app: ASGIApp) -> None:
+    def __init__(self, node: ServedNode, app: ASGIApp) -> None:
         self._node = node
         self.app = app
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Forward the request, or respond with 503 and the reason."""
         if scope["type"] == "http" and self._node.standing == "joining" and scope["path"] not in _WHILE_JOINING:
-            refusal = error_answer("starting", str(why_not_ready(self._node)), 503, retry_after_s=1.0)
+            refusal = error_response("starting", str(why_not_ready(self._node)), 503, retry_after_s=1.0)
             await refusal(scope, receive, send)
         else:
             await self.app(scope, receive, send)
 
 
-class _Answered:
+class _ShutdownErrors:
     """Middleware that sends an error response when node shutdown cancels a request."""
 
-    def __init__(self, app: ASGIApp, node: Served) -> None:
+    def __init__(self, app: ASGIApp, node: ServedNode) -> None:
         self._app = app
         self._node = node
 
@@ -222,7 +222,7 @@ class _Answered:
             failure = self._node.failure
             if not isinstance(failure, MeshError):
                 failure = OutcomeUnknown("this node stopped; check whether the request took effect before retrying")
-            await mesh_error_answer(failure)(scope, receive, send)
+            await mesh_error_response(failure)(scope, receive, send)
 
 
 class _Cancellable:
@@ -241,14 +241,14 @@ class _Cancellable:
                 body_read.set()
             return message
 
-        async def gone() -> None:
+        async def disconnected() -> None:
             await body_read.wait()
             while (await receive())["type"] != "http.disconnect":
                 pass
 
         loop = asyncio.get_running_loop()
         work = loop.create_task(self._work(Request(scope, receive_and_note)))
-        watcher = loop.create_task(gone())
+        watcher = loop.create_task(disconnected())
         try:
             await asyncio.wait([work, watcher], return_when=asyncio.FIRST_COMPLETED)
             if work.done():
@@ -264,17 +264,17 @@ class _Cancellable:
 
 
 async def _on_mesh_error(_: Request, error: Any) -> Response:
-    return mesh_error_answer(error)
+    return mesh_error_response(error)
 
 
 async def _on_http_error(_: Request, error: Any) -> Response:
     codes = {404: "not_found", 405: "method_not_allowed"}
-    return error_answer(codes.get(error.status_code, "http_error"), error.detail, error.status_code)
+    return error_response(codes.get(error.status_code, "http_error"), error.detail, error.status_code)
 
 
 async def _on_crash(request: Request, error: Exception) -> Response:
     log.error("request failed", path=request.url.path, error=repr(error), exc_info=error)
-    return error_answer("internal", f"{type(error).__name__} while handling the request; see the node's log", 500)
+    return error_response("internal", f"{type(error).__name__} while handling the request; see the node's log", 500)
 
 
 def _log_failed_leave(task: asyncio.Task[None]) -> None:

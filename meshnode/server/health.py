@@ -8,7 +8,7 @@ from typing import Any
 
 from meshnode.core.host import failed_writes
 from meshnode.core.text.redaction import hide_in_text
-from meshnode.server.node_protocol import Served
+from meshnode.server.node_protocol import ServedNode
 from meshnode.usage import FAILING
 
 _NOT_SERVING = {
@@ -19,7 +19,7 @@ _NOT_SERVING = {
 SLOW_SYNC_S = 2.0  # a slower fsync delays every write that this node votes on
 
 
-def why_not_ready(node: Served) -> str | None:
+def why_not_ready(node: ServedNode) -> str | None:
     """Return why the node cannot accept work, or None if it is ready."""
     if not node.serving:
         return _NOT_SERVING[node.standing]
@@ -39,9 +39,9 @@ def state_health(status: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
     degraded while an fsync hangs, and off without a disk; `repaired` describes log damage found at startup.
     """
     log: Mapping[str, Any] = status.get("log") or {}
-    is_well = status.get("leader") is not None and not log.get("has_forgotten")
+    is_healthy = status.get("leader") is not None and not log.get("has_forgotten")
     consensus = {
-        "status": "ok" if is_well else "degraded",
+        "status": "ok" if is_healthy else "degraded",
         "leader": status.get("leader"),
         "term": status.get("term"),
     }
@@ -78,8 +78,8 @@ def model_health(models: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
 
     The status is degraded while a model fails repeatedly, and off before the first request.
     """
-    told = [{**model, "error": hide_in_text(model["error"])} for model in models]
-    failing = [model for model in told if model["failing"] >= FAILING]
-    status = "degraded" if failing else "ok" if told else "off"
-    last = failing[0] if failing else next((model for model in told if model["error"]), None)
-    return {"status": status, "last_error": last and f"{last['model']}: {last['error']}", "models": told}
+    redacted = [{**model, "error": hide_in_text(model["error"])} for model in models]
+    failing = [model for model in redacted if model["failing"] >= FAILING]
+    status = "degraded" if failing else "ok" if redacted else "off"
+    last = failing[0] if failing else next((model for model in redacted if model["error"]), None)
+    return {"status": status, "last_error": last and f"{last['model']}: {last['error']}", "models": redacted}

@@ -25,20 +25,20 @@ from uvicorn.server import ServerState
 
 MAX_HEAD = 64 * 1024
 STALLED_S = 60.0
-AT_ONCE = 32 * 1024
+FLUSH_BYTES = 32 * 1024
 _WAITING = "client_waits"
 
 
-def _is_worth_a_line(record: logging.LogRecord) -> bool:
+def _should_log(record: logging.LogRecord) -> bool:
     """Filter out requests cancelled at shutdown, which uvicorn logs as crashes."""
     return not (record.exc_info and isinstance(record.exc_info[1], asyncio.CancelledError))
 
 
 _log = logging.getLogger("uvicorn.error.connection")
-_log.addFilter(_is_worth_a_line)
+_log.addFilter(_should_log)
 
 
-class Connection(HttpToolsProtocol):
+class HttpServerProtocol(HttpToolsProtocol):
     """The protocol that uvicorn instantiates for each connection."""
 
     def __init__(
@@ -57,7 +57,7 @@ class Connection(HttpToolsProtocol):
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override] # matches uvicorn
         """Wrap the transport to coalesce writes."""
-        super().connection_made(cast("asyncio.Transport", _AtOnce(transport, self.loop)))
+        super().connection_made(cast("asyncio.Transport", _CoalescingTransport(transport, self.loop)))
 
     def data_received(self, data: bytes) -> None:
         """Parse received bytes, rejecting oversized headers."""
@@ -135,7 +135,7 @@ class Connection(HttpToolsProtocol):
         other.data_received(data)
 
 
-class _AtOnce:
+class _CoalescingTransport:
     """A transport that merges all writes from one event loop iteration."""
 
     __slots__ = ("_loop", "_parts", "_size", "_transport", "is_closing")
@@ -153,7 +153,7 @@ class _AtOnce:
             self._loop.call_soon(self._flush)
         self._parts.append(data)
         self._size += len(data)
-        if self._size > AT_ONCE:
+        if self._size > FLUSH_BYTES:
             self._flush()
 
     def close(self) -> None:
@@ -173,7 +173,7 @@ class _AtOnce:
                 self._transport.write(whole)
 
 
-def client_waits(scope: MutableMapping[str, Any]) -> set[asyncio.Task[Any]]:
+def connection_tasks(scope: MutableMapping[str, Any]) -> set[asyncio.Task[Any]]:
     """Return the set of tasks to cancel on disconnect. Callers add and remove their own tasks."""
     waiting: set[asyncio.Task[Any]] = scope.get("state", {}).get(_WAITING, set())
     return waiting

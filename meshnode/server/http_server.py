@@ -10,7 +10,7 @@ from starlette.types import ASGIApp
 from meshnode.core.addresses import join_address
 from meshnode.core.asgi_server import AsgiServer
 from meshnode.errors import ConfigError
-from meshnode.server.http_protocol import Connection
+from meshnode.server.http_protocol import HttpServerProtocol
 
 MAX_CONNECTIONS = 1024
 CLOSE_TIMEOUT_S = 1
@@ -24,7 +24,7 @@ class HttpServer(AsgiServer):
             app,
             listener,
             close_timeout_s=CLOSE_TIMEOUT_S,
-            http=Connection,
+            http=HttpServerProtocol,
             log_level="error",  # log crashes, but not every malformed request
             proxy_headers=False,
             server_header=False,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Any, Literal, Protocol
 
-from meshnode.core.tracing import Spans
+from meshnode.core.tracing import SpanRecorder
 from meshnode.mesh import Member, Mesh
 from meshnode.state.variables import Variables
 
@@ -42,7 +42,7 @@ class Ecosystems(Protocol):
         ...
 
 
-class Served(Protocol):
+class ServedNode(Protocol):
     """A node as its HTTP server sees it. The real one is `meshnode.Node`; tests use a stand-in."""
 
     @property
@@ -108,7 +108,7 @@ class Served(Protocol):
         ...
 
     @property
-    def spans(self) -> Spans | None:
+    def spans(self) -> SpanRecorder | None:
         """Recent trace spans, or None if tracing is off."""
         ...
 

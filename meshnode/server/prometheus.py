@@ -15,16 +15,16 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.registry import Collector
 
 from consensus.machines.ledger import NANO
-from meshnode.core.tracing import Spans
+from meshnode.core.tracing import SpanRecorder
 from meshnode.mesh import MemberState
 from meshnode.models.advertisements import Offer
-from meshnode.models.limits.spend_records import Sum
+from meshnode.models.limits.spend_records import SpendTotal
 from meshnode.recovery import Category
 from meshnode.server.health import why_not_ready
-from meshnode.server.node_protocol import Served
+from meshnode.server.node_protocol import ServedNode
 
 
-def exporter(node: Served) -> Callable[[], bytes]:
+def exporter(node: ServedNode) -> Callable[[], bytes]:
     """A function that renders the node's metrics in the text format."""
     registry = CollectorRegistry()
     registry.register(_NodeCollector(node))
@@ -33,7 +33,7 @@ def exporter(node: Served) -> Callable[[], bytes]:
 
 
 class _NodeCollector(Collector):
-    def __init__(self, node: Served) -> None:
+    def __init__(self, node: ServedNode) -> None:
         self._node = node
 
     def describe(self) -> Iterable[Metric]:
@@ -59,7 +59,7 @@ class _NodeCollector(Collector):
         yield from _spans(self._node.spans)
 
 
-def _members(node: Served, workers: Mapping[str, Any]) -> Iterator[Metric]:
+def _members(node: ServedNode, workers: Mapping[str, Any]) -> Iterator[Metric]:
     members = node.members()
     by_state = GaugeMetricFamily("meshnode_members", "Nodes this node knows, by state.", labels=["state"])
     for state in get_args(MemberState):
@@ -173,7 +173,7 @@ def _decisions(counts: Mapping[str, Mapping[str, int]]) -> Iterator[Metric]:
     yield decisions
 
 
-def _spending(sums: Iterable[Sum]) -> Iterator[Metric]:
+def _spending(sums: Iterable[SpendTotal]) -> Iterator[Metric]:
     """Yield spend metrics for local endpoints since the process started."""
     money = CounterMetricFamily("meshnode_model_cost_usd", "Cost of requests to this node's models.", labels=["model"])
     tokens = CounterMetricFamily(
@@ -237,7 +237,7 @@ def _errors(errors: Mapping[str, int]) -> Iterator[Metric]:
     yield counted
 
 
-def _spans(spans: Spans | None) -> Iterator[Metric]:
+def _spans(spans: SpanRecorder | None) -> Iterator[Metric]:
     if spans is not None:
         counted = CounterMetricFamily("meshnode_spans", "Operations traced or skipped by sampling.", labels=["kept"])
         counted.add_metric(["yes"], spans.counted)

@@ -17,22 +17,22 @@ def to_json(value: Any) -> bytes:
     return json_text.to_json(value, _plain)
 
 
-def answer(value: Any, status: int = 200) -> Response:
+def json_response(value: Any, status: int = 200) -> Response:
     """Build a JSON response."""
     return Response(to_json(value) + b"\n", status, media_type="application/json")
 
 
-def error_answer(code: str, message: str, status: int, *, retry_after_s: float = 0.0) -> Response:
+def error_response(code: str, message: str, status: int, *, retry_after_s: float = 0.0) -> Response:
     """Build an error response with secrets redacted."""
-    response = answer({"error": {"code": code, "message": hide_in_text(message)}}, status)
+    response = json_response({"error": {"code": code, "message": hide_in_text(message)}}, status)
     if retry_after_s > 0:
         response.headers["retry-after"] = str(max(1, round(retry_after_s)))
     return response
 
 
-def mesh_error_answer(error: MeshError) -> Response:
+def mesh_error_response(error: MeshError) -> Response:
     """Build the error response for a MeshError."""
-    return error_answer(error.code, str(error), status_of(error), retry_after_s=error.retry_after_s)
+    return error_response(error.code, str(error), status_of(error), retry_after_s=error.retry_after_s)
 
 
 def status_of(error: MeshError) -> int:

@@ -18,9 +18,9 @@ from meshnode.errors import InvalidInput
 from meshnode.evaluation.comparison import Pair
 from meshnode.evaluation.journal import SPAN
 from meshnode.evaluation.store import default_url, open_runs
-from meshnode.evaluation.store.run_liveness import how_to_go_on, standing
+from meshnode.evaluation.store.run_liveness import resume_hint, run_status
 from meshnode.evaluation.store.runs import Finished, Run, Runs
-from meshnode.evaluation.stored_row import KeptRow, split, to_kept
+from meshnode.evaluation.stored_row import KeptRow, split, to_stored_row
 from meshnode.evaluation.table_export import error_line, line_of, plain
 from meshnode.models.limits.prices import cost_of
 from meshnode.optimisation.parameter_importance import importance_of
@@ -31,58 +31,58 @@ from meshnode.usage import Use
 CELL = 240  # maximum characters in a table cell
 WHOLE = 256 * 1024  # maximum size of a value in the detail view
 HEAVY_BYTES = 1 << 20  # larger rows are not decoded for a table
-MOST_ROWS = 200
+MAX_ROWS = 200
 PAGE = 2000
-MOST_PAIRS = 2000
+MAX_PAIRS = 2000
 
 # Bidirectional text characters, matching page.js (Unicode Standard Annex 9).
-_TURNS = re.compile("[\u0590-\u08ff\u200f\u202a-\u202e\u2066-\u2069\ufb1d-\ufdff\ufe70-\ufefc]")
+_BIDI = re.compile("[\u0590-\u08ff\u200f\u202a-\u202e\u2066-\u2069\ufb1d-\ufdff\ufe70-\ufefc]")
 _ISOLATES = re.compile("[\u2066-\u2069]")
 
 
-def limit_of(given: Mapping[str, str]) -> int:
+def limit_of(params: Mapping[str, str]) -> int:
     """Return the number of runs to list."""
-    return _number(given, "limit", 100, 1, 1000)
+    return _number(params, "limit", 100, 1, 1000)
 
 
-def newest(given: Mapping[str, str]) -> list[dict[str, Any]]:
+def newest(params: Mapping[str, str]) -> list[dict[str, Any]]:
     """List the newest runs, with scores where the summary has them."""
     with _store() as store:
-        return [_told(run) for run in store.list_runs(limit=limit_of(given))]
+        return [_run_summary(run) for run in store.list_runs(limit=limit_of(params))]
 
 
-def describe(given: Mapping[str, str]) -> dict[str, Any]:
+def describe(params: Mapping[str, str]) -> dict[str, Any]:
     """Return a run's details, excluding its rows."""
-    with _run(given) as run:
+    with _run(params) as run:
         trials = run.trials()
-        told = run.run.summary or {}
-        if "examples" in told:
-            done, failed = told["examples"], told.get("failed", 0)
+        data = run.run.summary or {}
+        if "examples" in data:
+            done, failed = data["examples"], data.get("failed", 0)
         else:
             scores = run.scores() if not trials else []
             done, failed = len(scores), sum(one.failed for one in scores)
         history = run.history()
         return {
-            **_told(run.run),
+            **_run_summary(run.run),
             "settings": run.settings,
-            "go_on": how_to_go_on(run.run),
-            "summary": {name: value for name, value in told.items() if name != "state"},
+            "go_on": resume_hint(run.run),
+            "summary": {name: value for name, value in data.items() if name != "state"},
             "score": run.score,
             "done": done,
             "failed": failed,
-            "state_of_program": _cut(run.state, WHOLE),
-            "trials": [{**summary(trial), "state": _cut(trial.candidate.state, WHOLE // 8)} for trial in trials],
+            "state_of_program": _truncate(run.state, WHOLE),
+            "trials": [{**summary(trial), "state": _truncate(trial.candidate.state, WHOLE // 8)} for trial in trials],
             "importance": importance_of(trials),
             # This reads every row, so skip it while the run is in progress.
-            "models": [] if standing(run.run) == "running" else [_asked(use) for use in run.models()],
+            "models": [] if run_status(run.run) == "running" else [_model_usage(use) for use in run.models()],
             "history": [[round(point.at - run.run.created, 2), point.name, point.value] for point in history],
         }
 
 
-def scores(given: Mapping[str, str]) -> dict[str, list[Any]]:
+def scores(params: Mapping[str, str]) -> dict[str, list[Any]]:
     """Return all row indexes and scores as columns. Failed rows are also listed in `failed`."""
-    with _run(given) as run:
-        found = run.scores(trial=_trial(given))
+    with _run(params) as run:
+        found = run.scores(trial=_trial(params))
     return {
         "index": [one.index for one in found],
         "score": [round(one.score, 4) for one in found],
@@ -90,25 +90,25 @@ def scores(given: Mapping[str, str]) -> dict[str, list[Any]]:
     }
 
 
-def rows(given: Mapping[str, str]) -> list[dict[str, Any]]:
+def rows(params: Mapping[str, str]) -> list[dict[str, Any]]:
     """Return rows by index, in the requested order."""
-    wanted = [int(one) for one in given.get("at", "").split(",") if one.isdecimal()][:MOST_ROWS]
-    first = _trial(given) * SPAN
-    with _run(given) as run:
+    wanted = [int(one) for one in params.get("at", "").split(",") if one.isdecimal()][:MAX_ROWS]
+    first = _trial(params) * SPAN
+    with _run(params) as run:
         found = {row.index - first: row for row in run.finished([first + index for index in wanted])}
-    tell = _whole if "whole" in given else _brief
-    return [tell(found[index], first) for index in wanted if index in found]
+    render = _whole if "whole" in params else _brief
+    return [render(found[index], first) for index in wanted if index in found]
 
 
-def search(given: Mapping[str, str]) -> dict[str, list[int]]:
+def search(params: Mapping[str, str]) -> dict[str, list[int]]:
     """Return the indexes of rows whose input, output or error contains the text, ignoring case."""
-    text = given.get("text", "").lower()
+    text = params.get("text", "").lower()
     if not text:
         raise InvalidInput("text: a search term is required")
     needle, is_ascii = text.encode(), text.isascii()
-    first = _trial(given) * SPAN
+    first = _trial(params) * SPAN
     found: list[int] = []
-    with _run(given) as run:
+    with _run(params) as run:
         for row in run.every(first):
             # Serialized strings are UTF-8, and searching the bytes is much faster than decoding them.
             held = row.outcome.lower()
@@ -117,16 +117,16 @@ def search(given: Mapping[str, str]) -> dict[str, list[int]]:
     return {"index": found}
 
 
-def beside(given: Mapping[str, str]) -> dict[str, Any]:
+def beside(params: Mapping[str, str]) -> dict[str, Any]:
     """Compare two runs, including the most improved and most regressed rows."""
     with _store() as store:
-        before, after = find(store, given["run"]), find(store, given["other"])
+        before, after = find(store, params["run"]), find(store, params["other"])
         found = before.compare(after)
         changed = found.changed
-        shown = changed if len(changed) <= MOST_PAIRS else changed[: MOST_PAIRS // 2] + changed[-MOST_PAIRS // 2 :]
+        shown = changed if len(changed) <= MAX_PAIRS else changed[: MAX_PAIRS // 2] + changed[-MAX_PAIRS // 2 :]
         return {
             **{name: getattr(found, name) for name in found.__struct_fields__ if name != "changed"},
-            "runs": [_told(before.run), _told(after.run)],
+            "runs": [_run_summary(before.run), _run_summary(after.run)],
             "changed": [_pair(pair) for pair in shown],
             "diff": before.diff(after),
         }
@@ -136,13 +136,13 @@ def _pair(pair: Pair) -> list[Any]:
     return [pair.first, pair.second, round(pair.before, 4), round(pair.after, 4)]
 
 
-def _told(run: Run) -> dict[str, Any]:
+def _run_summary(run: Run) -> dict[str, Any]:
     return {
         "run_id": run.run_id,
         "kind": run.kind,
         "program": run.program,
         "state": run.state,
-        "standing": standing(run),
+        "standing": run_status(run),
         "created": run.created,
         "score": (run.summary or {}).get("score"),
         "examples": (run.summary or {}).get("examples"),
@@ -152,20 +152,20 @@ def _told(run: Run) -> dict[str, Any]:
 
 
 def _brief(row: Finished, first: int) -> dict[str, Any]:
-    told: dict[str, Any] = {"index": row.index - first, "score": row.score, "failed": row.failed}
+    data: dict[str, Any] = {"index": row.index - first, "score": row.score, "failed": row.failed}
     if len(row.outcome) > HEAVY_BYTES:
-        return {**told, "output": f"{len(row.outcome) / (1 << 20):.0f} MiB; open the row to see its beginning"}
-    kept = to_kept(row, first)
-    error = error_line(kept)
-    asked, wanted, came = split(kept.example, kept.prediction)
+        return {**data, "output": f"{len(row.outcome) / (1 << 20):.0f} MiB; open the row to see its beginning"}
+    stored = to_stored_row(row, first)
+    error = error_line(stored)
+    inputs, wanted, outputs = split(stored.example, stored.prediction)
     return {
-        **told,
-        "input": line_of(_isolated(asked), CELL),
+        **data,
+        "input": line_of(_isolated(inputs), CELL),
         "wanted": line_of(_isolated(wanted), CELL),
-        "output": line_of(_isolated(came), CELL),
+        "output": line_of(_isolated(outputs), CELL),
         "error": None if error is None else error[:CELL],
-        "node": kept.node,
-        "seconds": round(kept.seconds, 3),
+        "node": stored.node,
+        "seconds": round(stored.seconds, 3),
     }
 
 
@@ -174,42 +174,42 @@ def _isolated(fields: Any) -> Any:
     if not isinstance(fields, Mapping) or len(fields) < 2:
         return fields
     return {
-        name: f"\u2068{_ISOLATES.sub('', value)}\u2069" if isinstance(value, str) and _TURNS.search(value) else value
+        name: f"\u2068{_ISOLATES.sub('', value)}\u2069" if isinstance(value, str) and _BIDI.search(value) else value
         for name, value in fields.items()
     }
 
 
 def _whole(row: Finished, first: int) -> dict[str, Any]:
-    kept: KeptRow = to_kept(row, first)
-    error, account = kept.error, kept.account or Account()
+    stored: KeptRow = to_stored_row(row, first)
+    error, account = stored.error, stored.account or Account()
     return {
-        "index": kept.index,
-        "score": kept.score,
+        "index": stored.index,
+        "score": stored.score,
         "failed": row.failed,
-        "input": _cut(kept.example, WHOLE),
-        "output": _cut(kept.prediction, WHOLE),
-        "error": error and {"said": error_line(kept), "traceback": error.traceback[:WHOLE]},
-        "node": kept.node,
-        "seconds": kept.seconds,
-        "at": kept.at,
-        "models": [_asked(use) for use in account.uses],
+        "input": _truncate(stored.example, WHOLE),
+        "output": _truncate(stored.prediction, WHOLE),
+        "error": error and {"said": error_line(stored), "traceback": error.traceback[:WHOLE]},
+        "node": stored.node,
+        "seconds": stored.seconds,
+        "at": stored.at,
+        "models": [_model_usage(use) for use in account.uses],
         "steps": [[one.name, one.inputs, one.outputs] for one in account.steps],
     }
 
 
-def _cut(value: Any, most: int) -> Any:
+def _truncate(value: Any, most: int) -> Any:
     """Return the value as JSON types, or as truncated JSON text if it is too large."""
-    told = plain(value)
-    text = to_json(told)
+    data = plain(value)
+    text = to_json(data)
     if len(text) <= most:
-        return told
+        return data
     return text[:most].decode("utf-8", "ignore") + f"… (the first {most >> 10} KiB of {len(text) >> 10})"
 
 
-def _asked(use: Use) -> dict[str, Any]:
-    told = asdict(use)
-    del told["priced"], told["money"]
-    return {**told, "cost_usd": cost_of(use)}
+def _model_usage(use: Use) -> dict[str, Any]:
+    data = asdict(use)
+    del data["priced"], data["money"]
+    return {**data, "cost_usd": cost_of(use)}
 
 
 @contextmanager
@@ -222,17 +222,17 @@ def _store() -> Iterator[Runs]:
 
 
 @contextmanager
-def _run(given: Mapping[str, str]) -> Iterator[KeptRun]:
+def _run(params: Mapping[str, str]) -> Iterator[KeptRun]:
     with _store() as store:
-        yield find(store, given["run"])
+        yield find(store, params["run"])
 
 
-def _trial(given: Mapping[str, str]) -> int:
-    return _number(given, "trial", 0, 0, 1_000_000)
+def _trial(params: Mapping[str, str]) -> int:
+    return _number(params, "trial", 0, 0, 1_000_000)
 
 
-def _number(given: Mapping[str, str], name: str, default: int, least: int, most: int) -> int:
-    text = given.get(name, str(default))
+def _number(params: Mapping[str, str], name: str, default: int, least: int, most: int) -> int:
+    text = params.get(name, str(default))
     if not text.isdecimal() or not least <= int(text) <= most:
         raise InvalidInput(f"{name}: must be an integer from {least} to {most}, not {text[:40]!r}")
     return int(text)

@@ -6,7 +6,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from meshnode.core.state_freshness import Freshness
 from meshnode.core.text.redaction import hide_in_text
-from meshnode.server.node_protocol import Served
+from meshnode.server.node_protocol import ServedNode
 
 HEADER = b"meshnode-stale"
 
@@ -14,7 +14,7 @@ HEADER = b"meshnode-stale"
 class StaleHeader:
     """Middleware that adds the `Meshnode-Stale` header, whose value is the reason."""
 
-    def __init__(self, app: ASGIApp, node: Served) -> None:
+    def __init__(self, app: ASGIApp, node: ServedNode) -> None:
         self._app = app
         self._node = node
 

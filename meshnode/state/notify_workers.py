@@ -16,7 +16,7 @@ PUSH_AFTER_S = 0.01
 REACH_S = 2.0
 
 
-class Pushing:
+class VariablePusher:
     """Calls `push(read())` immediately and shortly after each change, until `stop`.
 
     Bursts of writes are coalesced, because programs need only the latest values.

@@ -26,7 +26,7 @@ import structlog
 
 from consensus.machines.sessions import Renew, Start, Stop
 from meshnode.core.serialization import pack
-from meshnode.core.task_context import session_here
+from meshnode.core.task_context import current_session
 from meshnode.errors import InvalidInput, MeshError, NoLeader
 from meshnode.mesh import State
 from meshnode.state.variables import OWN_WRITES_S, Variables
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger("meshnode.sessions")
 
-RENEW_SHARE = 3.0  # renewals per TTL
+RENEWALS_PER_TTL = 3.0  # renewals per TTL
 STOP_S = 2.0
 
 
@@ -91,12 +91,12 @@ class Session:
     @contextlib.contextmanager
     def here(self) -> Iterator[None]:
         """Make this the current session for calls within the block."""
-        token = session_here.set(self)
+        token = current_session.set(self)
         try:
             yield
         finally:
             with contextlib.suppress(ValueError):  # exited in a different task, as in fixtures
-                session_here.reset(token)
+                current_session.reset(token)
 
     async def start(self) -> None:
         """Begin the session. Raises InvalidInput (`ttl_s` is out of bounds), NoLeader, OutcomeUnknown."""
@@ -141,7 +141,7 @@ class Session:
         return f"<session of {self._ttl_s:g} s>"
 
     async def _renew(self) -> None:
-        pause = self._ttl_s / RENEW_SHARE
+        pause = self._ttl_s / RENEWALS_PER_TTL
         while True:
             await asyncio.sleep(pause)
             try:

@@ -135,7 +135,7 @@ def declare(
     if (ge is not None or le is not None) and known not in ("float", "int"):
         raise AppError(f"variable {name!r}: ge and le apply only to numbers, not a {known}")
     if known == "int":
-        ge, le = _whole(ge), _whole(le)
+        ge, le = _int_bound(ge), _int_bound(le)
     if ge is not None and le is not None and ge > le:
         raise AppError(f"variable {name!r}: ge={ge} is above le={le}")
     if known in ("choice", "module") and not choices:
@@ -158,6 +158,6 @@ def declared_as(described: Mapping[str, Any]) -> Variable[Any]:
     return Variable(described["name"], described["type"], described.get("initial"), low, high, choices)
 
 
-def _whole(bound: float | None) -> float | None:
+def _int_bound(bound: float | None) -> float | None:
     """Convert an integral float bound, such as 0.0 from JSON or a flag, to an int."""
     return int(bound) if isinstance(bound, float) and bound.is_integer() else bound

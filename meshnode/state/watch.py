@@ -79,7 +79,7 @@ class Watch(AsyncIterator[VariableChange]):
         self._missed: Missed | None = None  # reported with the next change
         self._waiting: deque[VariableChange] = deque()
         self._waiting_bytes = 0
-        self._news = asyncio.Event()
+        self._wakeup = asyncio.Event()
         self._stop: Callable[[], None] = lambda: None
 
     def listen(self, changes: list[Any]) -> None:
@@ -90,7 +90,7 @@ class Watch(AsyncIterator[VariableChange]):
         for change in changes:
             if type(change) is Change and change.version > self._seen and self._name in (None, change.name):
                 self._seen = change.version
-                self._give(change)
+                self._enqueue(change)
 
     def catch_up(self) -> None:
         """Queue the changes after the cursor from the histories."""
@@ -111,8 +111,8 @@ class Watch(AsyncIterator[VariableChange]):
     async def __anext__(self) -> VariableChange:
         """Wait for the next change."""
         while not self._waiting:
-            self._news.clear()
-            await self._news.wait()
+            self._wakeup.clear()
+            await self._wakeup.wait()
         change = self._waiting.popleft()
         self._waiting_bytes -= _size(change)
         return change
@@ -120,32 +120,38 @@ class Watch(AsyncIterator[VariableChange]):
     def _catch_up(self, *, jumped: bool) -> None:
         machine = self._state.machine
         variables = list(machine.variables) if self._name is None else [machine.variables.get(self._name)]
-        kept = [change for variable in variables if variable is not None for change in variable.history]
+        retained = [change for variable in variables if variable is not None for change in variable.history]
         if jumped:
-            kept += [change for change in machine.gone if self._name in (None, change.name)]
-        kept = sorted((change for change in kept if change.version > self._seen), key=lambda change: change.version)
+            retained += [change for change in machine.gone if self._name in (None, change.name)]
+        retained = sorted(
+            (change for change in retained if change.version > self._seen), key=lambda change: change.version
+        )
         # A node's first sync is not a gap, unless a cursor requested earlier changes.
-        if (jumped or self._has_cursor) and machine.version > self._seen and self._may_lack(kept, jumped=jumped):
-            is_one = self._name is not None and kept
+        if (
+            (jumped or self._has_cursor)
+            and machine.version > self._seen
+            and self._may_have_gap(retained, jumped=jumped)
+        ):
+            is_one = self._name is not None and retained
             first = self._seen + 1 if self._missed is None else self._missed.first
-            self._missed = Missed(first, kept[0].version - 1 if is_one else machine.version)
-        for change in kept:
-            self._give(change)
+            self._missed = Missed(first, retained[0].version - 1 if is_one else machine.version)
+        for change in retained:
+            self._enqueue(change)
         self._seen = max(self._seen, machine.version)
 
-    def _may_lack(self, kept: list[Change], *, jumped: bool) -> bool:
+    def _may_have_gap(self, retained: list[Change], *, jumped: bool) -> bool:
         """Return whether changes after the cursor may be missing from the given ones."""
         if self._name is None:
             # A snapshot may hide a variable that was created and removed. Ignore that case for cursors, or every resume
             # would report a gap.
-            first = {change.name: change for change in reversed(kept)}
+            first = {change.name: change for change in reversed(retained)}
             return jumped or any(change.before > self._seen for change in first.values())
         if self._state.machine.variables.get(self._name) is None:
             return self._seen > 0
         # A newly registered variable may have existed before, with its history deleted.
-        return bool(kept) and (kept[0].before > self._seen or (kept[0].before == 0 and self._seen > 0))
+        return bool(retained) and (retained[0].before > self._seen or (retained[0].before == 0 and self._seen > 0))
 
-    def _give(self, change: Change) -> None:
+    def _enqueue(self, change: Change) -> None:
         waiting = self._waiting
         given = public(change, self._missed)
         self._missed = None
@@ -157,7 +163,7 @@ class Watch(AsyncIterator[VariableChange]):
             first = oldest.version if oldest.missed is None else oldest.missed.first
             last = oldest.version if following.missed is None else max(oldest.version, following.missed.last)
             waiting[0] = msgspec.structs.replace(following, missed=Missed(first, last))
-        self._news.set()
+        self._wakeup.set()
 
 
 def _size(change: VariableChange) -> int:

@@ -22,11 +22,11 @@ from dataclasses import dataclass, field
 
 from meshnode.workers.protocol import MAX_ATTEMPTS
 
-SLOTS_FOR_ONE_AHEAD = 4
+SLOTS_PER_PREFETCH = 4
 
 
 @dataclass(slots=True)
-class Seat:
+class WorkerSlots:
     """The slots of one worker.
 
     held: running jobs. ahead: prefetched jobs, in order. open: accepts jobs. reserved: set aside for a suspect.
@@ -45,9 +45,9 @@ class Seat:
         return self.slots - len(self.held) if self.open and not self.reserved else 0
 
     @property
-    def room_ahead(self) -> int:
+    def prefetch_capacity(self) -> int:
         """The number of additional jobs the worker can prefetch."""
-        return self.slots // SLOTS_FOR_ONE_AHEAD - len(self.ahead) if self.open and not self.reserved else 0
+        return self.slots // SLOTS_PER_PREFETCH - len(self.ahead) if self.open and not self.reserved else 0
 
 
 class Assignment:
@@ -55,59 +55,59 @@ class Assignment:
 
     def __init__(self, *, forgiven: int = 0) -> None:
         self._forgiven = forgiven
-        self.seats: dict[str, Seat] = {}
+        self.workers: dict[str, WorkerSlots] = {}
         self.waiting: OrderedDict[int, None] = OrderedDict()
         self.suspects: OrderedDict[int, None] = OrderedDict()
-        self._holders: dict[int, Seat] = {}
+        self._holders: dict[int, WorkerSlots] = {}
         self._losses: dict[int, int] = {}
 
     @property
     def slots(self) -> int:
         """The total slots of all open workers."""
-        return sum(seat.slots for seat in self.seats.values() if seat.open)
+        return sum(worker.slots for worker in self.workers.values() if worker.open)
 
     @property
     def queued(self) -> int:
         """How many jobs wait for a slot."""
-        return len(self.waiting) + len(self.suspects) + sum(len(seat.ahead) for seat in self.seats.values())
+        return len(self.waiting) + len(self.suspects) + sum(len(worker.ahead) for worker in self.workers.values())
 
     @property
     def running(self) -> int:
         """How many jobs hold a slot."""
-        return sum(len(seat.held) for seat in self.seats.values())
+        return sum(len(worker.held) for worker in self.workers.values())
 
     def add(self, job: int) -> None:
         """Queue a new job."""
         self.waiting[job] = None
 
-    def seat(self, name: str, slots: int) -> None:
+    def add_worker(self, name: str, slots: int) -> None:
         """Register a ready worker."""
-        self.seats[name] = Seat(name, slots)
+        self.workers[name] = WorkerSlots(name, slots)
 
     def close(self, name: str) -> None:
         """Stop assigning new jobs to a worker."""
-        seat = self.seats.get(name)
-        if seat is not None:
-            seat.open = False
+        worker = self.workers.get(name)
+        if worker is not None:
+            worker.open = False
 
-    def take_back(self, name: str) -> None:
+    def requeue_prefetched(self, name: str) -> None:
         """Move a worker's prefetched jobs back to the front of the queue."""
-        seat = self.seats.get(name)
-        while seat is not None and seat.ahead:
-            job, _ = seat.ahead.popitem()
+        worker = self.workers.get(name)
+        while worker is not None and worker.ahead:
+            job, _ = worker.ahead.popitem()
             del self._holders[job]
             self.waiting[job] = None
             self.waiting.move_to_end(job, last=False)
 
-    def unseat(self, name: str, innocent: frozenset[int] | None = None) -> list[int]:
+    def remove_worker(self, name: str, innocent: frozenset[int] | None = None) -> list[int]:
         """Remove a worker, requeue its jobs, and return those that have no attempts left.
 
         Its running jobs become suspects unless they are in `innocent`.
         """
-        self.take_back(name)
-        seat = self.seats.pop(name, None)
+        self.requeue_prefetched(name)
+        worker = self.workers.pop(name, None)
         given_up = []
-        for job in sorted(seat.held, reverse=True) if seat is not None else ():
+        for job in sorted(worker.held, reverse=True) if worker is not None else ():
             del self._holders[job]
             if innocent is not None and job in innocent:
                 queue = self._queue_of(job)
@@ -130,27 +130,27 @@ class Assignment:
         self.waiting.pop(job, None)
         self.suspects.pop(job, None)
         suspected = self._losses.pop(job, 0) > self._forgiven
-        seat = self._holders.pop(job, None)
-        if seat is not None:
-            seat.ahead.pop(job, None)
-            seat.held.discard(job)
+        worker = self._holders.pop(job, None)
+        if worker is not None:
+            worker.ahead.pop(job, None)
+            worker.held.discard(job)
             if suspected:
-                seat.reserved = False
-            if seat.ahead and len(seat.held) < seat.slots:
-                begun, _ = seat.ahead.popitem(last=False)
-                seat.held.add(begun)
+                worker.reserved = False
+            if worker.ahead and len(worker.held) < worker.slots:
+                begun, _ = worker.ahead.popitem(last=False)
+                worker.held.add(begun)
                 return begun
         return None
 
     def holder(self, job: int) -> str | None:
         """The worker that holds this job."""
-        seat = self._holders.get(job)
-        return seat.name if seat is not None else None
+        worker = self._holders.get(job)
+        return worker.name if worker is not None else None
 
     def held_by(self, name: str) -> frozenset[int]:
         """Return the jobs running on a worker."""
-        seat = self.seats.get(name)
-        return frozenset(seat.held) if seat is not None else frozenset()
+        worker = self.workers.get(name)
+        return frozenset(worker.held) if worker is not None else frozenset()
 
     def losses(self, job: int) -> int:
         """Return how many workers crashed while running this job."""
@@ -158,52 +158,52 @@ class Assignment:
 
     def runs(self, job: int) -> bool:
         """Whether the job is known to hold a slot."""
-        seat = self._holders.get(job)
-        return seat is not None and job in seat.held
+        worker = self._holders.get(job)
+        return worker is not None and job in worker.held
 
     def assign(self) -> list[tuple[str, int]]:
         """Give waiting jobs to workers with room: (worker, job), to be sent in this order."""
-        given: list[tuple[str, int]] = []
+        assigned: list[tuple[str, int]] = []
         if self.suspects:
-            self._assign_suspects(given)
+            self._assign_suspects(assigned)
         else:
-            for seat in self.seats.values():
+            for worker in self.workers.values():
                 # The suspect it made room for was cancelled.
-                seat.reserved = seat.reserved and not seat.held.isdisjoint(self._losses)
+                worker.reserved = worker.reserved and not worker.held.isdisjoint(self._losses)
         while self.waiting:
-            best = max(self.seats.values(), key=lambda seat: seat.free, default=None)
+            best = max(self.workers.values(), key=lambda worker: worker.free, default=None)
             if best is None or best.free <= 0:
                 break
             job, _ = self.waiting.popitem(last=False)
-            self._give(best, job, given)
+            self._give(best, job, assigned)
         while self.waiting:
-            best = max(self.seats.values(), key=lambda seat: seat.room_ahead, default=None)
-            if best is None or best.room_ahead <= 0:
+            best = max(self.workers.values(), key=lambda worker: worker.prefetch_capacity, default=None)
+            if best is None or best.prefetch_capacity <= 0:
                 break
             job, _ = self.waiting.popitem(last=False)
             best.ahead[job] = None
             self._holders[job] = best
-            given.append((best.name, job))
-        return given
+            assigned.append((best.name, job))
+        return assigned
 
-    def _assign_suspects(self, given: list[tuple[str, int]]) -> None:
-        usable = [seat for seat in self.seats.values() if seat.open]
-        alone = sum(seat.reserved for seat in usable)
+    def _assign_suspects(self, assigned: list[tuple[str, int]]) -> None:
+        usable = [worker for worker in self.workers.values() if worker.open]
+        alone = sum(worker.reserved for worker in usable)
         most = max(1, len(usable) // 2) if self.waiting else len(usable)
-        usable.sort(key=lambda seat: (not seat.reserved, len(seat.held)))
-        for seat in usable:
+        usable.sort(key=lambda worker: (not worker.reserved, len(worker.held)))
+        for worker in usable:
             if not self.suspects:
                 break
-            if not seat.reserved:
+            if not worker.reserved:
                 if alone >= most:
                     break
-                seat.reserved = True
+                worker.reserved = True
                 alone += 1
-            if not seat.held:
+            if not worker.held:
                 job, _ = self.suspects.popitem(last=False)
-                self._give(seat, job, given)
+                self._give(worker, job, assigned)
 
-    def _give(self, seat: Seat, job: int, given: list[tuple[str, int]]) -> None:
-        seat.held.add(job)
-        self._holders[job] = seat
-        given.append((seat.name, job))
+    def _give(self, worker: WorkerSlots, job: int, assigned: list[tuple[str, int]]) -> None:
+        worker.held.add(job)
+        self._holders[job] = worker
+        assigned.append((worker.name, job))

@@ -9,12 +9,12 @@ from meshnode.workers.protocol import Task
 log = structlog.get_logger("meshnode.workers")
 
 
-class Unbuilt(dict[str, str]):
+class BuildFailures(dict[str, str]):
     """Build errors by program name. `is_logged`: also log them; the caller gets the error either way."""
 
     is_logged = True
 
-    def note(self, task: Task, why: str) -> None:
+    def record(self, task: Task, why: str) -> None:
         """Record that the task's program failed to build."""
         if task.state is not None:
             return  # the caller's state may be at fault

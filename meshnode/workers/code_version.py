@@ -21,7 +21,7 @@ from types import ModuleType
 
 from meshnode.programs.app import MAIN_AGAIN
 
-_NOT_THEIRS = ("meshnode", "channels", "consensus", "__main__")  # the last is the worker's own module
+_OWN_PACKAGES = ("meshnode", "channels", "consensus", "__main__")  # the last is the worker's own module
 _INSTALLED = {"site-packages", "dist-packages"}
 _CHARACTERS = 12
 
@@ -35,18 +35,18 @@ def loaded_version(since: float, modules: Mapping[str, ModuleType] | None = None
     digests, imported = [], set[str]()
     for name, module in sorted((sys.modules if modules is None else modules).items()):
         path = source_of(module)
-        if path is not None and is_theirs(name, module):
+        if path is not None and is_user_code(name, module):
             digests.append(f"{path.name if name == MAIN_AGAIN else name} {_digest(path, since, now)}")
             imported |= _imported_by(path)
-    foreign = imported - sys.stdlib_module_names - set(_NOT_THEIRS)
+    foreign = imported - sys.stdlib_module_names - set(_OWN_PACKAGES)
     digests += [f"{package} {release}" for package in sorted(foreign) if (release := _release_of(package))]
     return hashlib.sha256("\n".join(digests).encode()).hexdigest()[:_CHARACTERS] if digests else ""
 
 
-def is_theirs(name: str, module: ModuleType | None) -> bool:
+def is_user_code(name: str, module: ModuleType | None) -> bool:
     """Whether a module is the user's code."""
     path = source_of(module)
-    if path is None or name.partition(".")[0] in _NOT_THEIRS or _INSTALLED.intersection(path.parts):
+    if path is None or name.partition(".")[0] in _OWN_PACKAGES or _INSTALLED.intersection(path.parts):
         return False
     return not _library().intersection(path.parents)
 

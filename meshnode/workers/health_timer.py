@@ -6,13 +6,13 @@ import asyncio
 from collections.abc import Callable
 from typing import Protocol
 
-from channels.timer_alignment import next_beat
+from channels.timer_alignment import next_aligned_time
 
-LOOK_S = 0.2
-CALM_S = 1.0
+BUSY_INTERVAL_S = 0.2
+IDLE_INTERVAL_S = 1.0
 
 
-class Look(Protocol):
+class WorkerHealthCheck(Protocol):
     """The callback for each health check."""
 
     def __call__(self, now: float, paused_s: float, *, calm: bool) -> None:
@@ -20,12 +20,12 @@ class Look(Protocol):
         ...
 
 
-class Watch:
+class HealthTimer:
     """Runs health checks until closed, less often while the pool is idle."""
 
-    def __init__(self, look: Look, is_calm: Callable[[], bool]) -> None:
+    def __init__(self, check: WorkerHealthCheck, is_calm: Callable[[], bool]) -> None:
         self._loop = asyncio.get_running_loop()
-        self._look = look
+        self._check = check
         self._is_calm = is_calm
         self._calm = False
         self._due = 0.0
@@ -43,15 +43,15 @@ class Watch:
 
     def _soon(self) -> asyncio.TimerHandle:
         self._calm = False
-        return self._at(self._loop.time() + LOOK_S)
+        return self._at(self._loop.time() + BUSY_INTERVAL_S)
 
     def _at(self, due: float) -> asyncio.TimerHandle:
         self._due = due
-        return self._loop.call_at(due, self._ring)
+        return self._loop.call_at(due, self._on_timer)
 
-    def _ring(self) -> None:
+    def _on_timer(self) -> None:
         now = self._loop.time()
-        paused_s = max(0.0, now - self._due - LOOK_S)
+        paused_s = max(0.0, now - self._due - BUSY_INTERVAL_S)
         calm, self._calm = self._calm, self._is_calm()
-        self._timer = self._at(next_beat(self._loop, CALM_S)) if self._calm else self._soon()
-        self._look(now, paused_s, calm=calm)
+        self._timer = self._at(next_aligned_time(self._loop, IDLE_INTERVAL_S)) if self._calm else self._soon()
+        self._check(now, paused_s, calm=calm)

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from typing import Protocol, TypeAlias
 
 from meshnode.programs.app import App
-from meshnode.workers.process_stats import Vitals
+from meshnode.workers.process_stats import WorkerProcessStats
 from meshnode.workers.protocol import FromWorker, Ready, Stop, ToWorker
 from meshnode.workers.runner import Runner
 
@@ -36,7 +36,7 @@ class Worker(Protocol):
         """Queue a message without blocking. Messages of one tick are batched in order."""
         ...
 
-    def disturb(self) -> None:
+    def interrupt(self) -> None:
         """Try to interrupt a timed-out job that blocks the worker's event loop."""
         ...
 
@@ -44,7 +44,7 @@ class Worker(Protocol):
         """Kill the worker and its descendants; `exited` follows."""
         ...
 
-    def vitals(self) -> Vitals | None:
+    def vitals(self) -> WorkerProcessStats | None:
         """Return the worker's process statistics."""
         ...
 
@@ -120,7 +120,7 @@ class ThreadWorker:
         if len(self._out) == 1:
             self._pool_loop.call_soon(self._flush)
 
-    def disturb(self) -> None:
+    def interrupt(self) -> None:
         """Do nothing: signals reach only the main thread."""
 
     def kill(self) -> None:
@@ -130,7 +130,7 @@ class ThreadWorker:
             self._loop.call_soon_threadsafe(self._loop.stop)
             self._pool_loop.call_soon(self._exited, self.name, "left")
 
-    def vitals(self) -> Vitals | None:
+    def vitals(self) -> WorkerProcessStats | None:
         """Return None: a thread has no process statistics."""
         return None
 
@@ -157,7 +157,7 @@ class ThreadWorker:
 
     def _take(self, messages: list[ToWorker]) -> None:
         for message in messages:
-            self._runner.take(message)
+            self._runner.handle(message)
 
     def _reply(self, message: FromWorker) -> None:
         self._in.append(message)

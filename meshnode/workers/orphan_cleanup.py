@@ -28,7 +28,7 @@ exec "$0" -I "$1" "$2"
 """
 
 
-class Guardian:
+class OrphanReaper:
     """The cleanup shell for workers whose marks start with `mark`. Does nothing if there is no shell."""
 
     def __init__(self, mark: str) -> None:
@@ -44,22 +44,22 @@ class Guardian:
 
     def add(self, group: int) -> None:
         """Kill this process group when the node dies."""
-        self._tell(f"+ {group}\n")
+        self._send(f"+ {group}\n")
 
     def remove(self, group: int) -> None:
         """Stop tracking a process group."""
-        self._tell(f"- {group}\n")
+        self._send(f"- {group}\n")
 
     def close(self) -> None:
         """Stop the shell without killing anything."""
-        self._tell(".\n")
+        self._send(".\n")
         if self._shell is not None and self._shell.stdin is not None:
             with contextlib.suppress(OSError):
                 self._shell.stdin.close()
             self._shell.wait()
             self._shell = None
 
-    def _tell(self, line: str) -> None:
+    def _send(self, line: str) -> None:
         if self._shell is not None and self._shell.stdin is not None:
             with contextlib.suppress(OSError):  # it was killed; workers still die with the node
                 self._shell.stdin.write(line.encode())

@@ -12,32 +12,32 @@ from collections.abc import Callable, Mapping
 from contextvars import ContextVar
 from types import MappingProxyType
 
-from meshnode.core.host.safe_stdout import Printed
-from meshnode.core.host.worker_log_config import told_by_node
+from meshnode.core.host.safe_stdout import SafeTextStream
+from meshnode.core.host.worker_log_config import inherited_log_setup
 
 _STDERR = 2
 
 #: Fields of the current run that are added to each log record.
-said_in_logs: ContextVar[Mapping[str, str]] = ContextVar("said_in_logs", default=MappingProxyType({}))
+log_context: ContextVar[Mapping[str, str]] = ContextVar("said_in_logs", default=MappingProxyType({}))
 
 
-class Output:
+class WorkerOutput:
     """A worker's output configuration. Call `set_up` before loading the app and `restore` after."""
 
     def __init__(self) -> None:
-        self._log = told_by_node()
+        self._log = inherited_log_setup()
 
     def set_up(self) -> None:
         """Redirect output and apply the node's log settings."""
-        sys.stdout = Printed(_STDERR)
-        sys.stderr = Printed(_STDERR)
+        sys.stdout = SafeTextStream(_STDERR)
+        sys.stderr = SafeTextStream(_STDERR)
         if self._log is not None:
-            logging.basicConfig(level=self._log.level.upper(), handlers=[_First(self._configure)])
+            logging.basicConfig(level=self._log.level.upper(), handlers=[_LazyHandler(self._configure)])
 
     def restore(self) -> None:
         """Reapply the log settings if the app changed them; see `meshnode.core.logs.restore_logs`."""
         handlers = logging.getLogger().handlers
-        if self._log is not None and ("structlog" in sys.modules or [type(one) for one in handlers] != [_First]):
+        if self._log is not None and ("structlog" in sys.modules or [type(one) for one in handlers] != [_LazyHandler]):
             self._configure()
 
     def _configure(self) -> None:
@@ -46,10 +46,10 @@ class Output:
         assert self._log is not None
         node = {"node": self._log.node}
         logs.configure_logs(self._log.level, form="text" if self._log.form == "text" else "json", keep=True)
-        logs.the_node_here(lambda _: {**node, **said_in_logs.get()})
+        logs.register_node_context(lambda _: {**node, **log_context.get()})
 
 
-class _First(logging.Handler):
+class _LazyHandler(logging.Handler):
     """A handler that configures logging on the first record."""
 
     def __init__(self, configure: Callable[[], None]) -> None:

@@ -14,23 +14,22 @@ from msgspec.structs import replace
 
 from channels.errors import Fault
 from meshnode.core.serialization import pack, unpack
-from meshnode.core.task_context import one_deeper
+from meshnode.core.task_context import next_tool_depth
 from meshnode.errors import AppError, Closed, InvalidInput, MeshError, Overloaded, WorkerCrashed, error_of, from_fault
 from meshnode.programs.app import App
 from meshnode.programs.roles import Group
-from meshnode.programs.tasks.abandoned import unwanted
+from meshnode.programs.tasks.abandoned import abandoned_runs
 from meshnode.programs.tasks.result import TaskReply
 from meshnode.programs.tasks.timeouts import UNDECLARED, run_s
 from meshnode.usage import Tally
 from meshnode.workers.assignment import Assignment
-from meshnode.workers.build_failures import Unbuilt
-from meshnode.workers.health_timer import Watch
+from meshnode.workers.build_failures import BuildFailures
+from meshnode.workers.health_timer import HealthTimer
 from meshnode.workers.hosts import Host, ThreadHost
 from meshnode.workers.jobs import Job, Limits, NoWorker, digest_of
 from meshnode.workers.process_host import ProcessHost
 from meshnode.workers.protocol import (
     MAX_ATTEMPTS,
-    Asked,
     Built,
     Cancel,
     Declined,
@@ -45,9 +44,10 @@ from meshnode.workers.protocol import (
     TimedOut,
     ToolCall,
     Variables,
+    WorkerModelUsage,
 )
-from meshnode.workers.supervisor import Member, Staff
-from meshnode.workers.timeout_enforcement import Overdue
+from meshnode.workers.supervisor import SupervisedWorker, WorkerSupervisor
+from meshnode.workers.timeout_enforcement import TimeoutEnforcer
 from meshnode.workers.tool_calls import OnToolCall, ToolCalls
 
 OVERDUE_S = 2.0  # grace period before interrupting an unresponsive worker, and again before killing it
@@ -87,7 +87,7 @@ class WorkerPool:
         self._queue = limits.queue
         self._crash_loop_seam = on_crash_loop
         self._on_change = on_change or (lambda: None)
-        self._staff = Staff(self._host, workers, threads, limits, self, on_ended)
+        self._supervisor = WorkerSupervisor(self._host, workers, threads, limits, self, on_ended)
         self._assignment = Assignment(forgiven=limits.forgiven)
         self._jobs: dict[int, Job] = {}
         self._calls = ToolCalls(on_tool_call or self._own_tool)
@@ -95,15 +95,15 @@ class WorkerPool:
         self._tools = frozenset(app.tools)
         self.ecosystems: Mapping[str, Group] = app.ecosystems  # as the workers have loaded them
         self._time_limits = app.time_limits
-        self._overdue = Overdue(self._jobs, self._assignment, self._staff, self._time_limits)
+        self._overdue = TimeoutEnforcer(self._jobs, self._assignment, self._supervisor, self._time_limits)
         self._variables: Variables | None = None
-        self.unbuilt = Unbuilt()
+        self.unbuilt = BuildFailures()
         self._lethal: dict[bytes, str] = {}  # errors of tasks that kept crashing workers, newest last
         self._numbers = 0
         self._mark = f"{uuid4().hex[:12]}-"
         self._state = "not started"
         self._idle = asyncio.Event()
-        self._watch: Watch | None = None
+        self._health_timer: HealthTimer | None = None
         self._run_s = 0.0
         self._counts = dict.fromkeys(_COUNTED.split(), 0)
         self.models = Tally()  # model usage of programs
@@ -116,14 +116,14 @@ class WorkerPool:
             raise MeshError("this pool was started before; make a new one")
         self._loop = asyncio.get_running_loop()
         self._state = "starting"
-        self._host.open(self._received, self._staff.exited)
+        self._host.open(self._received, self._supervisor.exited)
         try:
-            await self._staff.start()
+            await self._supervisor.start()
         except BaseException:
             await self.close()
             raise
         self._state = "serving"
-        self._watch = Watch(self._look, lambda: not self._jobs and self._staff.is_settled)
+        self._health_timer = HealthTimer(self._check_health, lambda: not self._jobs and self._supervisor.is_settled)
 
     async def reload(self) -> None:
         """Reload the app in new workers, which take over once all are ready. The old ones drain.
@@ -132,7 +132,7 @@ class WorkerPool:
         """
         if self._state != "serving":
             raise Closed(f"the worker pool is {self._state}")
-        await self._staff.renew()
+        await self._supervisor.renew()
         self.unbuilt.clear()
         self._counts["reloads"] += 1
         self._assign()
@@ -141,13 +141,13 @@ class WorkerPool:
         """Set the number of workers. Surplus workers finish their tasks first."""
         if self._state != "serving":
             raise Closed(f"the worker pool is {self._state}")
-        await self._staff.resize(max(1, workers))
+        await self._supervisor.resize(max(1, workers))
         self._on_change()
 
     def end_workers(self, why: str) -> None:
         """Kill all workers. Their tasks are retried without becoming suspects."""
-        for member in list(self._staff.members.values()):
-            self._staff.kill(member, why, self._assignment.held_by(member.name))
+        for member in list(self._supervisor.members.values()):
+            self._supervisor.kill(member, why, self._assignment.held_by(member.name))
 
     async def drain(self, timeout_s: float) -> bool:
         """Reject new tasks and return whether the remaining ones finish within `timeout_s`."""
@@ -168,14 +168,14 @@ class WorkerPool:
         self._state = "closed"
         if not started:
             return
-        if self._watch is not None:
-            self._watch.close()
+        if self._health_timer is not None:
+            self._health_timer.close()
         self._calls.close()
         for job in self._jobs.values():
             job.end(Closed("the worker pool is closed"))
         self._jobs.clear()
         self._idle.set()
-        await self._staff.close()
+        await self._supervisor.close()
 
     async def __aenter__(self) -> WorkerPool:
         await self.start()
@@ -199,7 +199,7 @@ class WorkerPool:
             raise WorkerCrashed(why)  # the retry belongs on another node
         if self._assignment.queued >= (max(8, self.slots) if self._queue is None else self._queue):
             wait_s = self._waiting_time()
-            raise self._refusal(f"{self._assignment.queued} tasks wait for a worker already", wait_s)
+            raise self._overloaded(f"{self._assignment.queued} tasks wait for a worker already", wait_s)
         self._numbers += 1
         timeout_s = run_s(task.timeout_s, self._time_limits.get(task.program, UNDECLARED))
         task = replace(task, mark=f"{self._mark}{self._numbers}")
@@ -219,16 +219,16 @@ class WorkerPool:
         """
         self._check_serving()
         packed = pack(dict(args), name=f"{name}'s arguments")
-        seats = [seat.name for seat in self._assignment.seats.values() if seat.open]
+        seats = [seat.name for seat in self._assignment.workers.values() if seat.open]
         calls = [job.worker for job in self._jobs.values() if job.worker]
         if not seats or len(calls) >= MAX_TOOL_CALLS:
-            raise self._refusal("no worker is free to call a tool", 0.5)
+            raise self._overloaded("no worker is free to call a tool", 0.5)
         worker = min(seats, key=calls.count)
         self._numbers += 1
-        message = RunTool(self._numbers, name, packed, timeout_s, one_deeper(name))
+        message = RunTool(self._numbers, name, packed, timeout_s, next_tool_depth(name))
         job = Job(self._numbers, message, self._loop.create_future(), timeout_s, self._loop.time(), worker)
         self._jobs[job.number] = job
-        self._staff.members[worker].worker.send(message)
+        self._supervisor.members[worker].worker.send(message)
         result = await self._outcome(job)
         if result.error is not None:
             raise from_fault(Fault(result.error.type, result.error.message))
@@ -237,14 +237,14 @@ class WorkerPool:
     def set_variables(self, values: Mapping[str, Any]) -> None:
         """Push all variables to every worker, now and at its start; runs that start later see them."""
         self._variables = Variables(pack(dict(values), name="variables"))
-        for member in self._staff.members.values():
+        for member in self._supervisor.members.values():
             if member.ready.done():
                 member.worker.send(self._variables)
 
     @property
     def slots(self) -> int:
         """The task capacity, including workers that are being restarted."""
-        return self._staff.places * self._threads
+        return self._supervisor.size * self._threads
 
     @property
     def taken(self) -> int:
@@ -254,7 +254,7 @@ class WorkerPool:
     @property
     def trouble(self) -> str:
         """The reason the pool cannot run tasks; empty if it is healthy or a worker is starting."""
-        return self._staff.trouble
+        return self._supervisor.trouble
 
     @property
     def busy(self) -> int:
@@ -277,7 +277,7 @@ class WorkerPool:
     @property
     def versions(self) -> list[str]:
         """The loaded app versions; more than one only during a reload."""
-        return self._staff.versions
+        return self._supervisor.versions
 
     def statistics(self) -> dict[str, Any]:
         """Return cumulative counters and each worker's status.
@@ -289,16 +289,16 @@ class WorkerPool:
             "busy": self.busy,
             "waiting": self._assignment.queued,
             **self._counts,
-            "restarts": self._staff.restarts,
-            "given_up": self._staff.gave_up,
+            "restarts": self._supervisor.restarts,
+            "given_up": self._supervisor.gave_up,
             "unbuilt": dict(self.unbuilt),
             "version": self.version,
             "run_seconds": round(self._run_s, 6),
-            "workers": [self._describe(member) for member in list(self._staff.members.values())],
+            "workers": [self._describe(member) for member in list(self._supervisor.members.values())],
         }
 
-    def _describe(self, member: Member) -> dict[str, Any]:
-        seat = self._assignment.seats.get(member.name)
+    def _describe(self, member: SupervisedWorker) -> dict[str, Any]:
+        seat = self._assignment.workers.get(member.name)
         vitals = member.worker.vitals()
         return {
             "name": member.name,
@@ -312,14 +312,14 @@ class WorkerPool:
 
     def version_of(self, worker: str) -> str:
         """Return a worker's app version; empty if unknown."""
-        member = self._staff.members.get(worker)
+        member = self._supervisor.members.get(worker)
         return member.version if member is not None else ""
 
     # Jobs.
 
     async def _outcome(self, job: Job) -> TaskReply:
-        if self._watch is not None:
-            self._watch.hurry()
+        if self._health_timer is not None:
+            self._health_timer.hurry()
         try:
             return await job.future
         except asyncio.CancelledError:
@@ -333,14 +333,14 @@ class WorkerPool:
             for name, number in given:
                 job = self._jobs[number]
                 job.sent_at = now if self._assignment.runs(number) else 0.0
-                self._staff.members[name].worker.send(job.message)
+                self._supervisor.members[name].worker.send(job.message)
 
     def _cancel(self, job: Job) -> None:
         if job.number not in self._jobs:
             return
         self._counts["cancelled"] += 1
-        self._calls.leave(job)
-        holder = self._staff.members.get(job.worker or self._assignment.holder(job.number) or "")
+        self._calls.abandon(job)
+        holder = self._supervisor.members.get(job.worker or self._assignment.holder(job.number) or "")
         if holder is None:
             self._forget(job.number)
         else:
@@ -348,7 +348,7 @@ class WorkerPool:
 
     def _forget(self, number: int) -> None:
         if (job := self._jobs.pop(number, None)) is not None:
-            unwanted.discard(job.mark)
+            abandoned_runs.discard(job.mark)
         begun = self._jobs.get(self._assignment.free(number) or 0)
         if begun is not None:
             begun.sent_at = self._loop.time()
@@ -360,18 +360,18 @@ class WorkerPool:
         rounds = (self._assignment.queued + 1) / max(1, self.slots)
         return min(10.0, max(0.05, self._run_s / max(1, self._counts["done"]) * rounds))
 
-    def _refusal(self, why: str, wait_s: float) -> Overloaded:
+    def _overloaded(self, why: str, wait_s: float) -> Overloaded:
         self._counts["refused"] += 1
         return Overloaded(f"{why}; retry in {wait_s:.2f} s", retry_after_s=wait_s)
 
     def _check_serving(self) -> None:
         if self._state != "serving":
             raise Closed(f"this node's worker pool is {self._state}; send the task to another")
-        if self._staff.broken:
+        if self._supervisor.broken:
             raise self._broken()
 
     def _broken(self) -> NoWorker:
-        why = self._staff.gave_up[0]
+        why = self._supervisor.gave_up[0]
         return NoWorker(f"no worker of this node stays alive (the last one {why}); fix the app and reload it")
 
     async def _own_tool(self, name: str, args: dict[str, Any], task: Task) -> Any:
@@ -380,11 +380,11 @@ class WorkerPool:
     # Messages from workers.
 
     def _received(self, name: str, messages: list[FromWorker]) -> None:
-        member = self._staff.members.get(name)
+        member = self._supervisor.members.get(name)
         for message in messages:
             if isinstance(message, Done):
                 self._done(member, message)
-            elif isinstance(message, Asked):
+            elif isinstance(message, WorkerModelUsage):
                 self.models.add(message.uses)
             elif member is None:
                 continue
@@ -395,21 +395,21 @@ class WorkerPool:
             elif isinstance(message, Built):
                 self._built(member, message.job)
             elif isinstance(message, Stuck):
-                self._staff.stuck(member, message.job)
+                self._supervisor.stuck(member, message.job)
             elif isinstance(message, ToolCall):
                 self._calls.start(member.worker, self._jobs.get(message.job), message)
             elif isinstance(message, Ready):
                 self._ready(member, message)
             elif isinstance(message, Failed):
-                self._staff.failed(member, message.message)
+                self._supervisor.failed(member, message.message)
         if member is not None:
             member.heard_at = self._loop.time()
             member.disturbed_at = None
             if member.retiring:
-                self._staff.end_if_idle(member)
+                self._supervisor.end_if_idle(member)
         self._assign()
 
-    def _done(self, member: Member | None, message: Done) -> None:
+    def _done(self, member: SupervisedWorker | None, message: Done) -> None:
         job = self._jobs.get(message.job)
         if job is None:
             return
@@ -419,10 +419,10 @@ class WorkerPool:
             self._counts["raised"] += message.result.error is not None
             self._run_s += message.result.seconds
         if member is not None:
-            self._staff.worked(member)
+            self._supervisor.worked(member)
             if message.job in member.stuck:
-                self._staff.came_loose(member, message.job)
-        holder = self._staff.members.get(self._assignment.holder(job.number) or "")
+                self._supervisor.unstuck(member, message.job)
+        holder = self._supervisor.members.get(self._assignment.holder(job.number) or "")
         if holder is not None and holder is not member:
             # The first worker replied before it died, so the retry is redundant.
             holder.worker.send(Cancel(job.number))
@@ -434,7 +434,7 @@ class WorkerPool:
         job = self._jobs.get(message.job)
         if job is not None:
             if message.code == AppError.code and isinstance(job.message, Run):
-                self.unbuilt.note(job.message.task, message.message)
+                self.unbuilt.record(job.message.task, message.message)
             self._counts["declined"] += job.end(from_fault(Fault(message.code, message.message)))
             self._forget(message.job)
 
@@ -442,57 +442,57 @@ class WorkerPool:
         job = self._jobs.get(message.job)
         if job is not None:
             self._counts["timed_out"] += job.end(error_of(message.code, message.message))
-            self._calls.leave(job)
+            self._calls.abandon(job)
 
-    def _built(self, member: Member, number: int) -> None:
+    def _built(self, member: SupervisedWorker, number: int) -> None:
         job = self._jobs.get(number)
         if job is not None and isinstance(job.message, Run):
             job.sent_at = self._loop.time()
             self.unbuilt.pop(job.message.task.program, None)
             member.built.add((job.message.task.program, job.message.task.state))
 
-    def _ready(self, member: Member, message: Ready) -> None:
+    def _ready(self, member: SupervisedWorker, message: Ready) -> None:
         if self._variables is not None:
             member.worker.send(self._variables)
-        self._staff.ready(member, message)
+        self._supervisor.ready(member, message)
 
     # Supervisor callbacks.
 
-    def on_serving(self, member: Member) -> None:
+    def on_serving(self, member: SupervisedWorker) -> None:
         """Adopt a ready worker's programs and tools, and start assigning jobs to it."""
         loaded = member.ready.result()
         self._programs, self._tools = frozenset(loaded.programs), frozenset(loaded.tools)
         self.ecosystems = {group.name: group for group in loaded.ecosystems}
-        self._assignment.seat(member.name, self._threads)
+        self._assignment.add_worker(member.name, self._threads)
         self._assign()
         self._on_change()
 
-    def work_of(self, member: Member) -> int:
+    def work_of(self, member: SupervisedWorker) -> int:
         """Return the number of jobs running on a worker."""
-        seat = self._assignment.seats.get(member.name)
+        seat = self._assignment.workers.get(member.name)
         return len(seat.held) if seat is not None else 0
 
-    def may_leave(self, member: Member) -> bool:
+    def may_leave(self, member: SupervisedWorker) -> bool:
         """Whether a worker has only stuck jobs left."""
-        seat = self._assignment.seats.get(member.name)
+        seat = self._assignment.workers.get(member.name)
         held = {job.number for job in self._jobs.values() if job.worker == member.name}
         return (held | seat.held if seat is not None else held) <= member.stuck
 
-    def on_retiring(self, member: Member) -> None:
+    def on_retiring(self, member: SupervisedWorker) -> None:
         """Stop assigning jobs to a worker."""
         self._assignment.close(member.name)
         self._on_change()
 
-    def on_left(self, member: Member, why: str) -> bool:
+    def on_left(self, member: SupervisedWorker, why: str) -> bool:
         """Retry or fail the jobs of an exited worker. Return whether it had any."""
-        self._assignment.take_back(member.name)
-        seat = self._assignment.seats.get(member.name)
+        self._assignment.requeue_prefetched(member.name)
+        seat = self._assignment.workers.get(member.name)
         held = tuple(seat.held) if seat is not None else ()
         for number in held:
             job = self._jobs.get(number)
             if job is None or job.future.done():  # it timed out or was cancelled: nobody waits for it
                 self._forget(number)
-        given_up = self._assignment.unseat(member.name, member.innocent)
+        given_up = self._assignment.remove_worker(member.name, member.innocent)
         for number in given_up:
             job = self._jobs[number]
             killed = f"{job.name} took its worker down {MAX_ATTEMPTS} times; the last one {why}"
@@ -519,15 +519,15 @@ class WorkerPool:
         """Report a crash loop, and fail all jobs if no worker is left."""
         if self._crash_loop_seam is not None:
             self._crash_loop_seam(why)
-        if self._staff.broken:
+        if self._supervisor.broken:
             for job in list(self._jobs.values()):
                 job.end(self._broken())
                 self._forget(job.number)
         self._on_change()
 
-    def _look(self, now: float, paused_s: float, *, calm: bool) -> None:
-        self._counts["timed_out"] += self._overdue.look(now, patience_s=OVERDUE_S)
-        self._staff.look(now, paused_s, calm=calm)
+    def _check_health(self, now: float, paused_s: float, *, calm: bool) -> None:
+        self._counts["timed_out"] += self._overdue.check(now, patience_s=OVERDUE_S)
+        self._supervisor.check_health(now, paused_s, calm=calm)
 
 
 def ThreadPool(app: App, *, threads: int = 8, limits: Limits | None = None, **seams: Any) -> WorkerPool:  # noqa: N802 - reads as the class it stands in for

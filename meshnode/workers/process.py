@@ -20,14 +20,14 @@ from typing import NoReturn
 import zmq
 
 from channels.socket import LoopSocket
-from channels.timer_alignment import next_beat
+from channels.timer_alignment import next_aligned_time
 from meshnode.core.text.redaction import hide_in_text, register_secret
 from meshnode.core.tracebacks import one_line, user_traceback
 from meshnode.errors import AppError
 from meshnode.programs.adapters import run_worker_start_hooks
 from meshnode.programs.app import load_app
 from meshnode.workers.code_version import loaded_version
-from meshnode.workers.output_capture import Output
+from meshnode.workers.output_capture import WorkerOutput
 from meshnode.workers.protocol import (
     Begin,
     Failed,
@@ -54,7 +54,7 @@ def main(arguments: list[str]) -> NoReturn:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the node handles Ctrl-C
     _survive_sigterm()
     _die_with(parent)
-    _die_first()
+    _raise_oom_score()
     context = zmq.Context()
     socket = context.socket(zmq.DEALER)
     socket.setsockopt(zmq.ROUTING_ID, name.encode())
@@ -71,7 +71,7 @@ def main(arguments: list[str]) -> NoReturn:
     register_secret(*begin.secrets)
     sys.path[:] = begin.path
     sys.setswitchinterval(SWITCH_S)
-    output = Output()
+    output = WorkerOutput()
     output.set_up()
     since = time.time()
     try:
@@ -118,9 +118,9 @@ class _Link:
         self._parent = parent
         self._pid = os.getpid()
         for message in first:
-            runner.take(message)
+            runner.handle(message)
         self._loop_socket = LoopSocket(self._socket, self._loop, self._take, _do_nothing)
-        self._look_for_parent()
+        self._check_parent()
 
     def send(self, message: FromWorker) -> None:
         """Send at the end of this tick."""
@@ -139,15 +139,15 @@ class _Link:
                 self.stopped = True
                 self._loop.stop()
             else:
-                self._runner.take(message)
+                self._runner.handle(message)
 
-    def _look_for_parent(self) -> None:
+    def _check_parent(self) -> None:
         # For systems without PR_SET_PDEATHSIG; where it exists we do not come here after the parent's death.
         if os.getpid() != self._pid:
             os._exit(0)  # a child that an async program has forked, and left running here
         if os.getppid() != self._parent:
             os.killpg(0, signal.SIGKILL)
-        self._loop.call_at(next_beat(self._loop, PARENT_CHECK_S), self._look_for_parent)
+        self._loop.call_at(next_aligned_time(self._loop, PARENT_CHECK_S), self._check_parent)
 
 
 def _is_unguarded(location: str) -> bool:
@@ -195,7 +195,7 @@ def _die_with(parent: int) -> None:
         _exit(4)
 
 
-def _die_first() -> None:
+def _raise_oom_score() -> None:
     """Make the OOM killer prefer this worker to the node."""
     with contextlib.suppress(OSError), open("/proc/self/oom_score_adj", "w") as file:
         file.write("500")

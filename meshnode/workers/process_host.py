@@ -26,12 +26,12 @@ import zmq
 
 from channels.socket import LoopSocket
 from meshnode.core.decode_errors import UNDECODABLE
-from meshnode.core.host.socket_directories import no_place, socket_directory
+from meshnode.core.host.socket_directories import socket_creation_error, socket_directory
 from meshnode.core.text.redaction import registered_secrets
 from meshnode.workers import process_tree
 from meshnode.workers.hosts import Exited, Received
-from meshnode.workers.orphan_cleanup import Guardian
-from meshnode.workers.process_stats import Vitals, read_vitals
+from meshnode.workers.orphan_cleanup import OrphanReaper
+from meshnode.workers.process_stats import WorkerProcessStats, read_process_stats
 from meshnode.workers.protocol import Begin, FromWorker, Hello, ToWorker, decode_from_worker, encode
 
 log = structlog.get_logger("meshnode.workers")
@@ -71,9 +71,9 @@ class ProcessHost:
             self._listen()
         except OSError as error:
             self._context.destroy()
-            raise no_place(error) from None
+            raise socket_creation_error(error) from None
         self._mark = secrets.token_hex(8)
-        self._guardian = Guardian(f"{self._mark}-")
+        self._reaper = OrphanReaper(f"{self._mark}-")
         self._sweeper = ThreadPoolExecutor(1, "sweeper")
         self._link = LoopSocket(self._socket, self._loop, self._take, _do_nothing)
 
@@ -84,7 +84,7 @@ class ProcessHost:
         begin = Begin(name, self._location, _import_path(self.folder), threads, registered_secrets())
         environment = {**self._environment, process_tree.VARIABLE: self._mark_of(name)}
         worker = self._workers[name] = ProcessWorker(self, name, begin, self._endpoint, environment, self.folder)
-        self._guardian.add(worker.pid)
+        self._reaper.add(worker.pid)
         return worker
 
     def folders(self) -> set[Path]:
@@ -100,7 +100,7 @@ class ProcessHost:
         self._socket.close()
         self._context.term()
         self._sweeper.shutdown()
-        self._guardian.close()
+        self._reaper.close()
         for directory in self._directories:
             shutil.rmtree(directory, ignore_errors=True)
 
@@ -113,9 +113,9 @@ class ProcessHost:
     def gone(self, worker: ProcessWorker) -> None:
         """Clean up after a reaped worker and notify the pool."""
         if self._workers.pop(worker.name, None) is not None:
-            self._guardian.remove(worker.pid)
+            self._reaper.remove(worker.pid)
             # In a thread: there may be thousands of processes to scan.
-            self._sweeper.submit(process_tree.end_marked, self._mark_of(worker.name))
+            self._sweeper.submit(process_tree.kill_marked, self._mark_of(worker.name))
             self._exited(worker.name, worker.how)
 
     def _listen(self) -> None:
@@ -194,7 +194,7 @@ class ProcessWorker:
         """Send at the end of this tick."""
         self._host.send(self.name, message)
 
-    def disturb(self) -> None:
+    def interrupt(self) -> None:
         """Send SIGURG, which is ignored unless a handler is installed."""
         if not self.how:
             with contextlib.suppress(ProcessLookupError, PermissionError):
@@ -206,9 +206,9 @@ class ProcessWorker:
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 os.killpg(self.pid, signal.SIGKILL)
 
-    def vitals(self) -> Vitals | None:
+    def vitals(self) -> WorkerProcessStats | None:
         """Read the worker's statistics from /proc."""
-        return read_vitals(self.pid)
+        return read_process_stats(self.pid)
 
     def reap(self) -> None:
         """Kill the exited worker's process group before its pid can be reused, then reap it."""

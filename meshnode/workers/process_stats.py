@@ -13,7 +13,7 @@ _JOB = b"job "
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE") if hasattr(os, "sysconf") else 4096
 
 
-class Vitals(NamedTuple):
+class WorkerProcessStats(NamedTuple):
     """state: one letter as in ps(1). cpu_ticks: user and system time so far. rss_bytes: resident memory."""
 
     state: str
@@ -21,7 +21,7 @@ class Vitals(NamedTuple):
     rss_bytes: int
 
 
-def read_vitals(pid: int) -> Vitals | None:
+def read_process_stats(pid: int) -> WorkerProcessStats | None:
     """Parse /proc/PID/stat (proc_pid_stat(5)), or return None if it does not exist."""
     return _read(f"/proc/{pid}/stat")[1]
 
@@ -42,7 +42,7 @@ def read_jobs(pid: int) -> dict[int, int]:
 
 def free_bytes() -> int | None:
     """Return the memory available to both the machine and this cgroup (v2), or None if unknown."""
-    machine = _figures("/proc/meminfo").get("MemAvailable:")
+    machine = _read_counters("/proc/meminfo").get("MemAvailable:")
     free = [] if machine is None else [machine << 10]
     try:
         with open("/proc/self/cgroup") as file:
@@ -50,7 +50,7 @@ def free_bytes() -> int | None:
         folder = f"/sys/fs/cgroup{group.rstrip('/')}"
         with open(f"{folder}/memory.max") as most, open(f"{folder}/memory.current") as taken:
             # Inactive page cache is reclaimable. "max" (no limit) raises ValueError.
-            free.append(int(most.read()) - int(taken.read()) + _figures(f"{folder}/memory.stat")["inactive_file"])
+            free.append(int(most.read()) - int(taken.read()) + _read_counters(f"{folder}/memory.stat")["inactive_file"])
     except (OSError, ValueError, KeyError):
         pass
     return min(free, default=None)
@@ -62,7 +62,7 @@ def name_thread(job: int) -> None:
         _prctl()(_PR_SET_NAME, b"%s%d" % (_JOB, job))
 
 
-def _figures(path: str) -> dict[str, int]:
+def _read_counters(path: str) -> dict[str, int]:
     """Parse a file of "name number" lines."""
     try:
         with open(path) as file:
@@ -71,7 +71,7 @@ def _figures(path: str) -> dict[str, int]:
         return {}
 
 
-def _read(path: str) -> tuple[bytes, Vitals | None]:
+def _read(path: str) -> tuple[bytes, WorkerProcessStats | None]:
     try:
         with open(path, "rb") as file:
             text = file.read()
@@ -80,7 +80,7 @@ def _read(path: str) -> tuple[bytes, Vitals | None]:
     # The second field is the name in brackets and may hold anything, brackets too.
     end = text.rindex(b")")
     fields = text[end + 2 :].split()
-    vitals = Vitals(fields[0].decode(), int(fields[11]) + int(fields[12]), int(fields[21]) * _PAGE_BYTES)
+    vitals = WorkerProcessStats(fields[0].decode(), int(fields[11]) + int(fields[12]), int(fields[21]) * _PAGE_BYTES)
     return text[text.index(b"(") + 1 : end], vitals
 
 

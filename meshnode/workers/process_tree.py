@@ -15,12 +15,12 @@ VARIABLE = "_MESHNODE_WORKER"  # a MESHNODE_ prefix would be parsed as a setting
 _PASSES = 10  # processes may fork during a pass
 
 
-def end_marked(mark: str) -> int:
+def kill_marked(mark: str) -> int:
     """Kill every process whose mark begins with this one; returns how many. Nothing happens where there is no /proc."""
     wanted = f"{VARIABLE}={mark}".encode()
     killed = 0
     for _ in range(_PASSES):
-        found = [pid for pid in _processes() if _bears(pid, wanted)]
+        found = [pid for pid in _processes() if _has_marker(pid, wanted)]
         for pid in found:
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 os.kill(pid, signal.SIGKILL)
@@ -37,7 +37,7 @@ def _processes() -> list[int]:
         return []
 
 
-def _bears(pid: int, wanted: bytes) -> bool:
+def _has_marker(pid: int, wanted: bytes) -> bool:
     try:
         with open(f"/proc/{pid}/environ", "rb") as file:
             return any(entry.startswith(wanted) for entry in file.read().split(b"\0"))
@@ -46,4 +46,4 @@ def _bears(pid: int, wanted: bytes) -> bool:
 
 
 if __name__ == "__main__":
-    end_marked(sys.argv[1])
+    kill_marked(sys.argv[1])

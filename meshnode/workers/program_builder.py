@@ -15,12 +15,12 @@ from functools import partial
 from typing import Any, TypeAlias
 
 from meshnode.core.text.redaction import redacted_message
-from meshnode.core.tracebacks import one_line, where
+from meshnode.core.tracebacks import error_location, one_line
 from meshnode.errors import AppError, InvalidInput, UnknownMethod
 from meshnode.programs.adapters import adapter_for
 from meshnode.programs.app import App, Keeps
 from meshnode.programs.isolation.program_copies import Built
-from meshnode.programs.referenced_globals import Reached
+from meshnode.programs.referenced_globals import ReferencedGlobals
 from meshnode.programs.state_validation import TAKES_NONE, check_keys, variables_of
 from meshnode.workers.program_lifecycle import LifeCycle, has_life_cycle
 from meshnode.workers.threads import Interrupted
@@ -62,7 +62,7 @@ class Programs:
         self._app = app
         self._built: OrderedDict[tuple[str, bytes | None], Program] = OrderedDict()
         self._declared: dict[str, _Declared] = {}  # the builders of the cached programs
-        self._reached: dict[str, Reached] = {}  # notebooks only: the globals used at build time
+        self._reached: dict[str, ReferencedGlobals] = {}  # notebooks only: the globals used at build time
         self._building: dict[tuple[str, bytes | None], threading.Lock] = {}
         self._modules: dict[str, Any] = {}  # base instances of programs with `with_state`
         self._lock = threading.Lock()
@@ -84,8 +84,8 @@ class Programs:
         """
         key = name, state
         with self._lock:
-            turn = self._building.setdefault(key, threading.Lock())
-        with turn:
+            build_lock = self._building.setdefault(key, threading.Lock())
+        with build_lock:
             program = self.built(name, state)
             if program is not None:
                 return program
@@ -119,8 +119,8 @@ class Programs:
             del self._built[key]
 
 
-def _reached_by(declared: _Declared) -> Reached:
-    return Reached(*filter(None, declared))
+def _reached_by(declared: _Declared) -> ReferencedGlobals:
+    return ReferencedGlobals(*filter(None, declared))
 
 
 def build(app: App, name: str, state: bytes | None, modules: dict[str, Any] | None = None) -> Program:
@@ -133,53 +133,53 @@ def build(app: App, name: str, state: bytes | None, modules: dict[str, Any] | No
         known = ", ".join(sorted(app.programs)) or "none"
         raise UnknownMethod(f"no program {name!r}; there is: {known}")
     try:
-        made = modules.get(name) if modules is not None and state is not None else None
-        if made is None:
-            made = builder()
-            if inspect.isawaitable(made):
-                if inspect.iscoroutine(made):
-                    made.close()
+        instance = modules.get(name) if modules is not None and state is not None else None
+        if instance is None:
+            instance = builder()
+            if inspect.isawaitable(instance):
+                if inspect.iscoroutine(instance):
+                    instance.close()
                 raise AppError("its builder is async; make it plain, the program it returns may be async")
-            made = _adapt_module(made, app, name)
-            if modules is not None and hasattr(made, "with_state"):
-                modules[name] = made
-        copies = hasattr(made, "with_state")
+            instance = _adapt_module(instance, app, name)
+            if modules is not None and hasattr(instance, "with_state"):
+                modules[name] = instance
+        copies = hasattr(instance, "with_state")
         if copies and state is not None:
-            made = made.with_state(state)  # it reads the bytes itself, and refuses what it doesn't expect
+            instance = instance.with_state(state)  # it reads the bytes itself, and refuses what it doesn't expect
         values = None if state is None else _read_state(state)
         if values is not None and not copies:
             check_keys(values, app.variables)
         variables = {} if values is None else variables_of(values, app.variables)
-        given = None if values is None or copies else _give_state(made, values)
+        given = None if values is None or copies else _give_state(instance, values)
     except (AppError, InvalidInput) as error:
         raise type(error)(f"program {name!r}: {redacted_message(error)}") from None
     except Interrupted:
         raise
     except BaseException as error:
-        place = where(error)
+        place = error_location(error)
         at = f" ({place})" if place else ""
         raise AppError(f"program {name!r}: its builder raised {one_line(error)}{at}") from error
-    own_call = partial(_each_as_built, state=given, home=builder.__module__, keeps=app.keeps.get(name, "nothing"))
-    if has_life_cycle(made):
+    own_call = partial(_isolate_calls, state=given, home=builder.__module__, keeps=app.keeps.get(name, "nothing"))
+    if has_life_cycle(instance):
         try:
-            life = LifeCycle(made, own_call, home=builder.__module__)
+            life = LifeCycle(instance, own_call, home=builder.__module__)
         except AppError as error:
             raise AppError(f"program {name!r}: {redacted_message(error)}") from None
         return Program(
-            name, life.acall if inspect.iscoroutinefunction(made.forward) else life.call, variables=variables
+            name, life.acall if inspect.iscoroutinefunction(instance.forward) else life.call, variables=variables
         )
-    function = made if callable(made) else getattr(made, "forward", None)
+    function = instance if callable(instance) else getattr(instance, "forward", None)
     if not callable(function):
-        raise AppError(f"program {name!r}: its builder returned a {type(made).__name__}; return a callable")
+        raise AppError(f"program {name!r}: its builder returned a {type(instance).__name__}; return a callable")
     return Program(name, function, variables=variables, own_call=own_call)
 
 
-def _adapt_module(made: Any, app: App, name: str) -> Any:
-    if (adapter := adapter_for(made)) is not None:
-        return adapter.adapt(made, app, name)
+def _adapt_module(instance: Any, app: App, name: str) -> Any:
+    if (adapter := adapter_for(instance)) is not None:
+        return adapter.adapt(instance, app, name)
     if app.keeps.get(name) == "caller":
         raise AppError('keeps="caller" is for a dspy.Module only; use "nothing" or "worker"')
-    return made
+    return instance
 
 
 def _read_state(state: bytes) -> Mapping[str, Any]:
@@ -192,29 +192,31 @@ def _read_state(state: bytes) -> Mapping[str, Any]:
     return values
 
 
-def _give_state(made: Any, values: Mapping[str, Any]) -> Mapping[str, Any] | None:
+def _give_state(instance: Any, values: Mapping[str, Any]) -> Mapping[str, Any] | None:
     """Load the state into the program, or return what each of its calls is to be given."""
-    load = getattr(made, "load_state", None)
+    load = getattr(instance, "load_state", None)
     if callable(load):
         load(values)
         return None
-    if _takes_state(made):
+    if _takes_state(instance):
         return values
     if set(values) <= {"variables"}:
         return None  # the session has them
     raise AppError(f"{TAKES_NONE}: give it load_state(state: dict), or an argument `state`")
 
 
-def _takes_state(made: Any) -> bool:
+def _takes_state(instance: Any) -> bool:
     try:
-        parameters = inspect.signature(made.forward if has_life_cycle(made) or not callable(made) else made).parameters
+        parameters = inspect.signature(
+            instance.forward if has_life_cycle(instance) or not callable(instance) else instance
+        ).parameters
     except (TypeError, ValueError, AttributeError):  # a builtin without a signature, or not callable
         return False
     state = parameters.get("state")
     return state is not None and state.kind is not inspect.Parameter.POSITIONAL_ONLY
 
 
-def _each_as_built(
+def _isolate_calls(
     function: Callable[..., Any], *, state: Mapping[str, Any] | None, home: str, keeps: Keeps
 ) -> Callable[[Any, Any], Any]:
     """Wrap a function so that each call gets its own copy, unless `keeps` is "worker"."""
@@ -224,28 +226,28 @@ def _each_as_built(
     built = Built(function, home=home)
     if built.is_changeless:
         return _adapt_call(function)
-    call = _way_to_call(function)
+    call = _invoker(function)
     return lambda inputs, session: call(built.fresh(), inputs, session)
 
 
 def _adapt_call(function: Callable[..., Any]) -> Callable[[Any, Any], Any]:
-    return partial(_way_to_call(function), function)
+    return partial(_invoker(function), function)
 
 
-def _way_to_call(function: Callable[..., Any]) -> Callable[[Callable[..., Any], Any, Any], Any]:
+def _invoker(function: Callable[..., Any]) -> Callable[[Callable[..., Any], Any, Any], Any]:
     """Return an invoker that passes the session only if the signature accepts it."""
     try:
         parameters = inspect.signature(function).parameters
     except (TypeError, ValueError):  # a builtin without a signature
         return lambda function, inputs, _session: function(inputs)
     kinds = [parameter.kind for parameter in parameters.values()]
-    by_place = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
+    positional = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
     session = parameters.get("session")
     if session is not None and session.kind is not inspect.Parameter.POSITIONAL_ONLY:
         return lambda function, inputs, session: function(inputs, session=session)
     if inspect.Parameter.VAR_KEYWORD in kinds:
         return lambda function, inputs, session: function(inputs, session=session)
-    required = [p for p in parameters.values() if p.kind in by_place and p.default is inspect.Parameter.empty]
+    required = [p for p in parameters.values() if p.kind in positional and p.default is inspect.Parameter.empty]
     if len(required) >= 2:
         return lambda function, inputs, session: function(inputs, session)
     return lambda function, inputs, _session: function(inputs)

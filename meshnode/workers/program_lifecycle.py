@@ -32,12 +32,12 @@ MAX_PREPARED = 8
 _MISSING = object()
 
 
-def has_life_cycle(made: Any) -> bool:
+def has_life_cycle(instance: Any) -> bool:
     """Whether a builder's program is one with `init(session)` and `forward`."""
-    return callable(getattr(made, "init", None)) and callable(getattr(made, "forward", None))
+    return callable(getattr(instance, "init", None)) and callable(getattr(instance, "forward", None))
 
 
-class Reads(Mapping[str, Any]):
+class TrackedVariables(Mapping[str, Any]):
     """A view of the variables that records which ones are read."""
 
     def __init__(self, values: Mapping[str, Any]) -> None:
@@ -66,59 +66,59 @@ class LifeCycle:
     """
 
     def __init__(
-        self, made: Any, adapt: Callable[[Callable[..., Any]], Callable[[Any, Any], Any]], *, home: str = ""
+        self, instance: Any, adapt: Callable[[Callable[..., Any]], Callable[[Any, Any], Any]], *, home: str = ""
     ) -> None:
-        self._made = made
-        self._built = Built(made, home=home)
+        self._made = instance
+        self._built = Built(instance, home=home)
         self._adapt = adapt
         self._prepared: list[tuple[dict[str, Any], Callable[[Any, Any], Any]]] = []  # the newest last
-        self._turn = threading.Lock()
-        self._async_turn = asyncio.Lock()
-        if inspect.iscoroutinefunction(made.init) and not inspect.iscoroutinefunction(made.forward):
+        self._lock = threading.Lock()
+        self._async_lock = asyncio.Lock()
+        if inspect.iscoroutinefunction(instance.init) and not inspect.iscoroutinefunction(instance.forward):
             raise AppError("its init is async and its forward is not; make both async, or both plain")
 
     def call(self, inputs: Any, session: ProgramSession) -> Any:
         """Run a synchronous program."""
-        with self._turn:
+        with self._lock:
             forward = self._find(session)
             if forward is None:
-                program, alone, reads = self._copy(session)
-                copy_context().run(_init, program, alone)
+                program, init_session, reads = self._copy(session)
+                copy_context().run(_init, program, init_session)
                 forward = self._keep(program, reads)
         return forward(inputs, session)
 
     async def acall(self, inputs: Any, session: ProgramSession) -> Any:
         """Run an async program; a synchronous `init` runs in a thread."""
-        async with self._async_turn:
+        async with self._async_lock:
             forward = self._find(session)
             if forward is None:
-                program, alone, reads = self._copy(session)
+                program, init_session, reads = self._copy(session)
                 if inspect.iscoroutinefunction(program.init):
                     context = copy_context()
                     context.run(variables_here.set, reads)
-                    await asyncio.get_running_loop().create_task(program.init(alone), context=context)
+                    await asyncio.get_running_loop().create_task(program.init(init_session), context=context)
                 else:
-                    await asyncio.to_thread(copy_context().run, _init, program, alone)
+                    await asyncio.to_thread(copy_context().run, _init, program, init_session)
                 forward = self._keep(program, reads)
         return await forward(inputs, session)
 
     def _find(self, session: ProgramSession) -> Callable[[Any, Any], Any] | None:
         values = session.variables
-        for place, (seen, forward) in enumerate(self._prepared):
+        for index, (seen, forward) in enumerate(self._prepared):
             if all(_same(values.get(name, _MISSING), value) for name, value in seen.items()):
-                self._prepared.append(self._prepared.pop(place))
+                self._prepared.append(self._prepared.pop(index))
                 return forward
         return None
 
-    def _copy(self, session: ProgramSession) -> tuple[Any, ProgramSession, Reads]:
-        reads = Reads(session.variables)
-        alone = ProgramSession(
+    def _copy(self, session: ProgramSession) -> tuple[Any, ProgramSession, TrackedVariables]:
+        reads = TrackedVariables(session.variables)
+        init_session = ProgramSession(
             session.id, session.caller, session.attempt, reads, session.tools, session.program, session.run
         )
         program = self._built.fresh()
-        return copy.copy(program) if program is self._built.program else program, alone, reads
+        return copy.copy(program) if program is self._built.program else program, init_session, reads
 
-    def _keep(self, program: Any, reads: Reads) -> Callable[[Any, Any], Any]:
+    def _keep(self, program: Any, reads: TrackedVariables) -> Callable[[Any, Any], Any]:
         forward = self._adapt(program.forward)
         self._prepared.append((reads.seen, forward))
         del self._prepared[:-MAX_PREPARED]

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from meshnode.core.serialization import pack
 from meshnode.errors import AppError
-from meshnode.workers.output_capture import said_in_logs
+from meshnode.workers.output_capture import log_context
 
 if TYPE_CHECKING:
     from meshnode.models.blocking_api import BlockingModels
@@ -73,7 +73,7 @@ class ProgramSession:
         from meshnode.core.tracing import traceparent
         from meshnode.models.request_types import Origin
 
-        around = said_in_logs.get()
+        around = log_context.get()
         trace = traceparent(around["trace"], around["span"]) if "span" in around else ""
         return Origin(node=self.caller, program=self.program, run=self.run, trace=trace, mark=self._mark)
 
@@ -109,7 +109,7 @@ class Roles:
 
     def __init__(self, tools: Tools) -> None:
         self._tools = tools
-        self._asked: Counter[tuple[str, bytes]] = Counter()
+        self._call_counts: Counter[tuple[str, bytes]] = Counter()
         self.skipped: dict[str, str] = {}
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
@@ -120,15 +120,15 @@ class Roles:
     def call(self, name: str, inputs: Mapping[str, Any]) -> Any:
         """Call a role by name with a mapping of inputs."""
         packed = pack(dict(inputs), name=f"{name}'s inputs")
-        nth, self._asked[name, packed] = self._asked[name, packed], self._asked[name, packed] + 1
-        said = self._tools.call(ASK_ROLE, {"role": name, "inputs": packed, "nth": nth})
-        return self._later(name, said) if inspect.isawaitable(said) else self._outputs(name, said)
+        nth, self._call_counts[name, packed] = self._call_counts[name, packed], self._call_counts[name, packed] + 1
+        response = self._tools.call(ASK_ROLE, {"role": name, "inputs": packed, "nth": nth})
+        return self._later(name, response) if inspect.isawaitable(response) else self._outputs(name, response)
 
-    async def _later(self, name: str, said: Awaitable[Any]) -> dict[str, Any]:
-        return self._outputs(name, await said)
+    async def _later(self, name: str, response: Awaitable[Any]) -> dict[str, Any]:
+        return self._outputs(name, await response)
 
-    def _outputs(self, name: str, said: Any) -> dict[str, Any]:
-        outputs, why = said
+    def _outputs(self, name: str, response: Any) -> dict[str, Any]:
+        outputs, why = response
         if why:
             self.skipped[name] = why
         return dict(outputs)

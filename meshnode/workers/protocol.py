@@ -181,14 +181,16 @@ class ToolCall(msgspec.Struct, array_like=True, frozen=True, tag=28):
     args: bytes
 
 
-class Asked(msgspec.Struct, array_like=True, frozen=True, tag=29):
+class WorkerModelUsage(msgspec.Struct, array_like=True, frozen=True, tag=29):
     """Model usage since the last report."""
 
     uses: list[Use]
 
 
 ToWorker: TypeAlias = Begin | Run | RunTool | Cancel | Ping | Variables | ToolAnswer | Stop
-FromWorker: TypeAlias = Hello | Ready | Failed | Built | Done | Declined | TimedOut | Stuck | Pong | ToolCall | Asked
+FromWorker: TypeAlias = (
+    Hello | Ready | Failed | Built | Done | Declined | TimedOut | Stuck | Pong | ToolCall | WorkerModelUsage
+)
 
 _encode = msgspec.msgpack.Encoder().encode
 decode_to_worker = msgspec.msgpack.Decoder(list[ToWorker]).decode
@@ -211,6 +213,6 @@ def _sendable(message: ToWorker | FromWorker) -> ToWorker | FromWorker | None:
         return readable
     except Exception as error:
         if isinstance(message, Done | Declined):
-            told = TaskError(kind_of(error), f"the outcome of this run can't be sent: {redacted_message(error)}")
-            return Done(message.job, TaskReply(error=told))
+            failure = TaskError(kind_of(error), f"the outcome of this run can't be sent: {redacted_message(error)}")
+            return Done(message.job, TaskReply(error=failure))
         return None

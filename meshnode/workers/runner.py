@@ -24,19 +24,18 @@ from meshnode import usage
 from meshnode.account import Keeping
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.task_context import tool_depth
-from meshnode.core.tracebacks import redacted_fault, tell
+from meshnode.core.tracebacks import describe_exception, redacted_fault
 from meshnode.errors import Closed, InvalidInput, MeshError, MeshTimeout, UnknownMethod, from_fault
 from meshnode.models.gateway_address import running_here
 from meshnode.programs.app import App
 from meshnode.programs.tasks.result import TaskError, TaskReply
-from meshnode.programs.tasks.timeouts import UNDECLARED, build_s, built_late, ran_late, run_s
+from meshnode.programs.tasks.timeouts import UNDECLARED, build_s, build_timeout_error, run_s, run_timeout_error
 from meshnode.state.variable_declarations import guarded, variables_here
-from meshnode.workers.output_capture import said_in_logs
+from meshnode.workers.output_capture import log_context
 from meshnode.workers.process_stats import name_thread
 from meshnode.workers.program_builder import Program, Programs
 from meshnode.workers.program_session import ProgramSession, Tools
 from meshnode.workers.protocol import (
-    Asked,
     Built,
     Cancel,
     Declined,
@@ -53,11 +52,12 @@ from meshnode.workers.protocol import (
     ToolCall,
     ToWorker,
     Variables,
+    WorkerModelUsage,
 )
 from meshnode.workers.threads import Interrupted, Job, Threads
 
 STUCK_AFTER_S = 1.0  # how long an interrupted run may take to end
-ENDS_S = 1.0  # grace period before a cancelled run is interrupted
+CANCEL_GRACE_S = 1.0  # grace period before a cancelled run is interrupted
 TOOL_THREADS = 32
 
 #: prediction -> score; raises what the user's metric raises
@@ -89,7 +89,7 @@ class _Running:
 
 
 #: The job whose code runs here: in its thread, or in its tasks on the loop.
-_here: ContextVar[_Running | None] = ContextVar("running_here", default=None)
+_current_job: ContextVar[_Running | None] = ContextVar("running_here", default=None)
 
 
 class Runner:
@@ -115,11 +115,11 @@ class Runner:
         self._next_call = 0
         self._ended: deque[_Running] = deque()
         self._collecting = False
-        self._heard_at = loop.time()
+        self._last_message_at = loop.time()
 
-    def take(self, message: ToWorker) -> None:
+    def handle(self, message: ToWorker) -> None:
         """Handle one message. A failure is reported and does not block later messages."""
-        self._heard_at = self._loop.time()
+        self._last_message_at = self._loop.time()
         try:
             self._act(message)
         except Exception as error:
@@ -134,7 +134,7 @@ class Runner:
             else:
                 self._ahead[message.job] = message.task
         elif isinstance(message, Ping):
-            self._tell_models()
+            self._report_usage()
             self._send(Pong())
         elif isinstance(message, Cancel):
             self._cancel(message.job)
@@ -204,19 +204,19 @@ class Runner:
             seconds = (run_s if running.is_built else build_s)(work.timeout_s, declared)
         running.timer = self._loop.call_later(seconds, self._expire, running)
 
-    def _late(self, running: _Running) -> MeshError:
+    def _timeout_error(self, running: _Running) -> MeshError:
         work = running.work
         if isinstance(work, RunTool):
             return MeshTimeout(f"tool {work.name!r} ran longer than {work.timeout_s:g} s, the time it was given")
         declared = self._app.time_limits.get(work.program, UNDECLARED)
-        return (ran_late if running.is_built else built_late)(work.program, work.timeout_s, declared)
+        return (run_timeout_error if running.is_built else build_timeout_error)(work.program, work.timeout_s, declared)
 
     def unblock(self) -> None:
         """Interrupt a timed-out job that blocks the loop. Called from a signal handler.
 
         The deadlines of other jobs are extended by the time they were blocked.
         """
-        running = _here.get()
+        running = _current_job.get()
         if running is None or running.outcome is not None or running.timer is None:
             return
         if not running.dropped:
@@ -225,7 +225,7 @@ class Runner:
                 return
             for other in self._running.values():
                 if other is not running and other.timer is not None and not other.dropped:
-                    due = other.timer.when() + now - self._heard_at
+                    due = other.timer.when() + now - self._last_message_at
                     other.timer.cancel()
                     other.timer = self._loop.call_at(due, self._expire, other)
             running.timer.cancel()
@@ -233,7 +233,7 @@ class Runner:
         raise Interrupted
 
     def _expire(self, running: _Running) -> None:
-        late = self._late(running)
+        late = self._timeout_error(running)
         self._send(TimedOut(running.job, late.code, str(late)))
         self._drop(running, MeshTimeout("the run that called this tool timed out"))
         if running.thread is not None:
@@ -248,13 +248,13 @@ class Runner:
         if running is not None:
             self._drop(running, Closed("the run that called this tool was cancelled"))
             if isinstance(running.work, Task):
-                self._loop.call_later(ENDS_S, self._interrupt, running)
+                self._loop.call_later(CANCEL_GRACE_S, self._interrupt, running)
 
     def _interrupt(self, running: _Running) -> None:
         """Interrupt a cancelled job's thread, repeatedly, because user code may catch the exception."""
         if running.job in self._running and running.thread is not None:
             self._threads.interrupt(running.thread)
-            self._loop.call_later(ENDS_S, self._interrupt, running)
+            self._loop.call_later(CANCEL_GRACE_S, self._interrupt, running)
 
     def _drop(self, running: _Running, why: MeshError) -> None:
         running.dropped = True
@@ -277,7 +277,7 @@ class Runner:
             running.timer.cancel()
         for call in running.calls:
             self._calls.pop(call, None)
-        self._tell_models()
+        self._report_usage()
         if running.dropped or running.outcome is None:
             self._send(Done(running.job, TaskReply(worker=self._name)))
         else:
@@ -287,9 +287,9 @@ class Runner:
             if self._ahead:
                 self._run(*self._ahead.popitem(last=False))
 
-    def _tell_models(self) -> None:
+    def _report_usage(self) -> None:
         if uses := usage.take():
-            self._send(Asked(uses))
+            self._send(WorkerModelUsage(uses))
 
     def _hand_over(self, running: _Running) -> None:
         """Pass a finished job from its thread to the loop."""
@@ -349,12 +349,12 @@ class Runner:
     def _call_sync(self, running: _Running, program: Program, inputs: Any, metric: Metric | None) -> FromWorker:
         started = time.perf_counter()
         prediction, score, error = b"", None, None
-        keeping = _keeping(running)
-        _here.set(running)
+        recorder = _recorder_for(running)
+        _current_job.set(running)
         try:
             session = self._session(running, program)
             variables_here.set(session.variables)
-            said_in_logs.set(self._trace(running))
+            log_context.set(self._trace(running))
             value = program.call(inputs, session)
             if inspect.isawaitable(value):
                 value = _result(asyncio.run_coroutine_threadsafe(_outcome(value), self._loop).result())
@@ -364,12 +364,12 @@ class Runner:
         except BaseException as raised:  # SystemExit, too: user code ends its run with it, not this worker
             error = describe(raised)
         seconds = time.perf_counter() - started
-        account = None if keeping is None else keeping.told()
+        account = None if recorder is None else recorder.told()
         return Done(running.job, TaskReply(prediction, score, error, seconds, self._name, account=account))
 
     async def _run_async(self, running: _Running, program: Program, task: Task) -> None:
-        _here.set(running)
-        keeping = _keeping(running)
+        _current_job.set(running)
+        recorder = _recorder_for(running)
         started = time.perf_counter()
         prediction, score, error = b"", None, None
         try:
@@ -380,7 +380,7 @@ class Runner:
                 return
             session = self._session(running, program)
             variables_here.set(session.variables)
-            said_in_logs.set(self._trace(running))
+            log_context.set(self._trace(running))
             value = await program.call(inputs, session)
             prediction = _pack_prediction(program, value)
             if metric is not None:
@@ -390,7 +390,7 @@ class Runner:
         finally:
             if running.outcome is None:
                 seconds = time.perf_counter() - started
-                account = None if keeping is None else keeping.told()
+                account = None if recorder is None else recorder.told()
                 running.outcome = Done(
                     running.job, TaskReply(prediction, score, error, seconds, self._name, account=account)
                 )
@@ -437,7 +437,7 @@ class Runner:
 
     def _call_tool(self, running: _Running, call: Callable[[], Any]) -> FromWorker:
         started = time.perf_counter()
-        _sink(running)
+        _propagate_depth(running)
         try:
             result = TaskReply(pack(call()), None, None, time.perf_counter() - started, self._name)
         except BaseException as raised:
@@ -445,8 +445,8 @@ class Runner:
         return Done(running.job, result)
 
     async def _tool_async(self, running: _Running, call: Callable[[], Any]) -> None:
-        _here.set(running)
-        _sink(running)
+        _current_job.set(running)
+        _propagate_depth(running)
         started = time.perf_counter()
         try:
             result = TaskReply(pack(await call()), None, None, time.perf_counter() - started, self._name)
@@ -467,15 +467,15 @@ class Runner:
             variables = MappingProxyType({**variables, **unpack(task.variables)})
         if program.variables:
             variables = MappingProxyType({**variables, **program.variables})
-        tools = Tools(partial(self._ask, running))
+        tools = Tools(partial(self._request_tool, running))
         session = ProgramSession(
             task.session, task.caller, task.attempt, guarded(variables), tools, task.program, task.id, task.mark
         )
         running_here.set((session.program, session.run, task.mark))
-        _sink(running)
+        _propagate_depth(running)
         return session
 
-    def _ask(self, running: _Running, name: str, args: dict[str, Any]) -> Any:
+    def _request_tool(self, running: _Running, name: str, args: dict[str, Any]) -> Any:
         """Call a tool on behalf of a program, from any thread."""
         if os.getpid() != self._pid:
             raise Closed("a forked child can't call tools; call them from the parent process")
@@ -507,14 +507,14 @@ class Runner:
             future.set_result(message.value)
 
 
-def _sink(running: _Running) -> None:
+def _propagate_depth(running: _Running) -> None:
     """Propagate the job's tool call depth to the calls it makes."""
     tool_depth.set(running.work.depth)
 
 
 def describe(error: BaseException) -> TaskError:
     """Convert an exception to its serializable form."""
-    return TaskError(*tell(error))
+    return TaskError(*describe_exception(error))
 
 
 def _pack_prediction(program: Program, value: Any) -> bytes:
@@ -545,5 +545,5 @@ def _do_nothing() -> None:
     pass
 
 
-def _keeping(running: _Running) -> Keeping | None:
+def _recorder_for(running: _Running) -> Keeping | None:
     return Keeping() if isinstance(running.work, Task) and running.work.accounted else None

@@ -10,36 +10,40 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from meshnode.errors import MeshError, MeshTimeout
-from meshnode.programs.tasks.timeouts import UNDECLARED, Declared, build_s, ran_late
+from meshnode.programs.tasks.timeouts import UNDECLARED, ProgramTimeouts, build_s, run_timeout_error
 from meshnode.workers.assignment import Assignment
 from meshnode.workers.jobs import Job
 from meshnode.workers.process_stats import read_jobs
 from meshnode.workers.protocol import RunTool
-from meshnode.workers.supervisor import Member, Staff
+from meshnode.workers.supervisor import SupervisedWorker, WorkerSupervisor
 
-LEAST_TICKS = 3
+MIN_TICKS = 3
 
 
-class Overdue:
+class TimeoutEnforcer:
     """Detects and ends the overdue jobs of one pool."""
 
     def __init__(
-        self, jobs: Mapping[int, Job], assignment: Assignment, staff: Staff, time_limits: Mapping[str, Declared]
+        self,
+        jobs: Mapping[int, Job],
+        assignment: Assignment,
+        supervisor: WorkerSupervisor,
+        time_limits: Mapping[str, ProgramTimeouts],
     ) -> None:
         self._jobs = jobs
         self._assignment = assignment
-        self._staff = staff
+        self._supervisor = supervisor
         self._time_limits = time_limits
-        self._ticks: dict[Member, dict[int, int]] = {}  # CPU ticks per job at the last check
+        self._ticks: dict[SupervisedWorker, dict[int, int]] = {}  # CPU ticks per job at the last check
 
-    def look(self, now: float, *, patience_s: float) -> int:
+    def check(self, now: float, *, patience_s: float) -> int:
         """Interrupt or kill blocked workers; return the number of jobs failed. patience_s: the delay per step."""
-        late: dict[Member, set[int]] = {}
+        late: dict[SupervisedWorker, set[int]] = {}
         for job in self._jobs.values():
             # Include cancelled jobs: they still block their worker.
             if not job.sent_at or now < job.sent_at + job.timeout_s + patience_s:
                 continue
-            member = self._staff.members.get(job.worker or self._assignment.holder(job.number) or "")
+            member = self._supervisor.members.get(job.worker or self._assignment.holder(job.number) or "")
             if member is None or member.doom:
                 continue
             due = job.sent_at + self._time_of(job, member)
@@ -54,10 +58,10 @@ class Overdue:
             if culprit in jobs or now >= member.disturbed_at + patience_s:
                 ended += self._end(member, jobs, culprit)
             else:
-                member.worker.disturb()
+                member.worker.interrupt()
         return ended
 
-    def _computing(self, member: Member) -> int | None:
+    def _computing(self, member: SupervisedWorker) -> int | None:
         """Return the job that dominated CPU use since the last check, if any."""
         pid = member.worker.pid
         ticks = read_jobs(pid) if pid is not None else {}
@@ -66,20 +70,20 @@ class Overdue:
             return None
         grown = sorted((count - before.get(job, count), job) for job, count in ticks.items())
         most, job = grown[-1] if grown else (0, 0)
-        return job if most >= LEAST_TICKS and most >= 3 * (grown[-2][0] if len(grown) > 1 else 0) else None
+        return job if most >= MIN_TICKS and most >= 3 * (grown[-2][0] if len(grown) > 1 else 0) else None
 
-    def _end(self, member: Member, late: set[int], culprit: int | None) -> int:
-        seat = self._assignment.seats.get(member.name)
+    def _end(self, member: SupervisedWorker, late: set[int], culprit: int | None) -> int:
+        seat = self._assignment.workers.get(member.name)
         held = {job.number for job in self._jobs.values() if job.worker == member.name}
         held |= seat.held if seat is not None else set()
         ended = 0
         if len(held) == 1 or culprit in late:
             late = {culprit} if culprit in late else held
             ended = sum(job.end(self._error(job)) for job in map(self._jobs.__getitem__, late))
-        self._staff.kill(member, "was blocked past its task's time", frozenset(held - late))
+        self._supervisor.kill(member, "was blocked past its task's time", frozenset(held - late))
         return ended
 
-    def _time_of(self, job: Job, member: Member) -> float:
+    def _time_of(self, job: Job, member: SupervisedWorker) -> float:
         """Return a job's timeout, or its build timeout if this worker has not built the program."""
         if isinstance(job.message, RunTool):
             return job.timeout_s
@@ -92,4 +96,4 @@ class Overdue:
         if isinstance(job.message, RunTool):
             return MeshTimeout(f"{job.name} ran longer than {job.timeout_s:g} s, the time it was given")
         task = job.message.task
-        return ran_late(task.program, task.timeout_s, self._time_limits.get(task.program, UNDECLARED))
+        return run_timeout_error(task.program, task.timeout_s, self._time_limits.get(task.program, UNDECLARED))

@@ -11,7 +11,7 @@ from meshnode.core.task_context import tool_depth
 from meshnode.core.text.redaction import redacted_message
 from meshnode.core.tracebacks import redacted_fault
 from meshnode.errors import Closed, MeshTimeout
-from meshnode.programs.tasks.abandoned import unwanted
+from meshnode.programs.tasks.abandoned import abandoned_runs
 from meshnode.workers.hosts import Worker
 from meshnode.workers.jobs import Job
 from meshnode.workers.protocol import Run, Task, ToolAnswer, ToolCall
@@ -25,7 +25,7 @@ class ToolCalls:
 
     def __init__(self, on_tool_call: OnToolCall) -> None:
         self._on_tool_call = on_tool_call
-        self._under_way: dict[int, set[asyncio.Task[None]]] = {}  # by the job whose program calls
+        self._in_flight: dict[int, set[asyncio.Task[None]]] = {}  # by the job whose program calls
 
     def start(self, worker: Worker, job: Job | None, message: ToolCall) -> None:
         """Start a tool call for a program."""
@@ -34,31 +34,31 @@ class ToolCalls:
             return
         task = job.message.task
         call = asyncio.get_running_loop().create_task(self._answer(worker, task, message))
-        self._under_way.setdefault(job.number, set()).add(call)
+        self._in_flight.setdefault(job.number, set()).add(call)
         call.add_done_callback(lambda _: self._over(job.number, call))
 
-    def leave(self, job: Job) -> None:
+    def abandon(self, job: Job) -> None:
         """Cancel the tool calls and model requests of an abandoned run."""
         if job.mark:
-            unwanted.add(job.mark)
+            abandoned_runs.add(job.mark)
         self.cancel(job.number)
 
     def cancel(self, job: int) -> None:
         """Cancel a job's tool calls."""
-        for call in self._under_way.pop(job, ()):
+        for call in self._in_flight.pop(job, ()):
             call.cancel()
 
     def close(self) -> None:
         """Cancel all."""
-        for job in list(self._under_way):
+        for job in list(self._in_flight):
             self.cancel(job)
 
     def _over(self, job: int, call: asyncio.Task[None]) -> None:
-        calls = self._under_way.get(job)
+        calls = self._in_flight.get(job)
         if calls is not None:
             calls.discard(call)
             if not calls:
-                del self._under_way[job]
+                del self._in_flight[job]
 
     async def _answer(self, worker: Worker, task: Task, message: ToolCall) -> None:
         try:

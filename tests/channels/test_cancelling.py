@@ -38,7 +38,7 @@ async def test_cancelling_a_call_cancels_the_work(mesh: Mesh) -> None:
     assert a["inference"].statistics()["in_flight"] == 0
 
 
-class Held(ThreadPoolExecutor):
+class ManualExecutor(ThreadPoolExecutor):
     """An executor that runs its work only on `release`."""
 
     def __init__(self) -> None:
@@ -62,7 +62,7 @@ async def test_call_cancelled_during_reassembly_is_never_handled(memory: Mesh) -
         return b""
 
     a, b = await memory.open("a"), await memory.open("b", handler)
-    asyncio.get_running_loop().set_default_executor(held := Held())
+    asyncio.get_running_loop().set_default_executor(held := ManualExecutor())
     cancelled = asyncio.ensure_future(a["inference"].request("b", "take", bytes(3 * MIB)))
     kept = asyncio.ensure_future(a["inference"].request("b", "take", bytes(4 * MIB)))
     await until(lambda: len(held.work) == 2)
@@ -75,7 +75,7 @@ async def test_call_cancelled_during_reassembly_is_never_handled(memory: Mesh) -
 
 async def test_a_fully_received_response_survives_its_sender_leaving_during_reassembly(memory: Mesh) -> None:
     a, _ = await memory.open("a"), await memory.open("b", lambda _: bytes(3 * MIB))
-    asyncio.get_running_loop().set_default_executor(held := Held())
+    asyncio.get_running_loop().set_default_executor(held := ManualExecutor())
     call = asyncio.ensure_future(a["inference"].request("b", "fetch", b""))
     await until(lambda: held.work)
     a.drop_peer("b")

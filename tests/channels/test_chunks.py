@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
-from channels.chunks import MAX_WINDOW, SMALL, SMALL_FAR, Chunks, Pace
+from channels.chunks import MAX_WINDOW, SMALL, SMALL_FAR, Chunks, ChunkWindow
 from channels.envelope import Chunk, ChunkAck, Request, Whole
 from channels.peers import Peer
 from channels.spec import INFERENCE, KIB, MIB
@@ -125,32 +125,32 @@ def test_cancelled_transfer_stops_and_the_receiver_discards_it() -> None:
     assert dict(drops.by_reason) == {"cancelled": 1}
 
 
-def run(pace: Pace, *, way_s: float, chunks_per_s: float, acknowledgements: int = 5000) -> None:
+def run(pace: ChunkWindow, *, way_s: float, chunks_per_s: float, acknowledgements: int = 5000) -> None:
     """Simulate acknowledgements from a link with a fixed delay and one bottleneck queue."""
     for _ in range(acknowledgements):
         pace.acknowledged(max(way_s, pace.window / chunks_per_s))
 
 
 def test_window_stays_small_at_low_latency() -> None:
-    pace = Pace(2)
+    pace = ChunkWindow(2)
     run(pace, way_s=0.0003, chunks_per_s=1_750)  # 1.8 GB/s
     assert 2 <= pace.window <= 4
 
 
 def test_window_grows_at_high_latency() -> None:
-    pace = Pace(2)
+    pace = ChunkWindow(2)
     run(pace, way_s=0.02, chunks_per_s=375)  # 390 MB/s at 20 ms: 7.5 chunks
     assert 8 <= pace.window <= 13
 
 
 def test_the_window_is_bounded() -> None:
-    pace = Pace(2)
+    pace = ChunkWindow(2)
     run(pace, way_s=1.0, chunks_per_s=1e9)
     assert pace.window == MAX_WINDOW
 
 
 def test_window_shrinks_under_congestion_and_adapts_to_a_new_route() -> None:
-    pace = Pace(2)
+    pace = ChunkWindow(2)
     run(pace, way_s=0.02, chunks_per_s=250)
     wide = pace.window
     run(pace, way_s=0.02, chunks_per_s=25, acknowledgements=500)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from channels.zmq_wire import shut
+from channels.zmq_wire import shut_down_inbound
 
 
 @pytest.fixture
@@ -33,21 +33,21 @@ def connect(stack: ExitStack, listener: socket.socket) -> tuple[socket.socket, s
 def test_connection_accepted_at_the_address_is_shut_down(stack: ExitStack) -> None:
     listener, address = listen(stack)
     peer, ours = connect(stack, listener)
-    shut(ours.fileno(), address)
+    shut_down_inbound(ours.fileno(), address)
     assert peer.recv(1) == b""
 
 
 def test_connection_accepted_elsewhere_is_untouched(stack: ExitStack) -> None:
     (_, address), (other, _) = listen(stack), listen(stack)
     peer, ours = connect(stack, other)
-    shut(ours.fileno(), address)
+    shut_down_inbound(ours.fileno(), address)
     ours.sendall(b"!")
     assert peer.recv(1) == b"!"
 
 
 def test_a_listener_is_left_alone(stack: ExitStack) -> None:
     listener, address = listen(stack)
-    shut(listener.fileno(), address)
+    shut_down_inbound(listener.fileno(), address)
     peer, ours = connect(stack, listener)
     ours.sendall(b"!")
     assert peer.recv(1) == b"!"
@@ -59,8 +59,8 @@ def test_non_socket_is_untouched_and_no_descriptor_leaks(stack: ExitStack) -> No
     stack.callback(os.close, reader)
     stack.callback(os.close, writer)
     before = len(list(Path("/dev/fd").iterdir()))
-    shut(writer, address)
-    shut(1_000_000, address)
+    shut_down_inbound(writer, address)
+    shut_down_inbound(1_000_000, address)
     assert len(list(Path("/dev/fd").iterdir())) == before
     os.write(writer, b"!")
     assert os.read(reader, 1) == b"!"

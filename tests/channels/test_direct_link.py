@@ -24,12 +24,12 @@ from tests.channels.conftest import Mesh
 from tests.waiting import until
 
 
-class Two:
+class NodePair:
     """Nodes a and b; `received` records the bodies passed to b's handler."""
 
     def __init__(self) -> None:
         self.mesh = Mesh("zeromq")
-        self.heard: list[bytes] = []
+        self.received: list[bytes] = []
         self.gate = asyncio.Event()
         self.gate.set()
 
@@ -39,7 +39,7 @@ class Two:
 
     def _answer(self, incoming: Incoming) -> Any:
         if incoming.command != "link":
-            self.heard.append(incoming.body)
+            self.received.append(incoming.body)
         return self._late(incoming.body) if incoming.command == "late" else incoming.body
 
     async def _late(self, body: bytes) -> bytes:
@@ -78,31 +78,31 @@ def cut(way: DirectLink) -> None:
 
 
 @pytest.fixture
-async def two() -> AsyncIterator[Two]:
-    two = Two()
+async def two() -> AsyncIterator[NodePair]:
+    two = NodePair()
     await two.open()
     yield two
     await two.mesh.close()
 
 
 @pytest.mark.parametrize("key", [b"", bytes(32)], ids=["plain", "sealed"])
-async def test_single_calls_use_the_link_and_large_ones_use_zeromq(two: Two, key: bytes) -> None:
-    way, _ = await two.add_direct_link(key=key)
+async def test_single_calls_use_the_link_and_large_ones_use_zeromq(two: NodePair, key: bytes) -> None:
+    link, _ = await two.add_direct_link(key=key)
     channel = two.a["inference"]
     for number in range(20):
         assert await channel.request("b", "echo", b"%d" % number) == b"%d" % number
-    by_line = tcp_of(way).count
-    assert by_line >= 38  # all but the first packet of each side
+    over_link = tcp_of(link).count
+    assert over_link >= 38  # all but the first packet of each side
     large = bytes(3_000_000)
-    answers = await asyncio.gather(
+    responses = await asyncio.gather(
         *(channel.request("b", "echo", large if number % 50 == 0 else b"%d" % number) for number in range(300))
     )
-    assert [len(answer) for answer in answers] == [len(large) if n % 50 == 0 else len(str(n)) for n in range(300)]
-    assert tcp_of(way).count < by_line + 600
+    assert [len(answer) for answer in responses] == [len(large) if n % 50 == 0 else len(str(n)) for n in range(300)]
+    assert tcp_of(link).count < over_link + 600
     assert two.count() == 2
 
 
-async def test_order_holds_while_links_come_and_go(two: Two) -> None:
+async def test_order_holds_while_links_come_and_go(two: NodePair) -> None:
     """Coordination messages arrive once and in order over either connection."""
     channel, sent = two.a["coordination"], 0
     ways: list[DirectLink] = []
@@ -117,68 +117,68 @@ async def test_order_holds_while_links_come_and_go(two: Two) -> None:
             sent += 1
             if turn % 3:
                 await asyncio.sleep(0)  # a packet of its own
-    await until(lambda: len(two.heard) >= sent, "all of them")
-    assert all(tcp_of(way).count > 10 for way in ways)
-    assert [int(body.rstrip(b"\0")) for body in two.heard] == list(range(sent))
+    await until(lambda: len(two.received) >= sent, "all of them")
+    assert all(tcp_of(link).count > 10 for link in ways)
+    assert [int(body.rstrip(b"\0")) for body in two.received] == list(range(sent))
 
 
-async def test_a_call_is_answered_once_though_its_link_is_lost(two: Two) -> None:
-    way, _ = await two.add_direct_link()
+async def test_a_call_is_answered_once_though_its_link_is_lost(two: NodePair) -> None:
+    link, _ = await two.add_direct_link()
     await two.a["inference"].request("b", "link", b"")
     two.gate.clear()
     two.b["inference"]._direct_links._send_ack = lambda _: None  # a does not know yet that b has them
     calls = []
     for number in range(5):
         calls.append(asyncio.ensure_future(two.a["inference"].request("b", "late", b"%d" % number)))
-        await until(lambda count=number + 1: len(two.heard) == count, "the call")
-    assert way._unacked  # will be sent again
-    cut(way)
+        await until(lambda count=number + 1: len(two.received) == count, "the call")
+    assert link._unacked  # will be sent again
+    cut(link)
     await until(lambda: two.count() == 0, "both to notice")
     two.gate.set()
     assert await asyncio.gather(*calls) == [b"0", b"1", b"2", b"3", b"4"]
-    assert two.heard == [b"0", b"1", b"2", b"3", b"4"]
+    assert two.received == [b"0", b"1", b"2", b"3", b"4"]
 
 
-async def test_call_over_the_link_fails_when_the_peer_is_lost(two: Two) -> None:
-    way, _ = await two.add_direct_link()
+async def test_call_over_the_link_fails_when_the_peer_is_lost(two: NodePair) -> None:
+    link, _ = await two.add_direct_link()
     await two.a["inference"].request("b", "link", b"")
     two.gate.clear()
     call = asyncio.ensure_future(two.a["inference"].request("b", "late", b"x"))
-    await until(lambda: two.heard, "the call")
+    await until(lambda: two.received, "the call")
     await two.b.close()
     with pytest.raises(Unreachable):
         await call
-    assert tcp_of(way)._is_closed
+    assert tcp_of(link)._is_closed
     assert two.a["inference"].statistics()["short_ways"] == 0
 
 
-async def test_final_responses_arrive_after_the_link_closes(two: Two) -> None:
+async def test_final_responses_arrive_after_the_link_closes(two: NodePair) -> None:
     await two.add_direct_link()
     channel = two.a["inference"]
     await channel.request("b", "link", b"")
     two.gate.clear()
     call = asyncio.ensure_future(channel.request("b", "late", b"x"))
-    await until(lambda: two.heard, "the call")
-    way = link_of(two.b["inference"], "a")
-    tcp_of(way).send = lambda _kind, _body: True  # type: ignore[method-assign]  # the network loses it
+    await until(lambda: two.received, "the call")
+    link = link_of(two.b["inference"], "a")
+    tcp_of(link).send = lambda _kind, _body: True  # type: ignore[method-assign]  # the network loses it
     two.gate.set()
-    await until(lambda: way._unacked, "the answer to leave")
+    await until(lambda: link._unacked, "the answer to leave")
     closing = asyncio.ensure_future(two.b.close())
     assert await call == b"x"
     await closing
 
 
-async def test_stuck_link_falls_back_to_zeromq(two: Two, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stuck_link_falls_back_to_zeromq(two: NodePair, monkeypatch: pytest.MonkeyPatch) -> None:
     _, there = await two.add_direct_link()
     assert await two.a["inference"].request("b", "echo", b"1") == b"1"
     monkeypatch.setattr(direct_link_pool, "ACK_TIMEOUT_S", 0.1)
     asyncio.get_running_loop().remove_reader(tcp_of(there)._descriptor)  # nobody reads it there any more
     calls = [two.a["inference"].request("b", "echo", b"%d" % number) for number in range(2, 200)]
     assert await asyncio.gather(*calls) == [b"%d" % number for number in range(2, 200)]
-    assert two.heard == [b"%d" % number for number in range(1, 200)]
+    assert two.received == [b"%d" % number for number in range(1, 200)]
 
 
-async def test_a_peer_learns_over_zeromq_that_a_link_was_closed(two: Two, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_peer_learns_over_zeromq_that_a_link_was_closed(two: NodePair, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(direct_link_pool, "ACK_TIMEOUT_S", 3600.0)
     monkeypatch.setattr(direct_link_pool, "IDLE_TIMEOUT_S", 3600.0)
     here, there = await two.add_direct_link("coordination")
@@ -188,13 +188,13 @@ async def test_a_peer_learns_over_zeromq_that_a_link_was_closed(two: Two, monkey
     assert channel.tell("b", "event", b"in flight")
     await until(lambda: here._unacked, "the event to leave")
     cut(here)
-    await until(lambda: two.count("coordination") == 0 and two.heard, "both ends to close")
-    assert two.heard == [b"in flight"]
+    await until(lambda: two.count("coordination") == 0 and two.received, "both ends to close")
+    assert two.received == [b"in flight"]
 
 
-async def test_corrupt_packet_only_closes_the_link(two: Two) -> None:
-    way, _ = await two.add_direct_link()
-    line = tcp_of(way)
+async def test_corrupt_packet_only_closes_the_link(two: NodePair) -> None:
+    link, _ = await two.add_direct_link()
+    line = tcp_of(link)
     send = line.send
 
     def damage(kind: int, body: bytes) -> bool:
@@ -204,11 +204,11 @@ async def test_corrupt_packet_only_closes_the_link(two: Two) -> None:
     line.send = damage  # type: ignore[method-assign]  # corrupts packets
     assert await two.a["inference"].request("b", "echo", b"2") == b"2"
     assert two.b["inference"].statistics()["dropped"] == {"malformed": 1}
-    assert two.heard == [b"1", b"2"]
+    assert two.received == [b"1", b"2"]
     await until(lambda: two.count() == 0, "the link to close")
 
 
-async def test_idle_link_is_closed_and_active_link_is_not(two: Two, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_idle_link_is_closed_and_active_link_is_not(two: NodePair, monkeypatch: pytest.MonkeyPatch) -> None:
     await two.add_direct_link()
     for _ in range(20):
         await two.a["inference"].request("b", "echo", b"")
@@ -219,30 +219,32 @@ async def test_idle_link_is_closed_and_active_link_is_not(two: Two, monkeypatch:
     assert await two.a["inference"].request("b", "echo", b"again") == b"again"
 
 
-async def test_slow_response_does_not_close_the_link(two: Two, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slow_response_does_not_close_the_link(two: NodePair, monkeypatch: pytest.MonkeyPatch) -> None:
     """The peer acknowledges the request long before it responds."""
-    way, _ = await two.add_direct_link()
+    link, _ = await two.add_direct_link()
     await two.a["inference"].request("b", "echo", b"1")
     monkeypatch.setattr(direct_link_pool, "ACK_TIMEOUT_S", 60.0)
     two.gate.clear()
     call = asyncio.ensure_future(two.a["inference"].request("b", "late", b"2"))
-    await until(lambda: not way._unacked, "the acknowledgement")
+    await until(lambda: not link._unacked, "the acknowledgement")
     assert not call.done()
     two.gate.set()
     assert await call == b"2"
 
 
-async def test_links_are_limited_in_number_and_need_a_connected_peer(two: Two, monkeypatch: pytest.MonkeyPatch) -> None:
-    often: list[str] = []
-    two.a["inference"].on_frequent_peer(often.append)
+async def test_links_are_limited_in_number_and_need_a_connected_peer(
+    two: NodePair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    frequent: list[str] = []
+    two.a["inference"].on_frequent_peer(frequent.append)
     here, there = socket.socketpair()
     with there:
         two.a["inference"].add_direct_link("b", here, None, initiator=True)  # no link yet
         assert there.recv(1) == b""
     monkeypatch.setattr(outbox, "FREQUENT_PACKETS", 2)
-    while not often:
+    while not frequent:
         await two.a["inference"].request("b", "echo", b"")
-    assert often == ["b"]
+    assert frequent == ["b"]
     monkeypatch.setattr(direct_link_pool, "MAX_LINKS", 0)
     here, there = socket.socketpair()
     with there:
@@ -264,20 +266,20 @@ def test_packets_from_both_connections_are_delivered_once_in_order(
     lines: list[list[tuple[int, int]]] = []
     for turn, (alone, ways) in enumerate(sent):
         path += [(0, next(numbers)) for _ in range(alone)]
-        packets = [((turn + 1) * SPAN + 1 + place, next(numbers)) for place in range(len(ways) + 1)]
+        packets = [((turn + 1) * SPAN + 1 + sequence, next(numbers)) for sequence in range(len(ways) + 1)]
         lines.append([packet for packet, is_short in zip(packets[1:], ways, strict=True) if is_short])
         path += [*(packet for packet in packets if packet not in lines[turn]), (-1, turn)]
     path.append((0, next(numbers)))
-    by_line = [list(line) for line in lines]
+    over_link = [list(line) for line in lines]
     arrivals: ReorderBuffer[int] = ReorderBuffer()
     taken: list[int] = []
     while path:
-        place, number = random.choice([way for way in (path, *lines) if way]).pop(0)
-        if place < 0:
-            path = [packet for packet in by_line[number] if packet[0] > arrivals.delivered] + path  # sent again
+        sequence, number = random.choice([link for link in (path, *lines) if link]).pop(0)
+        if sequence < 0:
+            path = [packet for packet in over_link[number] if packet[0] > arrivals.delivered] + path  # sent again
             del lines[number][random.randint(0, len(lines[number])) :]  # lost with the link
         else:
-            taken += arrivals.add(place, number, 1) if place else [*arrivals.flush(), number]
+            taken += arrivals.add(sequence, number, 1) if sequence else [*arrivals.flush(), number]
     assert taken == list(range(next(numbers)))
 
 
@@ -292,7 +294,7 @@ def test_missing_packet_does_not_block_forever() -> None:
     assert list(arrivals.flush()) == [14]
     assert not arrivals.add(2 * SPAN + 4, 14, 1)
     assert list(arrivals.add(3 * SPAN + 1, 21, 1)) == [21, 22]
-    for place in range(MAX_BUFFERED + 1):
+    for sequence in range(MAX_BUFFERED + 1):
         assert not arrivals.is_overfull()
-        arrivals.add(4 * SPAN + place + 2, place, 1)
+        arrivals.add(4 * SPAN + sequence + 2, sequence, 1)
     assert arrivals.is_overfull()

@@ -11,7 +11,7 @@ import pytest
 from channels.transport import Incoming
 from tests.channels.conftest import Mesh
 
-UNDER_WAY, ROUNDS = 8, 20
+IN_FLIGHT, ROUNDS = 8, 20
 
 
 @pytest.mark.parametrize(("callers", "called"), [(2, 6), (6, 2)])
@@ -37,7 +37,7 @@ async def test_inbound_and_outbound_peers_are_read_fairly(callers: int, called: 
             await mesh.nodes[peer]["inference"].request("node", "ask", bytes(15_000), timeout_s=60)
 
     names = [peer.node_id for peer in peers]
-    await asyncio.gather(*(ask(name) for name in names for _ in range(UNDER_WAY)))
+    await asyncio.gather(*(ask(name) for name in names for _ in range(IN_FLIGHT)))
     await mesh.close()
     shares = Counter(order[: len(order) // 2])
     assert max(shares.values()) < 1.5 * min(shares[name] for name in names)

@@ -22,14 +22,14 @@ class Ends:
     def __init__(self, key: bytes = b"") -> None:
         self.sockets = _pair()
         self.ended: list[str] = []
-        self.heard: list[Message] = []
+        self.received: list[Message] = []
         cipher = ChaCha20Poly1305(key) if key else None
         here, there = self.sockets
         self.here = FramedConnection(here, lambda: self.ended.append("here"), initiator=True, cipher=cipher)
         self.there = FramedConnection(there, lambda: self.ended.append("there"), initiator=False, cipher=cipher)
 
     def listen(self) -> None:
-        self.there.listen(lambda kind, body: self.heard.append((kind, body)))
+        self.there.listen(lambda kind, body: self.received.append((kind, body)))
 
     def close(self) -> None:
         self.here.close()
@@ -59,8 +59,8 @@ async def test_messages_of_all_sizes_arrive_in_order_both_ways(ends: Ends) -> No
     assert all(ends.here.send(*message) for message in sent[:10])
     ends.listen()  # earlier frames are delivered too
     assert all(ends.here.send(*message) for message in sent[10:])
-    await until(lambda: len(ends.heard) == len(sent), "all of them")
-    assert ends.heard == sent
+    await until(lambda: len(ends.received) == len(sent), "all of them")
+    assert ends.received == sent
     back: list[Message] = []
     ends.here.listen(lambda kind, body: back.append((kind, body)))
     assert ends.there.send(7, b"back")
@@ -78,7 +78,7 @@ async def test_close_is_reported_to_the_other_side_once(ends: Ends) -> None:
     await until(lambda: ends.ended, "the close notification")
     assert not ends.there.send(1, b"nobody hears it")
     await asyncio.sleep(0)
-    assert (ends.ended, ends.heard) == (["there"], [(1, b"last")])
+    assert (ends.ended, ends.received) == (["there"], [(1, b"last")])
 
 
 async def test_send_buffer_is_bounded_if_the_peer_does_not_read(ends: Ends, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -88,7 +88,7 @@ async def test_send_buffer_is_bounded_if_the_peer_does_not_read(ends: Ends, monk
         sent += 1
         assert sent < 1000, "the buffer must be bounded"
     ends.listen()
-    await until(lambda: len(ends.heard) == sent, "exactly the accepted frames")
+    await until(lambda: len(ends.received) == sent, "exactly the accepted frames")
     assert ends.here.send(0, b"again")
 
 
@@ -97,11 +97,11 @@ async def test_tampered_frame_closes_an_encrypted_link(ends: Ends) -> None:
     ends.listen()
     ends.sockets[0].send((20).to_bytes(4, "little") + bytes(20))
     await until(lambda: ends.ended, "the end")
-    assert (ends.ended, ends.heard) == (["there"], [])
+    assert (ends.ended, ends.received) == (["there"], [])
 
 
 async def test_a_frame_of_absurd_length_ends_the_link(ends: Ends) -> None:
     ends.listen()
     ends.sockets[0].send(b"\xff" * 50)
     await until(lambda: ends.ended, "the end")
-    assert (ends.ended, ends.heard) == (["there"], [])
+    assert (ends.ended, ends.received) == (["there"], [])

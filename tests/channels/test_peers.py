@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from channels.peers import LOOKED_S, STRANGER_S, Peer, Peers
+from channels.peers import MAX_SWEEP_GAP_S, UNREGISTERED_TTL_S, Peer, Peers
 from channels.spec import Timing
 from channels.wire import Path
 
@@ -46,9 +46,9 @@ def test_unregistered_peer_is_remembered_after_disconnecting() -> None:
     peers, _, _ = make()
     path = connected(peers, "x", 0.0)
     peers.on_down(path, 1.0, "lost")
-    peers.close_idle(STRANGER_S - 1)
+    peers.close_idle(UNREGISTERED_TTL_S - 1)
     assert peers.get("x") is not None  # needed to detect its retransmissions
-    peers.close_idle(STRANGER_S + 1)
+    peers.close_idle(UNREGISTERED_TTL_S + 1)
     assert peers.get("x") is None
 
 
@@ -88,7 +88,7 @@ def opened(peers: Peers, name: str, now: float, *, outbound: bool) -> Path:
 def test_idle_inbound_path_is_retired_before_the_peer_closes_it(used_s: float, kept_s: float) -> None:
     here, lost, wire = make()
     path = opened(here, "x", 0.0, outbound=False)
-    peer = here.known("x")
+    peer = here.get_or_create("x")
     peer.used_at = used_s
     here.close_idle(used_s + 0.88 * kept_s)
     assert peer.path is path
@@ -103,7 +103,7 @@ def test_idle_inbound_path_is_retired_before_the_peer_closes_it(used_s: float, k
 def test_a_path_that_holds_work_is_never_closed() -> None:
     here, _, wire = make()
     path = opened(here, "x", 0.0, outbound=True)
-    peer = here.known("x")
+    peer = here.get_or_create("x")
     for field, held in (("in_flight", 1), ("serving", 1), ("outbox", [object()])):
         before = getattr(peer, field)
         setattr(peer, field, held)
@@ -118,8 +118,8 @@ def test_new_inbound_path_replaces_the_one_the_peer_retired() -> None:
     here, _, wire = make()
     old = opened(here, "x", 0.0, outbound=True)
     new = opened(here, "x", 57.0, outbound=False)
-    assert here.known("x").path is new
-    assert here.known("x").paths == [new]
+    assert here.get_or_create("x").path is new
+    assert here.get_or_create("x").paths == [new]
     assert wire.disconnected == [old]
 
 
@@ -127,20 +127,20 @@ def test_housekeeping_skips_dormant_peers() -> None:
     here, _, _ = make()
     for n in range(100):
         here.introduce(f"x{n}", "tcp://x:1", None, 0.0)
-    peer = here.known("x7")
+    peer = here.get_or_create("x7")
     path = connected(here, "x7", 1.0)
     peer.lag = 5.0
-    here.keep_house(10.0)
+    here.housekeep(10.0)
     assert here.awake() == [peer]
     here.on_down(path, 20.0, "closed")
-    here.keep_house(20.0)
+    here.housekeep(20.0)
     assert here.awake() == []
     connected(here, "x7", 10_020.0)
     assert here.awake() == [peer]
     assert peer.lag == pytest.approx(5.0 + 1e-4 * 10_000, rel=0.01)  # its clock may have run ahead meanwhile
 
 
-@pytest.mark.parametrize(("sweeps_s", "lasts_s"), [(0.025, 3.0), (LOOKED_S, 3.0), (2.0, 12.0)])
+@pytest.mark.parametrize(("sweeps_s", "lasts_s"), [(0.025, 3.0), (MAX_SWEEP_GAP_S, 3.0), (2.0, 12.0)])
 def test_connect_timeout_excludes_event_loop_stalls(sweeps_s: float, lasts_s: float) -> None:
     peers, lost, wire = make()
     peer = peers.introduce("x", "tcp://x:1", None, 0.0)

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from channels.spec import CHANNELS
-from channels.thread_priority import give_way, hurry, is_io_thread, threads
+from channels.thread_priority import is_io_thread, lower_priority, set_time_slice, threads
 from tests.channels.conftest import Mesh
 from tests.waiting import until
 
@@ -44,9 +44,9 @@ async def test_bulk_and_telemetry_threads_have_lower_priority(zeromq: Mesh) -> N
 
 async def test_setting_a_time_slice_preserves_niceness() -> None:
     nice, before = os.getpriority(os.PRIO_PROCESS, 0), slice_ns(os.getpid())
-    hurry(0, 0.0002)
+    set_time_slice(0, 0.0002)
     during = slice_ns(os.getpid())
-    hurry(0, 0.0)
+    set_time_slice(0, 0.0)
     assert os.getpriority(os.PRIO_PROCESS, 0) == nice
     release = tuple(int(part) for part in os.uname().release.split(".")[:2])
     if before is not None and release >= (6, 12):
@@ -55,6 +55,6 @@ async def test_setting_a_time_slice_preserves_niceness() -> None:
 
 
 def test_exited_thread_is_ignored() -> None:
-    give_way(2**22 - 1, 1)
+    lower_priority(2**22 - 1, 1)
     with pytest.raises(ProcessLookupError):
         os.getpriority(os.PRIO_PROCESS, 2**22 - 1)

@@ -14,7 +14,7 @@ from channels.transport import CHANNEL_NAMES, ChannelName, FaultError, Incoming
 from tests.channels.conftest import Mesh
 from tests.waiting import until
 
-HALF = "half an emoji: \ud83d"
+LONE_SURROGATE = "half an emoji: \ud83d"
 #: No codec can encode this.
 ODD: Any = {"trace": object()}
 
@@ -23,9 +23,9 @@ ODD: Any = {"trace": object()}
 async def test_error_with_a_lone_surrogate_is_delivered(mesh: Mesh, name: ChannelName) -> None:
     def handler(incoming: Incoming) -> bytes:
         if incoming.command == "fail":
-            raise ValueError(HALF)
+            raise ValueError(LONE_SURROGATE)
         if incoming.command == "fault":
-            raise FaultError(Fault("mine", HALF))
+            raise FaultError(Fault("mine", LONE_SURROGATE))
         return incoming.command.encode()
 
     a, _ = await mesh.open("a"), await mesh.open("b", handler)
@@ -76,10 +76,10 @@ async def test_telemetry_continues_after_an_unencodable_topic(mesh: Mesh) -> Non
     await until(lambda: a["telemetry"].statistics()["subscribers"])
     odd: Any = object()
     a["telemetry"].publish("t", b"1", key=odd)
-    a["telemetry"].publish(HALF, b"2")
+    a["telemetry"].publish(LONE_SURROGATE, b"2")
     a["telemetry"].publish("u", b"3")
     await until(lambda: len(got) == 2)
-    assert got == [readable(HALF), "u"]
+    assert got == [readable(LONE_SURROGATE), "u"]
 
 
 def test_every_exception_has_a_message() -> None:
@@ -100,5 +100,5 @@ def test_every_exception_has_a_message() -> None:
     assert message_of(Raises()) == "(its message can't be shown: SystemExit)"
     assert message_of(NoText()) == "(its message can't be shown: TypeError)"
     assert message_of(ValueError(Text("as it is"))) == "as it is"
-    assert message_of(ValueError(HALF)) == r"half an emoji: \ud83d"
+    assert message_of(ValueError(LONE_SURROGATE)) == r"half an emoji: \ud83d"
     assert message_of(ValueError("x" * 10_000_000)) == "x" * 3_999 + "…"

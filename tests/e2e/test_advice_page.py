@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from meshnode.node.controllers.decision_log import Book, Decision
+from meshnode.node.controllers.decision_log import Decision, DecisionLog
 from tests.e2e.conftest import Cluster
 from tests.e2e.test_page import PATIENCE_MS, browser, complaints, look, page  # noqa: F401 - fixtures
 
@@ -28,7 +28,7 @@ def test_decisions_stand_on_the_page_with_their_reasons_and_effects(
 
     data = tmp_path / "data"
     data.mkdir()
-    book = Book(data)
+    book = DecisionLog(data)
     told = {"at": time.time() - 90, "kind": "models", "figure": "models.best.spent", "was": 0.004, "expected": 0.001}
     for number, (model, state) in enumerate((("<b>large</b>", "kept"), ("tiny", "undone")), 1):
         decision = Decision(

@@ -12,13 +12,13 @@ import pytest
 import meshnode
 from tests.e2e.conftest import PATIENCE_S, processes_with
 from tests.e2e.drain_app import LARGE
-from tests.meshnode.models.stub import Stub, said
+from tests.meshnode.models.stub import Stub, completion
 from tests.waiting import until
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="finds the node's processes in /proc")
 async def test_running_work_finishes_when_the_whole_cgroup_gets_sigterm(cluster, tmp_path):
-    async with Stub(said("yes")) as stub:
+    async with Stub(completion("yes")) as stub:
         arguments = ("--model", f"own={stub.base}")
         box = await asyncio.to_thread(cluster.start, "box", app="tests.e2e.drain_app:app", arguments=arguments)
         async with meshnode.Node(meshnode.Config(port=0, role="client", http=False, seeds=[box.seed])) as client:

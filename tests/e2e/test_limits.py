@@ -9,7 +9,7 @@ from typing import Any
 import httpx
 
 from tests.e2e.conftest import Cluster, RunningNode, get
-from tests.meshnode.models.stub import Stub, said
+from tests.meshnode.models.stub import Stub, completion
 from tests.waiting import wait_until
 
 NODES = 3
@@ -22,7 +22,7 @@ async def test_a_limit_holds_while_its_leader_is_killed(cluster: Cluster, tmp_pa
 
     async def count(asked: Any, write: Any) -> None:
         arrived.append(asked)
-        await said("hello")(asked, write)
+        await completion("hello")(asked, write)
 
     async with Stub(count) as stub:
         models = tmp_path / "models.toml"
@@ -66,7 +66,7 @@ async def test_a_killed_node_gets_back_what_it_held_of_a_budget(cluster: Cluster
         hangs.set()
         await asyncio.Event().wait()
 
-    async with Stub(said("hello")) as stub:  # 9 tokens in, 2 out
+    async with Stub(completion("hello")) as stub:  # 9 tokens in, 2 out
         models = tmp_path / "models.toml"
         models.write_text(
             f'[models.gpt]\nbase = "{stub.base}"\nprice_input = 1\nprice_output = 10\nbudget_usd = 8\nparallel = 2\n'

@@ -16,7 +16,7 @@ from meshnode.node.blocking_client import BlockingMesh
 from tests.commands import COMMANDS, ROOT
 from tests.e2e.conftest import PATIENCE_S, wait_until
 from tests.e2e.test_page import browser, complaints, page  # noqa: F401 - fixtures
-from tests.meshnode.models.stub import Asked, Stub, Write, streamed
+from tests.meshnode.models.stub import RecordedRequest, Stub, Write, streamed
 
 if TYPE_CHECKING:
     from playwright.sync_api import Page
@@ -37,7 +37,7 @@ class Held:
         self._thread.start()
         asyncio.run_coroutine_threadsafe(self.stub.__aenter__(), self.loop).result()
 
-    async def answer(self, asked: Asked, write: Write) -> None:
+    async def answer(self, asked: RecordedRequest, write: Write) -> None:
         words = streamed("Because ", MARKUP, " scatters.")
         count = 0
 

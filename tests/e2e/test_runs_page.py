@@ -10,7 +10,7 @@ from meshnode.core.serialization import pack
 from meshnode.evaluation.results import Row
 from meshnode.evaluation.scheduler.messages import TaskError
 from meshnode.evaluation.store import open_runs
-from meshnode.evaluation.store.run_owner import WHO
+from meshnode.evaluation.store.run_owner import OWNER_KEY
 from meshnode.evaluation.store.runs import Finished
 from meshnode.evaluation.stored_row import Details, to_finished
 from tests.compatibility.releases import HERE
@@ -64,8 +64,8 @@ def address(tmp_path_factory, browser):  # noqa: F811
     store.create_run("old", run_id="old")
     outcome = msgspec.msgpack.encode([pack({"answer": "forty-two"}), "node-9", None])
     store.add_finished("old", [Finished(0, b"d", 1.0, False, outcome)])
-    by = store.create_run("killed", run_id="killed").summary[WHO]
-    store.end_run("killed", "running", {WHO: {**by, "started": "before"}})  # its process id has gone to another
+    by = store.create_run("killed", run_id="killed").summary[OWNER_KEY]
+    store.end_run("killed", "running", {OWNER_KEY: {**by, "started": "before"}})  # its process id has gone to another
     store.close()
     cluster = Cluster(folder)
     try:

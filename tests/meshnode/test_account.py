@@ -9,7 +9,7 @@ from meshnode.evaluation.stored_row import Details, to_finished
 from meshnode.runs import load
 from meshnode.server.run_queries import rows
 from meshnode.usage import Use
-from tests.meshnode.models.stub import Stub, said
+from tests.meshnode.models.stub import Stub, completion
 
 app = meshnode.App()
 
@@ -67,7 +67,7 @@ async def test_stored_rows_have_usage_and_steps_even_on_failure(tmp_path):
 
 async def test_row_costs_use_configured_prices(tmp_path, monkeypatch):
     monkeypatch.setenv("MESHNODE_RUNS", url := f"sqlite:///{tmp_path}/runs.db")
-    async with Stub(said("hello")) as server:
+    async with Stub(completion("hello")) as server:
         free = {"base": server.base}
         models = {"small": free | {"price_input": 2.0, "price_output": 10.0}, "free": free}
         async with meshnode.Node(meshnode.Config(port=0, http=False, models=models), app=app) as node:
@@ -83,10 +83,10 @@ async def test_row_costs_use_configured_prices(tmp_path, monkeypatch):
 
 def test_row_costs_use_list_prices(tmp_path, monkeypatch):
     monkeypatch.setenv("MESHNODE_RUNS", f"file://{tmp_path}")
-    told = Account([Use("openai/gpt-4o", 1, prompt_tokens=1_000_000), Use("mine", 1, prompt_tokens=5)])
+    record = Account([Use("openai/gpt-4o", 1, prompt_tokens=1_000_000), Use("mine", 1, prompt_tokens=5)])
     store = open_runs(f"file://{tmp_path}")
     store.create_run("qa", run_id="one")
-    store.add_finished("one", [to_finished(Row(0, 1.0), b"d", 0, Details(account=told))])
+    store.add_finished("one", [to_finished(Row(0, 1.0), b"d", 0, Details(account=record))])
     ((known, unknown),) = (row["models"] for row in rows({"run": "one", "at": "0", "whole": "1"}))
     assert known["cost_usd"] > 1
     assert unknown["cost_usd"] is None
@@ -94,9 +94,9 @@ def test_row_costs_use_list_prices(tmp_path, monkeypatch):
 
 def test_an_account_is_bounded_and_optional():
     account.step("nobody hears this")
-    keeping = Keeping()
+    recorder = Keeping()
     for number in range(MAX_STEPS + 5):
         account.step(f"step {number}", "é" * MAX_STEP_BYTES if number == 0 else None)
-    told = keeping.told()
-    assert (len(told.steps), told.left_out) == (MAX_STEPS, 5)
-    assert len(told.steps[0].inputs.encode()) <= MAX_STEP_BYTES + 3
+    record = recorder.told()
+    assert (len(record.steps), record.left_out) == (MAX_STEPS, 5)
+    assert len(record.steps[0].inputs.encode()) <= MAX_STEP_BYTES + 3

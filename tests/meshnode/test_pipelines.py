@@ -40,8 +40,8 @@ async def test_outputs_flow_along_the_graph_through_programs_and_functions() -> 
         .step("twice", "upper", after="join", inputs=lambda results: {"text": results["join"]["said"] * 2})
     )
     assert pipeline.check()[-2:] == ["join", "twice"]
-    told: dict[str, StepResult] = {}
-    result = await pipeline.run(mesh(), {"text": "abc"}, on_step=told.__setitem__)
+    reported: dict[str, StepResult] = {}
+    result = await pipeline.run(mesh(), {"text": "abc"}, on_step=reported.__setitem__)
     assert result.output == {"text": "ABC 3ABC 3"}
     assert {name: step.output for name, step in result.steps.items()} == {
         "upper": {"text": "ABC"},
@@ -49,7 +49,7 @@ async def test_outputs_flow_along_the_graph_through_programs_and_functions() -> 
         "join": {"said": "ABC 3"},
         "twice": {"text": "ABC 3ABC 3"},
     }
-    assert told == result.steps
+    assert reported == result.steps
     join, twice = result.steps["join"], result.steps["twice"]
     assert twice.started_s >= join.started_s + join.seconds
 
@@ -140,8 +140,8 @@ async def test_unknown_programs_and_invalid_inputs_name_the_step() -> None:
     assert isinstance(failed.value.__cause__, UnknownMethod)
     with pytest.raises(StepFailed, match="the pipeline's inputs are a str; pass a dict, or set `inputs`"):
         await Pipeline("p").step("a", "upper").run(mesh(), "abc")  # type: ignore[arg-type]
-    said = Pipeline("p").step("a", upper, inputs=lambda results: {"text": results[""]})
-    assert (await said.run(mesh(), "abc")).output == {"text": "ABC"}  # type: ignore[arg-type]
+    mapped = Pipeline("p").step("a", upper, inputs=lambda results: {"text": results[""]})
+    assert (await mapped.run(mesh(), "abc")).output == {"text": "ABC"}  # type: ignore[arg-type]
     with pytest.raises(StepFailed, match="step 'a' returned a list; return a dict, or set `inputs`"):
         await Pipeline("p").step("a", lambda inputs: [1]).step("b", "upper", after=["a"]).run(mesh(), {})
 

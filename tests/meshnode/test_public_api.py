@@ -7,6 +7,6 @@ NAMES = ("runs.load", "account.step", "recovery.category_of", "usage.count", "pi
 
 
 def test_public_modules_need_no_separate_import():
-    asked = "import meshnode; " + "; ".join(f"meshnode.{name}" for name in NAMES)
-    done = subprocess.run([sys.executable, "-c", asked], capture_output=True, text=True, check=False)
+    code = "import meshnode; " + "; ".join(f"meshnode.{name}" for name in NAMES)
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
     assert "module 'meshnode' has no attribute 'nope'" in done.stderr.splitlines()[-1]

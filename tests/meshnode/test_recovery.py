@@ -9,7 +9,7 @@ import httpx
 import pytest
 import structlog
 
-from meshnode.core.logs import say_where
+from meshnode.core.logs import add_log_context
 from meshnode.errors import InvalidInput, MeshError, Overloaded, RemoteError, Unreachable
 from meshnode.recovery import OURS, Category, Helps, Severity, category_of, category_of_status
 
@@ -86,7 +86,7 @@ def test_third_party_errors_are_classified_by_name():
 
 
 def test_error_logs_include_retry_advice():
-    with structlog.testing.capture_logs([say_where]) as said:
+    with structlog.testing.capture_logs([add_log_context]) as records:
         log = structlog.get_logger()
         try:
             raise Overloaded("full")
@@ -94,7 +94,7 @@ def test_error_logs_include_retry_advice():
             log.warning("refused", error=str(error))
             log.warning("about something else", error="disk")
         log.error("crashed", exc_info=Unreachable("gone"))
-    assert [(one.get("category"), one.get("helps")) for one in said] == [
+    assert [(one.get("category"), one.get("helps")) for one in records] == [
         ("busy", "later"),
         (None, None),
         ("unreached", "elsewhere"),

@@ -92,9 +92,9 @@ async def test_metric_errors_are_distinguished_from_program_errors(tmp_path):
     url = f"file://{tmp_path}"
     await evaluate(mesh, "qa", DATA, metric=metric, runs=url)
     with meshnode.runs.load(runs=url) as run:
-        told = [error_line(row) for row in run.rows()]
-    assert told[0] == "the metric: LookupError: no such label"
-    assert told[3] == "ValueError: no"
+        output = [error_line(row) for row in run.rows()]
+    assert output[0] == "the metric: LookupError: no such label"
+    assert output[3] == "ValueError: no"
 
 
 def test_a_failed_row_shows_its_expected_output(url, capsys):
@@ -117,14 +117,14 @@ async def test_scores_from_different_metrics_are_not_compared(url, capsys):
         cli_runs.diff.main([*options, "--runs", url], standalone_mode=False)
         return capsys.readouterr().out
 
-    told = diff(first, by_f1)
-    assert "program and metric differ, so the scores can't be compared" in told
-    assert "exact, then f1" in told
-    assert "worse" not in told
+    output = diff(first, by_f1)
+    assert "program and metric differ, so the scores can't be compared" in output
+    assert "exact, then f1" in output
+    assert "worse" not in output
     assert json.loads(diff(first, by_f1, "--json"))["apart"]["metric"] == ["exact", "f1"]
-    told = diff(first, by_exact)
-    assert "qa, then ask" in told
-    assert "no more than chance" in told
+    output = diff(first, by_exact)
+    assert "qa, then ask" in output
+    assert "no more than chance" in output
 
 
 async def test_a_run_without_a_failed_row_says_so(tmp_path, capsys):

@@ -9,8 +9,8 @@ from meshnode.usage import MAX_MODELS, OTHER, Tally
 
 
 def one(tally: Tally) -> dict[str, Any]:
-    (told,) = tally.describe()
-    return told
+    (record,) = tally.describe()
+    return record
 
 
 def test_requests_and_tokens_add_up() -> None:

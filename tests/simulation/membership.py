@@ -16,13 +16,20 @@ from functools import lru_cache
 import msgspec
 
 from meshnode.cluster.membership import member_table, member_view
-from meshnode.cluster.membership.effects import Changed, Duplicated, Effect, Heard, Send, SendReliable
+from meshnode.cluster.membership.effects import (
+    Changed,
+    DuplicateIdentity,
+    Effect,
+    Send,
+    SendReliable,
+    UserEventReceived,
+)
 from meshnode.cluster.membership.messages import (
     Alive,
     Exchange,
     Ping,
     Record,
-    Shout,
+    UserEvent,
     decode_datagram,
     decode_update,
     encode,
@@ -75,7 +82,7 @@ class Node:
     sent_messages: int = 0
     sent_bytes: int = 0
     exchanged_bytes: int = 0
-    heard: list[Shout] = field(default_factory=list)
+    heard: list[UserEvent] = field(default_factory=list)
     stopped_as_twin: bool = False
 
     @property
@@ -119,10 +126,10 @@ class Cluster:
         everyone = [(node.swim.me, encode(Alive(node.swim.me))) for node in nodes]
         gc.disable()  # a million new rows, none of them garbage
         for node in nodes:
-            table = node.swim._beliefs.table
+            table = node.swim._view.table
             for record, alive in everyone:
                 if record is not node.swim.me:
-                    table.add(member_table.Known(record, alive, "alive", record.incarnation, b"", 0))
+                    table.add(member_table.MemberEntry(record, alive, "alive", record.incarnation, b"", 0))
         gc.enable()
         return nodes
 
@@ -178,9 +185,9 @@ class Cluster:
                 case Changed():
                     for watcher in self.watchers:
                         watcher(node, effect.change)
-                case Heard():
+                case UserEventReceived():
                     node.heard.append(effect.shout)
-                case Duplicated():
+                case DuplicateIdentity():
                     node.stopped_as_twin = True
                     self.kill(node)
                 case _:

@@ -126,7 +126,7 @@ def test_loads_that_always_change_cost_a_large_mesh_nothing_and_hold_up_no_news(
     assert cost_of_idling(cluster, nodes, 10).messages < 1.1 * idling
     assert spread_one_update(cluster, nodes[0]).all <= formula_s(150, 0)
     cluster.run(30)
-    told = {node.node_id: node.swim._beliefs.me.load[2] for node in nodes}
+    told = {node.node_id: node.swim._view.me.load[2] for node in nodes}
     known = [member.busy == told[member.node_id] for node in nodes for member in node.swim.members()]
     assert sum(known) > 0.99 * len(known)
 
@@ -245,7 +245,7 @@ def test_who_says_goodbye_and_goes_once_it_was_heard_is_left_to_all_and_dead_to_
     believed: set[str] = set()
     cluster.watchers.append(lambda node, change: believed.add(change.member.state))
     cluster.perform(gone, gone.swim.leave())
-    assert cluster.run(0.2 if loss == 0 else 2, lambda: gone.swim.parted)
+    assert cluster.run(0.2 if loss == 0 else 2, lambda: gone.swim.leave_complete)
     cluster.kill(gone)
     assert cluster.run(5, lambda: all(_state(node, gone) == "left" for node in others))
     cluster.run(10)
@@ -264,7 +264,7 @@ def test_users_events_reach_all_during_a_storm_of_joins() -> None:
     for i in range(60):
         cluster.join(cluster.start(make_record(f"late{i}")), nodes[i % 5])
     cluster.run(0.3)
-    _, effects = nodes[7].swim.shout("deploy", bytes(200))
+    _, effects = nodes[7].swim.broadcast_event("deploy", bytes(200))
     cluster.perform(nodes[7], effects)
     assert cluster.run(3, lambda: all(node.heard for node in nodes))
     cluster.run(5)

@@ -11,10 +11,10 @@ from __future__ import annotations
 from collections.abc import Hashable
 
 ITEM_BYTES = 3  # MessagePack overhead for an update of up to 64 KiB
-_MISFITS = 4  # oversized updates to skip before moving to the next tier
+_MAX_SKIPPED = 4  # oversized updates to skip before moving to the next tier
 
 
-class Queue:
+class BroadcastQueue:
     """Updates grouped by transmission count. A new update replaces an older one with the same key.
 
     Invariant: `_tier_of[key] == t` if and only if `key in _tiers[t]`. Every key in `_key_of` is queued.
@@ -42,7 +42,7 @@ class Queue:
             if self._key_of.get(update) == key:  # one update may be queued under two keys
                 del self._key_of[update]
 
-    def heard(self, update: bytes, limit: int) -> None:
+    def count_duplicate(self, update: bytes, limit: int) -> None:
         """Count a duplicate received from a peer as one transmission."""
         key = self._key_of.get(update)
         if key is not None:
@@ -74,12 +74,12 @@ class Queue:
             return room
         moves: list[tuple[Hashable, int]] = []
         for tier, updates in enumerate(self._tiers):
-            misfits = 0
+            skipped = 0
             for key in reversed(updates):
                 cost = len(updates[key]) + ITEM_BYTES
                 if cost > room:
-                    misfits += 1
-                    if misfits == _MISFITS:
+                    skipped += 1
+                    if skipped == _MAX_SKIPPED:
                         break
                     continue
                 room -= cost
@@ -97,17 +97,17 @@ class Broadcasts:
     """The membership, load and user event queues, which share each datagram."""
 
     def __init__(self) -> None:
-        self.membership = Queue()
-        self.load = Queue()
-        self.shouts = Queue()
+        self.membership = BroadcastQueue()
+        self.load = BroadcastQueue()
+        self.user_events = BroadcastQueue()
 
     def __len__(self) -> int:
-        return len(self.membership._tier_of) + len(self.load._tier_of) + len(self.shouts._tier_of)
+        return len(self.membership._tier_of) + len(self.load._tier_of) + len(self.user_events._tier_of)
 
     @property
     def are_urgent(self) -> bool:
         """Whether anything other than load reports is queued."""
-        return len(self.membership) > 0 or len(self.shouts) > 0
+        return len(self.membership) > 0 or len(self.user_events) > 0
 
     def take(self, room: int, limit: int, *first: bytes) -> list[bytes]:
         """Select updates for `room` bytes of a datagram: always `first`, then queued updates."""
@@ -116,9 +116,9 @@ class Broadcasts:
             room -= len(update) + ITEM_BYTES
         for_load = room // 8 if len(self.load) else 0
         # Reserve a quarter, or the size of the next event, so that a 512-byte event still fits.
-        for_shouts = min(room - for_load, max(room // 4, self.shouts.next_bytes())) if len(self.shouts) else 0
-        left = self.membership.take(room - for_shouts - for_load, limit, chosen)
-        left = self.shouts.take(left + for_shouts, limit, chosen)
+        for_events = min(room - for_load, max(room // 4, self.user_events.next_bytes())) if len(self.user_events) else 0
+        left = self.membership.take(room - for_events - for_load, limit, chosen)
+        left = self.user_events.take(left + for_events, limit, chosen)
         # Load reports are soon superseded, so they get fewer retransmissions.
         self.load.take(left + for_load, max(2, limit // 3), chosen)
         return chosen

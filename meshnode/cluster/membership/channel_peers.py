@@ -9,34 +9,34 @@ from meshnode.cluster.membership.messages import Record
 from meshnode.mesh import Member
 
 
-class _Introduced(NamedTuple):
+class _RegisteredPeer(NamedTuple):
     member: Member
     key: bytes  # channel key, regenerated at each start
     proof: tuple[bytes, bytes]  # admission tag and certificate
 
 
-class Introductions:
+class ChannelPeers:
     """Calls `introduce(member)` or `forget(member)` once per change."""
 
     def __init__(self, introduce: Callable[[Member], None], forget: Callable[[Member], None]) -> None:
         self._introduce = introduce
         self._forget = forget
-        self._introduced: dict[str, _Introduced] = {}
+        self._introduced: dict[str, _RegisteredPeer] = {}
 
     def is_new(self, member: Member, record: Record | None) -> bool:
         """Return whether the member is unregistered, or its addresses or key have changed."""
         known = self._introduced.get(member.node_id)
         return known is None or (known.member.channels, known.key) != (member.channels, _key_of(record))
 
-    def take(self, member: Member, record: Record | None) -> None:
+    def register(self, member: Member, record: Record | None) -> None:
         """Register a live member if it is new or has changed."""
         # New credentials may readmit a member that was disconnected when its mesh key was removed.
         proof = (record.admission, record.certificate) if record is not None else (b"", b"")
         if self.is_new(member, record) or self._introduced[member.node_id].proof != proof:
-            self._introduced[member.node_id] = _Introduced(member, _key_of(record), proof)
+            self._introduced[member.node_id] = _RegisteredPeer(member, _key_of(record), proof)
             self._introduce(member)
 
-    def part(self, node_id: str) -> None:
+    def unregister(self, node_id: str) -> None:
         """Unregister a member."""
         known = self._introduced.pop(node_id, None)
         if known is not None:

@@ -1,7 +1,8 @@
 """The interface for signing and verifying membership claims.
 
 The core verifies a claim after the cheap checks (duplicate, superseded) and before applying or forwarding it.
-`Unsigned` trusts anyone who can reach the port. A mesh with a key uses `meshnode.cluster.security.claim_signing`.
+`UnsignedAuthority` trusts anyone who can reach the port. A mesh with a key uses
+`meshnode.cluster.security.claim_signing`.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from meshnode.cluster.membership.messages import Claim, Revoked
 C = TypeVar("C", bound=Claim)
 
 
-class Authority(Protocol):
+class ClaimAuthority(Protocol):
     """Signs this node's claims and checks those of others."""
 
     @property
@@ -26,12 +27,12 @@ class Authority(Protocol):
         """Return the claim signed by this node."""
         ...
 
-    def genuine(self, claim: Claim) -> bool:
+    def is_authentic(self, claim: Claim) -> bool:
         """Return whether the claim is from its rightful author: the subject, or the accuser for Suspect and Dead."""
         ...
 
 
-class Unsigned:
+class UnsignedAuthority:
     """The authority of a mesh without a key, which uses no signatures."""
 
     @property
@@ -43,6 +44,6 @@ class Unsigned:
         """Return the claim unchanged."""
         return claim
 
-    def genuine(self, claim: Claim) -> bool:
+    def is_authentic(self, claim: Claim) -> bool:
         """Accept every claim except revocations, which require a certificate authority."""
         return not isinstance(claim, Revoked)

@@ -6,7 +6,7 @@ from typing import TypeAlias
 
 import msgspec
 
-from meshnode.cluster.membership.messages import Exchange, Holder, Message, Ping, Shout
+from meshnode.cluster.membership.messages import Exchange, IdentityHolder, Message, Ping, UserEvent
 from meshnode.mesh import MemberChange
 
 
@@ -34,19 +34,19 @@ class Changed(msgspec.Struct, frozen=True):
     change: MemberChange
 
 
-class Forgotten(msgspec.Struct, frozen=True):
+class MemberRemoved(msgspec.Struct, frozen=True):
     """A dead or departed member was removed after its retention period."""
 
     node_id: str
 
 
-class Heard(msgspec.Struct, frozen=True):
+class UserEventReceived(msgspec.Struct, frozen=True):
     """A user event or query arrived for the first time."""
 
-    shout: Shout
+    shout: UserEvent
 
 
-class Answered(msgspec.Struct, frozen=True):
+class QueryAnswered(msgspec.Struct, frozen=True):
     """A member responded to query `number`. `payload` is None if it has no result."""
 
     number: int
@@ -54,14 +54,16 @@ class Answered(msgspec.Struct, frozen=True):
     payload: bytes | None
 
 
-class Duplicated(msgspec.Struct, frozen=True):
+class DuplicateIdentity(msgspec.Struct, frozen=True):
     """An older process is using this node's identity, so this node must stop."""
 
-    holder: Holder
+    holder: IdentityHolder
 
 
 class Expelled(msgspec.Struct, frozen=True):
     """The mesh's certificate authority has revoked this node: it must stop."""
 
 
-Effect: TypeAlias = Send | SendReliable | Changed | Forgotten | Heard | Answered | Duplicated | Expelled
+Effect: TypeAlias = (
+    Send | SendReliable | Changed | MemberRemoved | UserEventReceived | QueryAnswered | DuplicateIdentity | Expelled
+)

@@ -20,35 +20,35 @@ import random
 import msgspec
 
 from meshnode.cluster.membership.broadcast_queue import ITEM_BYTES
-from meshnode.cluster.membership.effects import Duplicated, Effect, Send, SendReliable
-from meshnode.cluster.membership.local_health import Health
-from meshnode.cluster.membership.member_table import Known
-from meshnode.cluster.membership.member_view import Beliefs
+from meshnode.cluster.membership.effects import DuplicateIdentity, Effect, Send, SendReliable
+from meshnode.cluster.membership.local_health import LocalHealth
+from meshnode.cluster.membership.member_table import MemberEntry
+from meshnode.cluster.membership.member_view import MemberView
 from meshnode.cluster.membership.messages import (
     DATAGRAM_BYTES,
     HEAD_BYTES,
     SEAL_BYTES,
     Ack,
     Exchange,
-    Holder,
+    IdentityConflict,
+    IdentityHolder,
     Nack,
     Ping,
     PingRequest,
-    Twin,
 )
 from meshnode.cluster.membership.settings import Settings
-from meshnode.cluster.membership.suspicion import doubts_before_all_are_told
+from meshnode.cluster.membership.suspicion import reprobes_before_suspicion
 from meshnode.cluster.membership.timers import Timer, Timers
 from meshnode.core.backoff import backoff_delay
 
 ROOM = DATAGRAM_BYTES - SEAL_BYTES - HEAD_BYTES
 _RELAYS_MAX = 512  # indirect pings in flight; further requests are ignored
-_DOUBTED_MAX = 8  # external failure hints are ignored while this many probes are in flight
+_HINTED_PROBES_MAX = 8  # external failure hints are ignored while this many probes are in flight
 _LATE_MAX = 64  # timed-out probes tracked for late acks
 
 
 class _Probe(msgspec.Struct):
-    target: Known
+    target: MemberEntry
     incarnation: int
     began: int
     timers: tuple[Timer, ...]
@@ -69,49 +69,51 @@ class Prober:
 
     def __init__(
         self,
-        beliefs: Beliefs,
+        view: MemberView,
         settings: Settings,
         timers: Timers,
-        health: Health,
+        health: LocalHealth,
         rng: random.Random,
         out: list[Effect],
     ) -> None:
-        self._beliefs = beliefs
+        self._view = view
         self._settings = settings
         self._timers = timers
         self._health = health
         self._rng = rng
         self._out = out
         self._sequence = rng.getrandbits(32)
-        self._order: list[Known] = []
+        self._order: list[MemberEntry] = []
         self._probes: dict[int, _Probe] = {}
         self._probed: dict[str, int] = {}  # node id -> sequence number
-        self._given_up: dict[int, int] = {}  # sequence number -> start tick of a timed-out probe
+        self._timed_out: dict[int, int] = {}  # sequence number -> start tick of a timed-out probe
         self._relays: dict[int, _Relay] = {}
         self._retries: dict[str, tuple[int, int]] = {}  # node id: earliest tick of the next retry, current back-off
-        self._retried: dict[int, Known] = {}
-        self._identified: dict[int, tuple[Holder, bool]] = {}
-        self._parting: dict[int, str] = {}
-        self.told: set[str] = set()  # members that acknowledged this node's leave
-        beliefs.suspected = self._on_suspected
-        beliefs.twin = lambda record: self.identify(Holder(record.name, record.address, record.started), joining=False)
+        self._retried: dict[int, MemberEntry] = {}
+        self._identified: dict[int, tuple[IdentityHolder, bool]] = {}
+        self._leave_pings: dict[int, str] = {}
+        self.leave_acks: set[str] = set()  # members that acknowledged this node's leave
+        view.suspected = self._on_suspected
+        view.twin = lambda record: self.identify(
+            IdentityHolder(record.name, record.address, record.started), joining=False
+        )
 
     def probe_next(self) -> int:
         """Probe the next member and return the ticks until the next probe."""
-        live = self._beliefs.table.live
+        live = self._view.table.live
         # A small mesh has few observers per member, so probe up to three times as often.
         pace = max(1, min(3, 12 // max(1, live)))
         due = max(1, self._settings.probe_interval_ticks // pace) * self._health.multiplier
         while live:
             if not self._order:
-                self._order = self._beliefs.table.shuffled(self._rng)
+                self._order = self._view.table.shuffled(self._rng)
             known = self._order.pop()
             if known.position >= 0:
                 self.probe(known)
                 break
         return due
 
-    def probe(self, target: Known, *, alone: bool = False, doubts: int = 0) -> None:
+    def probe(self, target: MemberEntry, *, alone: bool = False, doubts: int = 0) -> None:
         """Probe a member unless a probe is already in flight. `alone` disables indirect probes."""
         node_id = target.record.node_id
         if node_id in self._probed:
@@ -119,20 +121,20 @@ class Prober:
         sequence = self._ping(target)
         self._probed[node_id] = sequence
         settings, stretch = self._settings, self._health.multiplier
-        timers = [self._timers.after(settings.probe_interval_ticks * stretch, self._give_up, sequence)]
+        timers = [self._timers.after(settings.probe_interval_ticks * stretch, self._on_timeout, sequence)]
         if not alone:
-            timers.append(self._timers.after(settings.probe_timeout_ticks * stretch, self._ask_others, sequence))
+            timers.append(self._timers.after(settings.probe_timeout_ticks * stretch, self._probe_indirectly, sequence))
         self._probes[sequence] = _Probe(target, target.incarnation, self._timers.now, tuple(timers), alone, doubts)
 
-    def doubt(self, target: Known) -> None:
+    def probe_on_hint(self, target: MemberEntry) -> None:
         """Probe a member after an external failure hint, unless many open probes suggest a local fault."""
-        if len(self._probes) < _DOUBTED_MAX:
+        if len(self._probes) < _HINTED_PROBES_MAX:
             self.probe(target)
 
     def retry_dead(self) -> None:
         """Ping one dead member whose backoff has expired, in case it or the network has recovered."""
         now = self._timers.now
-        dead = [known for known in self._beliefs.table if known.state == "dead"]
+        dead = [known for known in self._view.table if known.state == "dead"]
         if len(self._retries) > len(dead):
             ids = {known.record.node_id for known in dead}
             self._retries = {node_id: retry for node_id, retry in self._retries.items() if node_id in ids}
@@ -147,25 +149,25 @@ class Prober:
         self._retried[sequence] = target
         self._timers.after(self._settings.probe_interval_ticks, self._retried.pop, sequence, None)
 
-    def identify(self, holder: Holder, *, joining: bool) -> None:
+    def identify(self, holder: IdentityHolder, *, joining: bool) -> None:
         """Check whether another process uses this identity. The joining process stops, or else the newer one."""
         self._sequence += 1
-        me = self._beliefs.me
+        me = self._view.me
         self._identified[self._sequence] = (holder, joining)
         self._timers.after(self._settings.probe_interval_ticks, self._identified.pop, self._sequence, None)
         ping = Ping(self._sequence, me.record.node_id, me.record.node_id, me.load)
         self._out.append(Send(holder.address, ping))
 
-    def part(self, target: Known) -> None:
+    def announce_leave(self, target: MemberEntry) -> None:
         """Notify a member that this node has left. Include our record, in case the member does not know us."""
-        me, node_id = self._beliefs.me, target.record.node_id
+        me, node_id = self._view.me, target.record.node_id
         fits = len(me.alive) + len(me.claim) + 2 * ITEM_BYTES <= ROOM
-        told = (me.alive, me.claim) if fits else (me.claim,)
-        self._parting[self._send_ping(target.record.address, node_id, told)] = node_id
+        claims = (me.alive, me.claim) if fits else (me.claim,)
+        self._leave_pings[self._send_ping(target.record.address, node_id, claims)] = node_id
 
     def on_request(self, request: PingRequest, source: str) -> None:
         """Ping a member on behalf of another node."""
-        target = self._beliefs.table.get(request.target)
+        target = self._view.table.get(request.target)
         # Use only known addresses, so that a request cannot direct traffic to a third party.
         if len(self._relays) >= _RELAYS_MAX or target is None or target.position < 0:
             return
@@ -179,13 +181,13 @@ class Prober:
         probe = self._probes.get(ack.sequence)
         if probe is not None and probe.target.record.node_id == ack.source:
             self._end(ack.sequence, probe)
-            self._health.better()
+            self._health.record_success()
             if not probe.helpers:  # otherwise the ack may have been relayed
-                self._health.took(ack.source, self._timers.now - probe.began)
+                self._health.record_rtt(ack.source, self._timers.now - probe.began)
             return
-        began = self._given_up.pop(ack.sequence, None)
+        began = self._timed_out.pop(ack.sequence, None)
         if began is not None:
-            self._health.took(ack.source, self._timers.now - began)
+            self._health.record_rtt(ack.source, self._timers.now - began)
             again = self._probed.get(ack.source, 0)
             if again in self._probes and self._probes[again].doubts:
                 self._end(again, self._probes[again])
@@ -201,17 +203,17 @@ class Prober:
             if retried.state == "alive":
                 self._out.append(SendReliable(ack.source, self.offer()))
             return
-        if self._parting.get(ack.sequence) == ack.source:
-            self.told.add(ack.source)
+        if self._leave_pings.get(ack.sequence) == ack.source:
+            self.leave_acks.add(ack.source)
             return
         holder, joining = self._identified.pop(ack.sequence, (None, False))
-        me = self._beliefs.me.record
+        me = self._view.me.record
         if holder is None or ack.source != me.node_id or ack.started == me.started:
             return
         if joining or ack.started < me.started:
-            self._out.append(Duplicated(Holder(holder.name, holder.address, ack.started)))
+            self._out.append(DuplicateIdentity(IdentityHolder(holder.name, holder.address, ack.started)))
         else:
-            self._out.append(Send(holder.address, Twin(me.name, me.address, me.started)))
+            self._out.append(Send(holder.address, IdentityConflict(me.name, me.address, me.started)))
 
     def on_nack(self, nack: Nack) -> None:
         """Record that a helper is reachable, although the target did not respond to it."""
@@ -224,34 +226,34 @@ class Prober:
         probe = self._probes.get(sequence)
         if probe is not None and probe.target.record.address == source:
             self._end(sequence, probe)
-            self._beliefs.accuse(probe.target, probe.incarnation)
+            self._view.accuse(probe.target, probe.incarnation)
 
     def offer(self) -> Exchange:
         """Build the request that opens a state exchange, containing our table digests."""
-        beliefs, me = self._beliefs, self._beliefs.me
-        return Exchange(me.alive, me.load, beliefs.table.digests(), revocations_digest=beliefs.revocations_digest())
+        view, me = self._view, self._view.me
+        return Exchange(me.alive, me.load, view.table.digests(), revocations_digest=view.revocations_digest())
 
-    def _ping(self, target: Known) -> int:
-        told = (target.claim,) if target.claim and (self._settings.buddies or target.state == "dead") else ()
-        return self._send_ping(target.record.address, target.record.node_id, told)
+    def _ping(self, target: MemberEntry) -> int:
+        claims = (target.claim,) if target.claim and (self._settings.buddies or target.state == "dead") else ()
+        return self._send_ping(target.record.address, target.record.node_id, claims)
 
-    def _send_ping(self, address: str, node_id: str, told: tuple[bytes, ...]) -> int:
+    def _send_ping(self, address: str, node_id: str, claims: tuple[bytes, ...]) -> int:
         self._sequence += 1
-        beliefs = self._beliefs
-        updates = beliefs.broadcasts.take(ROOM, beliefs.retransmissions, *told)
-        ping = Ping(self._sequence, node_id, beliefs.me.record.node_id, beliefs.me.load, updates)
+        view = self._view
+        updates = view.broadcasts.take(ROOM, view.retransmissions, *claims)
+        ping = Ping(self._sequence, node_id, view.me.record.node_id, view.me.load, updates)
         self._out.append(Send(address, ping, node_id))
         return self._sequence
 
-    def _on_suspected(self, known: Known) -> None:
-        live = self._beliefs.table.live
+    def _on_suspected(self, known: MemberEntry) -> None:
+        live = self._view.table.live
         if self._rng.random() * live * self._health.multiplier < self._settings.buddies:
             self.probe(known, alone=True)  # the first accuser already tried indirect probes
 
-    def _ask_others(self, sequence: int) -> None:
+    def _probe_indirectly(self, sequence: int) -> None:
         probe = self._probes[sequence]
-        target, me = probe.target.record, self._beliefs.me
-        helpers = self._beliefs.table.sample(self._rng, self._settings.indirect_probes, without=target.node_id)
+        target, me = probe.target.record, self._view.me
+        helpers = self._view.table.sample(self._rng, self._settings.indirect_probes, without=target.node_id)
         probe.helpers = len(helpers)
         request = PingRequest(sequence, target.node_id, target.address, me.record.node_id)
         self._out.extend(Send(helper.record.address, request, helper.record.node_id) for helper in helpers)
@@ -260,21 +262,21 @@ class Prober:
         if slowness == 1 or self._rng.random() * slowness < 1:
             self._out.append(SendReliable(target.node_id, Ping(sequence, target.node_id, me.record.node_id, me.load)))
 
-    def _give_up(self, sequence: int) -> None:
+    def _on_timeout(self, sequence: int) -> None:
         probe = self._probes[sequence]
         self._end(sequence, probe)
-        self._given_up[sequence] = probe.began
-        if len(self._given_up) > _LATE_MAX:
-            del self._given_up[next(iter(self._given_up))]
+        self._timed_out[sequence] = probe.began
+        if len(self._timed_out) > _LATE_MAX:
+            del self._timed_out[next(iter(self._timed_out))]
         # A missing nack suggests that our own messages are being lost.
         if not probe.alone and not probe.doubts:  # repeated failures of one member count once
-            self._health.worse(max(0, probe.helpers - probe.nacks) if probe.helpers else 1)
+            self._health.record_failure(max(0, probe.helpers - probe.nacks) if probe.helpers else 1)
         doubts = probe.doubts
-        most = doubts_before_all_are_told(self._settings, self._beliefs.table.live + 1)
-        if not probe.alone and probe.target.state == "alive" and doubts < most:
+        max_reprobes = reprobes_before_suspicion(self._settings, self._view.table.live + 1)
+        if not probe.alone and probe.target.state == "alive" and doubts < max_reprobes:
             self.probe(probe.target, doubts=doubts + 1)
             return
-        self._beliefs.accuse(probe.target, probe.incarnation, doubts * self._settings.probe_interval_ticks)
+        self._view.accuse(probe.target, probe.incarnation, doubts * self._settings.probe_interval_ticks)
 
     def _end(self, sequence: int, probe: _Probe) -> None:
         del self._probes[sequence]
@@ -285,4 +287,4 @@ class Prober:
     def _nack(self, sequence: int) -> None:
         relay = self._relays.get(sequence)
         if relay is not None:
-            self._out.append(Send(relay.address, Nack(relay.sequence, self._beliefs.me.record.node_id)))
+            self._out.append(Send(relay.address, Nack(relay.sequence, self._view.me.record.node_id)))

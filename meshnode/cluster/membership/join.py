@@ -26,7 +26,7 @@ from channels.spec import CHANNELS, COORDINATION
 from meshnode.cluster.membership.messages import (
     DATAGRAM_BYTES,
     Alive,
-    Holder,
+    IdentityHolder,
     JoinAnswer,
     JoinRefusal,
     JoinRequest,
@@ -35,7 +35,7 @@ from meshnode.cluster.membership.messages import (
     encode,
 )
 from meshnode.cluster.membership.swim import Swim
-from meshnode.cluster.membership.udp_transport import Carrier, SocketAddress, address_of
+from meshnode.cluster.membership.udp_transport import GossipTransport, SocketAddress, address_of
 from meshnode.cluster.membership.zmtp_greeting import mechanism_at
 from meshnode.core.addresses import split_address
 from meshnode.core.backoff import backoff_delay
@@ -61,10 +61,10 @@ class Itself(Exception):
     """The seed's address is our own."""
 
 
-class Joining(msgspec.Struct):
+class SeedJoiner(msgspec.Struct):
     """Contacts seeds. `seal` encodes a request as a datagram; `enter(answer)` completes the join or raises Refused."""
 
-    carrier: Carrier
+    carrier: GossipTransport
     seal: Callable[[JoinRequest], bytes]
     enter: Callable[[JoinAnswer], Awaitable[None]]
     node_id: str
@@ -91,17 +91,17 @@ class Joining(msgspec.Struct):
             if await self._round(seeds, reasons, deadline):
                 return True
             rounds += 1
-            if self._is_ours(seeds, reasons, rounds):
+            if self._should_bootstrap(seeds, reasons, rounds):
                 return False
             others = [reason for reason in reasons.values() if not isinstance(reason, Itself)]
             self.hopeless = all(isinstance(reason, Refused) and reason.final for reason in others)
             if self.hopeless or loop.time() + backoff >= deadline:
-                told = "; ".join(f"{seed}: {reasons[seed]}" for seed in seeds)
-                raise JoinError(f"cannot join through any seed ({told}){self._missing(reasons)}")
+                message = "; ".join(f"{seed}: {reasons[seed]}" for seed in seeds)
+                raise JoinError(f"cannot join through any seed ({message}){self._missing(reasons)}")
             await asyncio.sleep(backoff)
             backoff = backoff_delay(backoff, _BACKOFF_MAX_S)
 
-    def _is_ours(self, seeds: Sequence[str], reasons: dict[str, Exception], rounds: int) -> bool:
+    def _should_bootstrap(self, seeds: Sequence[str], reasons: dict[str, Exception], rounds: int) -> bool:
         """Return whether this node should create the mesh, given the last round of responses."""
         if self.expect is not None:
             joiners = self._joiners(reasons)
@@ -117,7 +117,7 @@ class Joining(msgspec.Struct):
             return ""
         return f"; {len(self._joiners(reasons))} of the {self.expect} expected nodes are running, start the others"
 
-    def answered(self, answer: JoinAnswer | JoinRefusal) -> None:
+    def on_response(self, answer: JoinAnswer | JoinRefusal) -> None:
         """Deliver a join response to its pending request, if any."""
         waiting = self._waiting.get(answer.nonce)
         if waiting is not None and not waiting.done():
@@ -131,14 +131,14 @@ class Joining(msgspec.Struct):
         return waiting is not None
 
     async def _round(self, seeds: Sequence[str], reasons: dict[str, Exception], deadline: float) -> bool:
-        tasks = {asyncio.ensure_future(self._ask(seed, deadline)): seed for seed in seeds}
+        tasks = {asyncio.ensure_future(self._contact_seed(seed, deadline)): seed for seed in seeds}
         pending = set(tasks)
         try:
             while pending:
                 done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
                 for task in done:
                     try:
-                        await self._get_in(tasks[task], task.result(), deadline)
+                        await self._complete_join(tasks[task], task.result(), deadline)
                     except (Refused, Itself, MeshError) as error:
                         reasons[tasks[task]] = error
                     else:
@@ -149,32 +149,32 @@ class Joining(msgspec.Struct):
             await asyncio.gather(*tasks, return_exceptions=True)
         return False
 
-    async def _get_in(self, seed: str, answer: JoinAnswer, deadline: float) -> None:
+    async def _complete_join(self, seed: str, answer: JoinAnswer, deadline: float) -> None:
         """Complete the join through the member at `seed`. Raises Refused or MeshError."""
         try:
             async with asyncio.timeout_at(min(deadline, asyncio.get_running_loop().time() + _ENTER_S)):
                 await self.enter(answer)
         except (Unreachable, TimeoutError) as error:
-            if (elsewhere := await self._told_elsewhere(seed, answer)) is not None:
-                told = f"the seed responds, but not at its advertised address {elsewhere}"
-                raise Refused(f"{told}; start it with --advertise HOST", final=False) from None
+            if (elsewhere := await self._mismatched_address(seed, answer)) is not None:
+                message = f"the seed responds, but not at its advertised address {elsewhere}"
+                raise Refused(f"{message}; start it with --advertise HOST", final=False) from None
             if isinstance(error, MeshError):
                 raise
             raise Refused("the seed responds to gossip, but not on its coordination channel", final=False) from None
 
-    async def _told_elsewhere(self, seed: str, answer: JoinAnswer) -> str | None:
+    async def _mismatched_address(self, seed: str, answer: JoinAnswer) -> str | None:
         """Return the member's advertised address if its host differs from the seed's."""
-        said = decode_update(answer.alive)  # already validated by `enter`
-        assert isinstance(said, Alive)
+        decoded = decode_update(answer.alive)  # already validated by `enter`
+        assert isinstance(decoded, Alive)
         hosts = []
-        for address in (seed, said.record.address):
+        for address in (seed, decoded.record.address):
             try:
-                hosts.append({place[0] for place in await self.carrier.resolve(address)})
+                hosts.append({ip[0] for ip in await self.carrier.resolve(address)})
             except (OSError, ConfigError):
                 hosts.append(set())
-        return None if hosts[0] & hosts[1] else said.record.address
+        return None if hosts[0] & hosts[1] else decoded.record.address
 
-    async def _ask(self, seed: str, deadline: float) -> JoinAnswer:
+    async def _contact_seed(self, seed: str, deadline: float) -> JoinAnswer:
         try:
             split_address(seed)
             async with asyncio.timeout(5.0):
@@ -185,10 +185,10 @@ class Joining(msgspec.Struct):
             raise Refused("resolving the name timed out", final=False) from None
         except OSError as error:
             raise Refused(f"the name can't be resolved ({error.strerror})", final=False) from None
-        asked = [asyncio.ensure_future(self._ask_address(address, deadline)) for address in addresses]
+        attempts = [asyncio.ensure_future(self._contact_address(address, deadline)) for address in addresses]
         failure: Exception = Refused("the name resolves to no address", final=False)
         try:
-            for answer in asyncio.as_completed(asked):
+            for answer in asyncio.as_completed(attempts):
                 try:
                     return _reachable(await answer, addresses)
                 except Itself:
@@ -196,18 +196,18 @@ class Joining(msgspec.Struct):
                 except Refused as error:
                     failure = error
         finally:
-            for task in asked:
+            for task in attempts:
                 task.cancel()
-            await asyncio.gather(*asked, return_exceptions=True)
+            await asyncio.gather(*attempts, return_exceptions=True)
         raise failure
 
-    async def _ask_address(self, address: SocketAddress, deadline: float) -> JoinAnswer:
-        said = await self._request(address, deadline)
-        if said is None:
-            raise await self._why_silent(address, deadline)
-        if isinstance(said, JoinRefusal):
-            raise Refused(said.reason, final=not said.retry, joiner=said.node_id if said.retry else "")
-        return said
+    async def _contact_address(self, address: SocketAddress, deadline: float) -> JoinAnswer:
+        decoded = await self._request(address, deadline)
+        if decoded is None:
+            raise await self._diagnose_timeout(address, deadline)
+        if isinstance(decoded, JoinRefusal):
+            raise Refused(decoded.reason, final=not decoded.retry, joiner=decoded.node_id if decoded.retry else "")
+        return decoded
 
     async def _request(self, address: SocketAddress, deadline: float) -> JoinAnswer | JoinRefusal | None:
         """Send a join request and return the response, or None on timeout. Raises Itself."""
@@ -229,25 +229,25 @@ class Joining(msgspec.Struct):
             if not answer.done():
                 answer.cancel()
 
-    async def _why_silent(self, address: SocketAddress, deadline: float) -> Refused:
+    async def _diagnose_timeout(self, address: SocketAddress, deadline: float) -> Refused:
         """Diagnose an unresponsive seed. A mesh with a key ignores nodes that use a different key."""
         if (known := self._silent.get(address)) is not None:
             return known
         host, port = str(address[0]), int(address[1])
         # With a fixed base port, the coordination channel is at base + 2.
-        wants, here = await asyncio.gather(
+        mechanism, here = await asyncio.gather(
             mechanism_at(host, port + COORDINATION.port_offset), mechanism_at(host, port)
         )
         seed = address_of(address)
         if here and (owner := await self._owner_of_channel(address, deadline)) is not None:
-            told = f"that is a channel port of {owner[0]}; join it with --seed {owner[1]}"
-        elif wants == "CURVE" and not self.has_key:
-            told = f"the node at {seed} uses a mesh key; start this one with --mesh-key and a copy of that key"
-        elif wants == "NULL" and self.has_key:
-            told = f"the node at {seed} runs without a key; start both nodes with the same key, or both without"
+            message = f"that is a channel port of {owner[0]}; join it with --seed {owner[1]}"
+        elif mechanism == "CURVE" and not self.has_key:
+            message = f"the node at {seed} uses a mesh key; start this one with --mesh-key and a copy of that key"
+        elif mechanism == "NULL" and self.has_key:
+            message = f"the node at {seed} runs without a key; start both nodes with the same key, or both without"
         else:
-            return Refused(f"no answer from {seed}; {self._what_to_look_at(wants, address)}", final=False)
-        self._silent[address] = Refused(told, final=True)
+            return Refused(f"no answer from {seed}; {self._timeout_hint(mechanism, address)}", final=False)
+        self._silent[address] = Refused(message, final=True)
         return self._silent[address]
 
     async def _owner_of_channel(self, address: SocketAddress, deadline: float) -> tuple[str, str] | None:
@@ -263,10 +263,10 @@ class Joining(msgspec.Struct):
                         return record.name, address_of(base)
         return None
 
-    def _what_to_look_at(self, wants: str, address: SocketAddress) -> str:
+    def _timeout_hint(self, mechanism: str, address: SocketAddress) -> str:
         if not self.has_key:
             return "is a node running there? If its mesh has a key, start this one with --mesh-key and a copy of it"
-        if wants == "CURVE":
+        if mechanism == "CURVE":
             return "a node is running there: does it have the same mesh key, and do both clocks agree?"
         # Without --bind a node listens on loopback only.
         bound = "" if _is_loopback(address) else " with --bind 0.0.0.0"
@@ -286,40 +286,40 @@ def answer_join(request: JoinRequest, swim: Swim, mesh_id: str | None) -> JoinAn
     member, record = swim.member(request.node_id), swim.record(request.node_id)
     holder = None
     if member is not None and record is not None and member.state in ("alive", "suspect"):
-        holder = Holder(record.name, record.address, record.started)
+        holder = IdentityHolder(record.name, record.address, record.started)
     return JoinAnswer(request.nonce, mesh_id, encode(Alive(me)), holder, time.time_ns() // 1_000_000)
 
 
 def read_answer(answer: JoinAnswer, mesh_id: str | None) -> Record:
     """Return the responder's record. Raises Refused if it is malformed or from another mesh."""
     try:
-        said = decode_update(answer.alive)
+        decoded = decode_update(answer.alive)
     except UNDECODABLE as error:
         raise Refused(f"malformed response ({error}); use the same meshnode version", final=True) from None
-    if not isinstance(said, Alive):
+    if not isinstance(decoded, Alive):
         raise Refused("malformed response; use the same meshnode version", final=True)
     if mesh_id is not None and answer.mesh_id != mesh_id:
         raise Refused(other_mesh(answer.mesh_id, mesh_id), final=True)
-    return said.record
+    return decoded.record
 
 
-def _reachable(answer: JoinAnswer, asked: Sequence[SocketAddress]) -> JoinAnswer:
+def _reachable(answer: JoinAnswer, attempts: Sequence[SocketAddress]) -> JoinAnswer:
     """Return the response if the member's advertised address is usable. Raises Refused otherwise."""
     try:
-        said = decode_update(answer.alive)
-        host = split_address(said.record.address)[0] if isinstance(said, Alive) else ""
-        leads_back = ipaddress.ip_address(host).is_loopback
+        decoded = decode_update(answer.alive)
+        host = split_address(decoded.record.address)[0] if isinstance(decoded, Alive) else ""
+        is_loopback = ipaddress.ip_address(host).is_loopback
     except (msgspec.MsgspecError, ConfigError, ValueError):
         return answer  # a host name, or malformed data that `read_answer` rejects
-    if leads_back and not any(_is_loopback(address) for address in asked):
-        told = f"the seed advertises the loopback address {host}; start it with --advertise HOST"
-        raise Refused(told, final=True)
+    if is_loopback and not any(_is_loopback(address) for address in attempts):
+        message = f"the seed advertises the loopback address {host}; start it with --advertise HOST"
+        raise Refused(message, final=True)
     return answer
 
 
 def _is_loopback(address: SocketAddress) -> bool:
-    place = ipaddress.ip_address(str(address[0]).partition("%")[0])
-    return (getattr(place, "ipv4_mapped", None) or place).is_loopback
+    ip = ipaddress.ip_address(str(address[0]).partition("%")[0])
+    return (getattr(ip, "ipv4_mapped", None) or ip).is_loopback
 
 
 def other_mesh(theirs: str | None, ours: str) -> str:
@@ -327,7 +327,7 @@ def other_mesh(theirs: str | None, ours: str) -> str:
     return f"it belongs to mesh {theirs}, this node to mesh {ours}; use another seed, or another data directory"
 
 
-def duplicate(node_id: str, holder: Holder) -> str:
+def duplicate(node_id: str, holder: IdentityHolder) -> str:
     """Format the error message for a duplicate identity."""
     return (
         f"identity {node_id} already runs as {holder.name!r} at {holder.address}; was a data directory "

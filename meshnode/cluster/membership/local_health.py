@@ -12,16 +12,16 @@ from __future__ import annotations
 from collections import deque
 
 #: Number of recent round trips considered.
-_LATEST = 24
+_RTT_SAMPLES = 24
 #: Timeouts grow only when at least this many members are slow.
-_SEVERAL = 3
+_MIN_SLOW_MEMBERS = 3
 #: Probe timeout as a multiple of the slow members' round-trip time.
-_PATIENCE = 4
+_RTT_MULTIPLIER = 4
 #: Maximum gossip slowdown due to the local score alone, so that a node recovers quickly after a partition.
 _PAUSE_MAX = 4
 
 
-class Health:
+class LocalHealth:
     """Local health score; 0 is healthy. Invariant: 0 <= score < max(1, limit). `interval`: ticks between probes."""
 
     __slots__ = ("_interval", "_limit", "_needed", "_took", "score")
@@ -29,7 +29,7 @@ class Health:
     def __init__(self, limit: int, interval: int) -> None:
         self._limit = max(1, limit)
         self._interval = interval
-        self._took: deque[tuple[str, int]] = deque(maxlen=_LATEST)
+        self._took: deque[tuple[str, int]] = deque(maxlen=_RTT_SAMPLES)
         self._needed = 1
         self.score = 0
 
@@ -48,11 +48,11 @@ class Health:
         """The multiplier for the gossip interval."""
         return max(self._needed, min(self.score + 1, _PAUSE_MAX))
 
-    def better(self) -> None:
+    def record_success(self) -> None:
         """Record a successful probe."""
         self.score = max(0, self.score - 1)
 
-    def took(self, member: str, ticks: int) -> None:
+    def record_rtt(self, member: str, ticks: int) -> None:
         """Record a member's round-trip time, even if the ack was late."""
         self._took.append((member, ticks))
         longest: dict[str, int] = {}
@@ -60,9 +60,9 @@ class Health:
             if took > longest.get(one, 0):
                 longest[one] = took
         slowest = sorted(longest.values(), reverse=True)
-        needed = slowest[_SEVERAL - 1] if len(slowest) >= _SEVERAL else 0
-        self._needed = max(1, min(self._limit, -(-_PATIENCE * needed // self._interval)))
+        needed = slowest[_MIN_SLOW_MEMBERS - 1] if len(slowest) >= _MIN_SLOW_MEMBERS else 0
+        self._needed = max(1, min(self._limit, -(-_RTT_MULTIPLIER * needed // self._interval)))
 
-    def worse(self, signs: int = 1) -> None:
+    def record_failure(self, signs: int = 1) -> None:
         """Raise the score by `signs` indications of a local fault."""
         self.score = min(self._limit - 1, self.score + signs)

@@ -13,7 +13,7 @@ from functools import lru_cache
 from itertools import chain
 
 from meshnode.cluster.membership.messages import NO_LOAD, LoadNow, Record
-from meshnode.cluster.membership.release_info import TAG, read_about, without_about
+from meshnode.cluster.membership.release_info import TAG, parse_release_info, user_tags
 from meshnode.mesh import Member, MemberState
 
 BUCKETS = 64
@@ -34,7 +34,7 @@ def supersedes(incarnation: int, state: MemberState, known_incarnation: int, kno
             return incarnation >= known_incarnation
 
 
-class Known:
+class MemberEntry:
     """One entry of the member table. `since` is the tick at which the member entered its state.
 
     `incarnation` comes from the claim and can exceed the record's if the claim arrived first. `alive` and `claim` are
@@ -58,13 +58,13 @@ class Known:
     def member(self) -> Member:
         """Return the public view of this entry."""
         record = self.record
-        about = read_about(record.tags.get(TAG, ""))
+        about = parse_release_info(record.tags.get(TAG, ""))
         return Member(
             name=record.name,
             node_id=record.node_id,
             state=self.state,
             address=record.address,
-            tags=without_about(record.tags),
+            tags=user_tags(record.tags),
             incarnation=self.incarnation,
             role=record.role,
             channels=record.channels,
@@ -79,7 +79,7 @@ class Known:
         )
 
 
-class Table:
+class MemberTable:
     """All known members, including this node, with constant-time random selection.
 
     Invariant: `_live` holds exactly the other members that are alive or suspect, each at its `position`. Each bucket of
@@ -87,21 +87,21 @@ class Table:
     members of bucket b.
     """
 
-    def __init__(self, me: Known) -> None:
+    def __init__(self, me: MemberEntry) -> None:
         self._me = me.record.node_id
-        self._by_id: dict[str, Known] = {}
-        self._live: list[Known] = []
+        self._by_id: dict[str, MemberEntry] = {}
+        self._live: list[MemberEntry] = []
         self._digests = [0] * BUCKETS
-        self._buckets: list[list[Known]] = [[] for _ in range(BUCKETS)]
+        self._buckets: list[list[MemberEntry]] = [[] for _ in range(BUCKETS)]
         self.add(me)
 
     def __len__(self) -> int:
         return len(self._by_id)
 
-    def __iter__(self) -> Iterator[Known]:
+    def __iter__(self) -> Iterator[MemberEntry]:
         return iter(self._by_id.values())
 
-    def get(self, node_id: str) -> Known | None:
+    def get(self, node_id: str) -> MemberEntry | None:
         """Return a member's entry, or None if it is unknown."""
         return self._by_id.get(node_id)
 
@@ -114,14 +114,14 @@ class Table:
         """The other members that are alive or suspect."""
         return {known.record.node_id for known in self._live}
 
-    def add(self, known: Known) -> None:
+    def add(self, known: MemberEntry) -> None:
         """Add a new member."""
         self._by_id[known.record.node_id] = known
         self._buckets[bucket_of(known.record.node_id)].append(known)
         self._toggle_digest(known)
-        self._place(known)
+        self._update_live(known)
 
-    def change(self, known: Known, state: MemberState, incarnation: int, claim: bytes, since: int) -> None:
+    def change(self, known: MemberEntry, state: MemberState, incarnation: int, claim: bytes, since: int) -> None:
         """Update the state of a known member."""
         self._toggle_digest(known)
         known.state = state
@@ -129,23 +129,23 @@ class Table:
         known.claim = claim
         known.since = since
         self._toggle_digest(known)
-        self._place(known)
+        self._update_live(known)
 
-    def remove(self, known: Known) -> None:
+    def remove(self, known: MemberEntry) -> None:
         """Forget a member."""
         self._toggle_digest(known)
         del self._by_id[known.record.node_id]
         self._buckets[bucket_of(known.record.node_id)].remove(known)
-        self._unplace(known)
+        self._remove_live(known)
 
-    def sample(self, rng: random.Random, count: int, *, without: str = "") -> list[Known]:
+    def sample(self, rng: random.Random, count: int, *, without: str = "") -> list[MemberEntry]:
         """Pick up to `count` distinct alive or suspect peers at random, excluding `without`."""
         live = self._live
         if len(live) <= 2 * count + 1:
             few = [known for known in live if known.record.node_id != without]
             rng.shuffle(few)
             return few[:count]
-        chosen: dict[int, Known] = {}
+        chosen: dict[int, MemberEntry] = {}
         size = len(live)
         while len(chosen) < count:
             at = int(rng.random() * size)
@@ -153,7 +153,7 @@ class Table:
                 chosen[at] = live[at]
         return list(chosen.values())
 
-    def shuffled(self, rng: random.Random) -> list[Known]:
+    def shuffled(self, rng: random.Random) -> list[MemberEntry]:
         """All other members that are alive or suspect, in random order."""
         order = self._live.copy()
         rng.shuffle(order)
@@ -171,19 +171,19 @@ class Table:
         mine = (digest.to_bytes(_DIGEST_BYTES, "big") for digest in self._digests)
         return frozenset(at for at, (a, b) in enumerate(zip(mine, theirs, strict=True)) if a != b)
 
-    def within(self, buckets: Iterable[int]) -> Iterator[Known]:
+    def within(self, buckets: Iterable[int]) -> Iterator[MemberEntry]:
         """The members that fall into these buckets."""
         return chain.from_iterable(self._buckets[bucket] for bucket in frozenset(buckets) if bucket < BUCKETS)
 
-    def _place(self, known: Known) -> None:
+    def _update_live(self, known: MemberEntry) -> None:
         belongs = known.state in ("alive", "suspect") and known.record.node_id != self._me
         if belongs and known.position < 0:
             known.position = len(self._live)
             self._live.append(known)
         elif not belongs:
-            self._unplace(known)
+            self._remove_live(known)
 
-    def _unplace(self, known: Known) -> None:
+    def _remove_live(self, known: MemberEntry) -> None:
         if known.position < 0:
             return
         last = self._live.pop()
@@ -192,7 +192,7 @@ class Table:
             last.position = known.position
         known.position = -1
 
-    def _toggle_digest(self, known: Known) -> None:
+    def _toggle_digest(self, known: MemberEntry) -> None:
         # XOR is its own inverse, so the same call adds and removes a digest.
         bucket, digest = digest_of(known.record.node_id, known.incarnation, known.state)
         self._digests[bucket] ^= digest
@@ -200,8 +200,8 @@ class Table:
 
 def digest_of(node_id: str, incarnation: int, state: MemberState) -> tuple[int, int]:
     """Return a member's bucket and state digest, which are the same on every node."""
-    said = hashlib.blake2b(f"{node_id} {incarnation} {state}".encode(), digest_size=_DIGEST_BYTES).digest()
-    return bucket_of(node_id), int.from_bytes(said, "big")
+    hashed = hashlib.blake2b(f"{node_id} {incarnation} {state}".encode(), digest_size=_DIGEST_BYTES).digest()
+    return bucket_of(node_id), int.from_bytes(hashed, "big")
 
 
 @lru_cache(maxsize=2048)

@@ -12,10 +12,10 @@ from collections.abc import Callable
 import msgspec
 
 from meshnode.cluster.membership.broadcast_queue import Broadcasts
-from meshnode.cluster.membership.claim_authority import Authority, C
-from meshnode.cluster.membership.effects import Changed, Effect, Expelled, Forgotten, Heard, Send
-from meshnode.cluster.membership.local_health import Health
-from meshnode.cluster.membership.member_table import Known, Table, supersedes
+from meshnode.cluster.membership.claim_authority import C, ClaimAuthority
+from meshnode.cluster.membership.effects import Changed, Effect, Expelled, MemberRemoved, Send, UserEventReceived
+from meshnode.cluster.membership.local_health import LocalHealth
+from meshnode.cluster.membership.member_table import MemberEntry, MemberTable, supersedes
 from meshnode.cluster.membership.messages import (
     NO_LOAD,
     RECORD_BYTES,
@@ -27,11 +27,11 @@ from meshnode.cluster.membership.messages import (
     Left,
     Load,
     LoadNow,
-    News,
     Record,
     Revoked,
-    Shout,
+    StateClaim,
     Suspect,
+    UserEvent,
     decode_update,
     encode,
 )
@@ -43,11 +43,11 @@ from meshnode.mesh import MemberChange, MemberState
 
 _STATE: dict[type, MemberState] = {Suspect: "suspect", Dead: "dead", Left: "left", Revoked: "left"}
 _MEMBERS_MAX = 20_000  # bounds memory if a peer fabricates members
-_HEARD_MAX = 4096  # user events remembered for deduplication
-_SHOUTS_MAX = 1024  # queued user events; further ones are rejected
+_SEEN_EVENTS_MAX = 4096  # user events remembered for deduplication
+_QUEUED_EVENTS_MAX = 1024  # queued user events; further ones are rejected
 
 
-class Beliefs:
+class MemberView:
     """The member table and the active suspicions.
 
     `suspected` is called when a peer first reports a suspicion, and `twin` when a record arrives from another process
@@ -55,7 +55,13 @@ class Beliefs:
     """
 
     def __init__(
-        self, me: Record, settings: Settings, authority: Authority, timers: Timers, health: Health, out: list[Effect]
+        self,
+        me: Record,
+        settings: Settings,
+        authority: ClaimAuthority,
+        timers: Timers,
+        health: LocalHealth,
+        out: list[Effect],
     ) -> None:
         self._settings = settings
         self._authority = authority
@@ -64,11 +70,11 @@ class Beliefs:
         self._out = out
         self._suspicions: dict[str, Suspicion] = {}
         self._seen: set[bytes] = set()
-        self._heard: dict[tuple[str, int], None] = {}
+        self._seen_events: dict[tuple[str, int], None] = {}
         self._load_due = 0
         self._load_waits = False
         self.broadcasts = Broadcasts()
-        self.suspected: Callable[[Known], None] = lambda _: None
+        self.suspected: Callable[[MemberEntry], None] = lambda _: None
         self.twin: Callable[[Record], None] = lambda _: None
         self.addressed = False
         self.leaving = False
@@ -76,9 +82,9 @@ class Beliefs:
         self.refuted = 0  # count of refuted Suspect and Dead claims
         self.refused = 0  # claims dropped: malformed, too large, or not genuine
         claim = authority.sign(Alive(me))
-        self.me = Known(claim.record, encode(claim), "alive", claim.record.incarnation, b"", 0)
+        self.me = MemberEntry(claim.record, encode(claim), "alive", claim.record.incarnation, b"", 0)
         self.me.load = (me.started, 0, 0)
-        self.table = Table(self.me)
+        self.table = MemberTable(self.me)
 
     @property
     def retransmissions(self) -> int:
@@ -95,29 +101,29 @@ class Beliefs:
         A new record is queued for gossip with a transmission count of `sent`.
         """
         if update in self._seen:
-            self.broadcasts.membership.heard(update, self.retransmissions)
+            self.broadcasts.membership.count_duplicate(update, self.retransmissions)
             return
         try:
-            said = decode_update(update)
+            decoded = decode_update(update)
         except UNDECODABLE:
             self.refused += 1
             return
-        match said:
+        match decoded:
             case Alive():
-                self._on_alive(update, said, sent)
+                self._on_alive(update, decoded, sent)
             case Load():
-                known = self.table.get(said.node_id)
+                known = self.table.get(decoded.node_id)
                 if known is not None and known is not self.me:
                     self._remember(update)
-                    if said.version >= known.load[0]:
-                        self.broadcasts.load.put(said.node_id, update)
-                        self.hear_load(said.node_id, (said.version, said.slots, said.busy))
-            case Shout():
-                self._on_shout(update, said)
+                    if decoded.version >= known.load[0]:
+                        self.broadcasts.load.put(decoded.node_id, update)
+                        self.apply_load(decoded.node_id, (decoded.version, decoded.slots, decoded.busy))
+            case UserEvent():
+                self._on_user_event(update, decoded)
             case _:
-                self._on_news(update, said)
+                self._on_state_claim(update, decoded)
 
-    def hear_load(self, node_id: str, load: LoadNow) -> None:
+    def apply_load(self, node_id: str, load: LoadNow) -> None:
         """Apply a member's load report unless it is stale."""
         known = self.table.get(node_id)
         if known is None or known is self.me or load[0] <= known.load[0]:
@@ -125,13 +131,13 @@ class Beliefs:
         differs = known.load[1:] != load[1:]
         known.load = load
         if differs:
-            self._tell(known, known.state)
+            self._emit_change(known, known.state)
 
-    def accuse(self, known: Known, incarnation: int, doubted: int = 0) -> None:
+    def accuse(self, known: MemberEntry, incarnation: int, doubted: int = 0) -> None:
         """Suspect a member at this incarnation. `doubted` is the ticks already spent probing it again."""
         if known.state in ("alive", "suspect"):
             claim = self._authority.sign(Suspect(known.record.node_id, incarnation, self.me.record.node_id))
-            self._on_news(encode(claim), claim, doubted)
+            self._on_state_claim(encode(claim), claim, doubted)
 
     def sign(self, claim: C) -> C:
         """Sign a claim made by this node."""
@@ -141,13 +147,13 @@ class Beliefs:
         """Announce `record` as this node's record, at an incarnation greater than `above`."""
         claim = self._authority.sign(Alive(msgspec.structs.replace(record, incarnation=above + 1)))
         self.me.record, self.me.alive = claim.record, encode(claim)
-        self._believe(self.me, "alive", claim.record.incarnation, b"")
+        self._set_state(self.me, "alive", claim.record.incarnation, b"")
 
     def leave(self) -> None:
         """Announce that this node is leaving, and stop refuting claims."""
         self.leaving = True
         claim = self._authority.sign(Left(self.me.record.node_id, self.me.incarnation))
-        self._believe(self.me, "left", claim.incarnation, encode(claim))
+        self._set_state(self.me, "left", claim.incarnation, encode(claim))
 
     def set_load(self, slots: int, busy: int) -> None:
         """Update this node's load. Probes carry it immediately; gossip is rate limited."""
@@ -155,23 +161,23 @@ class Beliefs:
         if before == [slots, busy]:
             return
         self.me.load = (version + 1, slots, busy)
-        self._tell(self.me, self.me.state)
+        self._emit_change(self.me, self.me.state)
         if self._load_waits:
             return
         self._load_waits = True
         self._timers.after(max(1, self._load_due - self._timers.now), self._send_load)
 
-    def shout(self, shout: Shout) -> bool:
+    def broadcast_event(self, event: UserEvent) -> bool:
         """Broadcast a local user event. Return False if the queue is full."""
-        if len(self.broadcasts.shouts) >= _SHOUTS_MAX:
+        if len(self.broadcasts.user_events) >= _QUEUED_EVENTS_MAX:
             return False
-        self._on_shout(encode(shout), shout)
-        if shout.asks and not self.leaving:
+        self._on_user_event(encode(event), event)
+        if event.asks and not self.leaving:
             # Resend our record: we may have just joined, and older releases respond only to known members.
             self.broadcasts.membership.put(self.me.record.node_id, self.me.alive)
         return True
 
-    def entry(self, known: Known) -> Entry:
+    def entry(self, known: MemberEntry) -> Entry:
         """Convert a member to a state exchange entry."""
         age_s = int((self._timers.now - known.since) * self._settings.tick_s) if known.claim else 0
         return Entry(known.alive, known.claim, age_s, known.load)
@@ -207,19 +213,19 @@ class Beliefs:
         except UNDECODABLE:
             self.refused += 1
             return
-        if not isinstance(alive, Alive) or not isinstance(claim, News | None):
+        if not isinstance(alive, Alive) or not isinstance(claim, StateClaim | None):
             self.refused += 1
             return
         if claim is None:
             self.learn(entry.alive, sent=sent)
-            self.hear_load(alive.record.node_id, entry.load)
+            self.apply_load(alive.record.node_id, entry.load)
             return
         known = self.table.get(claim.node_id)
         if known is None and alive.record.node_id == claim.node_id:
-            self._meet(entry, alive, claim)
+            self._add_with_claim(entry, alive, claim)
             return
         self.learn(entry.alive, sent=sent)
-        self.hear_load(claim.node_id, entry.load)
+        self.apply_load(claim.node_id, entry.load)
         if isinstance(claim, Dead) and known is not None and known is not self.me:
             # Exchanged state may be stale: after a partition each side considers the other dead. Downgrade to a
             # suspicion so the member can refute, as memberlist does. Gossip is recent and applies directly.
@@ -235,35 +241,35 @@ class Beliefs:
                 continue  # later joiners must learn of the revocation
             self.table.remove(known)
             self._seen.clear()  # updates about a removed member are no longer duplicates
-            self._out.append(Forgotten(known.record.node_id))
+            self._out.append(MemberRemoved(known.record.node_id))
 
-    def _admits(self, known: Known | None, alive: bytes) -> bool:
+    def _admits(self, known: MemberEntry | None, alive: bytes) -> bool:
         return len(alive) <= RECORD_BYTES and (known is not None or len(self.table) < _MEMBERS_MAX)
 
     def _is_stale(self, record: Record, state: MemberState, since: int) -> bool:
-        kept = self._settings.kept_ticks(state, record.role)
-        return kept is not None and self._timers.now - since > kept
+        retention = self._settings.retention_ticks(state, record.role)
+        return retention is not None and self._timers.now - since > retention
 
-    def _meet(self, entry: Entry, alive: Alive, claim: News) -> None:
+    def _add_with_claim(self, entry: Entry, alive: Alive, claim: StateClaim) -> None:
         # An unknown member arrives with a claim against it: add it without first reporting it as alive.
         state = _STATE[type(claim)]
         since = self._timers.now - round(entry.age_s / self._settings.tick_s)
         revoked = isinstance(claim, Revoked)
         if self._is_stale(alive.record, state, since) and not revoked:
             return
-        genuine = self._authority.genuine
+        genuine = self._authority.is_authentic
         # A revoked member's record grants nothing, so it is listed as left without verification.
         if not (self._admits(None, entry.alive) and genuine(claim) and (revoked or genuine(alive))):
             self.refused += 1
             return
         record = alive.record
-        known = Known(record, entry.alive, state, max(claim.incarnation, record.incarnation), entry.claim, since)
+        known = MemberEntry(record, entry.alive, state, max(claim.incarnation, record.incarnation), entry.claim, since)
         if not supersedes(claim.incarnation, state, record.incarnation, "alive"):
             known.state, known.claim, known.since = "alive", b"", self._timers.now
         self.table.add(known)
         if known.state == "suspect":
             self._suspect(known, claim)
-        self._tell(known, None)
+        self._emit_change(known, None)
 
     def _on_alive(self, update: bytes, claim: Alive, sent: int) -> None:
         record = claim.record
@@ -274,7 +280,7 @@ class Beliefs:
         if known is not None and record.incarnation <= known.record.incarnation:
             self._remember(update)
             return
-        if not self._admits(known, update) or not self._authority.genuine(claim):
+        if not self._admits(known, update) or not self._authority.is_authentic(claim):
             self.refused += 1
             if revocation := self.revocation(record.node_id):
                 # Its record still circulates, so some members may have missed the revocation.
@@ -282,25 +288,25 @@ class Beliefs:
             return
         self._remember(update)
         if known is None:
-            known = Known(record, update, "alive", record.incarnation, b"", self._timers.now)
+            known = MemberEntry(record, update, "alive", record.incarnation, b"", self._timers.now)
             self.table.add(known)
             self.broadcasts.membership.put(record.node_id, update, sent=sent)
-            self._tell(known, None)
+            self._emit_change(known, None)
             return
         known.record, known.alive = record, update
         if supersedes(record.incarnation, "alive", known.incarnation, known.state):
-            self._believe(known, "alive", record.incarnation, b"")
+            self._set_state(known, "alive", record.incarnation, b"")
         else:
             # A claim arrived before this record: keep the state, and gossip the record separately.
             self.broadcasts.membership.put((record.node_id, "record"), update)
 
-    def _on_news(self, update: bytes, claim: News, doubted: int = 0) -> None:
+    def _on_state_claim(self, update: bytes, claim: StateClaim, doubted: int = 0) -> None:
         known = self.table.get(claim.node_id)
         if known is self.me:
             self._on_accused(claim)
             return
         if known is None:
-            if isinstance(claim, Revoked) and self._authority.genuine(claim):
+            if isinstance(claim, Revoked) and self._authority.is_authentic(claim):
                 self._remember(update)
                 self.broadcasts.membership.put((claim.node_id, "revoked"), update)
             return
@@ -309,22 +315,22 @@ class Beliefs:
             self._remember(update)
             self._confirm(update, known, claim)
             return
-        if not self._authority.genuine(claim):
+        if not self._authority.is_authentic(claim):
             self.refused += 1
             return
         self._remember(update)
-        self._believe(known, state, claim.incarnation, update)
+        self._set_state(known, state, claim.incarnation, update)
         if state == "suspect":
             self._suspect(known, claim, doubted)
 
-    def _believe(self, known: Known, state: MemberState, incarnation: int, claim: bytes) -> None:
+    def _set_state(self, known: MemberEntry, state: MemberState, incarnation: int, claim: bytes) -> None:
         before = known.state
         self._suspicions.pop(known.record.node_id, None)
         self.table.change(known, state, incarnation, claim, self._timers.now)
         self.broadcasts.membership.put(known.record.node_id, claim or known.alive)
-        self._tell(known, before)
+        self._emit_change(known, before)
 
-    def _suspect(self, known: Known, claim: News, doubted: int = 0) -> None:
+    def _suspect(self, known: MemberEntry, claim: StateClaim, doubted: int = 0) -> None:
         assert isinstance(claim, Suspect)
         suspicion = self._suspicions[claim.node_id] = Suspicion(
             self._settings,
@@ -337,38 +343,38 @@ class Beliefs:
         if claim.accuser != self.me.record.node_id:
             self.suspected(known)
 
-    def _confirm(self, update: bytes, known: Known, claim: News) -> None:
+    def _confirm(self, update: bytes, known: MemberEntry, claim: StateClaim) -> None:
         suspicion = self._suspicions.get(known.record.node_id)
         if suspicion is None or not isinstance(claim, Suspect) or claim.incarnation != suspicion.incarnation:
             return
-        if not self._authority.genuine(claim):
+        if not self._authority.is_authentic(claim):
             self.refused += 1
         elif suspicion.confirm(claim.accuser):
             self.broadcasts.membership.put(claim.node_id, update)
             self._timers.after(suspicion.deadline() - self._timers.now, self._expire, known, suspicion)
 
-    def _expire(self, known: Known, suspicion: Suspicion) -> None:
+    def _expire(self, known: MemberEntry, suspicion: Suspicion) -> None:
         node_id = known.record.node_id
         if self._suspicions.get(node_id) is not suspicion:
             return
         claim = self._authority.sign(Dead(node_id, suspicion.incarnation, self.me.record.node_id))
         update = encode(claim)
-        self._on_news(update, claim)
+        self._on_state_claim(update, claim)
         # Notify the member directly, so that it can refute if it is alive.
         self._out.append(Send(known.record.address, Gossip(self.me.record.node_id, [update]), node_id))
 
-    def _on_accused(self, claim: News) -> None:
+    def _on_accused(self, claim: StateClaim) -> None:
         self.addressed = True
         if claim.incarnation < self.me.incarnation or self.leaving:
             return
-        if not self._authority.genuine(claim):
+        if not self._authority.is_authentic(claim):
             self.refused += 1
             return
         if isinstance(claim, Revoked):
             self.leaving = True  # a revocation cannot be refuted
             self._out.append(Expelled())
             return
-        self._health.worse()
+        self._health.record_failure()
         self.refuted += 1
         self.declare(self.me.record, above=claim.incarnation)
 
@@ -377,22 +383,22 @@ class Beliefs:
         self.addressed = True
         if other.started == self.me.record.started or other.incarnation <= self.me.incarnation or self.leaving:
             return
-        if not self._authority.genuine(Alive(other)):
+        if not self._authority.is_authentic(Alive(other)):
             self.refused += 1
             return
         self.declare(self.me.record, above=other.incarnation)
         self.twin(other)
 
-    def _on_shout(self, update: bytes, shout: Shout) -> None:
-        key = (shout.origin, shout.number)
-        if key in self._heard:
+    def _on_user_event(self, update: bytes, event: UserEvent) -> None:
+        key = (event.origin, event.number)
+        if key in self._seen_events:
             return
-        self._heard[key] = None
-        if len(self._heard) > _HEARD_MAX:
-            del self._heard[next(iter(self._heard))]
-        if len(self.broadcasts.shouts) < _SHOUTS_MAX:
-            self.broadcasts.shouts.put(key, update)
-        self._out.append(Heard(shout))
+        self._seen_events[key] = None
+        if len(self._seen_events) > _SEEN_EVENTS_MAX:
+            del self._seen_events[next(iter(self._seen_events))]
+        if len(self.broadcasts.user_events) < _QUEUED_EVENTS_MAX:
+            self.broadcasts.user_events.put(key, update)
+        self._out.append(UserEventReceived(event))
 
     def _send_load(self) -> None:
         self._load_waits = False
@@ -407,6 +413,6 @@ class Beliefs:
             self._seen.clear()
         self._seen.add(update)
 
-    def _tell(self, known: Known, before: MemberState | None) -> None:
+    def _emit_change(self, known: MemberEntry, before: MemberState | None) -> None:
         self.changes += 1
         self._out.append(Changed(MemberChange(known.member(), before)))

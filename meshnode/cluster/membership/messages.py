@@ -29,7 +29,7 @@ from typing import Annotated, Any, ClassVar, TypeAlias
 import msgspec
 
 from channels.transport import ChannelName
-from meshnode.cluster.membership.release_info import without_about
+from meshnode.cluster.membership.release_info import user_tags
 from meshnode.errors import TooLarge
 from meshnode.mesh import Request, Role
 
@@ -113,7 +113,7 @@ class Load(msgspec.Struct, array_like=True, frozen=True, tag=5):
     busy: Count
 
 
-class Shout(msgspec.Struct, array_like=True, frozen=True, tag=6):
+class UserEvent(msgspec.Struct, array_like=True, frozen=True, tag=6):
     """A user event or, if `asks` is set, a query whose responses go to `origin`.
 
     If `counts` is set, members without a result send an empty response instead of none.
@@ -137,9 +137,9 @@ class Revoked(msgspec.Struct, array_like=True, frozen=True, tag=7):
 
 REVOKED = 1 << 62  # above every incarnation, which are microseconds
 
-News: TypeAlias = Suspect | Dead | Left | Revoked
-Claim: TypeAlias = Alive | News
-Update: TypeAlias = Claim | Load | Shout
+StateClaim: TypeAlias = Suspect | Dead | Left | Revoked
+Claim: TypeAlias = Alive | StateClaim
+Update: TypeAlias = Claim | Load | UserEvent
 LoadNow: TypeAlias = tuple[Count, Count, Count]  # version, slots, busy
 
 NO_LOAD: LoadNow = (0, 0, 0)
@@ -189,7 +189,7 @@ class Gossip(msgspec.Struct, array_like=True, frozen=True, tag=15):
     updates: list[bytes]
 
 
-class Stranger(msgspec.Struct, array_like=True, frozen=True, tag=16):
+class WrongTarget(msgspec.Struct, array_like=True, frozen=True, tag=16):
     """The response to a ping that was addressed to a different node id."""
 
     sequence: Count
@@ -197,7 +197,7 @@ class Stranger(msgspec.Struct, array_like=True, frozen=True, tag=16):
     updates: list[bytes] = []
 
 
-class Twin(msgspec.Struct, array_like=True, frozen=True, tag=17):
+class IdentityConflict(msgspec.Struct, array_like=True, frozen=True, tag=17):
     """A notice that another process uses the receiver's identity. The receiver checks which started first."""
 
     name: Name
@@ -205,7 +205,7 @@ class Twin(msgspec.Struct, array_like=True, frozen=True, tag=17):
     started: Count
 
 
-class Answer(msgspec.Struct, array_like=True, frozen=True, tag=18):
+class QueryResponse(msgspec.Struct, array_like=True, frozen=True, tag=18):
     """A member's response to a user query. `has_none` marks a response without a result."""
 
     number: Count
@@ -227,7 +227,7 @@ class JoinRequest(msgspec.Struct, array_like=True, frozen=True, tag=21):
     padding: bytes = b""
 
 
-class Holder(msgspec.Struct, array_like=True, frozen=True):
+class IdentityHolder(msgspec.Struct, array_like=True, frozen=True):
     """The process that is believed to be using an identity."""
 
     name: Name
@@ -244,7 +244,7 @@ class JoinAnswer(msgspec.Struct, array_like=True, frozen=True, tag=22):
     nonce: bytes
     mesh_id: str
     alive: bytes
-    holder: Holder | None = None
+    holder: IdentityHolder | None = None
     clock_ms: int = 0
 
 
@@ -257,9 +257,9 @@ class JoinRefusal(msgspec.Struct, array_like=True, frozen=True, tag=23):
     retry: bool
 
 
-Message: TypeAlias = Ping | Ack | PingRequest | Nack | Gossip | Stranger | Twin | Answer
-Joining: TypeAlias = JoinRequest | JoinAnswer | JoinRefusal
-Datagram: TypeAlias = Message | Joining
+Message: TypeAlias = Ping | Ack | PingRequest | Nack | Gossip | WrongTarget | IdentityConflict | QueryResponse
+JoinMessage: TypeAlias = JoinRequest | JoinAnswer | JoinRefusal
+Datagram: TypeAlias = Message | JoinMessage
 
 
 class Entry(msgspec.Struct, array_like=True, frozen=True):
@@ -314,7 +314,7 @@ _decode_update: Callable[[bytes], Update] = msgspec.msgpack.Decoder(Update).deco
 _decode_datagram: Callable[[bytes], Datagram] = msgspec.msgpack.Decoder(Datagram).decode
 
 
-def encode(message: Message | Joining | Update) -> bytes:
+def encode(message: Message | JoinMessage | Update) -> bytes:
     """Encode a message or claim as MessagePack."""
     return _encode(message)
 
@@ -331,7 +331,7 @@ def decode_datagram(raw: bytes) -> Datagram:
 
 def metadata_bytes(tags: Mapping[str, str], programs: Sequence[str]) -> int:
     """Return the encoded size of tags and programs, which counts against METADATA_BYTES."""
-    return len(_encode((without_about(tags), programs)))
+    return len(_encode((user_tags(tags), programs)))
 
 
 def check_size(record: Record) -> None:

@@ -17,10 +17,10 @@ from meshnode.core.host.atomic_files import write_atomic
 
 log = structlog.get_logger("meshnode.membership")
 
-_KEPT = 256  # any one reachable peer is enough to rejoin
+_MAX_PEERS = 256  # any one reachable peer is enough to rejoin
 
 
-class KeptPeer(msgspec.Struct, frozen=True):
+class StoredPeer(msgspec.Struct, frozen=True):
     """A member as stored in the peers file."""
 
     name: str
@@ -30,25 +30,25 @@ class KeptPeer(msgspec.Struct, frozen=True):
 
 class _File(msgspec.Struct, frozen=True):
     mesh_id: str
-    peers: list[KeptPeer]
+    peers: list[StoredPeer]
 
 
-def load_peers(path: Path, mesh_id: str) -> list[KeptPeer]:
+def load_peers(path: Path, mesh_id: str) -> list[StoredPeer]:
     """Load the stored peers. Return none if the file is missing, corrupt or from another mesh."""
     try:
-        kept = msgspec.json.decode(path.read_bytes(), type=_File)
+        stored = msgspec.json.decode(path.read_bytes(), type=_File)
     except FileNotFoundError:
         return []
     except (OSError, *UNDECODABLE) as error:
         log.warning("cannot read the peers file; ignoring it", path=str(path), error=str(error))
         return []
-    return kept.peers if kept.mesh_id == mesh_id else []
+    return stored.peers if stored.mesh_id == mesh_id else []
 
 
-def save_peers(path: Path, mesh_id: str, peers: list[KeptPeer]) -> None:
+def save_peers(path: Path, mesh_id: str, peers: list[StoredPeer]) -> None:
     """Replace the stored peers."""
     try:
-        write_atomic(path, msgspec.json.encode(_File(mesh_id, peers[:_KEPT])), durable=False)
+        write_atomic(path, msgspec.json.encode(_File(mesh_id, peers[:_MAX_PEERS])), durable=False)
     except OSError as error:
         failed_writes.current().report(path, "known peers", error, lambda: save_peers(path, mesh_id, peers))
     else:

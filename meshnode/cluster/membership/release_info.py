@@ -15,13 +15,13 @@ import msgspec
 from consensus.machines.formats import FIRST
 
 TAG = "meshnode.release"
-_SILENT = "0.1.0"  # the release that sends no tag
-_LONGEST = 64
+_UNTAGGED_RELEASE = "0.1.0"  # the release that sends no tag
+_MAX_TAG_LENGTH = 64
 _DIRECT_LINKS = "d"
 NOT_REACHED = "?"  # an external state backend that this node has not reached yet
 
 
-class About(msgspec.Struct, frozen=True):
+class ReleaseInfo(msgspec.Struct, frozen=True):
     """The parsed release tag.
 
     format: the newest supported state machine format. app: the app's digest, if any. home: see `meshnode.mesh.Member`.
@@ -29,14 +29,14 @@ class About(msgspec.Struct, frozen=True):
     reach everyone.
     """
 
-    release: str = _SILENT
+    release: str = _UNTAGGED_RELEASE
     format: int = FIRST
     app: str = ""
     home: str = ""
     slots: int = 0
     direct_links: bool = False
 
-    def within(self, tags: Mapping[str, str]) -> dict[str, str]:
+    def add_to(self, tags: Mapping[str, str]) -> dict[str, str]:
         """Return `tags` with the release tag added."""
         text = f"{self.release} {self.format} {self.app} {self.home} {self.slots or ''}"
         if self.direct_links:
@@ -45,16 +45,18 @@ class About(msgspec.Struct, frozen=True):
 
 
 @lru_cache(maxsize=1024)
-def read_about(text: str) -> About:
+def parse_release_info(text: str) -> ReleaseInfo:
     """Parse a release tag. An empty string gives the defaults."""
-    release, *rest = text.split(" ") if 0 < len(text) <= _LONGEST and text.isprintable() else [""]
+    release, *rest = text.split(" ") if 0 < len(text) <= _MAX_TAG_LENGTH and text.isprintable() else [""]
     known = rest[0] if rest else ""
     understood = int(known) if known.isascii() and known.isdecimal() else FIRST
     app, home, slots = (*rest[1:4], "", "", "")[:3]
     counted = int(slots) if slots.isascii() and slots.isdecimal() else 0
-    return About(release or _SILENT, max(FIRST, understood), app, home, counted, rest[4:5] == [_DIRECT_LINKS])
+    return ReleaseInfo(
+        release or _UNTAGGED_RELEASE, max(FIRST, understood), app, home, counted, rest[4:5] == [_DIRECT_LINKS]
+    )
 
 
-def without_about(tags: Mapping[str, str]) -> Mapping[str, str]:
+def user_tags(tags: Mapping[str, str]) -> Mapping[str, str]:
     """Return only the user-defined tags."""
     return {name: value for name, value in tags.items() if name != TAG} if TAG in tags else tags

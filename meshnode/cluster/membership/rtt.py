@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 _TIMED_MAX = 1024  # pending pings tracked; all are discarded at this limit
 _WEIGHT = 0.2  # weight of the newest sample
-_OUTLIVED = 4  # the previous estimate is capped at this multiple of the newest sample
+_MAX_ESTIMATE_RATIO = 4  # the previous estimate is capped at this multiple of the newest sample
 _CLOCK_S = 0.001  # clock resolution of some event loops, where a fast ack measures as zero
 
 
@@ -17,7 +17,7 @@ class RoundTrips:
     """
 
     def __init__(self, patience_s: float) -> None:
-        self._patience_s = patience_s
+        self._timeout_s = patience_s
         self._sent: dict[int, tuple[str, float]] = {}
         self._seconds: dict[str, float] = {}
 
@@ -30,10 +30,10 @@ class RoundTrips:
     def answered(self, sequence: int, source: str, now: float) -> None:
         """Record an ack, ignoring it unless it comes from the ping's target."""
         target, sent = self._sent.pop(sequence, ("", 0.0))
-        took = now - sent
-        if target == source and took <= self._patience_s:
-            before = min(self._seconds.get(target, took), _OUTLIVED * max(took, _CLOCK_S))
-            self._seconds[target] = took + (1 - _WEIGHT) * (before - took)
+        elapsed = now - sent
+        if target == source and elapsed <= self._timeout_s:
+            before = min(self._seconds.get(target, elapsed), _MAX_ESTIMATE_RATIO * max(elapsed, _CLOCK_S))
+            self._seconds[target] = elapsed + (1 - _WEIGHT) * (before - elapsed)
 
     def forget(self, node_id: str) -> None:
         """Discard the estimate for a removed member."""

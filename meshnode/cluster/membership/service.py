@@ -19,25 +19,25 @@ from typing import Any, Protocol
 import msgspec
 import structlog
 
-from meshnode.cluster.membership.channel_peers import Introductions
-from meshnode.cluster.membership.claim_authority import Authority
+from meshnode.cluster.membership.channel_peers import ChannelPeers
+from meshnode.cluster.membership.claim_authority import ClaimAuthority
 from meshnode.cluster.membership.effects import (
-    Answered,
     Changed,
-    Duplicated,
+    DuplicateIdentity,
     Effect,
     Expelled,
-    Forgotten,
-    Heard,
+    MemberRemoved,
+    QueryAnswered,
     Send,
     SendReliable,
+    UserEventReceived,
 )
-from meshnode.cluster.membership.join import Joining, Refused, answer_join, duplicate, other_mesh, read_answer
+from meshnode.cluster.membership.join import Refused, SeedJoiner, answer_join, duplicate, other_mesh, read_answer
 from meshnode.cluster.membership.messages import (
     Ack,
     Alive,
     Exchange,
-    Holder,
+    IdentityHolder,
     JoinAnswer,
     JoinRefusal,
     JoinRequest,
@@ -51,13 +51,13 @@ from meshnode.cluster.membership.messages import (
     decode_update,
     encode,
 )
-from meshnode.cluster.membership.peers_file import KeptPeer, load_peers, save_peers
-from meshnode.cluster.membership.release_info import TAG, read_about
+from meshnode.cluster.membership.peers_file import StoredPeer, load_peers, save_peers
+from meshnode.cluster.membership.release_info import TAG, parse_release_info
 from meshnode.cluster.membership.rtt import RoundTrips
 from meshnode.cluster.membership.settings import LAN, Settings
 from meshnode.cluster.membership.swim import Swim
-from meshnode.cluster.membership.tcp_transport import Streams
-from meshnode.cluster.membership.udp_transport import Carrier, Datagrams, Dropped, Envelope, Plain
+from meshnode.cluster.membership.tcp_transport import TcpTransport
+from meshnode.cluster.membership.udp_transport import Dropped, Envelope, GossipTransport, PlainEnvelope, UdpTransport
 from meshnode.cluster.membership.user_events import Events
 from meshnode.core.addresses import join_address, split_address
 from meshnode.core.decode_errors import UNDECODABLE
@@ -70,11 +70,11 @@ log = structlog.get_logger("meshnode.membership")
 
 _EXCHANGE_S = 10.0
 _PEERS_S = 5.0  # how long a node without seeds tries its stored peers before continuing alone
-_KEEP_PEERS_S = 10.0
-_ASKING_MAX = 64  # concurrent requests on the coordination channel
+_SAVE_PEERS_S = 10.0
+_IN_FLIGHT_MAX = 64  # concurrent requests on the coordination channel
 
 
-class Ask(Protocol):
+class PeerRequester(Protocol):
     """A function that sends a request to a peer, such as `Dispatch.request`."""
 
     def __call__(self, peer: str, message: Request[R], *, timeout_s: float) -> Awaitable[R]:
@@ -99,7 +99,7 @@ class Membership:
         record: Record,
         bound: socket.socket,
         *,
-        request: Ask,
+        request: PeerRequester,
         introduce: Callable[[Member], None],
         forget: Callable[[Member], None],
         changed: Callable[[MemberChange], None] = lambda _: None,
@@ -108,7 +108,7 @@ class Membership:
         mesh_id: str | None = None,
         settings: Settings = LAN,
         envelope: Envelope | None = None,
-        authority: Authority | None = None,
+        authority: ClaimAuthority | None = None,
         peers_file: Path | None = None,
         rng: random.Random | None = None,
     ) -> None:
@@ -119,7 +119,7 @@ class Membership:
         self._changed = changed
         self._forgotten = forgotten
         self._fail = fail
-        self._envelope = envelope or Plain()
+        self._envelope = envelope or PlainEnvelope()
         self._swim = Swim(record, settings, rng or random.Random(), authority)
         check_size(self._swim.me)  # now with its signature
         self._driver: Driver[Effect] = Driver(
@@ -127,24 +127,24 @@ class Membership:
         )
         self._ticks: Ticks | None = None  # None until started
         stream = bound.type == socket.SOCK_STREAM
-        self._carrier: Carrier = (Streams if stream else Datagrams)(bound, self._on_datagram)
+        self._transport: GossipTransport = (TcpTransport if stream else UdpTransport)(bound, self._on_datagram)
         self._peers_file = peers_file
         self._peers_due = -math.inf
-        self._kept: list[KeptPeer] = []
-        self.events = Events(self._present, self._run)
-        self._joining: Joining | None = None
+        self._stored_peers: list[StoredPeer] = []
+        self.events = Events(self._current_core, self._run)
+        self._joining: SeedJoiner | None = None
         self._joined = mesh_id is not None  # a returning member may accept joins immediately
-        self._duplicate: asyncio.Future[Holder] | None = None
-        self._asking: set[asyncio.Task[None]] = set()
-        self._introductions = Introductions(introduce, forget)
+        self._duplicate: asyncio.Future[IdentityHolder] | None = None
+        self._in_flight: set[asyncio.Task[None]] = set()
+        self._channel_peers = ChannelPeers(introduce, forget)
         self._round_trips = RoundTrips(settings.probe_interval_ticks * settings.tick_s)
-        self._parted: asyncio.Event | None = None
+        self._leave_complete: asyncio.Event | None = None
         self._source = ""  # source address of the datagram being processed
         self._closed = False
 
     async def start(self) -> None:
         """Start receiving and ticking, and publish this node as the first member."""
-        await self._carrier.open()
+        await self._transport.open()
         self._ticks = Ticks(self._settings.tick_s, self._now())
         self._driver.start()
         self._publish(MemberChange(self.me, None))
@@ -159,15 +159,19 @@ class Membership:
         seed, such as no response, a different mesh or a duplicate identity.
         """
         if self.me.slots:
-            self._say(slots=self.me.slots)
-        kept = load_peers(self._peers_file, self.mesh_id) if self._peers_file and self.mesh_id else []
-        tried = list(dict.fromkeys([*seeds, *(peer.address for peer in kept if peer.address != self._swim.me.address)]))
+            self._update_release_info(slots=self.me.slots)
+        stored = load_peers(self._peers_file, self.mesh_id) if self._peers_file and self.mesh_id else []
+        tried = list(
+            dict.fromkeys([*seeds, *(peer.address for peer in stored if peer.address != self._swim.me.address)])
+        )
         entered = False
         if tried:
             record = self._swim.me
-            joining = Joining(self._carrier, self._seal_join, self._enter, record.node_id, record.name, self.mesh_id)
+            joining = SeedJoiner(
+                self._transport, self._seal_join, self._enter, record.node_id, record.name, self.mesh_id
+            )
             joining.expect = expect if self.mesh_id is None else None
-            joining.has_key = not isinstance(self._envelope, Plain)
+            joining.has_key = not isinstance(self._envelope, PlainEnvelope)
             self._joining = joining
             try:
                 entered = await joining.join(tried, timeout_s if seeds else min(timeout_s, _PEERS_S))
@@ -175,13 +179,13 @@ class Membership:
                 if seeds or joining.hopeless:
                     raise
                 # This node is already a member, so it continues and keeps retrying its peers.
-                log.warning("no known peer responds; continuing alone", mesh=self.mesh_id, peers=len(kept))
+                log.warning("no known peer responds; continuing alone", mesh=self.mesh_id, peers=len(stored))
             finally:
                 self._joining = None
         founded = not entered and self.mesh_id is None
         if not entered:
             self.mesh_id = self.mesh_id or uuid.uuid4().hex
-            self._expect(kept)
+            self._expect(stored)
         self._joined = True
         log.info("joined", mesh=self.mesh_id, members=self._swim.statistics()["live"])  # includes this node
         return founded
@@ -190,12 +194,12 @@ class Membership:
         """Announce the leave and wait until it is acknowledged, fully gossiped or timed out."""
         if self._closed or not self._joined:
             return
-        self._parted = asyncio.Event()
-        self._run(self._present().leave())
+        self._leave_complete = asyncio.Event()
+        self._run(self._current_core().leave())
         if self._swim.statistics()["live"] > 1:
             try:
                 async with asyncio.timeout(timeout_s):
-                    await self._parted.wait()
+                    await self._leave_complete.wait()
             except TimeoutError:
                 log.info("timed out announcing the leave to peers", timeout_s=timeout_s)
 
@@ -207,12 +211,12 @@ class Membership:
         await self._driver.stop()
         await self.events.close()
         if self._peers_file is not None and self._joined:
-            self._keep_peers(self._peers_file)
-        for task in list(self._asking):
+            self._save_peers(self._peers_file)
+        for task in list(self._in_flight):
             task.cancel()
-        if self._asking:
-            await asyncio.wait(self._asking)
-        await self._carrier.close()
+        if self._in_flight:
+            await asyncio.wait(self._in_flight)
+        await self._transport.close()
 
     @property
     def me(self) -> Member:
@@ -235,16 +239,16 @@ class Membership:
 
     def statistics(self) -> dict[str, Any]:
         """Return the core's statistics and the transport's sent, received and dropped counters."""
-        return {**self._swim.statistics(), **self._carrier.counters}
+        return {**self._swim.statistics(), **self._transport.counters}
 
     def set_load(self, slots: int, busy: int) -> None:
         """Report this node's total and busy task slots. Safe to call on every change."""
-        self._run(self._present().set_load(slots, busy))
+        self._run(self._current_core().set_load(slots, busy))
 
     def set_tags(self, tags: Mapping[str, str]) -> None:
         """Replace and gossip this node's tags. Raises TooLarge."""
-        said = read_about(self._swim.me.tags.get(TAG, ""))
-        self._describe(tags=said.within(tags))
+        decoded = parse_release_info(self._swim.me.tags.get(TAG, ""))
+        self._describe(tags=decoded.add_to(tags))
 
     def set_programs(self, programs: Iterable[str]) -> None:
         """Replace and gossip the programs this node offers. Raises TooLarge."""
@@ -252,17 +256,17 @@ class Membership:
 
     def set_app(self, version: str) -> None:
         """Gossip this node's app version."""
-        self._say(app=version)
+        self._update_release_info(app=version)
 
     def set_home(self, home: str) -> None:
         """Gossip this node's state backend, in the format of `Member.home`."""
-        self._say(home=home)
+        self._update_release_info(home=home)
 
-    def _say(self, **about: str | int) -> None:
+    def _update_release_info(self, **about: str | int) -> None:
         tags = self._swim.me.tags
-        said = msgspec.structs.replace(read_about(tags.get(TAG, "")), **about)
+        decoded = msgspec.structs.replace(parse_release_info(tags.get(TAG, "")), **about)
         with suppress(TooLarge):  # optional information, omitted if the record is full
-            self._describe(tags=said.within(tags))
+            self._describe(tags=decoded.add_to(tags))
 
     def move(self, host: str) -> None:
         """Advertise a new host with the same ports. Raises TooLarge."""
@@ -271,24 +275,24 @@ class Membership:
         def moved(address: str) -> str:
             return join_address(host, split_address(address)[1])
 
-        channels = {name: f"tcp://{moved(place.removeprefix('tcp://'))}" for name, place in me.channels.items()}
+        channels = {name: f"tcp://{moved(endpoint.removeprefix('tcp://'))}" for name, endpoint in me.channels.items()}
         self._describe(address=moved(me.address), channels=channels)
 
-    def knock(self, node_id: str) -> None:
+    def announce_to(self, node_id: str) -> None:
         """Send our record to a member before connecting to it."""
-        self._run(self._swim.knock(node_id))
+        self._run(self._swim.announce_to(node_id))
 
-    def sign_anew(self) -> None:
+    def refresh_signature(self) -> None:
         """Re-sign and gossip our record, for example after a key rotation."""
-        self._run(self._present().describe())
+        self._run(self._current_core().describe())
 
-    def tell(self, update: bytes) -> None:
+    def submit_claim(self, update: bytes) -> None:
         """Apply and gossip an encoded claim supplied by an operator."""
-        self._run(self._present().hear(update))
+        self._run(self._current_core().submit_claim(update))
 
-    def doubt(self, node_id: str) -> None:
+    def probe_on_hint(self, node_id: str) -> None:
         """Probe a member immediately after an external hint that it has failed."""
-        self._run(self._present().doubt(node_id))
+        self._run(self._current_core().probe_on_hint(node_id))
 
     def answer_push_pull(self, message: PushPull, caller: Caller) -> Exchange:
         """Respond to a state exchange. Raises JoinError for another mesh, InvalidInput if malformed."""
@@ -297,10 +301,10 @@ class Membership:
         if message.mesh_id != self.mesh_id:
             raise JoinError(other_mesh(self.mesh_id, message.mesh_id))
         try:
-            said = decode_update(message.exchange.source)
-            if not isinstance(said, Alive) or said.record.node_id != caller.peer:
+            decoded = decode_update(message.exchange.source)
+            if not isinstance(decoded, Alive) or decoded.record.node_id != caller.peer:
                 raise InvalidInput(f"a state exchange from {caller.peer} must carry its own record")
-            answer, effects = self._present().answer_exchange(message.exchange)
+            answer, effects = self._current_core().answer_exchange(message.exchange)
         except (msgspec.MsgspecError, ValueError) as error:
             raise InvalidInput(f"state exchange: {error}") from None
         self._run(effects)
@@ -318,39 +322,39 @@ class Membership:
         """Advance the core by the elapsed time. The driver calls this when a timer is due."""
         swim, ticks = self._swim, self._ticks
         effects = swim.tick(ticks.passed(self._now(), swim.rest())) if ticks is not None else []
-        self._look_whether_parted()
+        self._check_leave_complete()
         if self._peers_file is not None and self._joined:
             now = self._now()
             if now >= self._peers_due:
-                self._peers_due = now + _KEEP_PEERS_S
-                self._keep_peers(self._peers_file)
+                self._peers_due = now + _SAVE_PEERS_S
+                self._save_peers(self._peers_file)
         return effects
 
-    def _look_whether_parted(self) -> None:
-        if self._parted is not None and self._swim.parted:
-            self._parted.set()
+    def _check_leave_complete(self) -> None:
+        if self._leave_complete is not None and self._swim.leave_complete:
+            self._leave_complete.set()
 
-    def _expect(self, kept: Iterable[KeptPeer]) -> None:
-        for peer in kept:
+    def _expect(self, stored: Iterable[StoredPeer]) -> None:
+        for peer in stored:
             with suppress(ValueError):  # the file was edited, or written by another version
-                self._run(self._present().expect(bytes.fromhex(peer.alive)))
+                self._run(self._current_core().expect(bytes.fromhex(peer.alive)))
 
-    def _keep_peers(self, path: Path) -> None:
+    def _save_peers(self, path: Path) -> None:
         me = self._swim.me.node_id
         # Live members first, because the list is truncated.
         members = sorted(self._swim.members(), key=lambda member: member.state)
-        kept = [
-            KeptPeer(member.name, member.address, self._swim.alive(member.node_id).hex())
+        stored = [
+            StoredPeer(member.name, member.address, self._swim.alive(member.node_id).hex())
             for member in members
             if member.node_id != me and member.state != "left"
         ]
-        if self.mesh_id is not None and kept != self._kept:
-            self._kept = kept
-            save_peers(path, self.mesh_id, kept)
+        if self.mesh_id is not None and stored != self._stored_peers:
+            self._stored_peers = stored
+            save_peers(path, self.mesh_id, stored)
 
     # Effects.
 
-    def _present(self) -> Swim:
+    def _current_core(self) -> Swim:
         """Return the core advanced to the current time. Use this before any call that may set a timer."""
         if not self._closed and (due := self.tick()):
             self._driver.run(due)
@@ -370,62 +374,62 @@ class Membership:
                 # Do not bind a ping to a node id, so that a different node at that address can respond.
                 self._send(effect.address, effect.message, "" if isinstance(effect.message, Ping) else effect.peer)
             case SendReliable():
-                self._ask(effect.peer, effect.message)
+                self._start_request(effect.peer, effect.message)
             case Changed():
                 self._publish(effect.change)
-            case Forgotten():
-                self._introductions.part(effect.node_id)
+            case MemberRemoved():
+                self._channel_peers.unregister(effect.node_id)
                 self._forgotten(effect.node_id)
                 self._round_trips.forget(effect.node_id)
             case Expelled():
                 self._fail(JoinError("the mesh's certificate authority has revoked this node; it must not run here"))
-            case Duplicated():
+            case DuplicateIdentity():
                 self._stop_as_duplicate(effect.holder)
-            case Heard():
-                self.events.heard(effect.shout)
-            case Answered():
-                self.events.answered(effect)
+            case UserEventReceived():
+                self.events.dispatch(effect.shout)
+            case QueryAnswered():
+                self.events.on_response(effect)
 
     def _send(self, address: str, message: Message, peer: str) -> None:
         if self.mesh_id is not None:
-            self._carrier.send(address, self._envelope.seal(encode(message), self.mesh_id, peer, address))
+            self._transport.send(address, self._envelope.seal(encode(message), self.mesh_id, peer, address))
 
     def _publish(self, change: MemberChange) -> None:
         member = change.member
         if member.node_id != self._swim.me.node_id:
             if member.state in ("alive", "suspect"):
                 record = self._swim.record(member.node_id)
-                if member.address != self._source and self._introductions.is_new(member, record):
+                if member.address != self._source and self._channel_peers.is_new(member, record):
                     self._envelope.moved(member.address)
-                self._introductions.take(member, record)
+                self._channel_peers.register(member, record)
             else:
-                self._introductions.part(member.node_id)
+                self._channel_peers.unregister(member.node_id)
         self._changed(change)
 
-    def _ask(self, peer: str, message: Exchange | Ping) -> None:
-        if self.mesh_id is None or len(self._asking) >= _ASKING_MAX or self._closed:
+    def _start_request(self, peer: str, message: Exchange | Ping) -> None:
+        if self.mesh_id is None or len(self._in_flight) >= _IN_FLIGHT_MAX or self._closed:
             return
-        task = asyncio.get_running_loop().create_task(self._asked(peer, message, self.mesh_id))
-        self._asking.add(task)
-        task.add_done_callback(self._asking.discard)
+        task = asyncio.get_running_loop().create_task(self._run_request(peer, message, self.mesh_id))
+        self._in_flight.add(task)
+        task.add_done_callback(self._in_flight.discard)
 
-    async def _asked(self, peer: str, message: Exchange | Ping, mesh_id: str) -> None:
+    async def _run_request(self, peer: str, message: Exchange | Ping, mesh_id: str) -> None:
         try:
             if isinstance(message, Exchange):
                 await self._exchange(peer, message, mesh_id)
                 return
             timeout_s = self._settings.probe_interval_ticks * self._settings.tick_s
             ack = await self._request(peer, Reach(message), timeout_s=timeout_s)
-            self._run(self._present().step(ack, ""))
+            self._run(self._current_core().step(ack, ""))
         except MeshError as error:
             # No retry needed: the probe times out, and the next exchange picks another peer.
             log.debug("membership request failed", peer=peer, asked=type(message).__name__, error=str(error))
 
     async def _exchange(self, peer: str, half: Exchange, mesh_id: str) -> None:
         answer = await self._request(peer, PushPull(mesh_id, half), timeout_s=_EXCHANGE_S)
-        self._run(self._present().finish_exchange(peer, answer))
+        self._run(self._current_core().finish_exchange(peer, answer))
 
-    def _stop_as_duplicate(self, holder: Holder) -> None:
+    def _stop_as_duplicate(self, holder: IdentityHolder) -> None:
         if self._duplicate is not None:
             if not self._duplicate.done():
                 self._duplicate.set_result(holder)
@@ -441,7 +445,7 @@ class Membership:
 
     def _describe(self, **changes: Any) -> None:
         check_size(msgspec.structs.replace(self._swim.me, **changes))
-        self._run(self._present().describe(**changes))
+        self._run(self._current_core().describe(**changes))
 
     # Incoming datagrams.
 
@@ -450,27 +454,27 @@ class Membership:
             body, without_mesh = self._envelope.open(datagram, self.mesh_id, source)
             message = decode_datagram(body)
         except Dropped as reason:
-            self._carrier.counters[f"dropped_{reason}"] += 1
+            self._transport.counters[f"dropped_{reason}"] += 1
             return
         except UNDECODABLE:
-            self._carrier.counters["dropped_malformed"] += 1
+            self._transport.counters["dropped_malformed"] += 1
             return
         match message:
             case JoinRequest():
                 self._answer_join(message, source, len(datagram))
             case JoinAnswer() | JoinRefusal():
                 if self._joining is not None:
-                    self._joining.answered(message)
+                    self._joining.on_response(message)
             case _:
                 if without_mesh:
-                    self._carrier.counters["dropped_malformed"] += 1
+                    self._transport.counters["dropped_malformed"] += 1
                     return
                 if isinstance(message, Ack):
                     self._round_trips.answered(message.sequence, message.source, self._now())
                 self._source = source
-                self._run(self._present().step(message, source))
+                self._run(self._current_core().step(message, source))
                 self._source = ""
-                self._look_whether_parted()
+                self._check_leave_complete()
 
     # Sending and handling join requests.
 
@@ -485,9 +489,9 @@ class Membership:
         if isinstance(answer, JoinAnswer) and len(datagram) > length:
             datagram = self._seal_join(msgspec.structs.replace(answer, holder=None), source)
         if len(datagram) > length:
-            self._carrier.counters["dropped_unpadded_join"] += 1
+            self._transport.counters["dropped_unpadded_join"] += 1
             return
-        self._carrier.send(source, datagram)
+        self._transport.send(source, datagram)
 
     async def _enter(self, answer: JoinAnswer) -> None:
         seed = read_answer(answer, self.mesh_id)
@@ -495,22 +499,22 @@ class Membership:
         try:
             if answer.holder is not None:
                 await self._check_holder(answer.holder)
-            self._run(self._present().meet(answer.alive))
+            self._run(self._current_core().meet(answer.alive))
             await self._exchange(seed.node_id, self._swim.offer(), answer.mesh_id)
         except BaseException:
             self.mesh_id = before
             raise
 
-    async def _check_holder(self, holder: Holder) -> None:
+    async def _check_holder(self, holder: IdentityHolder) -> None:
         me = self._swim.me
         if holder.address == me.address or holder.started == me.started:
             return  # this process, or a previous run at the same address
         self._duplicate = asyncio.get_running_loop().create_future()
         try:
-            patience_s = self._settings.probe_timeout_ticks * self._settings.tick_s
+            probe_timeout_s = self._settings.probe_timeout_ticks * self._settings.tick_s
             for _ in range(2):
-                self._run(self._present().identify(holder))
-                await asyncio.wait([self._duplicate], timeout=patience_s / 2)
+                self._run(self._current_core().identify(holder))
+                await asyncio.wait([self._duplicate], timeout=probe_timeout_s / 2)
                 if self._duplicate.done():
                     raise Refused(duplicate(me.node_id, self._duplicate.result()), final=True)
         finally:

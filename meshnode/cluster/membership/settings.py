@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from meshnode.mesh import MemberState, Role
 
-CLIENTS_LESS = 12  # clients are retained for this many times less than nodes
+CLIENT_RETENTION_DIVISOR = 12  # clients are retained for this many times less than nodes
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
@@ -48,14 +48,14 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     left_kept_ticks: int
     load_interval_ticks: int
 
-    def kept_ticks(self, state: MemberState, role: Role) -> int | None:
+    def retention_ticks(self, state: MemberState, role: Role) -> int | None:
         """Return how long a member in this state is retained, or None for no limit.
 
         Clients are removed sooner. Every CLI command that joins is one, so there may be thousands a day, and each
         joiner would have to verify them all. After a few minutes no stale claim about a client is still circulating.
         """
-        kept = {"dead": self.dead_kept_ticks, "left": self.left_kept_ticks}.get(state)
-        return kept if kept is None or role == "node" else kept // CLIENTS_LESS
+        retention = {"dead": self.dead_kept_ticks, "left": self.left_kept_ticks}.get(state)
+        return retention if retention is None or role == "node" else retention // CLIENT_RETENTION_DIVISOR
 
 
 LAN = Settings(

@@ -62,7 +62,7 @@ def suspicion_ticks(settings: Settings, members: int) -> tuple[int, int]:
     return round(shortest), round(shortest * settings.suspicion_max_factor)
 
 
-def doubts_before_all_are_told(settings: Settings, members: int) -> int:
+def reprobes_before_suspicion(settings: Settings, members: int) -> int:
     """Return how many more times to probe an unresponsive member before gossiping a suspicion."""
     if members <= settings.buddies + 1 or not settings.buddies:
         return 0  # a small mesh would involve every member anyway

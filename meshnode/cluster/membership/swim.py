@@ -58,32 +58,32 @@ from collections.abc import Callable, Iterable
 
 import msgspec
 
-from meshnode.cluster.membership.claim_authority import Authority, Unsigned
-from meshnode.cluster.membership.effects import Answered, Effect, Send, SendReliable
+from meshnode.cluster.membership.claim_authority import ClaimAuthority, UnsignedAuthority
+from meshnode.cluster.membership.effects import Effect, QueryAnswered, Send, SendReliable
 from meshnode.cluster.membership.failure_detector import ROOM, Prober
-from meshnode.cluster.membership.local_health import Health
-from meshnode.cluster.membership.member_table import Known
-from meshnode.cluster.membership.member_view import Beliefs
+from meshnode.cluster.membership.local_health import LocalHealth
+from meshnode.cluster.membership.member_table import MemberEntry
+from meshnode.cluster.membership.member_view import MemberView
 from meshnode.cluster.membership.messages import (
     DATAGRAM_BYTES,
     NO_LOAD,
     SEAL_BYTES,
     Ack,
     Alive,
-    Answer,
     Dead,
     Entry,
     Exchange,
     Gossip,
-    Holder,
+    IdentityConflict,
+    IdentityHolder,
     Message,
     Nack,
     Ping,
     PingRequest,
+    QueryResponse,
     Record,
-    Shout,
-    Stranger,
-    Twin,
+    UserEvent,
+    WrongTarget,
     decode_update,
     encode,
 )
@@ -97,26 +97,28 @@ _PING_BYTES = 90  # size of a ping without updates
 _REAP_TICKS = 600
 #: One change per this many members is normal churn that gossip will deliver. It does not speed up state exchanges, each
 #: of which opens a connection.
-_GOSSIPED = 32
+_CHURN_DIVISOR = 32
 #: From this mesh size, loads change constantly, so they are piggybacked instead of triggering gossip rounds.
-_LOADS = 50
+_LOAD_GOSSIP_MAX_MEMBERS = 50
 UNSENT_MAX = 256  # query responses buffered until their requester is known
-_TOLD_MIN = 3  # acks of a leave that suffice for it to spread
+_LEAVE_ACKS_MIN = 3  # acks of a leave that suffice for it to spread
 
 
 class Swim:
     """One member's view of the mesh. `me` is its own record; every method returns the effects to carry out."""
 
-    def __init__(self, me: Record, settings: Settings, rng: random.Random, authority: Authority | None = None) -> None:
+    def __init__(
+        self, me: Record, settings: Settings, rng: random.Random, authority: ClaimAuthority | None = None
+    ) -> None:
         self.settings = settings
         self._rng = rng
         self._out: list[Effect] = []
         self._timers = Timers()
-        self.health = Health(settings.health_max, settings.probe_interval_ticks)
-        self._beliefs = Beliefs(me, settings, authority or Unsigned(), self._timers, self.health, self._out)
-        self._prober = Prober(self._beliefs, settings, self._timers, self.health, rng, self._out)
-        self._shouts = me.started
-        self._unsent: list[tuple[int, str, Answer]] = []  # (deadline, requester, response)
+        self.health = LocalHealth(settings.health_max, settings.probe_interval_ticks)
+        self._view = MemberView(me, settings, authority or UnsignedAuthority(), self._timers, self.health, self._out)
+        self._prober = Prober(self._view, settings, self._timers, self.health, rng, self._out)
+        self._event_number = me.started
+        self._unsent: list[tuple[int, str, QueryResponse]] = []  # (deadline, requester, response)
         self._entering = 0  # tick until which a joiner delays probing while it awaits the seed's table
         self.received = 0
         # Add jitter so that nodes started together do not act in lockstep.
@@ -131,98 +133,98 @@ class Swim:
     @property
     def me(self) -> Record:
         """This node's own record, at its present incarnation."""
-        return self._beliefs.me.record
+        return self._view.me.record
 
     def member(self, node_id: str) -> Member | None:
         """Return this node's view of a member."""
-        known = self._beliefs.table.get(node_id)
+        known = self._view.table.get(node_id)
         return known.member() if known is not None else None
 
     def record(self, node_id: str) -> Record | None:
         """Return a member's latest record."""
-        known = self._beliefs.table.get(node_id)
+        known = self._view.table.get(node_id)
         return known.record if known is not None else None
 
     def is_revoked(self, node_id: str) -> bool:
         """Whether the certificate authority is known to have revoked this node."""
-        return bool(self._beliefs.revocation(node_id))
+        return bool(self._view.revocation(node_id))
 
     def members(self) -> list[Member]:
         """Return all known members, including this node, sorted by name."""
-        members = [known.member() for known in self._beliefs.table]
+        members = [known.member() for known in self._view.table]
         return sorted(members, key=lambda member: (member.name, member.node_id))
 
     def statistics(self) -> dict[str, int]:
         """Return counters and sizes for status output and metrics."""
         return {
-            "members": len(self._beliefs.table),
-            "live": self._beliefs.table.live + 1,
+            "members": len(self._view.table),
+            "live": self._view.table.live + 1,
             "health": self.health.score,
-            "queued": len(self._beliefs.broadcasts),
+            "queued": len(self._view.broadcasts),
             "received": self.received,
-            "claims_refused": self._beliefs.refused,
-            "refuted": self._beliefs.refuted,
+            "claims_refused": self._view.refused,
+            "refuted": self._view.refuted,
         }
 
     @property
-    def parted(self) -> bool:
+    def leave_complete(self) -> bool:
         """Whether a leaving node may stop.
 
         True once the broadcast queues are empty, or enough peers have acknowledged the leave and no user event is
         pending.
         """
-        waiting, told = self._beliefs.broadcasts, self._prober.told
+        waiting, told = self._view.broadcasts, self._prober.leave_acks
         if not len(waiting):
             return True
-        return not len(waiting.shouts) and (len(told) >= _TOLD_MIN or told >= self._beliefs.table.live_ids())
+        return not len(waiting.user_events) and (len(told) >= _LEAVE_ACKS_MIN or told >= self._view.table.live_ids())
 
     def tick(self, ticks: int = 1) -> list[Effect]:
         """Advance time by `ticks`."""
         self._timers.tick(ticks)
-        return self._take()
+        return self._drain_effects()
 
     def rest(self) -> int:
         """Return the number of ticks until the next timer is due."""
-        return self._timers.rest()
+        return self._timers.ticks_until_due()
 
     def step(self, message: Message, source: str) -> list[Effect]:
         """Handle a datagram from the address `source`."""
         self.received += 1
-        beliefs, prober = self._beliefs, self._prober
-        beliefs.addressed = False
+        view, prober = self._view, self._prober
+        view.addressed = False
         match message:
             case Ping():
                 self._learn(message.updates)
-                beliefs.hear_load(message.source, message.load)
+                view.apply_load(message.source, message.load)
                 self._answer(message, source)
             case Ack():
                 self._learn(message.updates)
-                beliefs.hear_load(message.source, message.load)
+                view.apply_load(message.source, message.load)
                 prober.on_ack(message)
             case Gossip():
                 self._learn(message.updates)
-                if beliefs.addressed:
+                if view.addressed:
                     # Refute a claim about this node without waiting for the next round.
-                    self._out.append(Send(source, Gossip(self.me.node_id, [beliefs.me.alive]), message.source))
+                    self._out.append(Send(source, Gossip(self.me.node_id, [view.me.alive]), message.source))
             case PingRequest():
                 self._learn(message.updates)
                 prober.on_request(message, source)
             case Nack():
                 prober.on_nack(message)
-            case Stranger():
+            case WrongTarget():
                 self._learn(message.updates)
                 prober.on_stranger(message.sequence, source)
-            case Twin():
+            case IdentityConflict():
                 if message.address != self.me.address:
-                    prober.identify(Holder(message.name, message.address, message.started), joining=False)
-            case Answer():
+                    prober.identify(IdentityHolder(message.name, message.address, message.started), joining=False)
+            case QueryResponse():
                 payload = None if message.has_none else message.payload
-                self._out.append(Answered(message.number, message.source, payload))
-        return self._take()
+                self._out.append(QueryAnswered(message.number, message.source, payload))
+        return self._drain_effects()
 
     def reached(self, ping: Ping) -> Ack:
         """Build the ack for a ping received on the coordination channel."""
-        return Ack(ping.sequence, self.me.node_id, self.me.started, self._beliefs.me.load, [self._beliefs.me.alive])
+        return Ack(ping.sequence, self.me.node_id, self.me.started, self._view.me.load, [self._view.me.alive])
 
     def meet(self, alive: bytes) -> list[Effect]:
         """Apply a seed's record (an encoded Alive).
@@ -230,8 +232,8 @@ class Swim:
         Probing pauses until the seed sends its table; otherwise every joiner would suspect a busy seed.
         """
         self._entering = self._timers.now + self.settings.push_pull_interval_ticks
-        self._beliefs.learn(alive)
-        return self._take()
+        self._view.learn(alive)
+        return self._drain_effects()
 
     def offer(self) -> Exchange:
         """Build the request that opens a state exchange."""
@@ -239,146 +241,146 @@ class Swim:
 
     def answer_exchange(self, exchange: Exchange) -> tuple[Exchange, list[Effect]]:
         """Merge a peer's state exchange and return the response. Raises ValueError on malformed digests."""
-        beliefs = self._beliefs
-        self._hear(exchange)
+        view = self._view
+        self._merge_sender(exchange)
         for entry in exchange.entries:
-            beliefs.merge(entry)
+            view.merge(entry)
         if not exchange.digests:
-            return Exchange(beliefs.me.alive, beliefs.me.load), self._take()
-        differing = beliefs.table.differing(exchange.digests)
-        entries = beliefs.revocation_entries(exchange.revocations_digest)
-        entries += [beliefs.entry(known) for known in beliefs.table.within(differing)]
+            return Exchange(view.me.alive, view.me.load), self._drain_effects()
+        differing = view.table.differing(exchange.digests)
+        entries = view.revocation_entries(exchange.revocations_digest)
+        entries += [view.entry(known) for known in view.table.within(differing)]
         response = Exchange(
-            beliefs.me.alive,
-            beliefs.me.load,
+            view.me.alive,
+            view.me.load,
             entries=entries,
             wanted=bytes(differing),
-            revocations_digest=beliefs.revocations_digest(),
+            revocations_digest=view.revocations_digest(),
         )
-        return response, self._take()
+        return response, self._drain_effects()
 
     def finish_exchange(self, peer: str, answer: Exchange) -> list[Effect]:
         """Merge the response to our state exchange, then send the entries that the peer lacks."""
-        beliefs = self._beliefs
+        view = self._view
         self._entering = 0
-        known = beliefs.changes
-        self._hear(answer)
+        known = view.changes
+        self._merge_sender(answer)
         theirs = {(entry.alive, entry.claim) for entry in answer.entries}
         for entry in answer.entries:
-            beliefs.merge(entry)
-        if beliefs.changes - known > beliefs.table.live // _GOSSIPED:
+            view.merge(entry)
+        if view.changes - known > view.table.live // _CHURN_DIVISOR:
             # Many changes suggest more to come, as after joins or a partition, so exchange again soon.
             self._exchange_pause = min(self._exchange_pause, self.settings.push_pull_min_ticks)
-        ours = beliefs.table.within(answer.wanted)
-        lacking = [beliefs.entry(known) for known in ours if (known.alive, known.claim) not in theirs]
+        ours = view.table.within(answer.wanted)
+        lacking = [view.entry(known) for known in ours if (known.alive, known.claim) not in theirs]
         if answer.revocations_digest is not None:
-            lacking += beliefs.revocation_entries(answer.revocations_digest)
+            lacking += view.revocation_entries(answer.revocations_digest)
         if lacking:
-            self._out.append(SendReliable(peer, Exchange(beliefs.me.alive, beliefs.me.load, entries=lacking)))
-        return self._take()
+            self._out.append(SendReliable(peer, Exchange(view.me.alive, view.me.load, entries=lacking)))
+        return self._drain_effects()
 
-    def _hear(self, exchange: Exchange) -> None:
-        self._beliefs.merge(Entry(exchange.source, b"", 0, exchange.load))
+    def _merge_sender(self, exchange: Exchange) -> None:
+        self._view.merge(Entry(exchange.source, b"", 0, exchange.load))
 
-    def identify(self, holder: Holder) -> list[Effect]:
+    def identify(self, holder: IdentityHolder) -> list[Effect]:
         """Check before joining whether another process uses our identity. If so, `DuplicateIdentity` follows."""
         self._prober.identify(holder, joining=True)
-        return self._take()
+        return self._drain_effects()
 
-    def doubt(self, node_id: str) -> list[Effect]:
+    def probe_on_hint(self, node_id: str) -> list[Effect]:
         """Probe a member immediately after an external failure hint, such as a broken connection."""
-        known = self._beliefs.table.get(node_id)
+        known = self._view.table.get(node_id)
         if known is not None and known.position >= 0:
-            self._prober.doubt(known)
-        return self._take()
+            self._prober.probe_on_hint(known)
+        return self._drain_effects()
 
-    def hear(self, update: bytes) -> list[Effect]:
+    def submit_claim(self, update: bytes) -> list[Effect]:
         """Apply and gossip a claim received out of band."""
-        self._beliefs.learn(update)
-        return self._take()
+        self._view.learn(update)
+        return self._drain_effects()
 
-    def knock(self, node_id: str) -> list[Effect]:
+    def announce_to(self, node_id: str) -> list[Effect]:
         """Send our record to a member before connecting, since it may not know us yet."""
-        known = self._beliefs.table.get(node_id)
-        if known is not None and known is not self._beliefs.me:
-            hello = Gossip(self.me.node_id, [self._beliefs.me.alive])
+        known = self._view.table.get(node_id)
+        if known is not None and known is not self._view.me:
+            hello = Gossip(self.me.node_id, [self._view.me.alive])
             self._out.append(Send(known.record.address, hello, node_id))
-        return self._take()
+        return self._drain_effects()
 
     def describe(self, **changes: object) -> list[Effect]:
         """Update, re-sign and gossip our record."""
         record = msgspec.structs.replace(self.me, **changes)
-        self._beliefs.declare(record, above=self.me.incarnation)
-        return self._take()
+        self._view.declare(record, above=self.me.incarnation)
+        return self._drain_effects()
 
     def set_load(self, slots: int, busy: int) -> list[Effect]:
         """Report this node's total and busy task slots."""
-        self._beliefs.set_load(slots, busy)
-        return self._take()
+        self._view.set_load(slots, busy)
+        return self._drain_effects()
 
-    def shout(self, name: str, payload: bytes, *, asks: bool = False) -> tuple[int | None, list[Effect]]:
+    def broadcast_event(self, name: str, payload: bytes, *, asks: bool = False) -> tuple[int | None, list[Effect]]:
         """Broadcast a user event or query, also to this node. Return its number, or None if the queue is full."""
-        self._shouts += 1
-        shout = Shout(self.me.node_id, self._shouts, name, payload, asks, counts=asks)
-        accepted = self._beliefs.shout(shout)
-        return (self._shouts if accepted else None), self._take()
+        self._event_number += 1
+        event = UserEvent(self.me.node_id, self._event_number, name, payload, asks, counts=asks)
+        accepted = self._view.broadcast_event(event)
+        return (self._event_number if accepted else None), self._drain_effects()
 
-    def answer(self, query: Shout, payload: bytes | None) -> list[Effect]:
+    def answer(self, query: UserEvent, payload: bytes | None) -> list[Effect]:
         """Respond to a query; a `payload` of None means no result.
 
         The response is buffered if the requester has just joined and is not yet known to be alive.
         """
         me = self.me.node_id
         if query.origin == me:
-            self._out.append(Answered(query.number, me, payload))
+            self._out.append(QueryAnswered(query.number, me, payload))
         elif payload is not None or query.counts:
             until = self._timers.now + self.settings.push_pull_interval_ticks  # allows for one state exchange
-            answer = Answer(query.number, me, payload or b"", has_none=payload is None)
+            answer = QueryResponse(query.number, me, payload or b"", has_none=payload is None)
             self._unsent.append((until, query.origin, answer))
-        return self._take()
+        return self._drain_effects()
 
     def expect(self, alive: bytes) -> list[Effect]:
         """Restore a member known before a restart. It is marked dead and retried until it responds."""
-        said = decode_update(alive)
-        if isinstance(said, Alive) and self._beliefs.table.get(said.record.node_id) is None:
-            dead = Dead(said.record.node_id, said.record.incarnation, self.me.node_id)
-            self._beliefs.merge(Entry(alive, encode(self._beliefs.sign(dead)), 0, NO_LOAD))
-        return self._take()
+        decoded = decode_update(alive)
+        if isinstance(decoded, Alive) and self._view.table.get(decoded.record.node_id) is None:
+            dead = Dead(decoded.record.node_id, decoded.record.incarnation, self.me.node_id)
+            self._view.merge(Entry(alive, encode(self._view.sign(dead)), 0, NO_LOAD))
+        return self._drain_effects()
 
     def alive(self, node_id: str) -> bytes:
         """Return a member's encoded record as received."""
-        known = self._beliefs.table.get(node_id)
+        known = self._view.table.get(node_id)
         return known.alive if known is not None else b""
 
     def leave(self) -> list[Effect]:
         """Announce that this node is leaving. Keep ticking until `leave_complete`."""
-        if not self._beliefs.leaving:
-            self._beliefs.leave()
-            self._part()
-        return self._take()
+        if not self._view.leaving:
+            self._view.leave()
+            self._announce_leave()
+        return self._drain_effects()
 
-    def _part(self) -> None:
-        for known in self._beliefs.table.sample(self._rng, 2 * self.settings.gossip_fanout):
-            if known.record.node_id not in self._prober.told:
-                self._prober.part(known)
-        self._timers.after(self.settings.probe_timeout_ticks, self._part)
+    def _announce_leave(self) -> None:
+        for known in self._view.table.sample(self._rng, 2 * self.settings.gossip_fanout):
+            if known.record.node_id not in self._prober.leave_acks:
+                self._prober.announce_leave(known)
+        self._timers.after(self.settings.probe_timeout_ticks, self._announce_leave)
 
     def _send_answers(self) -> None:
         """Send buffered responses to requesters that are now known. Each is sent twice, as there are no acks."""
         answers, self._unsent = self._unsent, []
-        for until, asker, answer in answers:
-            known = self._beliefs.table.get(asker)
+        for until, requester, answer in answers:
+            known = self._view.table.get(requester)
             if known is not None and known.position >= 0:
-                send = Send(known.record.address, answer, asker)
+                send = Send(known.record.address, answer, requester)
                 self._out.append(send)
                 self._timers.after(self.settings.gossip_interval_ticks, self._out.append, send)
             elif self._timers.now < until and len(self._unsent) < UNSENT_MAX:
-                self._unsent.append((until, asker, answer))
+                self._unsent.append((until, requester, answer))
 
-    def _take(self) -> list[Effect]:
+    def _drain_effects(self) -> list[Effect]:
         if self._unsent:
             self._send_answers()
-        if not self._gossips and self._has_news():
+        if not self._gossips and self._has_updates():
             self._gossips = True
             self._soon(self._gossip, self.settings.gossip_interval_ticks)
         effects = self._out.copy()
@@ -387,22 +389,22 @@ class Swim:
 
     def _learn(self, updates: list[bytes]) -> None:
         for update in updates:
-            self._beliefs.learn(update)
+            self._view.learn(update)
 
     def _answer(self, ping: Ping, source: str) -> None:
-        beliefs = self._beliefs
-        me = beliefs.me
+        view = self._view
+        me = view.me
         if ping.target != me.record.node_id:
-            self._out.append(Send(source, Stranger(ping.sequence, me.record.node_id, [me.alive])))
+            self._out.append(Send(source, WrongTarget(ping.sequence, me.record.node_id, [me.alive])))
             return
-        first = [me.alive] if beliefs.addressed else []
-        sender = beliefs.table.get(ping.source)
-        if revocation := beliefs.revocation(ping.source):
+        first = [me.alive] if view.addressed else []
+        sender = view.table.get(ping.source)
+        if revocation := view.revocation(ping.source):
             first.insert(0, revocation)  # the sender stops when it receives this
         elif sender is not None and sender.claim and sender is not me and self.settings.buddies:
             first.append(sender.claim)
         if sender is not None and sender.record.address == source:
-            updates = beliefs.broadcasts.take(ROOM, beliefs.retransmissions, *first)
+            updates = view.broadcasts.take(ROOM, view.retransmissions, *first)
         else:
             # The source may be spoofed, so limit amplification to three times (RFC 9000 §8.1).
             room = 3 * (_PING_BYTES + sum(map(len, ping.updates)))
@@ -410,7 +412,7 @@ class Swim:
             if sender is not None and sender is not me and ping.load[0] < sender.record.started:
                 # The sender is older than the known holder of its identity and gets no gossip, so report the conflict
                 # directly. Load versions begin at the process start time.
-                twin = Twin(sender.record.name, sender.record.address, sender.record.started)
+                twin = IdentityConflict(sender.record.name, sender.record.address, sender.record.started)
                 if len(encode(twin)) <= room:
                     self._out.append(Send(source, twin))
         ack = Ack(ping.sequence, me.record.node_id, me.record.started, me.load, updates)
@@ -419,31 +421,31 @@ class Swim:
     def _probe(self) -> None:
         if self._timers.now < self._entering:
             self._soon(self._probe, self.settings.probe_interval_ticks)
-        elif not self._beliefs.leaving:
+        elif not self._view.leaving:
             self._timers.after(self._prober.probe_next(), self._probe)
 
-    def _has_news(self) -> bool:
-        broadcasts = self._beliefs.broadcasts
-        return broadcasts.are_urgent or (len(broadcasts) > 0 and self._beliefs.table.live < _LOADS)
+    def _has_updates(self) -> bool:
+        broadcasts = self._view.broadcasts
+        return broadcasts.are_urgent or (len(broadcasts) > 0 and self._view.table.live < _LOAD_GOSSIP_MAX_MEMBERS)
 
     def _gossip(self) -> None:
-        self._gossips = self._has_news()
+        self._gossips = self._has_updates()
         if self._gossips:
             self._timers.after(self.settings.gossip_interval_ticks * self.health.gossip_pause, self._gossip)
-            self._gossip_to(self._beliefs.table.sample(self._rng, self.settings.gossip_fanout))
+            self._gossip_to(self._view.table.sample(self._rng, self.settings.gossip_fanout))
 
-    def _gossip_to(self, members: Iterable[Known]) -> None:
-        beliefs = self._beliefs
+    def _gossip_to(self, members: Iterable[MemberEntry]) -> None:
+        view = self._view
         for known in members:
             told = (known.claim,) if known.claim and self.settings.buddies else ()
-            updates = beliefs.broadcasts.take(_GOSSIP_ROOM, beliefs.retransmissions, *told)
+            updates = view.broadcasts.take(_GOSSIP_ROOM, view.retransmissions, *told)
             if updates:
                 gossip = Gossip(self.me.node_id, updates)
                 self._out.append(Send(known.record.address, gossip, known.record.node_id))
 
     def _exchange(self) -> None:
-        if not self._beliefs.leaving:
-            for known in self._beliefs.table.sample(self._rng, 1):
+        if not self._view.leaving:
+            for known in self._view.table.sample(self._rng, 1):
                 self._out.append(SendReliable(known.record.node_id, self.offer()))
         self._exchange_pause = backoff_delay(self._exchange_pause, self.settings.push_pull_interval_ticks)
         jitter = self._rng.randint(0, self._exchange_pause // 4)
@@ -451,12 +453,12 @@ class Swim:
 
     def _retry(self) -> None:
         self._timers.after(self.settings.retry_interval_ticks, self._retry)
-        if not self._beliefs.leaving:
+        if not self._view.leaving:
             self._prober.retry_dead()
 
     def _reap(self) -> None:
         self._timers.after(_REAP_TICKS, self._reap)
-        self._beliefs.reap()
+        self._view.reap()
 
     def _soon(self, callback: Callable[[], None], within: int) -> None:
         self._timers.after(self._rng.randint(1, within), callback)

@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Callable
 
 from meshnode.cluster.membership.messages import DATAGRAM_BYTES
-from meshnode.cluster.membership.udp_transport import SocketAddress, address_of, within_reach
+from meshnode.cluster.membership.udp_transport import SocketAddress, address_of, reachable_addresses
 from meshnode.core.addresses import split_address
 
 _IDLE_S = 60.0
@@ -22,7 +22,7 @@ _WAITING_MAX = 16  # datagrams buffered per pending connection
 _UNSENT_BYTES = 256 * 1024
 
 
-class Streams:
+class TcpTransport:
     """The TCP gossip transport. Calls `receive(datagram, source)`; responses can be sent to `source`."""
 
     def __init__(self, bound: socket.socket, receive: Callable[[bytes, str], None]) -> None:
@@ -78,7 +78,7 @@ class Streams:
         """All socket addresses of "host:port". Raises OSError, ConfigError."""
         host, port = split_address(address)
         found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
-        return within_reach(self._socket, (each[4] for each in found))
+        return reachable_addresses(self._socket, (each[4] for each in found))
 
     def _start(self, work: object) -> None:
         assert asyncio.iscoroutine(work)

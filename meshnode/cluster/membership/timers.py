@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 #: Maximum number of ticks that an idle core sleeps.
-LONGEST_REST = 600
+MAX_IDLE_TICKS = 600
 
 
 class Timer:
@@ -48,8 +48,8 @@ class Timers:
                 timer.callback(*timer.arguments)
         self.now = end
 
-    def rest(self) -> int:
+    def ticks_until_due(self) -> int:
         """Return the number of ticks until the next timer is due."""
         while self._heap and self._heap[0][2].callback is None:
             heapq.heappop(self._heap)
-        return min(self._heap[0][0] - self.now, LONGEST_REST) if self._heap else LONGEST_REST
+        return min(self._heap[0][0] - self.now, MAX_IDLE_TICKS) if self._heap else MAX_IDLE_TICKS

@@ -20,7 +20,7 @@ from typing import Any, Literal, Protocol, TypeAlias
 
 from channels.errors import AddressInUse
 from meshnode.cluster.membership.messages import DATAGRAM_BYTES
-from meshnode.core.addresses import is_here, join_address, split_address
+from meshnode.core.addresses import is_local_address, join_address, split_address
 from meshnode.errors import ConfigError
 
 SocketAddress: TypeAlias = tuple[Any, ...]
@@ -30,7 +30,7 @@ _MAGIC = b"mn\x01"
 _NO_MESH = bytes(8)
 _HEADER = len(_MAGIC) + len(_NO_MESH)
 _BUFFER_BYTES = 1 << 20  # absorbs the burst of a join storm
-_NAME_KEPT_S = 60.0  # how long a resolved host name is used
+_DNS_TTL_S = 60.0  # how long a resolved host name is used
 
 
 class Envelope(Protocol):
@@ -53,7 +53,7 @@ class Dropped(Exception):
     """A datagram that is ignored; the argument is the reason it is counted under."""
 
 
-class Plain:
+class PlainEnvelope:
     """The unencrypted, unauthenticated envelope, which only distinguishes meshes."""
 
     def seal(self, body: bytes, mesh_id: str | None, peer: str = "", address: str = "") -> bytes:  # noqa: ARG002 - protocol signature
@@ -113,7 +113,7 @@ def open_socket(host: str, port: int, *, transport: Transport = "udp") -> socket
     return bound
 
 
-class Carrier(Protocol):
+class GossipTransport(Protocol):
     """A datagram transport: `UdpTransport` or `tcp_transport.TcpTransport`."""
 
     counters: Counter[str]
@@ -139,7 +139,7 @@ class Carrier(Protocol):
         ...
 
 
-class Datagrams(asyncio.DatagramProtocol):
+class UdpTransport(asyncio.DatagramProtocol):
     """The UDP gossip transport. Calls `receive(datagram, source)` with the source as "host:port"."""
 
     def __init__(self, bound: socket.socket, receive: Callable[[bytes, str], None]) -> None:
@@ -182,7 +182,7 @@ class Datagrams(asyncio.DatagramProtocol):
             self.counters["bad_address"] += 1
             return
         if literal is not None:
-            self._keep(address, literal, float("inf"))
+            self._cache(address, literal, float("inf"))
             self.send_to(literal, datagram)
         elif address not in self._resolving and len(self._resolving) < 64:
             task = asyncio.get_running_loop().create_task(self._resolve_and_send(address, datagram))
@@ -203,12 +203,12 @@ class Datagrams(asyncio.DatagramProtocol):
         """All socket addresses of "host:port" that this socket can reach. Raises OSError, ConfigError."""
         literal = self._literal(address)
         if literal is not None:
-            return within_reach(self._socket, [literal])
+            return reachable_addresses(self._socket, [literal])
         host, port = split_address(address)
         found = await asyncio.get_running_loop().getaddrinfo(
             host, port, family=self._socket.family if self._is_v4 else 0, type=socket.SOCK_DGRAM
         )
-        return within_reach(self._socket, (self._fit(each[4]) for each in found))
+        return reachable_addresses(self._socket, (self._fit(each[4]) for each in found))
 
     def datagram_received(self, data: bytes, addr: SocketAddress) -> None:
         """Count and deliver an incoming datagram."""
@@ -240,7 +240,7 @@ class Datagrams(asyncio.DatagramProtocol):
             return (f"::ffff:{host}", port, 0, 0)
         return address
 
-    def _keep(self, address: str, resolved: SocketAddress, until: float) -> None:
+    def _cache(self, address: str, resolved: SocketAddress, until: float) -> None:
         if len(self._addresses) > 10_000:
             self._addresses.clear()
         self._addresses[address] = (resolved, until)
@@ -253,17 +253,17 @@ class Datagrams(asyncio.DatagramProtocol):
         if not found:
             self.counters["unresolved"] += 1
             return
-        self._keep(address, found[0], asyncio.get_running_loop().time() + _NAME_KEPT_S)
+        self._cache(address, found[0], asyncio.get_running_loop().time() + _DNS_TTL_S)
         self.send_to(found[0], datagram)
 
 
-def within_reach(bound: socket.socket, found: Iterable[SocketAddress]) -> list[SocketAddress]:
+def reachable_addresses(bound: socket.socket, found: Iterable[SocketAddress]) -> list[SocketAddress]:
     """Deduplicate addresses and drop remote ones if bound to loopback. Raises ConfigError if none remain."""
     addresses = list(dict.fromkeys(found))
     here = bound.getsockname()[0]
     if not ipaddress.ip_address(here.partition("%")[0]).is_loopback:
         return addresses
-    near = [address for address in addresses if is_here(str(address[0]))]
+    near = [address for address in addresses if is_local_address(str(address[0]))]
     if addresses and not near:
         everywhere = "::" if ":" in here else "0.0.0.0"
         raise ConfigError(

@@ -15,8 +15,8 @@ from typing import Any
 import msgspec
 import structlog
 
-from meshnode.cluster.membership.effects import Answered, Effect
-from meshnode.cluster.membership.messages import Shout
+from meshnode.cluster.membership.effects import Effect, QueryAnswered
+from meshnode.cluster.membership.messages import UserEvent
 from meshnode.cluster.membership.swim import Swim
 from meshnode.errors import Overloaded, TooLarge
 
@@ -25,14 +25,14 @@ log = structlog.get_logger("meshnode.membership")
 EVENT_BYTES = 512  # payload of an event or query
 ANSWER_BYTES = 1000  # payload of an answer
 
-_UNDER_WAY_MAX = 64  # concurrent async handlers; further events are dropped
+_RUNNING_HANDLERS_MAX = 64  # concurrent async handlers; further events are dropped
 
 OnEvent = Callable[[str, bytes], Any]  # (node id of the sender, payload); may be async
 #: (requester's node id, payload) -> response or None; may be async.
 OnQuery = Callable[[str, bytes], bytes | Awaitable[bytes | None] | None]
 
 
-class Gathered(msgspec.Struct):
+class PendingQuery(msgspec.Struct):
     """The responses to one query. `all` completes once `expected` members have responded, with or without a result."""
 
     all: asyncio.Future[None]
@@ -49,7 +49,7 @@ class Events:
         self._run = run
         self._receivers: dict[str, list[OnEvent]] = {}
         self._answerers: dict[str, OnQuery] = {}
-        self._gathering: dict[int, Gathered] = {}
+        self._gathering: dict[int, PendingQuery] = {}
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def close(self) -> None:
@@ -61,7 +61,7 @@ class Events:
 
     def send(self, name: str, payload: bytes = b"") -> None:
         """Send an event to all members, including this one. Raises TooLarge, or Overloaded if the queue is full."""
-        self._shout(name, payload, asks=False)
+        self._broadcast(name, payload, asks=False)
 
     def on_event(self, name: str, receive: OnEvent) -> Callable[[], None]:
         """Call `receive(node_id, payload)` for each event with this name. Return an unsubscribe function."""
@@ -79,8 +79,8 @@ class Events:
         Raises TooLarge, or Overloaded if the event queue is full.
         """
         expected = self._swim().statistics()["live"]
-        gathered = Gathered(asyncio.get_running_loop().create_future(), expected)
-        number = self._shout(name, payload, asks=True, gathered=gathered)
+        gathered = PendingQuery(asyncio.get_running_loop().create_future(), expected)
+        number = self._broadcast(name, payload, asks=True, gathered=gathered)
         try:
             await asyncio.wait([gathered.all], timeout=timeout_s)
         finally:
@@ -88,53 +88,53 @@ class Events:
             del self._gathering[number]
         return gathered.answers
 
-    def heard(self, shout: Shout) -> None:
+    def dispatch(self, event: UserEvent) -> None:
         """Dispatch a new event or query to its handlers."""
         try:
-            if shout.asks:
-                answerer = self._answerers.get(shout.name)
-                self._take(shout, None if answerer is None else answerer(shout.origin, shout.payload))
+            if event.asks:
+                answerer = self._answerers.get(event.name)
+                self._handle_result(event, None if answerer is None else answerer(event.origin, event.payload))
                 return
-            for receive in list(self._receivers.get(shout.name, ())):
-                self._take(shout, receive(shout.origin, shout.payload))
+            for receive in list(self._receivers.get(event.name, ())):
+                self._handle_result(event, receive(event.origin, event.payload))
         except BaseException:  # user code may raise anything, even SystemExit; gossip must continue
-            self._failed(shout)
+            self._failed(event)
 
-    def _take(self, shout: Shout, result: Any) -> None:
+    def _handle_result(self, event: UserEvent, result: Any) -> None:
         if not inspect.isawaitable(result):
-            self._answer(shout, result)
+            self._answer(event, result)
             return
-        if len(self._tasks) >= _UNDER_WAY_MAX:
-            log.warning("too many event handlers running; skipping one", shout=shout.name, cap=_UNDER_WAY_MAX)
+        if len(self._tasks) >= _RUNNING_HANDLERS_MAX:
+            log.warning("too many event handlers running; skipping one", shout=event.name, cap=_RUNNING_HANDLERS_MAX)
             if inspect.iscoroutine(result):
                 result.close()
-            self._answer(shout, None)
+            self._answer(event, None)
             return
-        task = asyncio.get_running_loop().create_task(self._await(shout, result))
+        task = asyncio.get_running_loop().create_task(self._await(event, result))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _await(self, shout: Shout, result: Awaitable[Any]) -> None:
+    async def _await(self, event: UserEvent, result: Awaitable[Any]) -> None:
         try:
-            self._answer(shout, await result)
+            self._answer(event, await result)
         except asyncio.CancelledError:
             raise
         except BaseException:  # as above
-            self._failed(shout)
+            self._failed(event)
 
-    def _failed(self, shout: Shout) -> None:
-        log.exception("event handler failed", shout=shout.name)
-        self._answer(shout, None)
+    def _failed(self, event: UserEvent) -> None:
+        log.exception("event handler failed", shout=event.name)
+        self._answer(event, None)
 
-    def _answer(self, shout: Shout, answer: bytes | None) -> None:
-        if not shout.asks:
+    def _answer(self, event: UserEvent, answer: bytes | None) -> None:
+        if not event.asks:
             return
         if answer is not None and len(answer) > ANSWER_BYTES:
-            log.error("query response is too large", shout=shout.name, bytes=len(answer), cap=ANSWER_BYTES)
+            log.error("query response is too large", shout=event.name, bytes=len(answer), cap=ANSWER_BYTES)
             answer = None
-        self._run(self._swim().answer(shout, answer))
+        self._run(self._swim().answer(event, answer))
 
-    def answered(self, answer: Answered) -> None:
+    def on_response(self, answer: QueryAnswered) -> None:
         """Record a response to one of our queries, ignoring late ones."""
         gathering = self._gathering.get(answer.number)
         if gathering is None:
@@ -146,12 +146,12 @@ class Events:
         if len(gathering.answers) + len(gathering.without) >= gathering.expected and not gathering.all.done():
             gathering.all.set_result(None)
 
-    def _shout(self, name: str, payload: bytes, *, asks: bool, gathered: Gathered | None = None) -> int:
+    def _broadcast(self, name: str, payload: bytes, *, asks: bool, gathered: PendingQuery | None = None) -> int:
         if len(payload) > EVENT_BYTES:
             raise TooLarge(f"event {name!r} has {len(payload)} bytes, the cap is {EVENT_BYTES}; send a request instead")
         if not 1 <= len(name) <= 64:
             raise TooLarge(f"an event name must have 1 to 64 characters, not {len(name)}")
-        number, effects = self._swim().shout(name, payload, asks=asks)
+        number, effects = self._swim().broadcast_event(name, payload, asks=asks)
         if number is None:
             raise Overloaded("too many events are queued for gossip; send fewer", retry_after_s=1.0)
         if gathered is not None:

@@ -12,13 +12,13 @@ from contextlib import suppress
 
 _SIGNATURE = b"\xff" + bytes(8) + b"\x7f"
 _GREETING_BYTES = 64
-_PATIENCE_S = 0.5
+_TIMEOUT_S = 0.5
 
 
 async def mechanism_at(host: str, port: int) -> str:
     """Return "NULL" or "CURVE", or an empty string if no ZeroMQ socket responds."""
     with suppress(OSError, TimeoutError, asyncio.IncompleteReadError):
-        async with asyncio.timeout(_PATIENCE_S):
+        async with asyncio.timeout(_TIMEOUT_S):
             reader, writer = await asyncio.open_connection(host, port)
             try:
                 # Omit our mechanism: on a mismatch the peer would disconnect before sending its own.

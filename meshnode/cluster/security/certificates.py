@@ -46,14 +46,14 @@ class CertificateAuthority:
 
     def certify(self, node_id: str, expires: int) -> bytes:
         """Issue an encoded certificate."""
-        bare = Certificate(node_id, expires)
-        signature = self.key.sign(_ISSUED + msgspec.msgpack.encode(bare))
-        return msgspec.msgpack.encode(msgspec.structs.replace(bare, signature=signature))
+        unsigned = Certificate(node_id, expires)
+        signature = self.key.sign(_ISSUED + msgspec.msgpack.encode(unsigned))
+        return msgspec.msgpack.encode(msgspec.structs.replace(unsigned, signature=signature))
 
     def revoke(self, node_id: str) -> bytes:
         """Issue a revocation, encoded for gossip."""
-        bare = Revoked(node_id, REVOKED)
-        return encode(msgspec.structs.replace(bare, signature=self.key.sign(_REVOKED + encode(bare))))
+        unsigned = Revoked(node_id, REVOKED)
+        return encode(msgspec.structs.replace(unsigned, signature=self.key.sign(_REVOKED + encode(unsigned))))
 
 
 def read_certificate(certificate: bytes) -> Certificate | None:
@@ -64,35 +64,35 @@ def read_certificate(certificate: bytes) -> Certificate | None:
         return None
 
 
-def is_certificate(said: Certificate, authority: bytes) -> bool:
+def is_certificate(decoded: Certificate, authority: bytes) -> bool:
     """Whether the authority made this certificate."""
-    bare = msgspec.structs.replace(said, signature=b"")
-    return verify(authority, said.signature, _ISSUED + msgspec.msgpack.encode(bare))
+    unsigned = msgspec.structs.replace(decoded, signature=b"")
+    return verify(authority, decoded.signature, _ISSUED + msgspec.msgpack.encode(unsigned))
 
 
 def is_revocation(claim: Revoked, authority: bytes) -> bool:
     """Whether the authority made this revocation."""
-    bare = msgspec.structs.replace(claim, signature=b"")
-    return claim.incarnation == REVOKED and verify(authority, claim.signature, _REVOKED + encode(bare))
+    unsigned = msgspec.structs.replace(claim, signature=b"")
+    return claim.incarnation == REVOKED and verify(authority, claim.signature, _REVOKED + encode(unsigned))
 
 
 def read_revocation(statement: bytes, authority: bytes) -> Revoked:
     """Decode and verify a revocation. Raises ConfigError unless this CA signed it."""
     try:
-        said = decode_update(statement)
+        decoded = decode_update(statement)
     except UNDECODABLE:
-        said = None
-    if not isinstance(said, Revoked) or not is_revocation(said, authority):
+        decoded = None
+    if not isinstance(decoded, Revoked) or not is_revocation(decoded, authority):
         raise ConfigError("not a valid revocation by the mesh's certificate authority")
-    return said
+    return decoded
 
 
 def make_authority(path: Path) -> CertificateAuthority:
     """Create a CA and save it in a file that only its owner can read."""
-    made = CertificateAuthority(Ed25519PrivateKey.generate())
+    created = CertificateAuthority(Ed25519PrivateKey.generate())
     about = "# The private key of a mesh's certificate authority: keep it off the nodes, and keep a copy.\n"
-    write_secret(path, f"{about}{_HEAD}\n{made.key.private_bytes_raw().hex()}\n".encode(), new=True)
-    return made
+    write_secret(path, f"{about}{_HEAD}\n{created.key.private_bytes_raw().hex()}\n".encode(), new=True)
+    return created
 
 
 def load_authority(path: Path) -> CertificateAuthority:

@@ -71,10 +71,10 @@ class SignedAuthority:
             record = msgspec.structs.replace(record, admission=self._ring.primary.tag(_admitted(record)))
             signature = self._identity.sign(_CONTEXT + encode(Alive(record)))
             return msgspec.structs.replace(claim, record=msgspec.structs.replace(record, signature=signature))
-        bare = msgspec.structs.replace(claim, identity=self._identity.public_key, signature=b"")
-        return msgspec.structs.replace(bare, signature=self._identity.sign(_CONTEXT + encode(bare)))
+        unsigned = msgspec.structs.replace(claim, identity=self._identity.public_key, signature=b"")
+        return msgspec.structs.replace(unsigned, signature=self._identity.sign(_CONTEXT + encode(unsigned)))
 
-    def genuine(self, claim: Claim) -> bool:
+    def is_authentic(self, claim: Claim) -> bool:
         """Return whether the claim was signed by its rightful author."""
         if incarnation_of(claim) >= REVOKED and not isinstance(claim, Revoked):
             return False  # it could never be superseded
@@ -91,10 +91,10 @@ class SignedAuthority:
                     self._certified.add(record.node_id)
                 return True
             case Left():
-                return self._signed(claim.node_id, claim.identity, claim.signature, _bare(claim))
+                return self._signed(claim.node_id, claim.identity, claim.signature, _unsigned(claim))
             case Suspect() | Dead():
                 return self._may_accuse(claim.accuser) and self._signed(
-                    claim.accuser, claim.identity, claim.signature, _bare(claim)
+                    claim.accuser, claim.identity, claim.signature, _unsigned(claim)
                 )
             case Revoked():
                 return self._revoke(claim)
@@ -107,10 +107,10 @@ class SignedAuthority:
             return False
         if self._authority is None:
             return True
-        authority, said = self._authority, read_certificate(record.certificate)
-        if said is None or said.node_id != record.node_id or said.expires <= self._clock():
+        authority, signed = self._authority, read_certificate(record.certificate)
+        if signed is None or signed.node_id != record.node_id or signed.expires <= self._clock():
             return False
-        return self._check(b"certificate" + record.certificate, lambda: is_certificate(said, authority))
+        return self._check(b"certificate" + record.certificate, lambda: is_certificate(signed, authority))
 
     def _may_accuse(self, accuser: str) -> bool:
         return accuser not in self.revoked and (self._authority is None or accuser in self._certified)
@@ -124,15 +124,15 @@ class SignedAuthority:
         self.on_revoked(claim)
         return True
 
-    def _signed(self, node_id: str, identity: bytes, signature: bytes, bare: Claim) -> bool:
+    def _signed(self, node_id: str, identity: bytes, signature: bytes, unsigned: Claim) -> bool:
         if node_id_of(identity) != node_id:
             return False
-        said = _CONTEXT + encode(bare)
-        return self._check(signature + said, lambda: verify(identity, signature, said))
+        signed = _CONTEXT + encode(unsigned)
+        return self._check(signature + signed, lambda: verify(identity, signature, signed))
 
-    def _check(self, asked: bytes, check: Callable[[], bool]) -> bool:
+    def _check(self, material: bytes, check: Callable[[], bool]) -> bool:
         # Cache only successes, so that a flood of forgeries cannot evict them.
-        key = hashlib.blake2b(asked, digest_size=16).digest()
+        key = hashlib.blake2b(material, digest_size=16).digest()
         if key in self._checked:
             self._checked.move_to_end(key)
             return True
@@ -150,7 +150,7 @@ def _admitted(record: Record) -> bytes:
     return b"%b\0%b%b" % (record.node_id.encode(), record.identity, record.key)
 
 
-def _bare(claim: Suspect | Dead | Left) -> Claim:
+def _unsigned(claim: Suspect | Dead | Left) -> Claim:
     return msgspec.structs.replace(claim, signature=b"")
 
 

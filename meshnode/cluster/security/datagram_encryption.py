@@ -25,20 +25,20 @@ from meshnode.cluster.membership.messages import SEAL_BYTES
 from meshnode.cluster.membership.udp_transport import Dropped
 from meshnode.cluster.security.keyfile import ID_BYTES
 from meshnode.cluster.security.keyring import KeyRing
-from meshnode.cluster.security.replay_protection import Lives, Window
+from meshnode.cluster.security.replay_protection import ReplayWindow, SenderEpochs
 
 _MAGIC = b"mn"
 _MESH, _JOIN, _NODE = 2, 3, 4
 _KEY_AT = 3
-_LIFE_AT = _KEY_AT + ID_BYTES
-_LIFE_BYTES = 10
-_NONCE_AT = _LIFE_AT + _LIFE_BYTES
+_EPOCH_AT = _KEY_AT + ID_BYTES
+_EPOCH_BYTES = 10
+_NONCE_AT = _EPOCH_AT + _EPOCH_BYTES
 _HEADER = _NONCE_AT + 12
 _TAG = 16
-_NOBODY = bytes(_LIFE_BYTES)
-_HEARD_MAX = 4096  # addresses whose epoch is cached
+_NO_EPOCH = bytes(_EPOCH_BYTES)
+_PEER_EPOCHS_MAX = 4096  # addresses whose epoch is cached
 
-assert _HEADER + _LIFE_BYTES + _TAG <= SEAL_BYTES
+assert _HEADER + _EPOCH_BYTES + _TAG <= SEAL_BYTES
 
 
 def now_ms() -> int:
@@ -56,77 +56,79 @@ class SealedEnvelope:
         self._ring = ring
         self._node_id = node_id.encode()
         self._clock = clock
-        self._life = os.urandom(_LIFE_BYTES)
+        self._epoch = os.urandom(_EPOCH_BYTES)
         self._sequence = 0
         self._cipher: tuple[bytes, ChaCha20Poly1305] | None = None
-        self._lives: Lives[ChaCha20Poly1305] = Lives(clock())
-        self._heard: OrderedDict[str, bytes] = OrderedDict()
+        self._epochs: SenderEpochs[ChaCha20Poly1305] = SenderEpochs(clock())
+        self._peer_epochs: OrderedDict[str, bytes] = OrderedDict()
 
     def seal(self, body: bytes, mesh_id: str | None, peer: str = "", address: str = "") -> bytes:
         """Encrypt a body for `address`. If `peer` is given, only that node accepts it."""
         key = self._ring.primary
         if self._cipher is None or self._cipher[0] != key.short:
-            self._cipher = (key.short, key.cipher(self._life))
+            self._cipher = (key.short, key.cipher(self._epoch))
         kind = _JOIN if mesh_id is None else _NODE if peer else _MESH
         self._sequence += 1
         nonce = self._sequence.to_bytes(6, "big") + (self._clock() & 0xFFFFFFFFFFFF).to_bytes(6, "big")
-        header = b"mn%c%b%b%b" % (kind, key.short, self._life, nonce)
-        said = self._heard.get(address, _NOBODY) + body
-        return header + self._cipher[1].encrypt(nonce, said, _bound(header, mesh_id or "", peer.encode()))
+        header = b"mn%c%b%b%b" % (kind, key.short, self._epoch, nonce)
+        plaintext = self._peer_epochs.get(address, _NO_EPOCH) + body
+        return header + self._cipher[1].encrypt(
+            nonce, plaintext, _associated_data(header, mesh_id or "", peer.encode())
+        )
 
     def open(self, datagram: bytes, mesh_id: str | None, source: str = "") -> tuple[bytes, bool]:
         """Return the decrypted body and whether it is a join datagram. Raises `Dropped`."""
-        if len(datagram) < _HEADER + _LIFE_BYTES + _TAG or not datagram.startswith(_MAGIC):
+        if len(datagram) < _HEADER + _EPOCH_BYTES + _TAG or not datagram.startswith(_MAGIC):
             raise Dropped("malformed")
         kind = datagram[2]
         if kind not in (_MESH, _JOIN, _NODE):
             # 1 is what a node without a key sends.
             raise Dropped("not_sealed" if kind == 1 else "malformed")
-        key = self._ring.get(datagram[_KEY_AT:_LIFE_AT])
+        key = self._ring.get(datagram[_KEY_AT:_EPOCH_AT])
         if key is None:
             raise Dropped("other_key")
         if kind != _JOIN and mesh_id is None:
             raise Dropped("other_mesh")
-        life = datagram[_KEY_AT:_NONCE_AT]  # includes the key id: epochs are tracked per key
+        epoch = datagram[_KEY_AT:_NONCE_AT]  # includes the key id: epochs are tracked per key
         nonce = datagram[_NONCE_AT:_HEADER]
         sequence, sent_ms = int.from_bytes(nonce[:6], "big"), int.from_bytes(nonce[6:], "big")
-        known = self._lives.get(life)
+        known = self._epochs.get(epoch)
         if known is not None and not known[0].is_new(sequence):
             raise Dropped("replayed")
-        cipher = known[1] if known is not None else key.cipher(life[ID_BYTES:])
-        bound = _bound(
+        cipher = known[1] if known is not None else key.cipher(epoch[ID_BYTES:])
+        bound = _associated_data(
             datagram[:_HEADER],
             "" if kind == _JOIN or mesh_id is None else mesh_id,
             self._node_id if kind == _NODE else b"",
         )
         try:
-            said = cipher.decrypt(nonce, datagram[_HEADER:], bound)
+            plaintext = cipher.decrypt(nonce, datagram[_HEADER:], bound)
         except InvalidTag:
             raise Dropped("forged") from None
-        echo, body = said[:_LIFE_BYTES], said[_LIFE_BYTES:]
-        window = known[0] if known is not None else Window(sequence)
-        if echo not in (self._life, _NOBODY):
+        echo, body = plaintext[:_EPOCH_BYTES], plaintext[_EPOCH_BYTES:]
+        window = known[0] if known is not None else ReplayWindow(sequence)
+        if echo not in (self._epoch, _NO_EPOCH):
             raise Dropped("earlier_life")
         # Datagrams after the first accepted one of an epoch are fresh; for others see `replay_protection`.
         begins = known is None or sequence < window.first
-        if begins and not self._lives.timely(sent_ms, self._clock(), for_this_life=echo == self._life):
+        if begins and not self._epochs.timely(sent_ms, self._clock(), for_this_life=echo == self._epoch):
             raise Dropped("untimely")
-        window.take(sequence, sent_ms)
-        self._lives.keep(life, window, cipher)
-        self._hear(source, life[ID_BYTES:])
+        window.mark_seen(sequence, sent_ms)
+        self._epochs.store(epoch, window, cipher)
+        self._record_epoch(source, epoch[ID_BYTES:])
         return body, kind == _JOIN
 
     def moved(self, address: str) -> None:
         """Record that a different or restarted node now uses this address."""
-        self._heard.pop(address, None)
+        self._peer_epochs.pop(address, None)
 
-    def _hear(self, source: str, life: bytes) -> None:
+    def _record_epoch(self, source: str, epoch: bytes) -> None:
         if source:
-            self._heard[source] = life
-            self._heard.move_to_end(source)
-            if len(self._heard) > _HEARD_MAX:
-                self._heard.popitem(last=False)
+            self._peer_epochs[source] = epoch
+            self._peer_epochs.move_to_end(source)
+            if len(self._peer_epochs) > _PEER_EPOCHS_MAX:
+                self._peer_epochs.popitem(last=False)
 
 
-def _bound(header: bytes, mesh_id: str, peer: bytes) -> bytes:
+def _associated_data(header: bytes, mesh_id: str, peer: bytes) -> bytes:
     return b"%b%b\0%b" % (header, mesh_id.encode(), peer)

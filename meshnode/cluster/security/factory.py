@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 import structlog
 
-from meshnode.cluster.security.keyed_mesh import Secured
+from meshnode.cluster.security.keyed_mesh import MeshSecurity
 from meshnode.core.node_identity import Identity
 from meshnode.errors import ConfigError
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 log = structlog.get_logger("meshnode.security")
 
 
-def open_security(config: Config, identity: Identity) -> Secured | None:
+def open_security(config: Config, identity: Identity) -> MeshSecurity | None:
     """Build the configured security, or return None if the node may run unprotected. Raises ConfigError."""
     local = is_loopback(config.bind)
     if config.insecure:
@@ -40,10 +40,10 @@ def open_security(config: Config, identity: Identity) -> Secured | None:
                 "`meshnode keygen --out mesh.key` and start every node with --mesh-key mesh.key"
             )
         return None
-    return Secured(config.key_file, identity, config.data_dir, config.certificate_file)
+    return MeshSecurity(config.key_file, identity, config.data_dir, config.certificate_file)
 
 
-def warn_if_open(config: Config, secured: Secured | None) -> None:
+def warn_if_open(config: Config, secured: MeshSecurity | None) -> None:
     """Log a warning if the node runs unprotected.
 
     Nodes without seeds or HTTP do not warn. Nor do clients without --insecure, since the mesh's nodes already have.

@@ -18,19 +18,19 @@ from meshnode.cluster.security.claim_signing import SignedAuthority
 from meshnode.cluster.security.datagram_encryption import SealedEnvelope
 from meshnode.cluster.security.keyfile import KeyFile, load_keys
 from meshnode.cluster.security.keyring import KeyRing
-from meshnode.cluster.security.peer_allowlist import Doors
+from meshnode.cluster.security.peer_allowlist import PeerAllowlist
 from meshnode.core.host import failed_writes
 from meshnode.core.host.atomic_files import write_atomic
 from meshnode.core.node_identity import Identity
 from meshnode.errors import ConfigError, StorageError
 
 REVOKED_FILE = "revoked"
-_LOOK_S = 60.0
+_CERTIFICATE_CHECK_S = 60.0
 
 log = structlog.get_logger("meshnode.security")
 
 
-class Secured:
+class MeshSecurity:
     """A node's security components: `envelope` and `authority` for membership, `allowlist` for the channels."""
 
     def __init__(self, path: Path, identity: Identity, data_dir: Path | None, certificate_file: Path | None) -> None:
@@ -55,13 +55,13 @@ class Secured:
         )
         if identity.node_id in self.authority.revoked:
             raise ConfigError("the mesh's certificate authority has revoked this node; it must not run here")
-        self.doors = Doors(self.authority.belongs)
+        self.allowlist = PeerAllowlist(self.authority.belongs)
         self._membership: Membership | None = None
 
     def attach(self, channels: Channels, membership: Membership) -> None:
         """Restrict the channels to peers that membership has admitted."""
         self._membership = membership
-        self.doors.attach(channels, membership.record, membership.knock, membership.me)
+        self.allowlist.attach(channels, membership.record, membership.announce_to, membership.me)
 
     def describe(self) -> dict[str, Any]:
         """Return the security status, with key ids but no secrets."""
@@ -75,10 +75,10 @@ class Secured:
     async def watch_certificates(self) -> None:
         """Disconnect members whose certificates expire, and retry a failed write of the revocation list."""
         while self._ca is not None:
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_CERTIFICATE_CHECK_S)
             self._save_revocations()
-            if ended := self.doors.review():
-                log.warning("certificates have expired", node_ids=ended)
+            if expired := self.allowlist.review():
+                log.warning("certificates have expired", node_ids=expired)
 
     def reload(self) -> dict[str, Any]:
         """Reload the key file and certificate, and disconnect peers that are no longer admitted.
@@ -95,10 +95,10 @@ class Secured:
         self.authority.certificate = self._certificate_of(content)
         self.ring.replace(content)
         if (self.ring.primary.key_id, self.authority.certificate) != before:
-            membership.sign_anew()
+            membership.refresh_signature()
         for revocation in revocations:
-            membership.tell(revocation)
-        expelled = self.doors.review()
+            membership.submit_claim(revocation)
+        expelled = self.allowlist.review()
         log.info("mesh keys reloaded", keys=self.ring.key_ids(), disconnected=len(expelled))
         return {**self.describe(), "disconnected": expelled}
 
@@ -111,14 +111,14 @@ class Secured:
             raise ConfigError("this mesh has no certificate authority; begin with `meshnode ca init`")
         claim = read_revocation(statement, self._ca)
         assert self._membership is not None, "revoke requires a running node"
-        self._membership.tell(statement)
+        self._membership.submit_claim(statement)
         if (failure := self._save_revocations()) is not None:
             raise StorageError(f"{claim.node_id} is revoked, but {failure}; fix that and revoke it again")
         return {"revoked": claim.node_id}
 
     def _on_revoked(self, claim: Revoked) -> None:
         log.warning("revoked by the certificate authority", node_id=claim.node_id)
-        self.doors.review()
+        self.allowlist.review()
         self._has_unsaved_revocations = True
         asyncio.get_running_loop().call_soon(self._save_revocations)  # one write for the whole list of a join
 
@@ -147,8 +147,8 @@ def _own_certificate(
     if path is None:
         raise ConfigError("this mesh admits certified nodes only: start with --data-dir DIR; see `meshnode ca sign`")
     certificate = load_certificate(path)
-    said = read_certificate(certificate)
-    if said is None or said.node_id != identity.node_id:
+    decoded = read_certificate(certificate)
+    if decoded is None or decoded.node_id != identity.node_id:
         raise ConfigError(f"certificate {path} is not for this node ({identity.node_id}); see `meshnode ca sign`")
     return certificate
 

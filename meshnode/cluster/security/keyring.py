@@ -33,13 +33,13 @@ class RingKey:
         """Show the key id but not the secret."""
         return f"RingKey({self.key_id})"
 
-    def cipher(self, life: bytes) -> ChaCha20Poly1305:
+    def cipher(self, epoch: bytes) -> ChaCha20Poly1305:
         """Derive the datagram cipher for one sender epoch."""
-        return ChaCha20Poly1305(self._derive(b"meshnode datagrams 1" + life))
+        return ChaCha20Poly1305(self._derive(b"meshnode datagrams 1" + epoch))
 
-    def tag(self, said: bytes) -> bytes:
+    def tag(self, data: bytes) -> bytes:
         """Compute a tag that proves the data came from a holder of this key."""
-        return self.short + hmac.digest(self._admission, said, hashlib.sha256)[:TAG_BYTES]
+        return self.short + hmac.digest(self._admission, data, hashlib.sha256)[:TAG_BYTES]
 
     def _derive(self, purpose: bytes) -> bytes:
         return HKDF(hashes.SHA256(), 32, None, purpose).derive(self._secret)
@@ -69,7 +69,7 @@ class KeyRing:
         """Return the accepted key ids, primary first. They are not secret."""
         return [self.primary.key_id, *(key.key_id for key in self._keys.values() if key is not self.primary)]
 
-    def admits(self, tag: bytes, said: bytes) -> bool:
+    def admits(self, tag: bytes, data: bytes) -> bool:
         """Return whether the tag is valid under an accepted key."""
         key = self._keys.get(tag[:ID_BYTES])
-        return key is not None and hmac.compare_digest(key.tag(said), tag)
+        return key is not None and hmac.compare_digest(key.tag(data), tag)

@@ -14,11 +14,11 @@ from channels.transport import Channels
 from meshnode.cluster.membership.messages import Record
 from meshnode.mesh import Member
 
-PATIENCE_S = 1.0  # how long a handshake waits for the record containing its key
+HANDSHAKE_WAIT_S = 1.0  # how long a handshake waits for the record containing its key
 _KNOCK_AGAIN_S = 0.2
 
 
-class Doors:
+class PeerAllowlist:
     """The peers allowed to connect, as decided by `belongs(record)`. Empty until `attach`."""
 
     def __init__(self, belongs: Callable[[Record], bool]) -> None:
@@ -35,7 +35,7 @@ class Doors:
             public_key=self.public_key,
             secret_key=secret_key,
             allowed=self._keys.get,
-            patience_s=PATIENCE_S,
+            patience_s=HANDSHAKE_WAIT_S,
             belongs=self._by_member.__contains__,
             knock=self._knock_soon,
         )
@@ -45,7 +45,7 @@ class Doors:
     ) -> None:
         """Attach to the channels and the membership callbacks, and allow this node's own key."""
         self._channels, self._record, self._knock = channels, record, knock
-        self._let_in(me.node_id, self.public_key)
+        self._allow(me.node_id, self.public_key)
 
     def introduce(self, member: Member) -> None:
         """Add a member, or update its key or address."""
@@ -55,7 +55,7 @@ class Doors:
     def forget(self, member: Member) -> None:
         """Remove and disconnect a dead or departed member."""
         self._members.pop(member.node_id, None)
-        self._shut_out(member.node_id)
+        self._disconnect(member.node_id)
 
     def review(self) -> list[str]:
         """Re-evaluate every member's admission and return the ids of those disconnected."""
@@ -68,12 +68,12 @@ class Doors:
         assert self._channels is not None
         record = self._record(member.node_id)
         if record is None or not self._belongs(record):
-            self._shut_out(member.node_id)
+            self._disconnect(member.node_id)
             return
-        self._let_in(member.node_id, record.key)
+        self._allow(member.node_id, record.key)
         self._channels.set_peer(member.node_id, member.channels, record.key)
 
-    def _let_in(self, node_id: str, key: bytes) -> None:
+    def _allow(self, node_id: str, key: bytes) -> None:
         before = self._by_member.get(node_id)
         if before is not None and before != key:
             del self._keys[before], self._by_member[node_id]
@@ -81,7 +81,7 @@ class Doors:
         if self._keys.setdefault(key, node_id) == node_id:
             self._by_member[node_id] = key
 
-    def _shut_out(self, node_id: str) -> None:
+    def _disconnect(self, node_id: str) -> None:
         key = self._by_member.pop(node_id, None)
         if key is not None:
             self._keys.pop(key, None)

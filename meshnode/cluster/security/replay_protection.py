@@ -20,12 +20,12 @@ from typing import Generic, TypeVar
 WINDOW = 1024  # maximum reordering, in datagrams
 SKEW_S = 60.0
 GRACE_S = 0.25  # less than a process takes to start
-LIVES = 4096
+MAX_EPOCHS = 4096
 
 T = TypeVar("T")
 
 
-class Window:
+class ReplayWindow:
     """The sequence numbers seen in one epoch: the highest, and a bitmap of the WINDOW below it."""
 
     __slots__ = ("_bits", "_highest", "first", "last_ms")
@@ -41,7 +41,7 @@ class Window:
         behind = self._highest - sequence
         return behind < 0 or (behind < WINDOW and not self._bits >> behind & 1)
 
-    def take(self, sequence: int, now_ms: int) -> None:
+    def mark_seen(self, sequence: int, now_ms: int) -> None:
         """Mark a sequence number as seen."""
         ahead = sequence - self._highest
         if ahead > 0:
@@ -52,24 +52,24 @@ class Window:
         self.last_ms = max(self.last_ms, now_ms)
 
 
-class Lives(Generic[T]):
+class SenderEpochs(Generic[T]):
     """An LRU cache of sender epochs, each with its window and an associated value.
 
     Eviction is safe: `floor_ms` rises to the evicted epoch's latest timestamp, so its datagrams cannot be replayed.
     """
 
-    def __init__(self, started_ms: int, *, most: int = LIVES) -> None:
-        self._most = most
-        self._known: OrderedDict[bytes, tuple[Window, T]] = OrderedDict()
+    def __init__(self, started_ms: int, *, most: int = MAX_EPOCHS) -> None:
+        self._capacity = most
+        self._known: OrderedDict[bytes, tuple[ReplayWindow, T]] = OrderedDict()
         self._forgot = False
         self.floor_ms = started_ms - int(GRACE_S * 1000)
 
     def __len__(self) -> int:
         return len(self._known)
 
-    def get(self, life: bytes) -> tuple[Window, T] | None:
+    def get(self, epoch: bytes) -> tuple[ReplayWindow, T] | None:
         """Return an epoch's window and value, or None if it is unknown."""
-        return self._known.get(life)
+        return self._known.get(epoch)
 
     def timely(self, sent_ms: int, now_ms: int, *, for_this_life: bool = False) -> bool:
         """Return whether a datagram is recent enough to open an epoch. `for_this_life`: it echoes our epoch."""
@@ -77,11 +77,11 @@ class Lives(Generic[T]):
         since_start = for_this_life and not self._forgot
         return (since_start or sent_ms > self.floor_ms) and abs(sent_ms - now_ms) <= SKEW_S * 1000
 
-    def keep(self, life: bytes, window: Window, kept: T) -> None:
+    def store(self, epoch: bytes, window: ReplayWindow, value: T) -> None:
         """Store an epoch as the most recently used."""
-        self._known[life] = (window, kept)
-        self._known.move_to_end(life)
-        if len(self._known) > self._most:
+        self._known[epoch] = (window, value)
+        self._known.move_to_end(epoch)
+        if len(self._known) > self._capacity:
             _, (oldest, _) = self._known.popitem(last=False)
             self._forgot = True
             self.floor_ms = max(self.floor_ms, oldest.last_ms)

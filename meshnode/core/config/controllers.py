@@ -24,7 +24,7 @@ KINDS: tuple[Kind, ...] = get_args(Kind)
 _SIZE = re.compile(r"(\d+(?:\.\d+)?)\s*([kmgt]?)(i?)b?", re.IGNORECASE)
 
 
-class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class ControllerSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Settings of one controller. `min` and `max` bound the tuned parameter; None keeps its default bound."""
 
     mode: Mode = "advise"
@@ -42,23 +42,23 @@ def kind_of(name: str) -> Kind:
     raise ConfigError(f"there is no controller {name!r}; {hint} There are {', '.join(KINDS)}")
 
 
-def checked(kind: Kind, values: Any) -> Settings:
+def parse_controller_section(kind: Kind, values: Any) -> ControllerSettings:
     """Validate one section. Raises ConfigError naming the section, the setting and the rule."""
     if not isinstance(values, Mapping):
         raise ConfigError(f'controllers.{kind}: must be a section; write [controllers.{kind}], then mode = "act"')
     given = {**values, **{name: _number(kind, name, values[name]) for name in ("min", "max") if name in values}}
-    settings = parse_section(f"controllers.{kind}", given, Settings)
-    least, most = settings.min, settings.max
-    if kind == "models" and (least, most) != (None, None):
+    settings = parse_section(f"controllers.{kind}", given, ControllerSettings)
+    minimum, maximum = settings.min, settings.max
+    if kind == "models" and (minimum, maximum) != (None, None):
         raise ConfigError("controllers.models has no min and max: it chooses among the models listed in any_of")
-    if least is not None and most is not None and least > most:
-        raise ConfigError(f"controllers.{kind}: min {least:g} is above max {most:g}")
+    if minimum is not None and maximum is not None and minimum > maximum:
+        raise ConfigError(f"controllers.{kind}: min {minimum:g} is above max {maximum:g}")
     return settings
 
 
-def read(sections: Mapping[str, Any]) -> dict[Kind, Settings]:
+def read(sections: Mapping[str, Any]) -> dict[Kind, ControllerSettings]:
     """Validate all sections. Raises ConfigError."""
-    return {kind_of(name): checked(kind_of(name), values) for name, values in sections.items()}
+    return {kind_of(name): parse_controller_section(kind_of(name), values) for name, values in sections.items()}
 
 
 def _number(kind: Kind, name: str, value: Any) -> float | None:

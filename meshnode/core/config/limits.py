@@ -17,11 +17,11 @@ from consensus.machines.ledger import LARGEST, NANO, Rules
 from meshnode.core.config.validation import parse_section
 from meshnode.errors import ConfigError
 
-LEAST_TOKENS = 50  # a short prompt and a response of a word or two
+MIN_TOKENS = 50  # a short prompt and a response of a word or two
 _SCOPES = ("user", "program")
 
 
-class _Section(msgspec.Struct, frozen=True, kw_only=True):
+class _LimitSection(msgspec.Struct, frozen=True, kw_only=True):
     requests_per_minute: int = 0
     tokens_per_minute: int = 0
     parallel: int = 0
@@ -48,7 +48,7 @@ def read_limits(sections: Any) -> dict[str, Rules]:
 def _rules(where: str, values: Any) -> Rules:
     if not isinstance(values, Mapping) or not values:
         raise ConfigError(f"{where}: must be a section with at least one limit, such as requests_per_minute = 60")
-    given = parse_section(where, values, _Section)
+    given = parse_section(where, values, _LimitSection)
     for field, value in values.items():
         if isinstance(value, int | float) and not 0 < value < LARGEST / NANO:
             raise ConfigError(f"{where}.{field}: must be above 0, got {value}; leave it out for no limit")
@@ -59,5 +59,5 @@ def _rules(where: str, values: Any) -> Rules:
 
 def check_tokens(where: str, tokens: int | None) -> None:
     """Raise ConfigError if a token limit is too low to admit any request."""
-    if tokens and tokens < LEAST_TOKENS:
-        raise ConfigError(f"{where}.tokens_per_minute: one call needs {LEAST_TOKENS} or more, got {tokens}")
+    if tokens and tokens < MIN_TOKENS:
+        raise ConfigError(f"{where}.tokens_per_minute: one call needs {MIN_TOKENS} or more, got {tokens}")

@@ -25,9 +25,9 @@ from meshnode.errors import ConfigError
 
 _NAME = re.compile(r"[\w.:/@-]{1,64}")
 _LIMITS = ("requests_per_minute", "tokens_per_minute", "parallel_in_all", "budget_usd")
-_MOST = 1_000_000_000_000
+_MAX_VALUE = 1_000_000_000_000
 _SECRETS = ("key", "api_key", "token")
-_OF_A_CHOICE = ("any_of", "floor", "examples", "metric", "second_usd")
+_GROUP_FIELDS = ("any_of", "floor", "examples", "metric", "second_usd")
 
 
 class ModelSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -93,7 +93,7 @@ class ModelSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
         return key
 
 
-class Given(Protocol):
+class ModelConfigSource(Protocol):
     """The model-related part of a node's configuration."""
 
     @property
@@ -127,7 +127,7 @@ class Given(Protocol):
         ...
 
 
-def settings_of(config: Given) -> dict[str, ModelSettings]:
+def settings_of(config: ModelConfigSource) -> dict[str, ModelSettings]:
     """Return a node's endpoints by model name. Flags override the `--models` file, which overrides the configuration.
 
     Reads the file on every call. Raises ConfigError.
@@ -139,7 +139,7 @@ def settings_of(config: Given) -> dict[str, ModelSettings]:
     return {name: checked(name, values) for name, values in given.items()}
 
 
-def limits_of(config: Given) -> dict[str, Rules]:
+def limits_of(config: ModelConfigSource) -> dict[str, Rules]:
     """Return user and program limits by account. The `--models` file takes precedence. Raises ConfigError."""
     return read_limits(config.limits) | ({} if config.models_file is None else _read(config.models_file)[1])
 
@@ -159,7 +159,7 @@ def _read(path: Path) -> tuple[dict[str, Any], dict[str, Rules]]:
         where = next(iter(values), "models")
         raise ConfigError(f"{path}: {where}: this file holds sections [models.NAME] and [limits.user.NAME] only")
     try:
-        found = anchored(models, path.parent)
+        found = resolve_paths(models, path.parent)
         for name, one in found.items():
             checked(name, one)
         return found, read_limits(limits)
@@ -167,12 +167,12 @@ def _read(path: Path) -> tuple[dict[str, Any], dict[str, Rules]]:
         raise ConfigError(f"{path}: {error}") from None
 
 
-def anchored(models: Mapping[str, Any], folder: Path) -> dict[str, Any]:
+def resolve_paths(models: Mapping[str, Any], folder: Path) -> dict[str, Any]:
     """Return the sections with their relative paths resolved against `folder`."""
-    return {name: _anchored(one, folder) if isinstance(one, dict) else one for name, one in models.items()}
+    return {name: _resolve_section_paths(one, folder) if isinstance(one, dict) else one for name, one in models.items()}
 
 
-def _anchored(section: Mapping[str, Any], folder: Path) -> dict[str, Any]:
+def _resolve_section_paths(section: Mapping[str, Any], folder: Path) -> dict[str, Any]:
     files = {name: section[name] for name in ("key_file", "examples") if isinstance(section.get(name), str)}
     return {**section, **{name: str(folder / file) for name, file in files.items()}}
 
@@ -188,17 +188,17 @@ def checked(name: str, values: Any) -> ModelSettings:
             raise ConfigError(f"models.{name}.{field}: inline API keys are not allowed; use key_file or key_env")
     settings = parse_section(f"models.{name}", values, ModelSettings)
     if settings.any_of:
-        _check_choice(name, settings, values)
+        _check_group(name, settings, values)
     elif settings.base is None and settings.key_file is None and settings.key_env is None:
         raise ConfigError(f"models.{name}: set base = URL, or set key_file or key_env to use the vendor's default URL")
     if settings.parallel < 1:
         raise ConfigError(f"models.{name}.parallel: must be at least 1, got {settings.parallel}")
     for field in _LIMITS:
-        if (limit := getattr(settings, field)) is not None and not 0 < limit < _MOST:
+        if (limit := getattr(settings, field)) is not None and not 0 < limit < _MAX_VALUE:
             raise ConfigError(f"models.{name}.{field}: must be above 0, got {limit}; leave it out for no limit")
     check_tokens(f"models.{name}", settings.tokens_per_minute)
     for field in ("price_input", "price_output", "price_cached"):
-        if not 0 <= (getattr(settings, field) or 0.0) < _MOST:
+        if not 0 <= (getattr(settings, field) or 0.0) < _MAX_VALUE:
             raise ConfigError(f"models.{name}.{field}: must be 0 or more (dollars per million tokens)")
     for field in ModelSettings.__struct_fields__:
         if field.endswith("_s") and not getattr(settings, field) > 0:
@@ -206,10 +206,10 @@ def checked(name: str, values: Any) -> ModelSettings:
     return settings
 
 
-def _check_choice(name: str, settings: ModelSettings, values: Mapping[str, Any]) -> None:
+def _check_group(name: str, settings: ModelSettings, values: Mapping[str, Any]) -> None:
     """Validate a model group (`any_of`)."""
     for field in values:
-        if field not in _OF_A_CHOICE:
+        if field not in _GROUP_FIELDS:
             raise ConfigError(
                 f"models.{name}.{field}: set this on {settings.any_of[0]}: {name} has no server of its own"
             )

@@ -24,8 +24,8 @@ from meshnode.core.addresses import BASE_PORT, has_port, join_address, split_add
 from meshnode.core.config.controllers import read as read_controllers
 from meshnode.core.config.limits import read_limits
 from meshnode.core.config.models import checked, read_models
-from meshnode.core.config.parsing import as_meant
-from meshnode.core.config.sources import Given, find_file, no_setting, read_environment, read_file
+from meshnode.core.config.parsing import normalize_setting
+from meshnode.core.config.sources import SourcedValue, find_file, read_environment, read_file, unknown_setting_message
 from meshnode.core.config.state_url import read_url
 from meshnode.core.text.redaction import HIDDEN, hide_secrets
 from meshnode.errors import ConfigError
@@ -35,10 +35,10 @@ T = TypeVar("T")
 __all__ = ["BASE_PORT", "Config", "join_address", "split_address"]
 
 #: Passed from `Config.load` to the constructor: the file's values, and the display name of each argument.
-_file: ContextVar[Mapping[str, Given]] = ContextVar("_file", default=MappingProxyType({}))
+_file: ContextVar[Mapping[str, SourcedValue]] = ContextVar("_file", default=MappingProxyType({}))
 _name_of: ContextVar[Callable[[str], str]] = ContextVar("_name_of", default=lambda _: "argument")
 #: The file and environment values for the Config under construction.
-_below: ContextVar[Mapping[str, Given]] = ContextVar("_below", default=MappingProxyType({}))
+_base_values: ContextVar[Mapping[str, SourcedValue]] = ContextVar("_below", default=MappingProxyType({}))
 _SWITCHES = ("http", "page_edits", "spans", "insecure", "discover_models", "direct_links")
 
 
@@ -132,18 +132,18 @@ class Config(BaseSettings):
 
     def __init__(self, **values: Any) -> None:
         known = type(self).model_fields
-        below = {**_file.get(), **read_environment(known)}
+        base_values = {**_file.get(), **read_environment(known)}
         name_of = _name_of.get()
-        arguments = {name: Given(value, name_of(name)) for name, value in values.items()}
+        arguments = {name: SourcedValue(value, name_of(name)) for name, value in values.items()}
         # An argument replaces the value from other sources; pydantic-settings would merge dictionaries.
-        token = _below.set({name: given for name, given in below.items() if name not in arguments})
+        token = _base_values.set({name: given for name, given in base_values.items() if name not in arguments})
         try:
             super().__init__(**values)
         except ValidationError as error:
-            raise ConfigError(_one_line(error, {**below, **arguments})) from None
+            raise ConfigError(_one_line(error, {**base_values, **arguments})) from None
         finally:
-            _below.reset(token)
-        self._sources.update({name: given.source for name, given in {**below, **arguments}.items()})
+            _base_values.reset(token)
+        self._sources.update({name: given.source for name, given in {**base_values, **arguments}.items()})
 
     @property
     def sources(self) -> dict[str, str]:
@@ -155,7 +155,7 @@ class Config(BaseSettings):
         cls, settings_cls: type[BaseSettings], *, init_settings: PydanticBaseSettingsSource, **_: Any
     ) -> tuple[PydanticBaseSettingsSource, ...]:
         """Use arguments first, then the values from `meshnode.core.config.sources`, which tracks their origin."""
-        return init_settings, _Below(settings_cls)
+        return init_settings, _FileAndEnvironmentSource(settings_cls)
 
     @field_validator("*", mode="before")
     @classmethod
@@ -163,7 +163,7 @@ class Config(BaseSettings):
         # pydantic coerces true to 1, but `port = true` must be rejected.
         if isinstance(value, bool) and info.field_name not in _SWITCHES:
             raise ValueError("input should not be true or false")
-        return as_meant(info.field_name or "", value)
+        return normalize_setting(info.field_name or "", value)
 
     @field_validator("seeds", "model_origins", mode="before")
     @classmethod
@@ -196,32 +196,32 @@ class Config(BaseSettings):
         for name, one in value.items():
             if one == "":
                 raise ValueError(f"{name} has no address; write {name}=http://HOST:PORT/v1")
-            _as_value(checked, name, one if info.field_name == "models" else {"base": one})
+            _with_value_error(checked, name, one if info.field_name == "models" else {"base": one})
         return value
 
     @field_validator("limits")
     @classmethod
     def _check_limits(cls, value: dict[str, Any]) -> dict[str, Any]:
-        _as_value(read_limits, value)
+        _with_value_error(read_limits, value)
         return value
 
     @field_validator("controllers")
     @classmethod
     def _check_controllers(cls, value: dict[str, Any]) -> dict[str, Any]:
-        _as_value(read_controllers, value)
+        _with_value_error(read_controllers, value)
         return value
 
     @field_validator("models_file")
     @classmethod
     def _check_models_file(cls, value: Path | None) -> Path | None:
         if value is not None:
-            _as_value(read_models, value)
+            _with_value_error(read_models, value)
         return value
 
     @field_validator("variables_url")
     @classmethod
     def _check_variables_url(cls, value: str | None) -> str | None:
-        if value is not None and not _as_value(read_url, value).is_redis:
+        if value is not None and not _with_value_error(read_url, value).is_redis:
             raise ValueError("memory: is for scripts without a node; omit the setting to store variables in the mesh")
         return value
 
@@ -229,7 +229,7 @@ class Config(BaseSettings):
     @classmethod
     def _check_seeds(cls, value: tuple[str, ...]) -> tuple[str, ...]:
         for seed in value:
-            _as_value(split_address, seed)
+            _with_value_error(split_address, seed)
         return value
 
     @field_validator("model_origins")
@@ -246,14 +246,14 @@ class Config(BaseSettings):
     def _check_advertise(cls, value: str | None) -> str | None:
         if value is None:
             return None
-        host = _as_value(split_address, value)[0] if has_port(value) else value.strip("[]")
+        host = _with_value_error(split_address, value)[0] if has_port(value) else value.strip("[]")
         if not host or any(letter in host for letter in " /@,"):
             raise ValueError("advertise must be HOST or HOST:PORT")
         try:
-            nowhere = ipaddress.ip_address(host).is_unspecified
+            is_wildcard = ipaddress.ip_address(host).is_unspecified
         except ValueError:
             return value
-        if nowhere:
+        if is_wildcard:
             raise ValueError(f"others can't reach {host}, which is a wildcard; use a specific address")
         return value
 
@@ -284,21 +284,21 @@ class Config(BaseSettings):
             _name_of.reset(called)
 
 
-class _Below(PydanticBaseSettingsSource):
+class _FileAndEnvironmentSource(PydanticBaseSettingsSource):
     """A pydantic-settings source for the values from the file and the environment."""
 
     def get_field_value(self, field: FieldInfo, field_name: str) -> tuple[Any, str, bool]:
         """The value of one setting."""
         del field
-        given = _below.get().get(field_name)
+        given = _base_values.get().get(field_name)
         return (given.value if given is not None else None), field_name, False
 
     def __call__(self) -> dict[str, Any]:
         """All values."""
-        return {name: given.value for name, given in _below.get().items()}
+        return {name: given.value for name, given in _base_values.get().items()}
 
 
-def _as_value(check: Callable[..., T], *args: Any) -> T:
+def _with_value_error(check: Callable[..., T], *args: Any) -> T:
     """Call `check`, converting ConfigError to the ValueError that pydantic expects."""
     try:
         return check(*args)
@@ -314,19 +314,19 @@ _IN_TOML = {
 }
 
 
-def _one_line(error: ValidationError, given: Mapping[str, Given]) -> str:
+def _one_line(error: ValidationError, given: Mapping[str, SourcedValue]) -> str:
     """Format a validation error on one line: setting, rule, value and source."""
     first = error.errors()[0]
     name = str(first["loc"][0]) if first["loc"] else ""
     where = given[name].source if name in given else "default"
     if first["type"] == "extra_forbidden":
-        return no_setting(name, Config.model_fields)
+        return unknown_setting_message(name, Config.model_fields)
     rule = _IN_TOML.get(first["type"]) or first["msg"].removeprefix("Value error, ")
-    told = hide_secrets({(last := str(first["loc"][-1])): first.get("input")})[last]
+    shown = hide_secrets({(last := str(first["loc"][-1])): first.get("input")})[last]
     source = "" if where == "argument" else f"from {where}"
     if name == "variables_url":  # redaction may miss the password in a malformed URL
-        told = HIDDEN
+        shown = HIDDEN
     if rule.startswith(f"{name}."):  # the message already names the field, so omit the section's value
         return f"{rule} ({source})" if source else rule
-    told_by = ", ".join(filter(None, (f"got {told!r}", source)))
-    return f"{'.'.join(str(part) for part in first['loc'])}: {rule[:1].lower()}{rule[1:]} ({told_by})"
+    details = ", ".join(filter(None, (f"got {shown!r}", source)))
+    return f"{'.'.join(str(part) for part in first['loc'])}: {rule[:1].lower()}{rule[1:]} ({details})"

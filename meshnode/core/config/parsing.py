@@ -12,7 +12,7 @@ from meshnode.core.text.text_files import path_of
 _SIZE = re.compile(r"\d+(\.\d+)?\s*([kmgtpe]i?)?b?", re.IGNORECASE)
 
 
-def as_meant(name: str, value: Any) -> Any:
+def normalize_setting(name: str, value: Any) -> Any:
     """Normalize a value before type validation. Raises ValueError for a size that would be misread."""
     if isinstance(value, str):
         value = value.strip()

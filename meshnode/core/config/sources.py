@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from meshnode.core.config.models import anchored
+from meshnode.core.config.models import resolve_paths
 from meshnode.core.config.parsing import unquoted
 from meshnode.core.text.suggestions import closest_match
 from meshnode.core.text.text_files import path_of, read_text
@@ -24,9 +24,9 @@ from meshnode.errors import ConfigError
 PREFIX = "MESHNODE_"
 CONFIG_FILE = "MESHNODE_CONFIG_FILE"
 #: MESHNODE_ variables that are not node settings.
-OTHERS = frozenset({CONFIG_FILE, "MESHNODE_RUNTIME_DIR", "MESHNODE_RUNS"})
+NON_SETTING_VARIABLES = frozenset({CONFIG_FILE, "MESHNODE_RUNTIME_DIR", "MESHNODE_RUNS"})
 #: Container variables (docker/README.md), which may also be set in a node's environment.
-_OF_CONTAINERS = frozenset(f"{PREFIX}{name}" for name in ("APP_DIR", "APP_MOUNT", "IMAGE", "KEY", "PAGE_PORT"))
+_CONTAINER_VARIABLES = frozenset(f"{PREFIX}{name}" for name in ("APP_DIR", "APP_MOUNT", "IMAGE", "KEY", "PAGE_PORT"))
 #: The flag name of each setting whose flag is named differently.
 FLAGS = {
     "join_timeout_s": "join-timeout",
@@ -44,7 +44,7 @@ SYSTEM_FILE = Path("/etc/meshnode/meshnode.toml")
 
 
 @dataclass(frozen=True, slots=True)
-class Given:
+class SourcedValue:
     """A raw value and its source, such as "mesh.toml:3", "MESHNODE_PORT" or "--port"."""
 
     value: Any
@@ -61,46 +61,48 @@ def find_file(given: Path | None) -> Path | None:
     return next((path for path in (Path(home, "meshnode", "meshnode.toml"), SYSTEM_FILE) if path.is_file()), None)
 
 
-def read_file(path: Path, known: Iterable[str]) -> dict[str, Given]:
+def read_file(path: Path, known: Iterable[str]) -> dict[str, SourcedValue]:
     """Read the settings in a TOML file. Raises ConfigError naming the file and, if known, the line."""
     text, values = read_toml(path)
     if isinstance(models := values.get("models"), dict):
-        values["models"] = anchored(models, path.parent)
+        values["models"] = resolve_paths(models, path.parent)
     lines = _lines(text)
-    places = {name: f"{path}:{lines[name]}" if name in lines else str(path) for name in values}
-    given = {name: Given(value, places[name]) for name, value in values.items()}
+    locations = {name: f"{path}:{lines[name]}" if name in lines else str(path) for name in values}
+    given = {name: SourcedValue(value, locations[name]) for name, value in values.items()}
     for name, one in given.items():
         if name not in known:
             inside = isinstance(one.value, dict) and one.value.keys() <= set(known)
-            told = f"put settings at the top level, without [{name}]" if inside else no_setting(name, known)
-            raise ConfigError(f"{one.source}: {told}")
+            message = (
+                f"put settings at the top level, without [{name}]" if inside else unknown_setting_message(name, known)
+            )
+            raise ConfigError(f"{one.source}: {message}")
     return given
 
 
-def read_environment(known: Iterable[str]) -> dict[str, Given]:
+def read_environment(known: Iterable[str]) -> dict[str, SourcedValue]:
     """Read the settings in the environment, ignoring empty variables. Raises ConfigError naming the variable."""
     given = {}
     for variable, written in sorted(os.environ.items()):
         value = unquoted(written)
         if not variable.startswith(PREFIX) or variable.startswith(TESTS_PREFIX) or not value:
             continue
-        if variable in OTHERS | _OF_CONTAINERS:
+        if variable in NON_SETTING_VARIABLES | _CONTAINER_VARIABLES:
             continue
         name = variable.removeprefix(PREFIX).lower()
         if name in known and variable.isupper():
-            given[name] = Given(value, variable)
+            given[name] = SourcedValue(value, variable)
             continue
-        behind = name.removesuffix("_file")
-        if behind == name or behind not in known or not variable.isupper():
-            variables = [*(PREFIX + one.upper() for one in known), *OTHERS]
+        base_name = name.removesuffix("_file")
+        if base_name == name or base_name not in known or not variable.isupper():
+            variables = [*(PREFIX + one.upper() for one in known), *NON_SETTING_VARIABLES]
             raise ConfigError(f"there is no variable {variable}; did you mean {_nearest(variable, variables)}?")
-        if PREFIX + behind.upper() in os.environ:
-            raise ConfigError(f"{variable} and {PREFIX}{behind.upper()} both give {behind}; keep one")
-        given[behind] = Given(_content(variable, value), variable)
+        if PREFIX + base_name.upper() in os.environ:
+            raise ConfigError(f"{variable} and {PREFIX}{base_name.upper()} both give {base_name}; keep one")
+        given[base_name] = SourcedValue(_content(variable, value), variable)
     return given
 
 
-def no_setting(name: str, known: Iterable[str]) -> str:
+def unknown_setting_message(name: str, known: Iterable[str]) -> str:
     """Return the error message for an unknown setting."""
     return f"there is no setting {name!r}; did you mean {_nearest(name, known)!r}?"
 
@@ -108,10 +110,10 @@ def no_setting(name: str, known: Iterable[str]) -> str:
 def _nearest(name: str, known: Iterable[str]) -> str:
     """Return the closest known name, also matching flag names and ignoring case."""
     by_flag = {flag.replace("-", "_"): setting for setting, flag in FLAGS.items() if setting in known}
-    meant = {**by_flag, **{one.lower(): one for one in known}}
-    found = closest_match(name.replace("-", "_").lower(), meant, cutoff=0.0)
+    candidates = {**by_flag, **{one.lower(): one for one in known}}
+    found = closest_match(name.replace("-", "_").lower(), candidates, cutoff=0.0)
     assert found is not None  # any name passes a cutoff of 0
-    return meant[found]
+    return candidates[found]
 
 
 def _content(variable: str, file: str) -> str:

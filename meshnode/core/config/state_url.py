@@ -22,7 +22,7 @@ _EXAMPLE = "write redis://HOST:6379/0"
 
 
 @dataclass(frozen=True)
-class HomeUrl:
+class StateBackendUrl:
     """A parsed URL. `name` is safe to display. `server` includes credentials but not meshnode's own options."""
 
     is_redis: bool
@@ -31,11 +31,11 @@ class HomeUrl:
     prefix: str
 
 
-def read_url(url: str) -> HomeUrl:
+def read_url(url: str) -> StateBackendUrl:
     """Parse a backend URL. Raises ConfigError, whose message never includes credentials."""
     scheme, colon, rest = str(url).partition(":")  # callers may pass None from an unset environment variable
     if scheme == "memory" and colon:
-        return HomeUrl(False, "this process", "", rest.strip("/"))
+        return StateBackendUrl(False, "this process", "", rest.strip("/"))
     if scheme not in _REDIS or not colon:
         raise ConfigError(f"a state backend URL must start with redis://, rediss://, unix:// or memory:; {_EXAMPLE}")
     try:
@@ -50,12 +50,12 @@ def read_url(url: str) -> HomeUrl:
         raise ConfigError("a # ends a URL; write it as %23")
     if scheme == "unix":
         where = f"unix://{parts.path}"
-        is_whole = len(parts.path) > 1
+        is_complete = len(parts.path) > 1
     else:
         host = f"[{parts.hostname}]" if parts.hostname and ":" in parts.hostname else parts.hostname
         where = f"{scheme}://{host}:{port or 6379}/{parts.path.strip('/') or 0}"
-        is_whole = bool(host) and (not parts.path.strip("/") or parts.path.strip("/").isdecimal())
-    if not is_whole:
+        is_complete = bool(host) and (not parts.path.strip("/") or parts.path.strip("/").isdecimal())
+    if not is_complete:
         raise ConfigError(f"invalid Redis URL; {_EXAMPLE}, or unix:///PATH")
     options = dict(parse_qsl(parts.query, keep_blank_values=True))
     prefix = options.pop("prefix", PREFIX)
@@ -65,4 +65,4 @@ def read_url(url: str) -> HomeUrl:
         where += f"?db={options['db']}"
     name = where if prefix == PREFIX else f"{where} (prefix {prefix})"
     server = url.partition("?")[0] + (f"?{urlencode(options)}" if options else "")
-    return HomeUrl(True, name, server, prefix)
+    return StateBackendUrl(True, name, server, prefix)

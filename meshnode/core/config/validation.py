@@ -11,9 +11,9 @@ import msgspec
 from meshnode.core.text.suggestions import did_you_mean
 from meshnode.errors import ConfigError
 
-_MISFIT = re.compile(r"(?P<what>.*?)(?: - at `\$\.(?P<field>\w+).*`)?", re.S)
+_ERROR_PATTERN = re.compile(r"(?P<what>.*?)(?: - at `\$\.(?P<field>\w+).*`)?", re.S)
 _KINDS = re.compile(r"Expected `(?P<expected>[^`]+)`, got `(?P<got>[^`]+)`")
-_WORDS = {
+_TYPE_NAMES = {
     "str": "text",
     "int": "an integer",
     "float": "a number",
@@ -41,13 +41,13 @@ def _describe_error(
     where: str, values: Mapping[str, Any], section: type[msgspec.Struct], error: msgspec.ValidationError
 ) -> str:
     """Format an error, for example "models.a.parallel: expected an integer, got text"."""
-    found = _MISFIT.fullmatch(str(error))
+    found = _ERROR_PATTERN.fullmatch(str(error))
     assert found is not None
     field = found["field"]
-    place = f"{where}.{field}" if field else where
+    setting = f"{where}.{field}" if field else where
     if field and get_origin(hint := get_type_hints(section)[field]) is Literal:
-        return f"{place}: one of {', '.join(map(str, get_args(hint)))}, got {values[field]!r}"
+        return f"{setting}: one of {', '.join(map(str, get_args(hint)))}, got {values[field]!r}"
     if (kinds := _KINDS.fullmatch(found["what"])) is not None:
-        expected = [_WORDS.get(kind, kind) for kind in kinds["expected"].split(" | ") if kind != "null"]
-        return f"{place}: expected {' or '.join(expected)}, got {_WORDS.get(kinds['got'], kinds['got'])}"
-    return f"{place}: {found['what'][:1].lower()}{found['what'][1:]}"
+        expected = [_TYPE_NAMES.get(kind, kind) for kind in kinds["expected"].split(" | ") if kind != "null"]
+        return f"{setting}: expected {' or '.join(expected)}, got {_TYPE_NAMES.get(kinds['got'], kinds['got'])}"
+    return f"{setting}: {found['what'][:1].lower()}{found['what'][1:]}"

@@ -17,15 +17,15 @@ import structlog
 
 log = structlog.get_logger("meshnode.host.descriptors")
 
-ENOUGH = 65_536  # capped, because some programs close every possible descriptor on fork
-NEAR = 0.8  # fraction of the limit
+TARGET_LIMIT = 65_536  # capped, because some programs close every possible descriptor on fork
+WARN_FRACTION = 0.8  # fraction of the limit
 LOOK_S = 5.0
 
 
 def raise_limit() -> None:
     """Raise the soft limit as far as is allowed and useful; never lowers it."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = ENOUGH if hard == resource.RLIM_INFINITY else min(hard, ENOUGH)
+    wanted = TARGET_LIMIT if hard == resource.RLIM_INFINITY else min(hard, TARGET_LIMIT)
     if soft != resource.RLIM_INFINITY and soft < wanted:
         with contextlib.suppress(OSError, ValueError):  # the hard limit was just lowered; the next check retries
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
@@ -37,24 +37,24 @@ def describe() -> dict[str, Any]:
     used = _open(limit)
     if used is None or limit == resource.RLIM_INFINITY:
         return {"status": "off"}
-    return {"status": "degraded" if used >= NEAR * limit else "ok", "open": used, "limit": limit}
+    return {"status": "degraded" if used >= WARN_FRACTION * limit else "ok", "open": used, "limit": limit}
 
 
 async def watch() -> None:
     """Raise the limit when usage approaches it. If that fails, warn once each time."""
-    told = False
+    warned = False
     while True:
         await asyncio.sleep(LOOK_S)
         if describe()["status"] == "degraded":
             raise_limit()
         now = describe()
-        if now["status"] == "degraded" and not told:
+        if now["status"] == "degraded" and not warned:
             log.warning(
                 "nearly all file descriptors are open; raise the hard limit (ulimit -Hn, LimitNOFILE) and restart",
                 open=now["open"],
                 limit=now["limit"],
             )
-        told = now["status"] == "degraded"
+        warned = now["status"] == "degraded"
 
 
 def _open(limit: int) -> int | None:

@@ -69,8 +69,8 @@ def running() -> list[LocalNode]:
             path.unlink(missing_ok=True)
         elif record.get("http"):
             names = ("token", "name", "node_id", "pid", "gossip", "mesh_id", "model_key")
-            told = {field: record.get(field) for field in names}
-            found.append(LocalNode(record["http"], **told))
+            values = {field: record.get(field) for field in names}
+            found.append(LocalNode(record["http"], **values))
     return sorted(found, key=lambda node: (node.name or "", node.http))
 
 
@@ -82,16 +82,16 @@ def find(wanted: str | None) -> LocalNode:
     """
     nodes = running()
     if wanted is None:
-        fitting = nodes
+        matches = nodes
     elif ":" in wanted:
         return next((node for node in nodes if _same_address(node.http, wanted)), None) or _remote(wanted)
     else:
-        fitting = [node for node in nodes if wanted in (node.name, node.node_id)]
-    if len(fitting) == 1:
-        return fitting[0]
-    listed = ", ".join(f"{node.name} ({node.http})" for node in fitting or nodes)
-    if fitting:
-        raise MeshError(f"{len(fitting)} nodes match: {listed}; pick one with --node NAME or --node HOST:HTTPPORT")
+        matches = [node for node in nodes if wanted in (node.name, node.node_id)]
+    if len(matches) == 1:
+        return matches[0]
+    listed = ", ".join(f"{node.name} ({node.http})" for node in matches or nodes)
+    if matches:
+        raise MeshError(f"{len(matches)} nodes match: {listed}; pick one with --node NAME or --node HOST:HTTPPORT")
     if not nodes:
         raise MeshError(NO_NODE if wanted is None else f"no node named {wanted!r}: {NO_NODE}")
     raise MeshError(f"no node named {wanted!r} is running here; running nodes: {listed}")
@@ -187,15 +187,19 @@ def _same_address(one: str, other: str) -> bool:
 def _remote(address: str) -> LocalNode:
     try:
         parts = urlsplit(f"//{address}")
-        right = bool(parts.hostname and parts.port and parts.netloc == address)
+        is_valid = bool(parts.hostname and parts.port and parts.netloc == address)
     except ValueError:
-        right = False
-    if not right:
+        is_valid = False
+    if not is_valid:
         raise ConfigError(f"--node {address}: write a name or HOST:HTTPPORT, for example 127.0.0.1:7705")
-    return LocalNode(address, _told("MESHNODE_TOKEN_FILE"), model_key=_told("MESHNODE_MODEL_KEY_FILE"))
+    return LocalNode(
+        address,
+        _token_from_environment("MESHNODE_TOKEN_FILE"),
+        model_key=_token_from_environment("MESHNODE_MODEL_KEY_FILE"),
+    )
 
 
-def _told(variable: str) -> str | None:
+def _token_from_environment(variable: str) -> str | None:
     file = os.environ.get(variable)
     return read_token(Path(file), variable) if file else None
 

@@ -14,11 +14,11 @@ from typing import Any
 from meshnode.core.text.redaction import current_redaction
 
 
-class Printed(io.TextIOWrapper):
+class SafeTextStream(io.TextIOWrapper):
     """A line-buffered text stream that ignores write errors."""
 
     def __init__(self, descriptor: int) -> None:
-        raw = _Raw(descriptor, "w", closefd=False)
+        raw = _SafeFileIO(descriptor, "w", closefd=False)
         super().__init__(io.BufferedWriter(raw), "utf-8", errors="backslashreplace", line_buffering=True)
 
     def write(self, text: str) -> int:
@@ -31,7 +31,7 @@ class Printed(io.TextIOWrapper):
         self.flush()
 
 
-class _Raw(io.FileIO):
+class _SafeFileIO(io.FileIO):
     def write(self, data: Any) -> int:
         """Write as much as possible, and report everything as written."""
         view = memoryview(data).cast("B")

@@ -22,29 +22,33 @@ _LONGEST_ENDPOINT = 100  # sockaddr_un holds 108 bytes
 
 def socket_directory() -> str:
     """Create a socket directory with mode 0700. Raises OSError if no location is usable."""
-    refusal = OSError(errno.ENAMETOOLONG, os.strerror(errno.ENAMETOOLONG))
-    for place in (tempfile.gettempdir, lambda: "/tmp", runtime_dir):  # noqa: S108 - mkdtemp makes it safe
+    failure = OSError(errno.ENAMETOOLONG, os.strerror(errno.ENAMETOOLONG))
+    for location in (tempfile.gettempdir, lambda: "/tmp", runtime_dir):  # noqa: S108 - mkdtemp makes it safe
         try:
-            directory = tempfile.mkdtemp(prefix=_PREFIX, dir=place())
+            directory = tempfile.mkdtemp(prefix=_PREFIX, dir=location())
         except OSError as error:
-            refusal = error
+            failure = error
         except ConfigError:  # there is no runtime directory either
             break
         else:
             if len(f"ipc://{directory}/pool") <= _LONGEST_ENDPOINT:
                 with contextlib.suppress(OSError):  # the owner file is only needed for cleanup
-                    _remove_left(Path(directory).parent)
-                    owner = {"pid": os.getpid(), "started": process_start(os.getpid()), "where": _where()}
+                    _remove_stale(Path(directory).parent)
+                    owner = {"pid": os.getpid(), "started": process_start(os.getpid()), "where": _pid_scope()}
                     write_private(Path(directory, _OWNER), owner)
                 return directory
             os.rmdir(directory)
-    raise refusal
+    raise failure
 
 
-def _remove_left(place: Path) -> None:
+def _remove_stale(location: Path) -> None:
     """Remove this user's socket directories whose owner process has definitely exited."""
-    for folder in place.glob(f"{_PREFIX}*"):
-        if folder.is_symlink() or (owner := read_private(folder / _OWNER)) is None or owner.get("where") != _where():
+    for folder in location.glob(f"{_PREFIX}*"):
+        if (
+            folder.is_symlink()
+            or (owner := read_private(folder / _OWNER)) is None
+            or owner.get("where") != _pid_scope()
+        ):
             continue
         pid, started = owner.get("pid"), owner.get("started")
         if isinstance(pid, int) and isinstance(started, str) and _is_gone(pid, started):
@@ -64,7 +68,7 @@ def _is_gone(pid: int, started: str) -> bool:
     return False
 
 
-def _where() -> str:
+def _pid_scope() -> str:
     """Identify the scope in which process ids are valid: this boot and this PID namespace."""
     try:
         boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
@@ -73,14 +77,14 @@ def _where() -> str:
         return os.uname().nodename
 
 
-def door_directory() -> str:
+def require_socket_directory() -> str:
     """Create a socket directory at node startup. Raises ConfigError."""
     try:
         return socket_directory()
     except OSError as error:
-        raise no_place(error) from None
+        raise socket_creation_error(error) from None
 
 
-def no_place(refusal: OSError) -> ConfigError:
+def socket_creation_error(failure: OSError) -> ConfigError:
     """Return the error for a socket that cannot be created."""
-    return ConfigError(f"cannot create the workers' socket ({refusal.strerror}); set TMPDIR to a writable directory")
+    return ConfigError(f"cannot create the workers' socket ({failure.strerror}); set TMPDIR to a writable directory")

@@ -13,12 +13,12 @@ from pathlib import Path
 from typing import TypeAlias
 
 from meshnode.core.decode_errors import UNDECODABLE
-from meshnode.core.host.socket_directories import door_directory
+from meshnode.core.host.socket_directories import require_socket_directory
 
 LENGTH = 4
 
 #: Serves one worker until it disconnects. Connection and decoding errors close the connection.
-Talk: TypeAlias = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
+ConnectionHandler: TypeAlias = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
 
 def framed(text: bytes) -> bytes:
@@ -26,23 +26,23 @@ def framed(text: bytes) -> bytes:
     return len(text).to_bytes(LENGTH, "big") + text
 
 
-async def read_frame(reader: asyncio.StreamReader, most: int) -> bytes:
+async def read_frame(reader: asyncio.StreamReader, max_bytes: int) -> bytes:
     """Read one frame. Raises IncompleteReadError at EOF, and ConnectionError for an oversized frame."""
     length = int.from_bytes(await reader.readexactly(LENGTH), "big")
-    if length > most:
+    if length > max_bytes:
         raise ConnectionAbortedError("frame exceeds the size limit")
     return await reader.readexactly(length)
 
 
-class LocalDoor:
+class UnixSocketServer:
     """A server that listens on the socket at `path` between `open` and `close`."""
 
-    def __init__(self, talk: Talk) -> None:
-        self._talk = talk
-        self._directory = door_directory()
+    def __init__(self, handler: ConnectionHandler) -> None:
+        self._handler = handler
+        self._directory = require_socket_directory()
         self.path = str(Path(self._directory) / "door")
         self._server: asyncio.Server | None = None
-        self._lines: dict[asyncio.Task[None], asyncio.StreamWriter] = {}
+        self._connections: dict[asyncio.Task[None], asyncio.StreamWriter] = {}
 
     async def open(self) -> None:
         """Listen."""
@@ -53,21 +53,21 @@ class LocalDoor:
         """Close all connections and remove the socket."""
         if self._server is not None:
             self._server.close()
-            for writer in self._lines.values():
+            for writer in self._connections.values():
                 writer.transport.abort()
             # Do not cancel the handlers: asyncio would log each cancellation as an error.
-            await asyncio.gather(*self._lines)
+            await asyncio.gather(*self._connections)
             await self._server.wait_closed()
         shutil.rmtree(self._directory, ignore_errors=True)
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        line = asyncio.current_task()
-        assert line is not None
-        self._lines[line] = writer
+        task = asyncio.current_task()
+        assert task is not None
+        self._connections[task] = writer
         try:
-            await self._talk(reader, writer)
+            await self._handler(reader, writer)
         except (asyncio.IncompleteReadError, ConnectionError, *UNDECODABLE):
             pass  # the worker exited, or user code sent garbage; only this connection is affected
         finally:
-            del self._lines[line]
+            del self._connections[task]
             writer.close()

@@ -17,12 +17,12 @@ class LogSetup(NamedTuple):
     node: str
 
 
-def tell_workers(setup: LogSetup) -> None:
+def export_log_setup(setup: LogSetup) -> None:
     """Export the settings to child processes started from now on."""
     os.environ[_VARIABLE] = json.dumps(setup)
 
 
-def told_by_node() -> LogSetup | None:
+def inherited_log_setup() -> LogSetup | None:
     """Return the node's log settings, if any, and remove them so that the worker's children do not inherit them."""
-    told = os.environ.pop(_VARIABLE, None)
-    return None if told is None else LogSetup(*json.loads(told))
+    encoded = os.environ.pop(_VARIABLE, None)
+    return None if encoded is None else LogSetup(*json.loads(encoded))

@@ -78,9 +78,9 @@ class Driver(Generic[E]):
         self._performing = True
         try:
             while queue and not self._stopped:
-                under_way = self._perform(queue.popleft())
-                if under_way is not None:
-                    self._pending = asyncio.ensure_future(self._finish(under_way))
+                in_flight = self._perform(queue.popleft())
+                if in_flight is not None:
+                    self._pending = asyncio.ensure_future(self._finish(in_flight))
                     return
         except Exception as error:
             self._fail(error)
@@ -111,9 +111,9 @@ class Driver(Generic[E]):
             if not self._stopped:
                 self._arm(loop, due + self._tick_s * max(1, self._rest()))
 
-    async def _finish(self, under_way: Awaitable[None]) -> None:
+    async def _finish(self, in_flight: Awaitable[None]) -> None:
         try:
-            await under_way
+            await in_flight
         except Exception as error:
             self._pending = None
             self._fail(error)

@@ -35,12 +35,12 @@ class Supervisor:
         self._backoff_max_s = backoff_max_s
         self._max_crashes = max_crashes
         self._healthy_s = healthy_s
-        self._patience_s = patience_s
+        self._cancel_timeout_s = patience_s
         self._tasks: dict[asyncio.Task[None], str] = {}
 
     def start(self, name: str, work: Callable[[], Awaitable[None]]) -> asyncio.Task[None]:
         """Run `work` until it returns or `close`; restart it when it crashes."""
-        task = asyncio.get_running_loop().create_task(self._keep(name, work), name=name)
+        task = asyncio.get_running_loop().create_task(self._supervise(name, work), name=name)
         self._tasks[task] = name
         task.add_done_callback(lambda done: self._tasks.pop(done, None))
         return task
@@ -53,12 +53,12 @@ class Supervisor:
         """Cancel every task and wait until all have ended."""
         for task, name in reversed(list(self._tasks.items())):
             task.cancel()
-            while not (await asyncio.wait([task], timeout=self._patience_s))[0]:
+            while not (await asyncio.wait([task], timeout=self._cancel_timeout_s))[0]:
                 # The awaited code may have swallowed the cancellation and would then run forever.
                 log.warning("task ignored its cancellation; cancelling it again", task=name)
                 task.cancel()
 
-    async def _keep(self, name: str, work: Callable[[], Awaitable[None]]) -> None:
+    async def _supervise(self, name: str, work: Callable[[], Awaitable[None]]) -> None:
         loop = asyncio.get_running_loop()
         crashes = 0
         while True:

@@ -15,7 +15,7 @@ from typing import NoReturn
 _FROM_TERMINAL = 0x80  # SI_KERNEL, sigaction(2)
 
 
-def leave_first_process() -> None:
+def fork_if_init() -> None:
     """Continue in a child process if this is PID 1."""
     if os.getpid() == 1:
         go_on_in_a_child()
@@ -32,12 +32,12 @@ def go_on_in_a_child() -> None:
 
 def _serve(child: int) -> NoReturn:
     while True:
-        told = signal.sigwaitinfo(signal.valid_signals())
-        if told.si_signo == signal.SIGCHLD:
+        info = signal.sigwaitinfo(signal.valid_signals())
+        if info.si_signo == signal.SIGCHLD:
             _reap(child)
-        elif told.si_code != _FROM_TERMINAL:  # Ctrl-C already reaches the whole foreground group
+        elif info.si_code != _FROM_TERMINAL:  # Ctrl-C already reaches the whole foreground group
             with contextlib.suppress(ProcessLookupError):
-                os.kill(child, told.si_signo)
+                os.kill(child, info.si_signo)
 
 
 def _reap(child: int) -> None:

@@ -12,7 +12,7 @@ import unicodedata
 #: The default code pages of Windows locales.
 _WINDOWS = frozenset({*(f"cp{page}" for page in (*range(1250, 1259), 874, 932, 949)), "gb18030", "big5"})
 _OLD_MAC = frozenset({"mac-roman"})
-_CLEAR = 0.85  # minimum confidence of an alternative, relative to the best
+_MIN_RELATIVE_CONFIDENCE = 0.85  # minimum confidence of an alternative, relative to the best
 _ACCENTED = 0.7  # maximum fraction of accented letters; "été" and "żółty" have about 2/3
 #: A symbol such as ³ directly before an accented letter indicates the wrong code page.
 _JOINED = re.compile("[\u00a2-\u00a9\u00ac-\u00b4\u00b6-\u00b9\u00bc-\u00be\u00d7\u00f7][^\\W\\d_a-zA-Z]")
@@ -33,7 +33,7 @@ def likely_pages(data: bytes) -> list[str]:
             if page == "Windows-1252":  # prefer the most common of equivalent code pages
                 found[0] = page, *found[0][1:]
             continue
-        if found and likelihood < _CLEAR * found[0][2]:
+        if found and likelihood < _MIN_RELATIVE_CONFIDENCE * found[0][2]:
             continue
         if _has_words(text):
             found.append((page, text, likelihood))

@@ -15,7 +15,7 @@ _BOOLEANS = {
 }
 
 
-def typed(text: str, kind: str, choices: Iterable[str] = ()) -> Any:
+def parse_typed(text: str, kind: str, choices: Iterable[str] = ()) -> Any:
     """Parse a value of kind "float", "int", "bool", "str", "choice" or "module". Raises InvalidInput.
 
     The variable itself checks bounds and choices.
@@ -30,27 +30,27 @@ def typed(text: str, kind: str, choices: Iterable[str] = ()) -> Any:
             raise InvalidInput(f"{text!r} is neither true nor false")
         return _BOOLEANS[bare.lower()]
     try:
-        return _whole(bare) if kind == "int" else float(bare)
+        return _parse_integer(bare) if kind == "int" else float(bare)
     except (ValueError, OverflowError):
         pointed = bare.replace(",", ".")
         hint = f"; write {pointed}" if bare.count(",") == 1 and _is_number(pointed) else ""
         raise InvalidInput(f"{text!r} is not {'an integer' if kind == 'int' else 'a number'}{hint}") from None
 
 
-def typed_list(text: str, kind: str, choices: Iterable[str] = ()) -> list[Any]:
+def parse_typed_list(text: str, kind: str, choices: Iterable[str] = ()) -> list[Any]:
     """Parse `A,B,C`, or a JSON list for values that contain commas. Raises InvalidInput."""
     if text.lstrip().startswith("["):
         try:
             values = json.loads(text)
         except ValueError as error:
             raise InvalidInput(f"{text!r} is not a JSON list ({error})") from None
-        return [typed(value, kind, choices) if isinstance(value, str) else value for value in values]
+        return [parse_typed(value, kind, choices) if isinstance(value, str) else value for value in values]
     parts = text.split(",")
     if kind == "str" and any(part != part.strip() or not part for part in parts):
         raise InvalidInput(
             f"{text!r} may be one string or several; write a JSON list: {json.dumps([text], ensure_ascii=False)}"
         )
-    return [typed(part, kind, choices) for part in parts]
+    return [parse_typed(part, kind, choices) for part in parts]
 
 
 def json_or_text(text: str) -> Any:
@@ -66,7 +66,7 @@ def json_or_text(text: str) -> Any:
         return text
 
 
-def _whole(text: str) -> int:
+def _parse_integer(text: str) -> int:
     try:
         return int(text)
     except ValueError:

@@ -16,9 +16,9 @@ from meshnode.errors import ConfigError, MeshError
 MAX_BYTES = 16 * 2**20
 #: Most files fit in this first read. Allocating MAX_BYTES up front would make malloc return less memory to the system
 #: from then on.
-_MOSTLY = 64 * 1024
+_FIRST_READ_BYTES = 64 * 1024
 
-_MARKS = (  # the longer ones first: UTF-32's begins with UTF-16's
+_BOMS = (  # the longer ones first: UTF-32's begins with UTF-16's
     (codecs.BOM_UTF32_LE, "utf-32-le"),
     (codecs.BOM_UTF32_BE, "utf-32-be"),
     (codecs.BOM_UTF8, "utf-8"),
@@ -29,7 +29,7 @@ _MARKS = (  # the longer ones first: UTF-32's begins with UTF-16's
 
 def encoding_of(head: bytes) -> tuple[str, int]:
     """Return the encoding and BOM length indicated by the first bytes. Defaults to UTF-8."""
-    for mark, encoding in _MARKS:
+    for mark, encoding in _BOMS:
         if head.startswith(mark):
             return encoding, len(mark)
     # Detect UTF-16 without a BOM by two leading ASCII characters.
@@ -49,9 +49,9 @@ def read_text(path: Path, *, called: str = "", error: type[MeshError] = ConfigEr
     where = f"{called} {path}".lstrip()
     try:
         with path.open("rb") as file:
-            data = file.read(_MOSTLY)
-            if len(data) == _MOSTLY:
-                data += file.read(MAX_BYTES + 1 - _MOSTLY)
+            data = file.read(_FIRST_READ_BYTES)
+            if len(data) == _FIRST_READ_BYTES:
+                data += file.read(MAX_BYTES + 1 - _FIRST_READ_BYTES)
     except OSError as failure:
         raise error(f"{where}: {failure.strerror or failure}") from None
     if len(data) > MAX_BYTES:
@@ -75,9 +75,9 @@ def decode(data: bytes, where: str, *, error: type[MeshError] = ConfigError) -> 
 def not_unicode(file: str, data: bytes) -> str:
     """Return the error message for a non-Unicode file, with an iconv command for its likely code page."""
     pages = likely_pages(data)
-    doubt = f" (or is it {pages[1]}?)" if len(pages) > 1 else ""
+    alternative = f" (or is it {pages[1]}?)" if len(pages) > 1 else ""
     line = f"iconv -f {pages[0].upper() if pages else 'CODEPAGE'} -t UTF-8 {file} > utf8-{Path(file).name}"
-    return f"it is not UTF-8; save it as UTF-8, or: {line}{doubt}"
+    return f"it is not UTF-8; save it as UTF-8, or: {line}{alternative}"
 
 
 def path_of(text: str | Path) -> Path:

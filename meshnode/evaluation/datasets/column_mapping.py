@@ -71,7 +71,7 @@ def _value(example: Mapping[str, Any], column: Column) -> Any:
         try:
             value = value[int(step)] if isinstance(value, list | tuple) else value[step]
         except (KeyError, IndexError, ValueError, TypeError):
-            raise InvalidInput(f"there is no column {column.source!r}; {_there(column.source, example)}") from None
+            raise InvalidInput(f"there is no column {column.source!r}; {_suggest(column.source, example)}") from None
     if column.convert is None or not isinstance(value, str):
         return value
     try:
@@ -80,7 +80,7 @@ def _value(example: Mapping[str, Any], column: Column) -> Any:
         raise InvalidInput(f"column {column.source!r}: {value!r} cannot be converted ({error})") from None
 
 
-def _there(name: str, example: Mapping[str, Any]) -> str:
+def _suggest(name: str, example: Mapping[str, Any]) -> str:
     by_case = {str(known).casefold(): str(known) for known in example}
     if near := closest_match(name.casefold(), by_case, cutoff=0.7):
         return f"did you mean {by_case[near]!r}?"
@@ -95,17 +95,17 @@ def _number(text: str) -> float:
 
 
 def _bool(text: str) -> bool:
-    said = text.strip().lower()
-    if said not in _YES | _NO:
+    word = text.strip().lower()
+    if word not in _YES | _NO:
         raise ValueError("write true or false")
-    return said in _YES
+    return word in _YES
 
 
 _YES, _NO = frozenset({"true", "yes", "1"}), frozenset({"false", "no", "0"})
 _KINDS: Mapping[str, Callable[[str], Any]] = {"number": _number, "bool": _bool, "json": json.loads}
 
 
-def same_but_for_its_kind(text: str, value: Any) -> str | None:
+def matching_conversion(text: str, value: Any) -> str | None:
     """Return the column type that converts `text` to `value`, or None if there is none."""
     kind = {bool: "bool", int: "number", float: "number", list: "json", dict: "json"}.get(type(value))
     try:

@@ -25,7 +25,7 @@ _HINT = re.compile(r"\s*\"?sep=(.)\"?\s*", re.IGNORECASE)  # Excel's first-line 
 
 
 @dataclass(frozen=True)
-class _Form:
+class _CsvDialect:
     """A CSV dialect. `quoting` and `skips_space` are passed to the csv module."""
 
     delimiter: str
@@ -49,12 +49,12 @@ def read_table(text: Text, *, is_named_so: bool) -> Iterator[dict[str, str]]:
     sample = list(itertools.islice(lines, _SAMPLE_LINES))
     skipped = 0
     if sample and (hint := _HINT.fullmatch(sample[0])):
-        form, skipped = _Form(hint[1]), 1
+        dialect, skipped = _CsvDialect(hint[1]), 1
     else:
-        form = _find_form(sample, text.name, is_named_so=is_named_so)
-    rows = form.rows(itertools.chain(sample[skipped:], lines))
+        dialect = _detect_dialect(sample, text.name, is_named_so=is_named_so)
+    rows = dialect.rows(itertools.chain(sample[skipped:], lines))
     names: list[str] = []
-    width = _usual_width(_sampled(form, sample[skipped:]))
+    width = _usual_width(_sampled(dialect, sample[skipped:]))
     while True:
         try:
             row = next(rows, None)
@@ -71,48 +71,50 @@ def read_table(text: Text, *, is_named_so: bool) -> Iterator[dict[str, str]]:
                     raise _bad_row(text.name, rows, skipped, f"two columns are called {twice[0]!r}; rename one")
             continue
         if any(cell.strip() for cell in row[len(names) :]) or (len(row) == 1 < len(names)):
-            told = f"{len(row)} cells, but {len(names)} columns: {', '.join(filter(None, names))}"
-            raise _bad_row(text.name, rows, skipped, f"{told}; {_QUOTES}")
+            detail = f"{len(row)} cells, but {len(names)} columns: {', '.join(filter(None, names))}"
+            raise _bad_row(text.name, rows, skipped, f"{detail}; {_QUOTES}")
         yield {name: cell for name, cell in itertools.zip_longest(names, row[: len(names)], fillvalue="") if name}
 
 
-def _find_form(sample: Sequence[str], name: str, *, is_named_so: bool) -> _Form:
+def _detect_dialect(sample: Sequence[str], name: str, *, is_named_so: bool) -> _CsvDialect:
     """Detect the dialect that splits the rows below the header most consistently."""
-    fits: dict[_Form, tuple[bool, float]] = {}
-    for form in map(_form_of, _DELIMITERS, itertools.repeat(sample)):
-        rows = _sampled(form, sample) or []
+    fits: dict[_CsvDialect, tuple[bool, float]] = {}
+    for dialect in map(_dialect_for, _DELIMITERS, itertools.repeat(sample)):
+        rows = _sampled(dialect, sample) or []
         if (width := _usual_width(rows)) > 1:
-            header = next((place for place, row in enumerate(rows) if _is_header(row, width)), len(rows))
+            header = next((index for index, row in enumerate(rows) if _is_header(row, width)), len(rows))
             table = rows[header:]
             alike = sum(len(row) == width for row in table)
-            fits[form] = alike == len(table), alike / len(rows)
-    found = [form for form, fit in fits.items() if fit == max(fits.values())]
+            fits[dialect] = alike == len(table), alike / len(rows)
+    found = [dialect for dialect, fit in fits.items() if fit == max(fits.values())]
     if len(found) > 1:
-        told = " and ".join(_DELIMITERS[form.delimiter] for form in found)
-        raise InvalidInput(f"{name}: {told} split its rows equally well; add a first line such as sep=; to choose one")
+        detail = " and ".join(_DELIMITERS[dialect.delimiter] for dialect in found)
+        raise InvalidInput(
+            f"{name}: {detail} split its rows equally well; add a first line such as sep=; to choose one"
+        )
     if found:
         return found[0]
     if is_named_so:
-        return _Form(",")
+        return _CsvDialect(",")
     raise InvalidInput(
         f"{name}: neither JSON nor a table with commas, semicolons or tabs; each line must be one JSON object, or save "
         'the table as "CSV UTF-8"'
     )
 
 
-def _form_of(delimiter: str, sample: Sequence[str]) -> _Form:
+def _dialect_for(delimiter: str, sample: Sequence[str]) -> _CsvDialect:
     if delimiter == "\t":
         # Many TSV writers do not quote, so a lone quote is an ordinary character.
-        form = _Form(delimiter)
-        return form if _sampled(form, sample) is not None else _Form(delimiter, csv.QUOTE_NONE)
+        dialect = _CsvDialect(delimiter)
+        return dialect if _sampled(dialect, sample) is not None else _CsvDialect(delimiter, csv.QUOTE_NONE)
     first = next((line for line in sample if delimiter in line), "")
-    return _Form(delimiter, skips_space=first.count(f"{delimiter} ") == first.count(delimiter))
+    return _CsvDialect(delimiter, skips_space=first.count(f"{delimiter} ") == first.count(delimiter))
 
 
-def _sampled(form: _Form, sample: Sequence[str]) -> list[list[str]] | None:
+def _sampled(dialect: _CsvDialect, sample: Sequence[str]) -> list[list[str]] | None:
     """Parse the sample's non-blank rows, or return None if this dialect fails."""
     rows: list[list[str]] = []
-    reader = form.rows(sample)
+    reader = dialect.rows(sample)
     try:
         rows.extend(row for row in reader if any(cell.strip() for cell in row))
     except csv.Error:

@@ -24,40 +24,40 @@ _EACH_LINE = "each line must be one JSON object"
 
 def read_json(text: Text) -> Iterator[dict[str, Any]]:
     """The objects of a JSON text. Raises InvalidInput naming the file, the line and what is wrong with it."""
-    values = _Values(text)
-    sign = values.next_sign()
-    if not sign:
+    values = _JsonValueReader(text)
+    char = values.peek()
+    if not char:
         return
-    if sign == "[":
+    if char == "[":
         yield from values.items()
-        if values.next_sign():
+        if values.peek():
             raise values.error("more follows after the array; give one array, or one JSON object per line")
         return
     yield from _one_after_another(values)
 
 
-def _one_after_another(values: _Values) -> Iterator[dict[str, Any]]:
+def _one_after_another(values: _JsonValueReader) -> Iterator[dict[str, Any]]:
     try:
         first = values.take()
     except _TooLong:
-        if values.next_sign() != "{":
+        if values.peek() != "{":
             raise
         yield from values.members()
         return
     first = _as_object(first, values, _EACH_LINE)
-    if not values.next_sign():
+    if not values.peek():
         yield from examples_within(first, values.error)
         return
     yield first
-    while sign := values.next_sign():
-        if sign == "," and values.skip_comma():  # a trailing comma left over from an array
+    while char := values.peek():
+        if char == "," and values.skip_comma():  # a trailing comma left over from an array
             continue
         if not values.on_new_line:
             raise values.error(f"JSON is malformed: more follows after the object; {_EACH_LINE}")
         yield _as_object(values.take(), values, _EACH_LINE)
 
 
-def _as_object(value: Any, values: _Values, rule: str) -> dict[str, Any]:
+def _as_object(value: Any, values: _JsonValueReader, rule: str) -> dict[str, Any]:
     if not isinstance(value, dict):
         raise values.error(f"{_KINDS.get(type(value), 'a number')}; {rule}")
     return value
@@ -71,7 +71,7 @@ class _Refused(ValueError):
     """Input that Python's parser accepts but this reader rejects."""
 
 
-class _Values:
+class _JsonValueReader:
     """An incremental JSON value reader. `on_new_line`: whether a line has ended since the last value."""
 
     def __init__(self, text: Text) -> None:
@@ -88,7 +88,7 @@ class _Values:
         """Build an error for the line where the last value started."""
         return InvalidInput(f"{self._text.name}, line {self._began}: {problem}")
 
-    def next_sign(self) -> str:
+    def peek(self) -> str:
         """Skip whitespace and return the next character, or "" at the end."""
         while True:
             gap = _GAP.match(self._buffer, self._at)
@@ -98,12 +98,12 @@ class _Values:
             if self._at < len(self._buffer):
                 self._began = self._line
                 return self._buffer[self._at]
-            if not self._read_on():
+            if not self._read_more():
                 return ""
 
     def skip_comma(self) -> bool:
         """Skip a comma; return False if there is none."""
-        if self.next_sign() != ",":
+        if self.peek() != ",":
             return False
         self._go_to(self._at + 1)
         return True
@@ -119,10 +119,10 @@ class _Values:
             except json.JSONDecodeError as problem:
                 if size > MAX_LINE_BYTES:
                     raise _TooLong(str(too_long(self._text.name, self._line))) from None
-                if is_whole or not self._may_go_on(problem):
+                if is_whole or not self._may_be_truncated(problem):
                     raise self._malformed(problem, is_whole=is_whole) from None
                 # Double the buffer, so that a long value is not reparsed for every line.
-                is_whole = not self._read_on(size)
+                is_whole = not self._read_more(size)
             except (ValueError, RecursionError) as problem:
                 raise self.error("nested too deeply" if isinstance(problem, RecursionError) else str(problem)) from None
             else:
@@ -134,11 +134,11 @@ class _Values:
         """The objects of the array that begins here."""
         self._in_lines = False
         self._go_to(self._at + 1)
-        while (sign := self.next_sign()) != "]":
-            if not sign:
+        while (char := self.peek()) != "]":
+            if not char:
                 raise self.error("the file ends within the array; it was cut off")
             yield _as_object(self.take(), self, "each item of the array must be an object")
-            if not self.skip_comma() and self.next_sign() not in ("]", ""):
+            if not self.skip_comma() and self.peek() not in ("]", ""):
                 raise self.error("JSON is malformed: a comma or ] is missing after an item of the array")
         self._go_to(self._at + 1)
 
@@ -147,12 +147,12 @@ class _Values:
         first_line, found = self._line, ""
         self._in_lines = False
         self._go_to(self._at + 1)
-        while (sign := self.next_sign()) == '"':
+        while (char := self.peek()) == '"':
             name = self.take()
-            if self.next_sign() != ":":
+            if self.peek() != ":":
                 raise self.error("JSON is malformed: a colon is missing after a name")
             self._go_to(self._at + 1)
-            if self.next_sign() == "[" and is_holder(name):
+            if self.peek() == "[" and is_holder(name):
                 if found:
                     raise self.error(f"there are examples under {found!r} and {name!r}; keep one list per file")
                 found = name
@@ -160,14 +160,14 @@ class _Values:
             else:
                 self.take()
             self.skip_comma()
-        if sign != "}" or not found:
+        if char != "}" or not found:
             raise too_long(self._text.name, first_line)
 
     def _go_to(self, at: int) -> None:
         self._line += self._buffer.count("\n", self._at, at)
         self._at = at
 
-    def _read_on(self, size: int = 1) -> bool:
+    def _read_more(self, size: int = 1) -> bool:
         """Read at least `size` more characters if available; return False at the end."""
         pieces = [self._buffer[self._at :]]
         while size > 0 and (piece := self._text.read_line() if self._in_lines else self._text.read()):
@@ -176,14 +176,14 @@ class _Values:
         self._buffer, self._at = "".join(pieces), 0
         return len(pieces) > 1
 
-    def _may_go_on(self, problem: json.JSONDecodeError) -> bool:
+    def _may_be_truncated(self, problem: json.JSONDecodeError) -> bool:
         """Return whether the error may be caused by the buffer ending, so that more input could fix it."""
         rest = self._buffer[problem.pos : problem.pos + _LONGEST_WORD].strip()
         is_last = problem.pos + _LONGEST_WORD > len(self._buffer)
         return problem.msg.startswith("Unterminated string") or (is_last and (not rest or rest[0] not in _SIGNS))
 
     def _malformed(self, problem: json.JSONDecodeError, *, is_whole: bool) -> InvalidInput:
-        if is_whole and self._may_go_on(problem):
+        if is_whole and self._may_be_truncated(problem):
             return self.error(f"JSON is malformed: the value that begins here has no end; {_EACH_LINE}")
         line = self._line + self._buffer.count("\n", self._at, problem.pos)
         where = f"{self._text.name}, line {line}"

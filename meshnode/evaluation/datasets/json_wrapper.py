@@ -41,8 +41,8 @@ def examples_within(value: dict[str, Any], error: Callable[[str], InvalidInput])
         if (len(value) == 1 and name not in _PARTS) or all(_LABEL in row for row in rows):
             holders = [name]
     if len(holders) > 1:
-        told = " and ".join(map(repr, holders))
-        raise error(f"it has examples under {told}; take one list: jq -c '.{holders[0]}[]' FILE > {holders[0]}.jsonl")
+        names = " and ".join(map(repr, holders))
+        raise error(f"it has examples under {names}; take one list: jq -c '.{holders[0]}[]' FILE > {holders[0]}.jsonl")
     if holders:
         examples: list[dict[str, Any]] = lists[holders[0]]
         return examples

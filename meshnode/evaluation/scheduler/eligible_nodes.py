@@ -56,13 +56,13 @@ def versions_of(members: Iterable[Member], program: str) -> dict[str, list[str]]
     return {version: sorted(found[version]) for version in sorted(found)}
 
 
-def refuse_mixture(members: Iterable[Member], program: str) -> None:
+def require_single_version(members: Iterable[Member], program: str) -> None:
     """Raise InvalidInput if nodes run different versions of this program."""
     versions = versions_of(members, program)
     if len(versions) > 1:
-        told = "; ".join(f"{version} on {', '.join(names)}" for version, names in versions.items())
+        listing = "; ".join(f"{version} on {', '.join(names)}" for version, names in versions.items())
         raise InvalidInput(
-            f"{program!r} comes from {len(versions)} versions of the app: {told}; copy its files to all hosts, "
+            f"{program!r} comes from {len(versions)} versions of the app: {listing}; copy its files to all hosts, "
             "then run `meshnode reload --all`"
         )
 

@@ -25,11 +25,11 @@ from meshnode.mesh import Mesh
 WAY_S = 20.0  # covers the round trip, and the node's detection of a blocked worker
 
 #: (node id, task, timeout in seconds) -> reply; see `RunTask` for errors
-Ask: TypeAlias = Callable[[str, RunTask, float], Awaitable[TaskReply]]
+SendTask: TypeAlias = Callable[[str, RunTask, float], Awaitable[TaskReply]]
 
 
 @dataclass(frozen=True, slots=True)
-class Trouble:
+class HostFailure:
     """A program error that may be specific to its host; see `Plan.troubled`."""
 
     place: str = ""
@@ -37,10 +37,10 @@ class Trouble:
 
 
 #: The verdict that drops an example as if it had never run.
-LEFT: Final = Trouble("left")
+DROP: Final = HostFailure("left")
 
 
-class Owner(Protocol):
+class TaskOwner(Protocol):
     """Supplies tasks and receives their outcomes. Called during a plan step, and must not start another."""
 
     @property
@@ -52,7 +52,7 @@ class Owner(Protocol):
         """Build the task message for a send."""
         ...
 
-    def judge(self, send: Send, reply: TaskReply) -> Trouble | None:
+    def judge(self, send: Send, reply: TaskReply) -> HostFailure | None:
         """Store a reply for `count`, and classify it: None if final, DROP to discard the example, otherwise retryable.
 
         Raises MeshError if the reply is unreadable.
@@ -80,13 +80,13 @@ class Owner(Protocol):
         ...
 
 
-class _Over:
+class _ClosedOwner:
     """Replaces the owner after `close`."""
 
     over = True
 
 
-async def _ask_nobody(_node: str, _task: RunTask, _within_s: float) -> TaskReply:
+async def _request_after_close(_node: str, _task: RunTask, _within_s: float) -> TaskReply:
     raise AssertionError("request sent after close")
 
 
@@ -100,7 +100,7 @@ class _Call:
     reply: asyncio.Future[TaskReply]
 
 
-class Performer:
+class PlanExecutor:
     """Performs a plan's effects. `unable` maps node ids to why they cannot run the program.
 
     tick_s: the plan's tick. retry_timeouts: whether to retry timed-out examples elsewhere. ask: overrides how requests
@@ -111,14 +111,14 @@ class Performer:
         self,
         mesh: Mesh,
         plan: Plan,
-        owner: Owner,
+        owner: TaskOwner,
         *,
         tick_s: float,
         retry_timeouts: bool,
-        ask: Ask | None = None,
+        ask: SendTask | None = None,
         pace: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
-        self._ask = ask or (lambda node, task, within_s: mesh.request(node, task, timeout_s=within_s))
+        self._request = ask or (lambda node, task, within_s: mesh.request(node, task, timeout_s=within_s))
         self._plan = plan
         self._owner = owner
         self._tick_s = tick_s
@@ -150,7 +150,7 @@ class Performer:
             reply.cancel()
         await asyncio.gather(*replies, return_exceptions=True)
         # Break the reference cycle, or the owner's rows would stay in memory until the next garbage collection.
-        self._owner, self._ask = cast("Owner", _Over), _ask_nobody
+        self._owner, self._request = cast("TaskOwner", _ClosedOwner), _request_after_close
 
     def _perform_one(self, effect: Effect) -> None:
         match effect:
@@ -173,11 +173,13 @@ class Performer:
         # Allow twice the timeout, because the task may be queued behind another.
         within_s = 2 * task.timeout_s + WAY_S
         try:
-            asked = self._ask(send.node, task, within_s) if self._pace is None else self._paced(send, task, within_s)
+            request = (
+                self._request(send.node, task, within_s) if self._pace is None else self._paced(send, task, within_s)
+            )
         except MeshError as error:
             self.perform(self._plan.failed(send.call, classify(error, silent=False), error))
             return
-        reply = asyncio.ensure_future(asked)
+        reply = asyncio.ensure_future(request)
         self._calls[send.call] = call = _Call(send, self._loop.time(), within_s, reply)
         reply.add_done_callback(partial(self._ended, call))
 
@@ -185,7 +187,7 @@ class Performer:
         assert self._pace is not None
         await self._pace()
         self._calls[send.call].sent_at = self._loop.time()  # exclude the rate limiter's delay
-        return await self._ask(send.node, task, within_s)
+        return await self._request(send.node, task, within_s)
 
     def _ended(self, call: _Call, reply: asyncio.Future[TaskReply]) -> None:
         number = call.send.call
@@ -203,8 +205,8 @@ class Performer:
         """Report a call's result to the plan and return the effects."""
         send, seconds = call.send, self._loop.time() - call.sent_at
         try:
-            told = reply.result()
-            trouble = self._owner.judge(send, told)
+            response = reply.result()
+            trouble = self._owner.judge(send, response)
         except asyncio.CancelledError:
             return self._failed(call, seconds, Unreachable("the call was cancelled in flight"))
         except MeshError as error:
@@ -212,8 +214,8 @@ class Performer:
         except TimeoutError:
             return self._failed(call, seconds, MeshTimeout(f"no answer within {call.within_s:g} s"))
         if trouble is None:
-            return self._plan.answered(send.call, seconds, told.in_line, told.seconds)
-        if trouble is LEFT:
+            return self._plan.answered(send.call, seconds, response.in_line, response.seconds)
+        if trouble is DROP:
             return self._plan.drop(send.index)
         return self._plan.troubled(send.call, place=trouble.place, pause_ticks=int(trouble.pause_s / self._tick_s))
 

@@ -23,7 +23,7 @@ FIRST_BLOCK_TICKS = 5
 LONGEST_BLOCK_TICKS = 500
 
 
-class Capacity:
+class NodeCapacity:
     """One node's scheduling state. `held` counts our in-flight calls; `busy` is its reported total from all callers."""
 
     __slots__ = (
@@ -94,8 +94,8 @@ class Capacity:
         if in_line == 0:
             self.way_s = min(self.way_s, seconds - ran_s)
         if queued and in_line == 0:
-            on_the_way = int(self.slots * self.way_s / max(ran_s, 0.001)) + 1
-            most = _fewest_extra(self.slots) + min(on_the_way, _most_extra(self.slots))
+            in_transit = int(self.slots * self.way_s / max(ran_s, 0.001)) + 1
+            most = _fewest_extra(self.slots) + min(in_transit, _most_extra(self.slots))
             self.extra = max(self.extra, min(most, self.extra + 1))
         elif in_line > self.slots:
             self.extra = max(_fewest_extra(self.slots), self.extra - 1)
@@ -131,7 +131,7 @@ class Capacity:
         self.failures += 1
         self.window = 1
 
-    def absolved(self, now: int) -> None:
+    def clear_backoff(self, now: int) -> None:
         """Clear the backoff, because the failure turned out to be the example's fault."""
         self.lacking = False
         self.failures = 0
@@ -153,7 +153,7 @@ def _most_extra(slots: int) -> int:
     return max(8, slots)
 
 
-def choose(candidates: Sequence[Capacity], rng: random.Random) -> Capacity | None:
+def choose(candidates: Sequence[NodeCapacity], rng: random.Random) -> NodeCapacity | None:
     """Pick the cheaper of two random nodes (Mitzenmacher 2001), which is near optimal and avoids herding."""
     if len(candidates) < 2:
         return candidates[0] if candidates else None

@@ -15,17 +15,17 @@ from meshnode.mesh import Member, MemberChange, Mesh
 
 Distributed: TypeAlias = Literal["auto"] | bool
 
-LOOK_EVERY_S = 1.0  # polls for load changes and removed members
+REFRESH_EVERY_S = 1.0  # polls for load changes and removed members
 PATIENCE_S = 30.0  # how long an evaluation waits for a node to come back
 AUTO_PATIENCE_S = 1.0  # how long "auto" waits before running locally, or for a first peer
 
 
-def patience_s(distributed: Distributed) -> float:
+def starvation_timeout_s(distributed: Distributed) -> float:
     """Return how long the plan may go without a usable node before reporting starvation."""
     return AUTO_PATIENCE_S if distributed == "auto" else PATIENCE_S
 
 
-class Fleet:
+class NodeTracker:
     """Tracks the nodes of one evaluation. `names` maps the id of every past or present participant to its name.
 
     local_slots: local concurrency if this node advertises no slots, as with a client that runs its own app.
@@ -66,7 +66,7 @@ class Fleet:
             self._watch = self._mesh.watch()  # subscribe first, so that no change is missed
         others = [member for member in self._mesh.members() if member.node_id != self._me.node_id]
         if self._distributed is not False and any(can_run(member, self._program, self._tags) for member in others):
-            self.look()
+            self.refresh()
         elif self._distributed is True:
             raise why_none(others, self._program, self._tags)
         else:
@@ -76,12 +76,12 @@ class Fleet:
         """Apply membership changes and refresh periodically, until cancelled."""
         if self._watch is None:
             return
-        looking = asyncio.ensure_future(self._look_again())
+        refreshing = asyncio.ensure_future(self._refresh_loop())
         try:
             async for change in self._watch:
-                self._take_in(change.member)
+                self._update(change.member)
         finally:
-            looking.cancel()
+            refreshing.cancel()
 
     def starved(self, starved: Starved, done: int, now: float) -> MeshError | None:
         """Handle starvation by running locally or waiting (None), or return the error that ends the evaluation."""
@@ -110,20 +110,20 @@ class Fleet:
         self.uses_this_process = True
         self._see(self._me, self._own_slots)
 
-    async def _look_again(self) -> None:
+    async def _refresh_loop(self) -> None:
         while True:
-            await asyncio.sleep(LOOK_EVERY_S)
-            self.look()
+            await asyncio.sleep(REFRESH_EVERY_S)
+            self.refresh()
 
-    def look(self) -> None:
+    def refresh(self) -> None:
         """Update the plan from the current member list."""
         members = self._mesh.members()
         for member in members:
-            self._take_in(member)
+            self._update(member)
         for forgotten in self._plan.nodes - {member.node_id for member in members} - {self._me.node_id}:
             self._perform(self._plan.lose(forgotten, Unreachable(f"{self.names[forgotten]} is no longer a member")))
 
-    def _take_in(self, member: Member) -> None:
+    def _update(self, member: Member) -> None:
         if self.uses_this_process and member.node_id == self._me.node_id:
             if member.slots:  # a client advertises none; a node's worker count can change
                 self._see(member, member.slots)
@@ -138,10 +138,10 @@ class Fleet:
 
     def _see(self, member: Member, slots: int) -> None:
         if member.node_id not in self.names:
-            self.names[member.node_id] = self._called(member)
+            self.names[member.node_id] = self._display_name(member)
         self._perform(self._plan.see(member.node_id, slots, member.busy, ready=member.state == "alive"))
 
-    def _called(self, member: Member) -> str:
+    def _display_name(self, member: Member) -> str:
         """Return a member's name, with an id prefix if another live participant has the same name."""
         twins = (one for one in self._mesh.members() if one.name == member.name and one.node_id != member.node_id)
         is_one_of_two = any(one.state == "alive" and one.node_id in self.names for one in twins)

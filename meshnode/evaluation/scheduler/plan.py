@@ -40,7 +40,7 @@ from dataclasses import dataclass, field
 
 from meshnode.errors import MeshError, Unreachable
 from meshnode.evaluation.scheduler.effects import Cancel, Count, Effect, Fail, Send, Starved, Stuck
-from meshnode.evaluation.scheduler.node_capacity import Capacity, choose
+from meshnode.evaluation.scheduler.node_capacity import NodeCapacity, choose
 
 SAMPLES = 256  # recent durations across all nodes, used for the hedging threshold
 
@@ -57,7 +57,7 @@ class Failure(enum.Enum):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Limits:
+class SchedulerLimits:
     """A plan's limits and timeouts.
 
     hedge_factor: a call is late after this multiple of the recent p95 duration; 0 disables hedging.
@@ -91,7 +91,7 @@ class _Example:
 @dataclass(slots=True)
 class _Call:
     example: _Example
-    node: Capacity
+    node: NodeCapacity
     sent_at: int
     queued: bool  # all of the node's slots were taken when it was sent
 
@@ -99,15 +99,15 @@ class _Call:
 class Plan:
     """The scheduling state of one evaluation, with counters for sends, retries and hedges."""
 
-    def __init__(self, limits: Limits, rng: random.Random) -> None:
+    def __init__(self, limits: SchedulerLimits, rng: random.Random) -> None:
         self._limits = limits
         self._rng = rng
         self._now = 0
-        self._nodes: dict[str, Capacity] = {}
-        self._open: dict[str, Capacity] = {}  # those of _nodes that may be given a task now
+        self._nodes: dict[str, NodeCapacity] = {}
+        self._open: dict[str, NodeCapacity] = {}  # those of _nodes that may be given a task now
         self._blocked: set[str] = set()  # nodes in backoff
         self._fresh: deque[_Example] = deque()
-        self._again: list[tuple[int, _Example]] = []  # heap by index: the oldest first, so rows come in order
+        self._retry_queue: list[tuple[int, _Example]] = []  # heap by index: the oldest first, so rows come in order
         self._calls: dict[int, _Call] = {}  # in the order sent
         self._late: deque[int] = deque()  # calls that wait for room to be hedged
         self._next_call = 0
@@ -125,7 +125,7 @@ class Plan:
     @property
     def waiting(self) -> int:
         """The number of queued examples."""
-        return len(self._fresh) + len(self._again)
+        return len(self._fresh) + len(self._retry_queue)
 
     @property
     def in_flight(self) -> int:
@@ -146,7 +146,7 @@ class Plan:
         """Add or update a node. A node that is not ready (suspect) keeps its calls but gets no new ones."""
         node = self._nodes.get(name)
         if node is None:
-            node = self._nodes[name] = Capacity(name)
+            node = self._nodes[name] = NodeCapacity(name)
         self.slots -= node.slots
         node.see(slots, busy, ready=ready)
         self.slots += node.slots
@@ -240,8 +240,8 @@ class Plan:
     def drop(self, index: int) -> list[Effect]:
         """Cancel an example, unless it is already done."""
         self._fresh = deque(example for example in self._fresh if example.index != index)
-        self._again = [waiting for waiting in self._again if waiting[0] != index]
-        heapq.heapify(self._again)
+        self._retry_queue = [waiting for waiting in self._retry_queue if waiting[0] != index]
+        heapq.heapify(self._retry_queue)
         effects: list[Effect] = []
         for call in [call for call, held in self._calls.items() if held.example.index == index]:
             node = self._calls.pop(call).node
@@ -284,7 +284,7 @@ class Plan:
 
     # -- helpers --
 
-    def _refresh(self, node: Capacity) -> None:
+    def _refresh(self, node: NodeCapacity) -> None:
         """Update `_open` and `_blocked` after any change to a node."""
         if node.open(self._now):
             self._open[node.name] = node
@@ -317,13 +317,13 @@ class Plan:
     def _wait(self, example: _Example) -> None:
         """Requeue an example, unless a hedge of it is still in flight."""
         if not example.calls:
-            heapq.heappush(self._again, (example.index, example))
+            heapq.heappush(self._retry_queue, (example.index, example))
 
     def _may_do_better(self, example: _Example) -> bool:
         """Return whether an untried node might succeed after a host-specific failure."""
-        places = {self._nodes[name].place for name in example.avoid & self._nodes.keys()} - {""}
+        endpoints = {self._nodes[name].place for name in example.avoid & self._nodes.keys()} - {""}
         others = [node for node in self._nodes.values() if node.able and node.name not in example.avoid]
-        if any(not node.lacking and node.place not in places for node in others):
+        if any(not node.lacking and node.place not in endpoints for node in others):
             return True
         return bool(self._good) and not self._good & example.avoid
 
@@ -331,18 +331,18 @@ class Plan:
         """Accept the fallback reply of each example for which no node can do better."""
         effects: list[Effect] = []
         waiting: list[tuple[int, _Example]] = []
-        for index, example in self._again:
+        for index, example in self._retry_queue:
             if example.kept is None or not example.avoid or self._may_do_better(example):
                 waiting.append((index, example))
                 continue
             call, node = example.kept
             effects.append(Count(call, index, node))
             for name in example.avoid & self._good & self._nodes.keys():
-                self._nodes[name].absolved(self._now)
+                self._nodes[name].clear_backoff(self._now)
                 self._refresh(self._nodes[name])
         if effects:
             heapq.heapify(waiting)
-            self._again = waiting
+            self._retry_queue = waiting
         return effects
 
     def _drop_calls(self, example: _Example) -> list[Effect]:
@@ -361,22 +361,22 @@ class Plan:
         if self._is_stopped:
             return []
         effects = self._hedge()
-        passed_over: list[tuple[int, _Example]] = []
-        while self._again and self._open:
-            index, example = heapq.heappop(self._again)
+        skipped: list[tuple[int, _Example]] = []
+        while self._retry_queue and self._open:
+            index, example = heapq.heappop(self._retry_queue)
             node = self._choose(example)
             if node is None:
-                passed_over.append((index, example))
+                skipped.append((index, example))
             else:
                 self.retries += 1
                 effects.append(self._send(example, node))
-        for waiting in passed_over:
-            heapq.heappush(self._again, waiting)
+        for waiting in skipped:
+            heapq.heappush(self._retry_queue, waiting)
         while self._fresh and (node := choose(self._with_room(), self._rng)) is not None:
             effects.append(self._send(self._fresh.popleft(), node))
         return effects
 
-    def _with_room(self) -> list[Capacity]:
+    def _with_room(self) -> list[NodeCapacity]:
         """Return the nodes that can take a task, exceeding their slots only while the queue could refill all slots.
 
         Near the end, a task queued on one node could miss a slot that is about to free up on another.
@@ -385,7 +385,7 @@ class Plan:
             return list(self._open.values())
         return [node for node in self._open.values() if node.held < node.slots]
 
-    def _choose(self, example: _Example) -> Capacity | None:
+    def _choose(self, example: _Example) -> NodeCapacity | None:
         """Pick a node where the example has not failed, or any node if it failed everywhere. None means wait."""
         room = self._with_room()
         others = [node for node in room if node.name not in example.avoid]
@@ -400,7 +400,7 @@ class Plan:
             return None
         return choose(room, self._rng)
 
-    def _send(self, example: _Example, node: Capacity) -> Send:
+    def _send(self, example: _Example, node: NodeCapacity) -> Send:
         call, self._next_call = self._next_call, self._next_call + 1
         example.sends += 1
         example.calls.append(call)

@@ -16,7 +16,7 @@ from meshnode.core.host import failed_writes
 from meshnode.core.text.redaction import hide_in_text
 from meshnode.errors import InvalidInput, MeshError, StorageError
 from meshnode.evaluation.store import default_url, open_runs
-from meshnode.evaluation.store.pruning import prune_unasked
+from meshnode.evaluation.store.pruning import prune_autosaved
 from meshnode.evaluation.store.runs import Finished, Run, Runs, RunWriter, State, new_run
 
 log = structlog.get_logger("meshnode.storage")
@@ -143,7 +143,7 @@ class Autosave(RunWriter):
             self._error = None
             if self._is_closed and self._store is not None:
                 try:
-                    prune_unasked(self._store)
+                    prune_autosaved(self._store)
                 except MeshError as error:
                     log.warning("old runs can't be pruned", error=str(error))
                 self._close_store()

@@ -46,7 +46,7 @@ from meshnode.evaluation.store.runs import (
 T = TypeVar("T")
 
 
-class _Place(NamedTuple):
+class _RowIndexEntry(NamedTuple):
     """An index entry for a finished example: its file offset and the fields that `load_scores` returns."""
 
     offset: int
@@ -66,7 +66,7 @@ class FileRuns(Runs):
         self._directory = directory
         self._lock = threading.Lock()
         # Per run: the bytes indexed so far, and the index entries.
-        self._places: dict[str, tuple[int, dict[int, _Place]]] = {}
+        self._row_indexes: dict[str, tuple[int, dict[int, _RowIndexEntry]]] = {}
         try:
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         except OSError as error:
@@ -146,32 +146,32 @@ class FileRuns(Runs):
     def add_finished(self, run_id: str, rows: Sequence[Finished]) -> None:
         """Journal finished examples with one fsync; see `Runs`."""
         with self._lock:
-            known = self._find_places(run_id)
+            known = self._row_index(run_id)
             new = {row.index: row for row in reversed(rows) if row.index not in known}
         self._append(run_id, "finished.jsonl", [new[index] for index in sorted(new)])
 
     def load_finished(self, run_id: str, *, after: int = -1, limit: int = 500) -> list[Finished]:
         """Journalled rows with an index above `after`, ascending."""
         with self._lock:
-            places = self._find_places(run_id)
-            wanted = sorted(index for index in places if index > after)[:limit]
-            return self._read(run_id, [places[index] for index in wanted])
+            entries = self._row_index(run_id)
+            wanted = sorted(index for index in entries if index > after)[:limit]
+            return self._read(run_id, [entries[index] for index in wanted])
 
     def load_scores(self, run_id: str, *, first: int = 0, last: int = MAX_INDEX) -> list[Scored]:
         """Every journalled row of a range without its outcome; see `Runs`."""
         with self._lock:
-            places = self._find_places(run_id)
+            entries = self._row_index(run_id)
             return [
-                Scored(index, place.digest, place.score, place.failed)
-                for index, place in sorted(places.items())
+                Scored(index, entry.digest, entry.score, entry.failed)
+                for index, entry in sorted(entries.items())
                 if first <= index <= last
             ]
 
     def load_rows(self, run_id: str, indexes: Sequence[int]) -> list[Finished]:
         """The journalled rows with these indexes, ascending."""
         with self._lock:
-            places = self._find_places(run_id)
-            return self._read(run_id, [places[index] for index in sorted(set(indexes)) if index in places])
+            entries = self._row_index(run_id)
+            return self._read(run_id, [entries[index] for index in sorted(set(indexes)) if index in entries])
 
     def size(self, run_id: str) -> int:
         """Return the size of the run's files in bytes."""
@@ -196,7 +196,7 @@ class FileRuns(Runs):
         folder = self._directory / run_id
         try:
             with self._lock:
-                self._places.pop(run_id, None)
+                self._row_indexes.pop(run_id, None)
                 (folder / "run.json").unlink()  # first, so that a partial deletion leaves no visible run
                 for file in list(folder.iterdir()):
                     if _RUN_FILE.fullmatch(file.name):
@@ -212,25 +212,25 @@ class FileRuns(Runs):
     def close(self) -> None:
         """Do nothing: no files are held open."""
 
-    def _read(self, run_id: str, places: Sequence[_Place]) -> list[Finished]:
-        if not places:
+    def _read(self, run_id: str, entries: Sequence[_RowIndexEntry]) -> list[Finished]:
+        if not entries:
             return []
         file = self._directory / run_id / "finished.jsonl"
         try:
             with file.open("rb") as opened:
-                return [_read_at(opened, place.offset) for place in places]
+                return [_read_at(opened, entry.offset) for entry in entries]
         except OSError as error:
             raise _storage_error(file, error) from None
 
-    def _find_places(self, run_id: str) -> dict[int, _Place]:
+    def _row_index(self, run_id: str) -> dict[int, _RowIndexEntry]:
         """Return a run's row index, updated with the lines appended since the last call."""
         self.load_run(run_id)
-        start, places = self._places.get(run_id, (0, {}))
+        start, entries = self._row_indexes.get(run_id, (0, {}))
         for offset, end, row in _lines(self._directory / run_id / "finished.jsonl", Finished, start):
-            places.setdefault(row.index, _Place(offset, row.digest, row.score, row.failed))
+            entries.setdefault(row.index, _RowIndexEntry(offset, row.digest, row.score, row.failed))
             start = end
-        self._places[run_id] = (start, places)
-        return places
+        self._row_indexes[run_id] = (start, entries)
+        return entries
 
     def _append(self, run_id: str, name: str, records: Sequence[msgspec.Struct]) -> None:
         self.load_run(run_id)

@@ -9,10 +9,10 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-from meshnode.evaluation.store.run_liveness import may_go_on
+from meshnode.evaluation.store.run_liveness import may_be_active
 from meshnode.evaluation.store.runs import Run, Runs
 
-UNASKED = "kept_unasked"  # a setting's name
+AUTOSAVED = "kept_unasked"  # a setting's name
 MAX_AGE_S = 90 * 24 * 3600.0
 MAX_BYTES = 1 << 30
 EVERY_RUN = 1_000_000
@@ -39,7 +39,7 @@ def prune(
         if older_than_s is None:
             return []
         before = now - older_than_s  # called after every evaluation, so avoid loading newer runs
-    ended = [run for run in runs.list_runs(limit=EVERY_RUN, before=before) if not may_go_on(run)]
+    ended = [run for run in runs.list_runs(limit=EVERY_RUN, before=before) if not may_be_active(run)]
     oldest_first = [run for run in reversed(ended) if may_go is None or may_go(run)]
     sizes = runs.sizes([run.run_id for run in oldest_first])
     left = sum(sizes.values())
@@ -55,6 +55,6 @@ def prune(
     return gone
 
 
-def prune_unasked(runs: Runs) -> None:
+def prune_autosaved(runs: Runs) -> None:
     """Apply the retention limits to autosaved runs."""
-    prune(runs, older_than_s=MAX_AGE_S, max_bytes=MAX_BYTES, may_go=lambda run: bool(run.settings.get(UNASKED)))
+    prune(runs, older_than_s=MAX_AGE_S, max_bytes=MAX_BYTES, may_go=lambda run: bool(run.settings.get(AUTOSAVED)))

@@ -20,7 +20,7 @@ DEAD_S = 24 * 3600.0  # an older run that is not known to be running is presumed
 INTERRUPTED = "interrupted"
 
 
-def standing(run: Run) -> str:
+def run_status(run: Run) -> str:
     """Return a run's status for display.
 
     One of "running", "done", "stopped", "failed", "interrupted", "silent for 3 hours", or "not ended" (no liveness
@@ -28,41 +28,41 @@ def standing(run: Run) -> str:
     """
     if run.state != "running":
         return run.state
-    if (who := run_by(run.summary)) is None:
+    if (owner := run_by(run.summary)) is None:
         return "not ended"
-    if who.is_here:
-        return "running" if who.is_alive else INTERRUPTED
-    silent_s = time.time() - who.at
+    if owner.is_here:
+        return "running" if owner.is_alive else INTERRUPTED
+    silent_s = time.time() - owner.at
     return "running" if silent_s < SILENT_S else f"silent for {_in_words(silent_s)}"
 
 
-def may_go_on(run: Run) -> bool:
+def may_be_active(run: Run) -> bool:
     """Return whether a process may still be writing to the run."""
-    return run.state == "running" and (standing(run) == "running" or time.time() - run.created <= DEAD_S)
+    return run.state == "running" and (run_status(run) == "running" or time.time() - run.created <= DEAD_S)
 
 
-def how_to_go_on(run: Run) -> str | None:
+def resume_hint(run: Run) -> str | None:
     """Return instructions for resuming an interrupted run, or None if it ended or is running."""
-    if run.state != "running" or standing(run) == "running":
+    if run.state != "running" or run_status(run) == "running":
         return None
     if run.kind == "dspy":
         return f"run the same code again, with session(run={run.run_id!r})"
     return f"run the same command again, with --resume {run.run_id}"
 
 
-def take_up(runs: RunWriter, run_id: str) -> None:
+def claim_run(runs: RunWriter, run_id: str) -> None:
     """Mark a run as owned by this process and refresh its heartbeat."""
     runs.end_run(run_id, "running", run_by_us())
 
 
-class SignsOfLife:
+class RunHeartbeat:
     """Refreshes a run's heartbeat every minute until `end` is called."""
 
     def __init__(self, runs: RunWriter, run_id: str) -> None:
         self._runs = runs
         self._run_id = run_id
         self._ended = threading.Event()
-        self._thread = threading.Thread(target=self._tell, name="signs of life", daemon=True)
+        self._thread = threading.Thread(target=self._beat, name="signs of life", daemon=True)
         self._thread.start()
 
     def end(self) -> None:
@@ -70,14 +70,14 @@ class SignsOfLife:
         self._ended.set()
         self._thread.join()
 
-    def _tell(self) -> None:
+    def _beat(self) -> None:
         while not self._ended.wait(EVERY_S):
             try:
                 run = self._runs.load_run(self._run_id)
-                who = run_by(run.summary)
-                if run.state != "running" or who is None or not who.is_us:
+                owner = run_by(run.summary)
+                if run.state != "running" or owner is None or not owner.is_us:
                     return  # another process resumed it while this machine slept
-                take_up(self._runs, self._run_id)
+                claim_run(self._runs, self._run_id)
             except StorageError:
                 continue  # the row writer reports storage errors
             except InvalidInput:

@@ -13,10 +13,10 @@ import msgspec
 
 from meshnode.core.host.node_registry import is_running, process_start
 
-WHO = "run_by"
+OWNER_KEY = "run_by"
 
 
-class RunBy(msgspec.Struct, frozen=True):
+class RunOwner(msgspec.Struct, frozen=True):
     """A run's owner. `place` identifies its PID namespace; `at` is the heartbeat's Unix time on that machine."""
 
     place: str
@@ -27,7 +27,7 @@ class RunBy(msgspec.Struct, frozen=True):
     @property
     def is_here(self) -> bool:
         """Whether the process can be looked up from this one."""
-        return self.place == _place()
+        return self.place == _pid_namespace_id()
 
     @property
     def is_alive(self) -> bool:
@@ -43,13 +43,13 @@ class RunBy(msgspec.Struct, frozen=True):
 def run_by_us() -> dict[str, Any]:
     """Return a summary that marks this process as the run's owner."""
     pid = os.getpid()
-    return {WHO: msgspec.to_builtins(RunBy(_place(), pid, _started(pid), time.time()))}
+    return {OWNER_KEY: msgspec.to_builtins(RunOwner(_pid_namespace_id(), pid, _started(pid), time.time()))}
 
 
-def run_by(summary: dict[str, Any] | None) -> RunBy | None:
+def run_by(summary: dict[str, Any] | None) -> RunOwner | None:
     """Return the owner in a summary, or None if the run ended or is from an earlier release."""
     try:
-        return msgspec.convert((summary or {}).get(WHO), RunBy | None)
+        return msgspec.convert((summary or {}).get(OWNER_KEY), RunOwner | None)
     except msgspec.ValidationError:
         return None
 
@@ -60,7 +60,7 @@ def _started(pid: int) -> str | None:
 
 
 @lru_cache(maxsize=1)
-def _place() -> str:
+def _pid_namespace_id() -> str:
     """Identify this machine's current boot and PID namespace."""
     try:
         known = Path("/proc/sys/kernel/random/boot_id").read_text() + os.readlink("/proc/self/ns/pid")

@@ -187,7 +187,7 @@ def check_run_id(run_id: str) -> str:
     return run_id
 
 
-def run_called(store: Runs, run: str) -> Run:
+def resolve_run(store: Runs, run: str) -> Run:
     """Load a run by id. "last" means the newest, unless a run has that id. Raises InvalidInput or StorageError."""
     try:
         return store.load_run(run)

@@ -34,13 +34,13 @@ from meshnode.evaluation.store.runs import (
     new_run,
     no_such_run,
 )
-from meshnode.evaluation.store.sql_engines import first_line, give_back, is_lost, take_engine
+from meshnode.evaluation.store.sql_engines import acquire_engine, first_line, is_lost, release_engine
 
 RETRY_S = 30.0  # how long to retry after a lost connection; covers a server restart
 T = TypeVar("T")
 
-AT_ONCE = 500  # values per IN list; SQLite before 2020 allows at most 999
-MEASURED_AT_ONCE = 100  # runs per transaction, which blocks writers
+MAX_IN_VALUES = 500  # values per IN list; SQLite before 2020 allows at most 999
+SIZE_BATCH = 100  # runs per transaction, which blocks writers
 _LOCK = 0x6D657368  # "mesh": the PostgreSQL advisory lock held during migrations
 
 _tables = sa.MetaData()
@@ -98,7 +98,7 @@ class SqlRuns(Runs):
     def __init__(
         self, url: str, *, migrations: Sequence[Sequence[sa.schema.ExecutableDDLElement]] = MIGRATIONS
     ) -> None:
-        self._engine = take_engine(url)
+        self._engine = acquire_engine(url)
         self._is_open = True
         self._name = self._engine.url.render_as_string(hide_password=True)
         self._lock = threading.Lock()  # SQLite writes one at a time anyway, and in memory there is one connection
@@ -192,21 +192,21 @@ class SqlRuns(Runs):
     def load_rows(self, run_id: str, indexes: Sequence[int]) -> list[Finished]:
         """The journalled rows with these indexes, ascending."""
         wanted = sorted(set(indexes))
-        lists = [wanted[at : at + AT_ONCE] for at in range(0, len(wanted), AT_ONCE)]
+        lists = [wanted[at : at + MAX_IN_VALUES] for at in range(0, len(wanted), MAX_IN_VALUES)]
         of_run = _finished.c.run_id == run_id
         queries = [_select_finished(sa.and_(of_run, _finished.c.index.in_(each))) for each in lists]
         return _to_finished(self._read(run_id, *queries))
 
     def size(self, run_id: str) -> int:
         """Return a run's approximate size in bytes."""
-        return sum(int(held) for _, held in self._read(run_id, *_measure([run_id])))
+        return sum(int(size_bytes) for _, size_bytes in self._read(run_id, *_measure([run_id])))
 
     def sizes(self, run_ids: Sequence[str]) -> dict[str, int]:
         """Return the approximate sizes of several runs; 0 for unknown ones."""
         sizes = dict.fromkeys(run_ids, 0)
-        for at in range(0, len(run_ids), MEASURED_AT_ONCE):
-            for run_id, held in self._run(partial(_rows_of, _measure(run_ids[at : at + MEASURED_AT_ONCE]))):
-                sizes[run_id] += int(held)
+        for at in range(0, len(run_ids), SIZE_BATCH):
+            for run_id, size_bytes in self._run(partial(_rows_of, _measure(run_ids[at : at + SIZE_BATCH]))):
+                sizes[run_id] += int(size_bytes)
         return sizes
 
     def size_of_all(self) -> int | None:
@@ -248,7 +248,7 @@ class SqlRuns(Runs):
         """Close all connections."""
         if self._is_open:
             self._is_open = False
-            give_back(self._engine)
+            release_engine(self._engine)
 
     def _insert(self, run_id: str, statement: Any, rows: list[dict[str, Any]]) -> None:
         if not rows:
@@ -303,7 +303,7 @@ class SqlRuns(Runs):
 
         The lost attempt may have committed. again: used for retries if `work` is not idempotent.
         """
-        until, pause_s = time.monotonic() + RETRY_S, 0.05
+        until, backoff_s = time.monotonic() + RETRY_S, 0.05
         while True:
             try:
                 with self._lock, self._engine.begin() as connection:
@@ -312,11 +312,11 @@ class SqlRuns(Runs):
                 raise
             except SQLAlchemyError as error:
                 # A server that was never reached is more likely misconfigured than down.
-                if not self._was_reached or not is_lost(error) or time.monotonic() + pause_s > until:
+                if not self._was_reached or not is_lost(error) or time.monotonic() + backoff_s > until:
                     raise StorageError(f"{self._name}: {first_line(error)}") from None
             work = again or work
-            time.sleep(pause_s)
-            pause_s = backoff_delay(pause_s, 1.0)
+            time.sleep(backoff_s)
+            backoff_s = backoff_delay(backoff_s, 1.0)
 
 
 def _migrate(connection: Connection, migrations: Sequence[Sequence[sa.schema.ExecutableDDLElement]], name: str) -> None:
@@ -339,15 +339,15 @@ def _migrate(connection: Connection, migrations: Sequence[Sequence[sa.schema.Exe
 def _measure(run_ids: Sequence[str]) -> list[sa.Select[Any]]:
     """Build one query per table for (run id, approximate bytes)."""
     queries = []
-    for table, blob, beside in (
+    for table, blob, overhead in (
         (_finished, _finished.c.outcome, 80),
         (_checkpoints, _checkpoints.c.state, 80),
         (_points, None, 60),
     ):
-        held = sa.func.count() * beside
+        size_bytes = sa.func.count() * overhead
         if blob is not None:
-            held += sa.func.sum(sa.func.length(blob))
-        columns: list[sa.ColumnElement[Any]] = [table.c.run_id, held]
+            size_bytes += sa.func.sum(sa.func.length(blob))
+        columns: list[sa.ColumnElement[Any]] = [table.c.run_id, size_bytes]
         queries.append(sa.select(*columns).where(table.c.run_id.in_(run_ids)).group_by(table.c.run_id))
     return queries
 

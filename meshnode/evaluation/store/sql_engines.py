@@ -39,21 +39,21 @@ _users: Counter[sa.Engine] = Counter()
 _lock = threading.Lock()
 
 
-def take_engine(url: str) -> sa.Engine:
+def acquire_engine(url: str) -> sa.Engine:
     """Acquire the engine for a URL; pair with `release_engine`. Raises the same errors as `make_engine`.
 
     Engines are cached, because they and their compiled statements are expensive and every evaluation reopens its store.
     In-memory databases and relative paths are not cached.
     """
     register_secret(*url_secrets(url))
-    is_the_same_later = not url.startswith("sqlite") or url.startswith("sqlite:////")
+    is_cacheable = not url.startswith("sqlite") or url.startswith("sqlite:////")
     with _lock:
-        engine = _kept_engine(url) if is_the_same_later else make_engine(url)
+        engine = _cached_engine(url) if is_cacheable else make_engine(url)
         _users[engine] += 1
         return engine
 
 
-def give_back(engine: sa.Engine) -> None:
+def release_engine(engine: sa.Engine) -> None:
     """Release an engine, closing its connections if this was the last user."""
     with _lock:
         _users[engine] -= 1
@@ -63,7 +63,7 @@ def give_back(engine: sa.Engine) -> None:
 
 
 @lru_cache(maxsize=8)
-def _kept_engine(url: str) -> sa.Engine:
+def _cached_engine(url: str) -> sa.Engine:
     return make_engine(url)
 
 
@@ -128,10 +128,10 @@ def _set_up_sqlite(connection: Any, _record: object) -> None:
     file = connection.execute("PRAGMA database_list").fetchone()[2]
     mode = "DELETE" if file and is_shared(Path(file)) else "WAL"
     for pragma in (f"journal_mode = {mode}", "synchronous = FULL", "foreign_keys = ON"):
-        _patiently(connection, f"PRAGMA {pragma}")
+        _execute_with_retry(connection, f"PRAGMA {pragma}")
 
 
-def _patiently(connection: Any, statement: str) -> None:
+def _execute_with_retry(connection: Any, statement: str) -> None:
     """Execute a statement, retrying on SQLITE_BUSY.
 
     Switching to WAL upgrades a read lock, which ignores the busy timeout if another connection does the same.

@@ -37,7 +37,7 @@ _EMBEDDINGS = "dspy.clients.embedding."
 Plain: TypeAlias = dict[str, Any]
 
 
-class Asked(Protocol):
+class MeshCacheClient(Protocol):
     """A blocking, thread-safe client of the mesh cache. Never raises."""
 
     def get(self, key: bytes) -> bytes | None:
@@ -56,13 +56,13 @@ class Asked(Protocol):
 class MeshCache(Cache):
     """Wraps the local cache `own` with the mesh cache. Stays disabled if both local tiers are disabled."""
 
-    def __init__(self, own: Cache, asked: Asked) -> None:
+    def __init__(self, own: Cache, source: MeshCacheClient) -> None:
         # Cache.__init__ would open new tiers. Expose those of `own` instead, and delegate reads and writes to it, since
         # it may be a subclass.
         self.__dict__.update(own.__dict__)
         self.own = own
         self.counts: Counter[str] = Counter()
-        self._asked = asked
+        self._client = source
 
     def get(self, request: dict[str, Any], ignored_args_for_cache_key: list[str] | None = None) -> Any:
         """Look up a request locally, then in the mesh."""
@@ -72,10 +72,10 @@ class MeshCache(Cache):
             return found
         if found is not None:
             self.counts["hits_local"] += 1
-            self._asked.hit()
+            self._client.hit()
             return found
         key = self._key(request, ignored_args_for_cache_key)
-        value = None if key is None else self._asked.get(key)
+        value = None if key is None else self._client.get(key)
         if value is None:
             self.counts["misses"] += 1
             return None
@@ -108,7 +108,7 @@ class MeshCache(Cache):
             self.counts["unshared"] += 1
             return
         self.counts["puts"] += 1
-        self._asked.put(key, encoded)
+        self._client.put(key, encoded)
 
     def _key(self, request: dict[str, Any], ignored: list[str] | None) -> bytes | None:
         if not self.enable_memory_cache and not self.enable_disk_cache:
@@ -118,11 +118,11 @@ class MeshCache(Cache):
         return None
 
 
-def share(asked: Asked) -> MeshCache:
+def share(source: MeshCacheClient) -> MeshCache:
     """Wrap this process's DSPy cache with the mesh cache. Raises `internals.Missing`."""
     internals.use(internals.SHARED_CACHE)  # fail early
     # DSPy creates its cache on first access, so read it before replacing it.
-    made = MeshCache(unshared(dspy.cache), asked)
+    made = MeshCache(unshared(dspy.cache), source)
     dspy.cache = made
     return made
 
@@ -214,7 +214,7 @@ class Completion(Struct, forbid_unknown_fields=True):
     moderation: UnsetType | None = UNSET
 
 
-class Travelling(Struct, forbid_unknown_fields=True):
+class CacheEnvelope(Struct, forbid_unknown_fields=True):
     """A serialized cache value. Exactly one field is set."""
 
     record: Record | UnsetType = UNSET
@@ -223,7 +223,7 @@ class Travelling(Struct, forbid_unknown_fields=True):
 
 
 _ENCODE = msgspec.json.Encoder().encode
-_DECODE = msgspec.json.Decoder(Travelling).decode
+_DECODE = msgspec.json.Decoder(CacheEnvelope).decode
 
 Kind: TypeAlias = Literal["lm", "embeddings"]
 
@@ -232,14 +232,14 @@ def encode(value: Any, kind: Kind) -> bytes:
     """Serialize a cache value. Raises Refused if it fits no schema or does not survive a round trip."""
     try:
         if kind == "embeddings":
-            travelling = Travelling(embeddings=msgspec.convert(value, list[list[float]]))
+            envelope = CacheEnvelope(embeddings=msgspec.convert(value, list[list[float]]))
         elif isinstance(value, dict):
-            travelling = Travelling(record=msgspec.convert(value, Record))
+            envelope = CacheEnvelope(record=msgspec.convert(value, Record))
         elif type(value).__name__ == "ModelResponse" and type(value).__module__.startswith("litellm."):
-            travelling = Travelling(completion=msgspec.convert(_dumped(value), Completion))
+            envelope = CacheEnvelope(completion=msgspec.convert(_dumped(value), Completion))
         else:
             raise Refused(f"a {type(value).__name__}")
-        encoded = _ENCODE(travelling)
+        encoded = _ENCODE(envelope)
     except (msgspec.MsgspecError, TypeError, ValueError, RecursionError) as error:
         raise Refused(str(error)) from None
     if _dumped(decode(encoded, kind)) != _dumped(value):
@@ -251,25 +251,25 @@ def decode(data: bytes, kind: Kind) -> Any:
     """Deserialize a cache value. Raises Refused for invalid data."""
     read_record, written_format, get_litellm = internals.use(internals.SHARED_CACHE)
     try:
-        travelling = _DECODE(data)
-        match travelling:
-            case Travelling(record=Record() as record) if _is_only(travelling, "record", kind, "lm"):
+        envelope = _DECODE(data)
+        match envelope:
+            case CacheEnvelope(record=Record() as record) if _is_only(envelope, "record", kind, "lm"):
                 if record.format != written_format:
                     raise Refused(f"another release of DSPy wrote it, in the format {record.format}")
                 value = msgspec.to_builtins(record)
                 read_record(value)  # validate now, so that DSPy does not fail mid-call
                 return value
-            case Travelling(completion=Completion() as completion) if _is_only(travelling, "completion", kind, "lm"):
+            case CacheEnvelope(completion=Completion() as completion) if _is_only(envelope, "completion", kind, "lm"):
                 return get_litellm(feature="a cached answer").ModelResponse(**msgspec.to_builtins(completion))
-            case Travelling(embeddings=list(rows)) if _is_only(travelling, "embeddings", kind, "embeddings"):
+            case CacheEnvelope(embeddings=list(rows)) if _is_only(envelope, "embeddings", kind, "embeddings"):
                 return rows
     except Exception as error:  # a hostile value can make these constructors raise anything
         raise Refused(f"{type(error).__name__}: {str(error)[:200]}") from None
     raise Refused(f"not a valid {kind} response")
 
 
-def _is_only(travelling: Travelling, field: str, kind: str, wanted: str) -> bool:
-    given = [name for name in travelling.__struct_fields__ if getattr(travelling, name) is not UNSET]
+def _is_only(envelope: CacheEnvelope, field: str, kind: str, wanted: str) -> bool:
+    given = [name for name in envelope.__struct_fields__ if getattr(envelope, name) is not UNSET]
     return given == [field] and kind == wanted
 
 
@@ -280,7 +280,7 @@ def _dumped(value: Any) -> Any:
 
 def _kind(request: dict[str, Any]) -> Kind | None:
     """Return the request's kind, or None if that kind is not shared."""
-    asked = str(request.get("_fn_identifier", ""))
-    if asked.startswith(_LM):
+    source = str(request.get("_fn_identifier", ""))
+    if source.startswith(_LM):
         return "lm"
-    return "embeddings" if asked.startswith(_EMBEDDINGS) else None
+    return "embeddings" if source.startswith(_EMBEDDINGS) else None

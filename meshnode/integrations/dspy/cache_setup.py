@@ -92,6 +92,6 @@ class SharedCache:
 def share_in_worker() -> None:
     """Connect a worker's DSPy cache to its node's shared cache, if any. Idempotent."""
     with _lock:
-        asking = from_environment()
-        if asking is not None and internals.works(internals.SHARED_CACHE) and not isinstance(dspy.cache, MeshCache):
-            share(asking)
+        client = from_environment()
+        if client is not None and internals.works(internals.SHARED_CACHE) and not isinstance(dspy.cache, MeshCache):
+            share(client)

@@ -90,7 +90,7 @@ def encode(
     return _Encoder(classes, predictor_of, json, name, None).encode(value, 0)
 
 
-def encode_what_can(value: Any, classes: Classes, predictor_of: Signatures | None, name: str, absent: list[str]) -> Any:
+def encode_lossy(value: Any, classes: Classes, predictor_of: Signatures | None, name: str, absent: list[str]) -> Any:
     """Encode a value, replacing unserializable parts with markers and listing them in `absent`."""
     return _Encoder(classes, predictor_of, False, name, absent).encode(value, 0)
 
@@ -262,13 +262,13 @@ class _Decoder:
                 return StandIn(str(part("type")), str(part("where")))
         raise InvalidInput(f"a value is tagged {str(value[TAG])[:40]!r}, which is not known here")
 
-    def _object(self, name: str, held: Any) -> Any:
-        made = exact_types.make(name, held)
-        if made is None:
-            made = user_types.make(name, held)
-            if type(made) is StandIn and self._strict:
+    def _object(self, name: str, contents: Any) -> Any:
+        result = exact_types.make(name, contents)
+        if result is None:
+            result = user_types.make(name, contents)
+            if type(result) is StandIn and self._strict:
                 raise InvalidInput(f"{name[:80]!r} is not a known type")
-        return made
+        return result
 
     def _class(self, name: Any, base: type) -> Any:
         found = self._classes.get(name) if isinstance(name, str) else None

@@ -99,9 +99,9 @@ class DemoConsensus(Teleprompter):
             if not any(can_run(member, name, {}) for member in self._mesh.members()):
                 raise why_none(self._mesh.members(), name, {})
         except NotCarried as error:
-            return self._alone(program, examples, f"{error} is not serializable")
+            return self._select_locally(program, examples, f"{error} is not serializable")
         except MeshError as error:
-            return self._alone(program, examples, str(error))
+            return self._select_locally(program, examples, str(error))
         found: Selection = self._run(
             self._demos.select(
                 name,
@@ -119,7 +119,7 @@ class DemoConsensus(Teleprompter):
         )
         return found
 
-    def _alone(self, program: Any, examples: list[dict[str, Any]], reason: str) -> Selection:
+    def _select_locally(self, program: Any, examples: list[dict[str, Any]], reason: str) -> Selection:
         """Fall back to running DSPy's BootstrapFewShot locally."""
         inputs = {name for one in named_predictors(program).values() for name in one.signature.input_fields}
         outputs = {name for one in named_predictors(program).values() for name in one.signature.output_fields}
@@ -136,8 +136,8 @@ class DemoConsensus(Teleprompter):
             for name, predictor in named_predictors(made).items()
         }
         demos = [
-            {name: _unmarked(made[place]) for name, made in made_of.items() if place < len(made)}
-            for place in range(max(map(len, made_of.values()), default=0))
+            {name: _unmarked(made[index]) for name, made in made_of.items() if index < len(made)}
+            for index in range(max(map(len, made_of.values()), default=0))
         ]
         digest = hashlib.sha256(repr(demos).encode()).hexdigest()
         return Selection(demos=demos, scores=[], digest=digest, decided="local", reason=reason)

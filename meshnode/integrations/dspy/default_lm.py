@@ -16,18 +16,18 @@ import dspy
 import structlog
 
 from meshnode.errors import AppError
-from meshnode.integrations.dspy.worker import Counting, models_of
+from meshnode.integrations.dspy.worker import MetricsUsageTracker, models_of
 from meshnode.programs.app import App
-from meshnode.programs.referenced_globals import Reached
+from meshnode.programs.referenced_globals import ReferencedGlobals
 
 log = structlog.get_logger("meshnode.dspy")
 
 #: Per app: the builder, the globals it referenced, and its model or exception.
-_made: WeakKeyDictionary[App, tuple[Any, Reached, Any]] = WeakKeyDictionary()
+_made: WeakKeyDictionary[App, tuple[Any, ReferencedGlobals, Any]] = WeakKeyDictionary()
 _making = threading.Lock()
 
 #: Attributes ignored when comparing models.
-_BESIDE = frozenset({"api_key", "cache", "callbacks", "history", "num_retries"})
+_IGNORED = frozenset({"api_key", "cache", "callbacks", "history", "num_retries"})
 _PLAIN = (str, int, float, dict, list, tuple)
 _SCRIPT: type = type(iter([]))  # the answers of a `DummyLM`
 
@@ -45,7 +45,7 @@ def with_model(app: App, metric: Callable[..., Any]) -> Callable[..., Any]:
                 return metric(*args)  # the metric may not need a model
             except Exception as error:
                 raise AppError(f"{error}; @app.lm raised {type(lm).__name__}: {lm}") from error
-        with dspy.context(lm=lm, usage_tracker=Counting(), disable_history=True):
+        with dspy.context(lm=lm, usage_tracker=MetricsUsageTracker(), disable_history=True):
             return metric(*args)
 
     return judged
@@ -60,13 +60,13 @@ def warn_of_another(app: App, program: str, instead: str) -> bool:
     if mine is None:
         return False
     # Without @app.lm the global setting applies, since `dspy.context` is per thread.
-    answers = Context().run(lambda: dspy.settings.lm) if app.lm_builder is None else _model_of(app)
-    if answers is None or isinstance(answers, Exception) or _traits(mine) == _traits(answers):
+    effective = Context().run(lambda: dspy.settings.lm) if app.lm_builder is None else _model_of(app)
+    if effective is None or isinstance(effective, Exception) or _traits(mine) == _traits(effective):
         return False
-    whose = "dspy.configure has set" if app.lm_builder is None else "@app.lm makes"
+    origin = "dspy.configure has set" if app.lm_builder is None else "@app.lm makes"
     log.warning(
-        f"{program!r} uses the model that {whose}, {answers.model}, and not the one that you have set "
-        f"in DSPy, {mine.model}{' with other settings' if mine.model == answers.model else ''}; for "
+        f"{program!r} uses the model that {origin}, {effective.model}, and not the one that you have set "
+        f"in DSPy, {mine.model}{' with other settings' if mine.model == effective.model else ''}; for "
         f"yours use {instead}"
     )
     return True
@@ -77,7 +77,7 @@ def _model_of(app: App) -> Any:
     with _making:
         known = _made.get(app)
         if known is None or known[0] is not builder or not known[1].is_current():
-            reached = Reached(builder)
+            reached = ReferencedGlobals(builder)
             try:
                 lm = models_of(app)[0]
             except Exception as error:
@@ -89,9 +89,9 @@ def _model_of(app: App) -> Any:
 def _traits(lm: Any) -> Any:
     """Return a model's class, name and settings, for comparison."""
     plain = {**vars(lm), **getattr(lm, "kwargs", {}), "kwargs": None}
-    told = {name: value for name, value in plain.items() if name not in _BESIDE and not name.startswith("_")}
-    scripts = {name: value.__reduce__()[1] for name, value in told.items() if type(value) is _SCRIPT}
-    return type(lm), {name: value for name, value in told.items() if isinstance(value, _PLAIN)}, scripts
+    settings = {name: value for name, value in plain.items() if name not in _IGNORED and not name.startswith("_")}
+    scripts = {name: value.__reduce__()[1] for name, value in settings.items() if type(value) is _SCRIPT}
+    return type(lm), {name: value for name, value in settings.items() if isinstance(value, _PLAIN)}, scripts
 
 
 def mesh_lm(name: str, **options: Any) -> Any:

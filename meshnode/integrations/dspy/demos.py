@@ -34,7 +34,7 @@ _PLAIN = (str, int, float, bool, type(None))
 _CODED = "\0"
 
 
-class Wanted(msgspec.Struct, frozen=True):
+class BootstrapOptions(msgspec.Struct, frozen=True):
     """Bootstrap options: the metric's name, DSPy's metric_threshold, and the teacher's labelled examples."""
 
     metric: str
@@ -42,7 +42,7 @@ class Wanted(msgspec.Struct, frozen=True):
     labelled: list[dict[str, Any]]
 
 
-def take(data: bytes) -> tuple[bytes, list[Any] | None, Wanted | None]:
+def take(data: bytes) -> tuple[bytes, list[Any] | None, BootstrapOptions | None]:
     """Split a state into (remaining state, demos, bootstrap options), with None for missing parts.
 
     Raises InvalidInput.
@@ -55,7 +55,7 @@ def take(data: bytes) -> tuple[bytes, list[Any] | None, Wanted | None]:
             wanted = state.pop(BOOTSTRAP, None)
             if shown is not None or wanted is not None:
                 try:
-                    how = None if wanted is None else msgspec.convert(wanted, Wanted)
+                    how = None if wanted is None else msgspec.convert(wanted, BootstrapOptions)
                 except msgspec.ValidationError as error:
                     raise InvalidInput(f"the state's {BOOTSTRAP}: {error}") from None
                 return json.dumps(state).encode(), shown, how
@@ -90,7 +90,7 @@ class Bootstrapping:
     def __init__(
         self,
         module: Any,
-        wanted: Wanted,
+        wanted: BootstrapOptions,
         own_metrics: Mapping[str, Callable[..., Any]],
         inputs_of: Callable[[Mapping[str, Any]], Mapping[str, Any]],
         context: Callable[[], Any],
@@ -98,7 +98,7 @@ class Bootstrapping:
     ) -> None:
         self._prepare, self._map_predictors, self._try_one = internals.use(internals.ONE_EXAMPLE)
         self._module = module
-        self._wanted = wanted
+        self._options = wanted
         self._metric = _with_trace(metrics.find(wanted.metric, own_metrics))
         self._inputs_of = inputs_of
         self._context = context
@@ -115,7 +115,7 @@ class Bootstrapping:
             return self._metric(example, prediction, trace)
 
         optimizer: Any = dspy.BootstrapFewShot(
-            metric=metric, metric_threshold=self._wanted.threshold, max_labeled_demos=0, max_errors=1
+            metric=metric, metric_threshold=self._options.threshold, max_labeled_demos=0, max_errors=1
         )
         with self._context():
             # The steps of its `compile`, for one example and without its progress bar.
@@ -129,8 +129,12 @@ class Bootstrapping:
         if not made:
             return {BOOTSTRAPPED: None}
         steps = [
-            {"predictor": optimizer.predictor2name[id(one)], "inputs": self._plain(given), "outputs": self._plain(said)}
-            for one, given, said in run
+            {
+                "predictor": optimizer.predictor2name[id(one)],
+                "inputs": self._plain(given),
+                "outputs": self._plain(outputs),
+            }
+            for one, given, outputs in run
             if id(one) in optimizer.predictor2name  # predictors created at run time have no name
         ]
         return {BOOTSTRAPPED: {name: self._plain(demo) for name, demo in made.items()}, TRACED: steps}
@@ -139,10 +143,10 @@ class Bootstrapping:
         return dspy.Example(**fields).with_inputs(*self._inputs_of(fields))
 
     def _plain(self, demo: Any) -> dict[str, Any]:
-        return {name: _written(value, self._classes) for name, value in demo.items() if name != "augmented"}
+        return {name: _encode_value(value, self._classes) for name, value in demo.items() if name != "augmented"}
 
 
-def _written(value: Any, classes: Classes) -> Any:
+def _encode_value(value: Any, classes: Classes) -> Any:
     if type(value) is dspy.Reasoning:  # from ChainOfThought since DSPy 3.5; a string is enough for a demo
         value = value.content
     if type(value) in _PLAIN and not (isinstance(value, str) and value.startswith(_CODED)):

@@ -38,23 +38,23 @@ def take(value: Any) -> tuple[str, Any] | None:
     return None
 
 
-def make(name: str, held: Any) -> Any:
+def make(name: str, contents: Any) -> Any:
     """Reverse `take`. Return None for an unknown name; raise InvalidInput for malformed contents."""
     try:
         if name in _DICTS:
-            made = _DICTS[name]()
-            made.update(OrderedDict(held))
-            return made
+            result = _DICTS[name]()
+            result.update(OrderedDict(contents))
+            return result
         if name == "defaultdict":
-            factory, items = held
+            factory, items = contents
             return defaultdict(None if factory is None else _FACTORIES[factory], items)
         if name == _SCALAR:
-            return held[()]
-        if name == _GENERATOR and held[0] in _BITS:
+            return contents[()]
+        if name == _GENERATOR and contents[0] in _BITS:
             from numpy import random
 
-            bits = getattr(random, held[0])()
-            bits.state = held[1]
+            bits = getattr(random, contents[0])()
+            bits.state = contents[1]
             return random.Generator(bits)
     except (TypeError, ValueError, KeyError, IndexError) as error:
         raise InvalidInput(f"invalid {name}: {type(error).__name__}: {error}") from None

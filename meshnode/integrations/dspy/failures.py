@@ -30,13 +30,13 @@ _CHARACTERS = 20_000
 _LOOPBACK = ("localhost", "127.", "[::1]", "0.0.0.0")
 
 
-def is_trouble(error: BaseException) -> bool:
+def is_host_specific(error: BaseException) -> bool:
     """Return whether another host might succeed, as after a missing API key or a rate limit."""
     lacking = isinstance(error, dspy.LMError) and category_of(error).helps is not Helps.NEVER
     return lacking or "No LM is loaded" in str(error)
 
 
-def place_of(lm: Any) -> str:
+def endpoint_fingerprint(lm: Any) -> str:
     """Fingerprint a model, its endpoint and its API key. The 32-bit digest reveals none of them."""
     settings = getattr(lm, "kwargs", {})
     model = str(getattr(lm, "model", ""))
@@ -62,46 +62,48 @@ def _this_host() -> str:
 def describe(error: Exception, module: Any, classes: Classes) -> dict[str, Any]:
     """Serialize an exception."""
     kind = type(error)
-    told: dict[str, Any] = {"type": kind.__name__, "message": redacted_message(error, _CHARACTERS)}
+    data: dict[str, Any] = {"type": kind.__name__, "message": redacted_message(error, _CHARACTERS)}
     if _is_dspys(kind.__module__):
-        told["module"] = kind.__module__
+        data["module"] = kind.__module__
     else:
-        told["own"] = kind.__module__ != "builtins"
+        data["own"] = kind.__module__ != "builtins"
     attributes = dict(vars(error))
     signature = attributes.pop("signature", None)
     if signature is not None:  # AdapterParseError; the caller substitutes its own copy
-        told["predictor"] = predictor_of(signature, module)
-    told["attributes"] = {name: carried for name, value in attributes.items() if (carried := _carried(value, classes))}
-    args = [_carried(value, classes) for value in _builtin(kind).__reduce__(error)[1]]  # includes OSError.filename
+        data["predictor"] = predictor_of(signature, module)
+    data["attributes"] = {
+        name: serialized for name, value in attributes.items() if (serialized := _try_encode(value, classes))
+    }
+    args = [_try_encode(value, classes) for value in _builtin(kind).__reduce__(error)[1]]  # includes OSError.filename
     if all(args):
-        told["args"] = [value for [value] in args]  # type: ignore[misc]  # checked above
-    return told
+        data["args"] = [value for [value] in args]  # type: ignore[misc]  # checked above
+    return data
 
 
-def rebuild(told: Any, module: Any, classes: Classes, near: Iterable[str] = ()) -> Exception:
+def rebuild(data: Any, module: Any, classes: Classes, near: Iterable[str] = ()) -> Exception:
     """Deserialize an exception. near: extra modules to search for its type."""
-    if type(told) is not dict or type(told.get("type")) is not str or type(told.get("message")) is not str:
+    if type(data) is not dict or type(data.get("type")) is not str or type(data.get("message")) is not str:
         raise InvalidInput("a serialized exception must have a type and a message")
-    name, message = told["type"], told["message"]
-    kind = _type_of(told, {*near, *(type(part).__module__ for part in submodules(module))})
+    name, message = data["type"], data["message"]
+    kind = _type_of(data, {*near, *(type(part).__module__ for part in submodules(module))})
     if kind is not None:
         try:
-            return _made(kind, told, module, classes)
+            return _instantiate(kind, data, module, classes)
         except Exception:  # noqa: S110 - cannot be rebuilt; fall back to RemoteError
             pass
     return RemoteError(f"{name}: {message}" if message else name, code=name)
 
 
-def _made(kind: type[Exception], told: Mapping[str, Any], module: Any, classes: Classes) -> Exception:
-    args = [decode(value, classes, strict=False) for value in told.get("args", [told["message"]])]
+def _instantiate(kind: type[Exception], data: Mapping[str, Any], module: Any, classes: Classes) -> Exception:
+    args = [decode(value, classes, strict=False) for value in data.get("args", [data["message"]])]
     # Bypass custom constructors, which have arbitrary signatures and side effects.
     error = kind.__new__(kind, *args)
     _builtin(kind).__init__(error, *args)
-    for name, [value] in told.get("attributes", {}).items():
+    for name, [value] in data.get("attributes", {}).items():
         vars(error)[str(name)] = decode(value, classes, strict=False)
-    if "predictor" in told:
+    if "predictor" in data:
         predictors = named_predictors(module)
-        vars(error)["signature"] = (predictors.get(told["predictor"]) or next(iter(predictors.values()))).signature
+        vars(error)["signature"] = (predictors.get(data["predictor"]) or next(iter(predictors.values()))).signature
     str(error)  # raises if it needs an attribute that was not serialized
     return error
 
@@ -111,17 +113,17 @@ def _builtin(kind: type[BaseException]) -> Any:
     return next(base for base in kind.__mro__ if base.__module__ == "builtins")
 
 
-def _type_of(told: Mapping[str, Any], near: Iterable[str]) -> type[Exception] | None:
+def _type_of(data: Mapping[str, Any], near: Iterable[str]) -> type[Exception] | None:
     """Find the exception's type in modules that are already imported."""
-    name = told["type"]
-    if type(module := told.get("module")) is str:
-        places: list[Any] = [sys.modules.get(module), dspy] if _is_dspys(module) else []
-    elif told.get("own"):
-        places = [sys.modules.get(module) for module in sorted(near)]
+    name = data["type"]
+    if type(module := data.get("module")) is str:
+        namespaces: list[Any] = [sys.modules.get(module), dspy] if _is_dspys(module) else []
+    elif data.get("own"):
+        namespaces = [sys.modules.get(module) for module in sorted(near)]
     else:
-        places = [builtins]
-    for place in places:
-        kind = getattr(place, name, None)
+        namespaces = [builtins]
+    for namespace in namespaces:
+        kind = getattr(namespace, name, None)
         if isinstance(kind, type) and issubclass(kind, Exception) and kind.__name__ == name:
             return kind
     return None
@@ -139,7 +141,7 @@ def _is_dspys(module: str) -> bool:
     return module == "dspy" or module.startswith("dspy.")
 
 
-def _carried(value: Any, classes: Classes) -> list[Any] | None:
+def _try_encode(value: Any, classes: Classes) -> list[Any] | None:
     """The value, serialized and redacted, in a list; None if it cannot be serialized."""
     try:
         encoded = encode(dict(value) if isinstance(value, MappingProxyType) else value, classes)

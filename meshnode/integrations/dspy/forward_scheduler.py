@@ -12,31 +12,31 @@ import random
 from dataclasses import dataclass, replace
 
 from meshnode.core.serialization import unpack
-from meshnode.core.task_context import Asking
+from meshnode.core.task_context import TaskContext
 from meshnode.errors import MeshError, MeshTimeout, Unreachable, WorkerCrashed
 from meshnode.evaluation.scheduler.effects import Fail, Send, Starved, Stuck
 from meshnode.evaluation.scheduler.eligible_nodes import why_none
-from meshnode.evaluation.scheduler.executor import Performer, Trouble
+from meshnode.evaluation.scheduler.executor import HostFailure, PlanExecutor
 from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
-from meshnode.evaluation.scheduler.node_tracker import Fleet
-from meshnode.evaluation.scheduler.plan import Limits, Plan
+from meshnode.evaluation.scheduler.node_tracker import NodeTracker
+from meshnode.evaluation.scheduler.plan import Plan, SchedulerLimits
 from meshnode.integrations.dspy.worker import REPLY
 from meshnode.mesh import Mesh
 
-LOOK_EVERY_S = 0.2
+REFRESH_EVERY_S = 0.2
 #: Model calls take seconds, so never hedge before half a second.
-LIMITS = Limits(hedge_least_ticks=25, max_losses=4, patience_ticks=150, remember_lost=False)
+LIMITS = SchedulerLimits(hedge_least_ticks=25, max_losses=4, patience_ticks=150, remember_lost=False)
 #: No hedging for programs with tools, whose side effects would be repeated.
-ONCE = replace(LIMITS, hedge_factor=0.0)
+NO_HEDGING = replace(LIMITS, hedge_factor=0.0)
 
 
-def asked_in_vain(reply: TaskReply) -> str | None:
+def failed_endpoint(reply: TaskReply) -> str | None:
     """Return the fingerprint of the endpoint that failed a run, or None. Such a run may succeed on another node."""
     if b"trouble" not in reply.prediction:  # avoids unpacking ordinary replies twice
         return None
     try:
-        told = unpack(reply.prediction)[REPLY]
-        return str(told.get("asked", "")) if "trouble" in told else None
+        payload = unpack(reply.prediction)[REPLY]
+        return str(payload.get("asked", "")) if "trouble" in payload else None
     except (MeshError, AttributeError, KeyError, TypeError):  # malformed; reported when the reply is read
         return None
 
@@ -45,35 +45,35 @@ def asked_in_vain(reply: TaskReply) -> str | None:
 class _Forward:
     example: bytes
     state: bytes
-    asking: Asking
+    asking: TaskContext
     outcome: asyncio.Future[TaskReply]
     reply: TaskReply | None = None
 
-    def give_back(self, reason: MeshError) -> None:
+    def fail(self, reason: MeshError) -> None:
         """Fail the call, unless it is already done."""
         if not self.outcome.done():
             self.outcome.set_exception(reason)
 
 
-class Forwards:
+class ForwardScheduler:
     """Schedules one program's in-flight calls on the node's loop. `timeout_s` applies per call."""
 
     over = False
 
-    def __init__(self, mesh: Mesh, program: str, *, timeout_s: float, limits: Limits = LIMITS) -> None:
+    def __init__(self, mesh: Mesh, program: str, *, timeout_s: float, limits: SchedulerLimits = LIMITS) -> None:
         self._mesh = mesh
         self._program = program
         self._timeout_s = timeout_s
         self._limits = limits
         self._plan = Plan(limits, random.Random())
-        self._performer = Performer(mesh, self._plan, self, tick_s=limits.tick_s, retry_timeouts=False)
-        self._fleet = Fleet(
-            mesh, program, self._plan, self._performer.perform, distributed=True, tags={}, local_slots=0
+        self._executor = PlanExecutor(mesh, self._plan, self, tick_s=limits.tick_s, retry_timeouts=False)
+        self._fleet = NodeTracker(
+            mesh, program, self._plan, self._executor.perform, distributed=True, tags={}, local_slots=0
         )
         self._numbers = itertools.count()
         self._forwards: dict[int, _Forward] = {}
         self._clock: asyncio.TimerHandle | None = None
-        self._looked_at = -1.0
+        self._refreshed_at = -1.0
 
     async def run(self, example: bytes, state: bytes) -> TaskReply:
         """Run a call and return the first reply. Cancellation propagates to the node.
@@ -81,21 +81,21 @@ class Forwards:
         Raises MeshTimeout if the call ran too long, or another MeshError if no node could run it.
         """
         loop = asyncio.get_running_loop()
-        self._look(loop.time())
+        self._refresh_nodes(loop.time())
         if not self._plan.nodes:
             others = [member for member in self._mesh.members() if member.node_id != self._mesh.me.node_id]
             raise why_none(others, self._program, {})
-        asking = Asking()
+        asking = TaskContext()
         await asking.ready()
         number = next(self._numbers)
         forward = self._forwards[number] = _Forward(example, state, asking, loop.create_future())
         if self._clock is None:
-            self._clock = loop.call_later(self._limits.tick_s, self._keep_time)
+            self._clock = loop.call_later(self._limits.tick_s, self._tick)
         try:
-            self._performer.perform(self._plan.add(number))
+            self._executor.perform(self._plan.add(number))
             return await forward.outcome
         except BaseException:
-            self._performer.perform(self._plan.drop(number))
+            self._executor.perform(self._plan.drop(number))
             raise
         finally:
             del self._forwards[number]
@@ -104,16 +104,16 @@ class Forwards:
         """Sends, and how many of them were retries and hedges."""
         return {"sends": self._plan.sends, "retries": self._plan.retries, "hedges": self._plan.hedges}
 
-    def _keep_time(self) -> None:
+    def _tick(self) -> None:
         loop = asyncio.get_running_loop()
-        self._look(loop.time())
-        self._performer.perform(self._plan.tick())
-        self._clock = loop.call_later(self._limits.tick_s, self._keep_time) if self._forwards else None
+        self._refresh_nodes(loop.time())
+        self._executor.perform(self._plan.tick())
+        self._clock = loop.call_later(self._limits.tick_s, self._tick) if self._forwards else None
 
-    def _look(self, now: float) -> None:
-        if now >= self._looked_at + LOOK_EVERY_S:
-            self._looked_at = now
-            self._fleet.look()
+    def _refresh_nodes(self, now: float) -> None:
+        if now >= self._refreshed_at + REFRESH_EVERY_S:
+            self._refreshed_at = now
+            self._fleet.refresh()
 
     # Executor callbacks.
 
@@ -126,14 +126,14 @@ class Forwards:
             state=forward.state,
             timeout_s=self._timeout_s,
             attempt=send.attempt,
-            **forward.asking.told(),
+            **forward.asking.task_fields(),
         )
 
-    def judge(self, send: Send, reply: TaskReply) -> Trouble | None:
+    def judge(self, send: Send, reply: TaskReply) -> HostFailure | None:
         """Store a reply and report whether another node might succeed."""
         self._forwards[send.index].reply = reply
-        place = asked_in_vain(reply)
-        return None if place is None else Trouble(place=place)
+        endpoint = failed_endpoint(reply)
+        return None if endpoint is None else HostFailure(place=endpoint)
 
     def count(self, index: int, node: str) -> None:
         """Complete a call with its stored reply."""
@@ -145,20 +145,20 @@ class Forwards:
 
     def fail(self, failed: Fail) -> None:
         """Fail a call that timed out, was rejected everywhere, or crashed every worker."""
-        self._forwards[failed.index].give_back(failed.reason)
+        self._forwards[failed.index].fail(failed.reason)
 
     def starve(self, starved: Starved) -> None:
         """Fail all calls because no node accepts work."""
         for forward in self._forwards.values():
-            forward.give_back(_not_run(starved.reason))
+            forward.fail(_not_run(starved.reason))
 
     def lose(self, stuck: Stuck) -> None:
         """Fail a call that was in flight on too many lost nodes."""
-        self._forwards[stuck.index].give_back(_not_run(stuck.reason))
+        self._forwards[stuck.index].fail(_not_run(stuck.reason))
 
     def abort(self, index: int, error: Exception) -> None:
         """Fail this call only."""
-        self._forwards[index].give_back(WorkerCrashed(f"{type(error).__name__}: {error}"))
+        self._forwards[index].fail(WorkerCrashed(f"{type(error).__name__}: {error}"))
 
 
 def _not_run(reason: MeshError) -> MeshError:

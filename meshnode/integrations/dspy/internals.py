@@ -70,8 +70,8 @@ def works(feature: Feature) -> bool:
         use(feature)
     except Missing as error:
         with _lock:
-            new = feature not in _said
-            _said.add(feature)
+            new = feature not in _warned
+            _warned.add(feature)
         if new:
             log.warning(str(error))
         return False
@@ -94,7 +94,7 @@ def _find(feature: Feature, name: str) -> Any:
 
 
 _lock = threading.Lock()
-_said: set[Feature] = set()
+_warned: set[Feature] = set()
 
 
 class _NoUsage:

@@ -17,7 +17,7 @@ from meshnode.core.serialization import pack, unpack
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.forward_rows import KIND
 from meshnode.evaluation.store import default_url, open_runs
-from meshnode.evaluation.store.run_liveness import SignsOfLife, take_up
+from meshnode.evaluation.store.run_liveness import RunHeartbeat, claim_run
 from meshnode.evaluation.store.runs import Finished
 
 PAGE = 500
@@ -31,7 +31,7 @@ def key_of(example: bytes, state: bytes) -> bytes:
     return whole.digest()
 
 
-class Journal:
+class ForwardJournal:
     """One run's forwards in a store of runs. Safe to use from many threads; `close` when done.
 
     Raises InvalidInput if the run is of another kind, StorageError if the store can't be used.
@@ -42,7 +42,7 @@ class Journal:
         self._run = run
         self._lock = threading.Lock()
         self._seen: Counter[bytes] = Counter()
-        self._kept: dict[bytes, bytes] = {}
+        self._replies: dict[bytes, bytes] = {}
         self._unsaved: list[Finished] = []  # after a failed write; retried with the next one
         self._next = 0
         self.resumed = 0
@@ -53,9 +53,9 @@ class Journal:
         else:
             if known.kind != KIND:
                 raise InvalidInput(f"run {run!r} is of kind {known.kind!r}, not a session of DSPy; take another id")
-            take_up(self._runs, run)
+            claim_run(self._runs, run)
             self._load()
-        self._signs = SignsOfLife(self._runs, run)
+        self._heartbeat = RunHeartbeat(self._runs, run)
 
     def occurrence(self, key: bytes) -> bytes:
         """Return a unique key for the next occurrence of `key`."""
@@ -66,26 +66,26 @@ class Journal:
 
     def find(self, key: bytes) -> dict[str, Any] | None:
         """Return the stored reply for a forward, or None."""
-        kept = self._kept.get(key)
-        if kept is None:
+        stored = self._replies.get(key)
+        if stored is None:
             return None
         with self._lock:
             self.resumed += 1
-        return dict(unpack(kept))
+        return dict(unpack(stored))
 
     def keep(self, key: bytes, reply: Mapping[str, Any]) -> None:
         """Store a reply durably, unless the key is already stored."""
         with self._lock:
-            if key in self._kept:
+            if key in self._replies:
                 return
-            data = self._kept[key] = pack(dict(reply), name="reply")
+            data = self._replies[key] = pack(dict(reply), name="reply")
             index, self._next = self._next, self._next + 1
             self._unsaved.append(Finished(index, key, 0.0, False, data))
             self._flush()
 
     def close(self, *, done: bool) -> None:
         """Record the run's final state and close the store."""
-        self._signs.end()
+        self._heartbeat.end()
         try:
             with self._lock:
                 self._flush()
@@ -101,6 +101,6 @@ class Journal:
     def _load(self) -> None:
         after = -1
         while page := self._runs.load_finished(self._run, after=after, limit=PAGE):
-            self._kept.update((finished.digest, finished.outcome) for finished in page)
+            self._replies.update((finished.digest, finished.outcome) for finished in page)
             after = page[-1].index
         self._next = after + 1

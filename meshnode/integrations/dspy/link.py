@@ -27,14 +27,14 @@ import structlog
 from dspy.utils import BaseCallback
 
 from meshnode.core.serialization import pack, unpack
-from meshnode.core.task_context import SESSION_SETTING, session_here
+from meshnode.core.task_context import SESSION_SETTING, current_session
 from meshnode.core.text.suggestions import did_you_mean
 from meshnode.errors import AppError, InvalidInput, MeshError, MeshTimeout, RemoteError
 from meshnode.evaluation.scheduler.messages import TaskError
 from meshnode.integrations.dspy import failures, lm_serialization, program_attributes, state
 from meshnode.integrations.dspy.codec import Classes, NotCarried, decode, encode
-from meshnode.integrations.dspy.forward_scheduler import ONCE, Forwards
-from meshnode.integrations.dspy.journal import Journal, key_of
+from meshnode.integrations.dspy.forward_scheduler import NO_HEDGING, ForwardScheduler
+from meshnode.integrations.dspy.journal import ForwardJournal, key_of
 from meshnode.integrations.dspy.settings import describe as describe_settings
 from meshnode.integrations.dspy.signatures import signature_from_data
 from meshnode.integrations.dspy.structure import (
@@ -81,14 +81,14 @@ class Link:
         self._app = app
         self._submit = submit
         self._timeout_s = timeout_s
-        self._forwards: dict[str, Forwards] = {}
+        self._forwards: dict[str, ForwardScheduler] = {}
         self._built: dict[str, Known] = {}
         self._models: list[Any] | None = None
         self._lock = threading.Lock()
-        self._said: set[str] = set()
-        self._told: set[str] = set()
+        self._warnings: set[str] = set()
+        self._warned_keys: set[str] = set()
         self._was_alone = True
-        self.journal: Journal | None = None
+        self.journal: ForwardJournal | None = None
         self.counts: Counter[str] = Counter()
 
     def build(self, name: str) -> Any:
@@ -116,26 +116,26 @@ class Link:
     def call(self, name: str, module: Any, base: type, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Run `module(*args, **kwargs)` on a node, or locally as a fallback."""
         prepared = self._prepare(name, module, args, kwargs, is_async=False)
-        key, reply = self._kept(prepared)
+        key, reply = self._find_journalled(prepared)
         if reply is None and prepared is not None:
-            reply = self._wait(self._ask(name, *prepared))
+            reply = self._wait(self._request(name, *prepared))
         done = None if reply is None else self._read(name, module, reply)
         if done is None:
             forward: Any = base.forward  # type: ignore[attr-defined]  # a Module has it
             run = partial(run_in_time, self._app, name, lambda: forward(module, *args, **kwargs))
-            reply, done = self._here(module, run, key)
+            reply, done = self._run_locally(module, run, key)
         return self._finish(module, reply, done, key)
 
     async def acall(self, name: str, module: Any, base: type, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """The async version of `call`."""
         prepared = self._prepare(name, module, args, kwargs, is_async=True)
-        key, reply = self._kept(prepared)
+        key, reply = self._find_journalled(prepared)
         if reply is None and prepared is not None:
-            reply = await asyncio.wrap_future(self._begin(self._ask(name, *prepared)))
+            reply = await asyncio.wrap_future(self._begin(self._request(name, *prepared)))
         done = None if reply is None else self._read(name, module, reply)
         if done is None:
             run = base.aforward(module, *args, **kwargs)  # type: ignore[attr-defined]  # only called if defined
-            reply, done = await self._here_async(module, await_in_time(self._app, name, run), key)
+            reply, done = await self._run_locally_async(module, await_in_time(self._app, name, run), key)
         return self._finish(module, reply, done, key)
 
     # Remote execution.
@@ -152,13 +152,13 @@ class Link:
                 raise Changed("a retriever (dspy.settings.rm) is not serializable")
             if digest(module) != self._built[name].digest:
                 raise Changed("the fields of its signatures were changed since it was built")
-            if wish := wish_to_see_inside(module):
-                raise NotCarried(f"the callback {wish}")
+            if handler := wish_to_see_inside(module):
+                raise NotCarried(f"the callback {handler}")
             check_privileged(module, kwargs)
             classes = classes_of(module)
             more = self._changes(name, module, classes)
             call = {
-                "args": [encode(value, classes, name=f"argument {place}") for place, value in enumerate(args, 1)],
+                "args": [encode(value, classes, name=f"argument {index}") for index, value in enumerate(args, 1)],
                 "kwargs": {key: encode(value, classes, name=key) for key, value in kwargs.items()},
                 "lm": lm_serialization.describe(settings.lm),
                 "adapter": lm_serialization.describe_adapter(settings.adapter),
@@ -174,11 +174,11 @@ class Link:
             return pack({CALL: call}, name="inputs"), state.dump(module, classes)
         except Changed as error:
             self.counts["changed"] += 1
-            self._say(f"{name} runs here: {error}", once=f"{name} changed")
+            self._warn_once(f"{name} runs here: {error}", once=f"{name} changed")
         except NotCarried as error:
-            self._say(f"{name} runs here: {error} is not serializable")
+            self._warn_once(f"{name} runs here: {error} is not serializable")
         except MeshError as error:
-            self._say(f"{name} runs here: {error}")
+            self._warn_once(f"{name} runs here: {error}")
         return None
 
     def _changes(self, name: str, module: Any, classes: Classes) -> dict[str, Any]:
@@ -200,43 +200,45 @@ class Link:
                 raise Changed(f"{absent[0]} changed since it was built, and is not serializable")
         return more
 
-    async def _ask(self, name: str, example: bytes, state_data: bytes) -> dict[str, Any] | None:
+    async def _request(self, name: str, example: bytes, state_data: bytes) -> dict[str, Any] | None:
         """Return a node's reply, or None if the call must run locally. Runs on the node's loop."""
         forwards = self._forwards.get(name)
         if forwards is None:
             known = self._built.get(name)
-            acts = known is not None and tools_of(known.program.program)
-            limits = {"limits": ONCE} if acts else {}
-            forwards = self._forwards[name] = Forwards(self._mesh, name, timeout_s=self._time_of(name), **limits)
+            has_tools = known is not None and tools_of(known.program.program)
+            limits = {"limits": NO_HEDGING} if has_tools else {}
+            forwards = self._forwards[name] = ForwardScheduler(
+                self._mesh, name, timeout_s=self._timeout_of(name), **limits
+            )
         if self._is_alone():
             return None
         try:
             answer = await forwards.run(example, state_data)
-            over = answer.error
-            if over is not None and _is_refusal(over):
-                raise InvalidInput(over.message)
-            reply: dict[str, Any] = {} if over is not None else dict(unpack(answer.prediction)[REPLY])
+            failure = answer.error
+            if failure is not None and _is_refusal(failure):
+                raise InvalidInput(failure.message)
+            reply: dict[str, Any] = {} if failure is not None else dict(unpack(answer.prediction)[REPLY])
         except MeshTimeout:  # the call ran, so the timeout is its outcome
             self.counts["mesh"] += 1
             raise
         except MeshError as error:
-            self._say(f"{name} runs here: {error}")
+            self._warn_once(f"{name} runs here: {error}")
             return None
-        if over is not None:  # it already ran; do not repeat its side effects
-            raise RemoteError(f"{over.type}: {over.message}", code=over.type)
+        if failure is not None:  # it already ran; do not repeat its side effects
+            raise RemoteError(f"{failure.type}: {failure.message}", code=failure.type)
         if "refused" in reply:
-            self._say(f"{name} runs here: {reply['refused']}")
+            self._warn_once(f"{name} runs here: {reply['refused']}")
             return None
         self.counts["mesh"] += 1
         if absent := reply.get("absent"):
             self.counts["absent"] += 1
-            self._say(
+            self._warn_once(
                 f"{name}: {absent[0]} is not serializable and was replaced by a StandIn; use mesh.local to "
                 "get the value"
             )
         return reply
 
-    def _time_of(self, name: str) -> float:
+    def _timeout_of(self, name: str) -> float:
         """Return the per-call timeout declared by the app, or the client's default."""
         declared = None if self._app is None else self._app.time_limits.get(name)
         return (None if declared is None else declared.timeout_s) or self._timeout_s
@@ -244,8 +246,8 @@ class Link:
     def _begin(self, work: Coroutine[Any, Any, T]) -> Future[T]:
         """Submit work in the caller's session, which DSPy's threads inherit only through DSPy's settings."""
         context, session = copy_context(), dspy.settings.get(SESSION_SETTING)
-        if session is not None and session_here.get() is None:
-            context.run(session_here.set, session)
+        if session is not None and current_session.get() is None:
+            context.run(current_session.set, session)
         return context.run(self._submit, work)
 
     def _wait(self, work: Coroutine[Any, Any, T]) -> T:
@@ -258,12 +260,14 @@ class Link:
 
     # Local execution.
 
-    def _here(self, module: Any, run: Callable[[], Any], key: bytes | None) -> tuple[dict[str, Any] | None, _Done]:
+    def _run_locally(
+        self, module: Any, run: Callable[[], Any], key: bytes | None
+    ) -> tuple[dict[str, Any] | None, _ForwardResult]:
         """Run the call in this thread, and also build a reply if it will be journalled."""
         self.counts["here"] += 1
         if key is None:
             with self._model_here():
-                return None, _Done([], [], [], run(), None)
+                return None, _ForwardResult([], [], [], run(), None)
         recording = Recording(module, classes_of(module))
         with self._model_here(), recording.context({}):
             try:
@@ -272,14 +276,14 @@ class Link:
                 recording.error = error
         return _recorded(recording)
 
-    async def _here_async(
+    async def _run_locally_async(
         self, module: Any, run: Awaitable[Any], key: bytes | None
-    ) -> tuple[dict[str, Any] | None, _Done]:
+    ) -> tuple[dict[str, Any] | None, _ForwardResult]:
         """The async version of `_run_locally`."""
         self.counts["here"] += 1
         if key is None:
             with self._model_here():
-                return None, _Done([], [], [], await run, None)
+                return None, _ForwardResult([], [], [], await run, None)
         recording = Recording(module, classes_of(module))
         with self._model_here(), recording.context({}):
             try:
@@ -304,39 +308,39 @@ class Link:
         """Return the models available to a locally built program."""
         return [*self._own_models(), *([dspy.settings.lm] if isinstance(dspy.settings.lm, dspy.LM) else [])]
 
-    def _kept(self, prepared: tuple[bytes, bytes] | None) -> tuple[bytes | None, dict[str, Any] | None]:
+    def _find_journalled(self, prepared: tuple[bytes, bytes] | None) -> tuple[bytes | None, dict[str, Any] | None]:
         """Return the call's journal key and stored reply, if a session is open."""
         if prepared is None or self.journal is None:
             return None, None
         key = self.journal.occurrence(key_of(*prepared))
         return key, self.journal.find(key)
 
-    def _read(self, name: str, module: Any, reply: Mapping[str, Any]) -> _Done | None:
+    def _read(self, name: str, module: Any, reply: Mapping[str, Any]) -> _ForwardResult | None:
         """Decode a reply, or return None if the call must run locally.
 
         That happens if the reply is malformed, which is not the program's fault, or if the nodes' model failed and this
         process uses a different model, endpoint or API key.
         """
-        if "trouble" in reply and ("error" not in reply or reply.get("asked") not in self._places(module)):
-            self._say(f"{name} runs here: the nodes' language model is unreachable ({reply['trouble']})")
+        if "trouble" in reply and ("error" not in reply or reply.get("asked") not in self._endpoints(module)):
+            self._warn_once(f"{name} runs here: the nodes' language model is unreachable ({reply['trouble']})")
             return None
         try:
             return read(module, reply, self._near(name))
         except (MeshError, AttributeError, KeyError, IndexError, TypeError, ValueError) as error:
-            self._say(f"{name} runs here: a reply can't be read ({type(error).__name__}: {error})")
+            self._warn_once(f"{name} runs here: a reply can't be read ({type(error).__name__}: {error})")
             return None
 
-    def _places(self, module: Any) -> set[str]:
+    def _endpoints(self, module: Any) -> set[str]:
         """Return the fingerprints of the endpoints that a local run would use."""
         with self._model_here():
             asked = [dspy.settings.lm, *(predictor.lm for predictor in named_predictors(module).values())]
-        return {failures.place_of(lm) for lm in asked if lm is not None}
+        return {failures.endpoint_fingerprint(lm) for lm in asked if lm is not None}
 
     def _near(self, name: str) -> Iterable[str]:
         builder = None if self._app is None else self._app.programs.get(name)
         return () if builder is None else (builder.__module__,)
 
-    def _finish(self, module: Any, reply: Mapping[str, Any] | None, done: _Done, key: bytes | None) -> Any:
+    def _finish(self, module: Any, reply: Mapping[str, Any] | None, done: _ForwardResult, key: bytes | None) -> Any:
         if key is not None and self.journal is not None and reply is not None and done.error is None:
             self.journal.keep(key, reply)
         done.replay(module)
@@ -351,19 +355,19 @@ class Link:
             self._was_alone = not any(one.role == "node" and one.node_id != me for one in self._mesh.members())
         return self._was_alone
 
-    def _say(self, what: str, *, once: str = "") -> None:
+    def _warn_once(self, what: str, *, once: str = "") -> None:
         """Log a warning once per message or `once` key. Silent without peers, where local runs are expected."""
-        if (once or what) not in self._told and not self._is_alone():
-            self._told.add(once or what)
-            self._said.add(what)
+        if (once or what) not in self._warned_keys and not self._is_alone():
+            self._warned_keys.add(once or what)
+            self._warnings.add(what)
             log.warning(what)
 
     def statistics(self) -> dict[str, int]:
         """Forwards by where they ran, and the sends they took with their retries and hedges."""
-        figures = Counter(self.counts)
+        totals = Counter(self.counts)
         for forwards in list(self._forwards.values()):
-            figures.update(forwards.statistics())
-        return dict(figures)
+            totals.update(forwards.statistics())
+        return dict(totals)
 
 
 class Changed(Exception):
@@ -382,7 +386,7 @@ class Known:
 
 
 @dataclass
-class _Done:
+class _ForwardResult:
     """One finished forward in DSPy's own objects.
 
     history: entries, each with the modules that made the call; changes: what it did to its program, as data.
@@ -413,7 +417,7 @@ class _Done:
             for entry, callers in self.history:
                 lm = next((part.lm for part in reversed([module, *callers]) if getattr(part, "lm", None)), None)
                 with dspy.context(caller_modules=before + callers):
-                    dspy.BaseLM.update_history(lm or dspy.settings.lm or _NOBODY, {**entry, "response": None})
+                    dspy.BaseLM.update_history(lm or dspy.settings.lm or _NULL_HISTORY, {**entry, "response": None})
 
 
 def _is_refusal(error: TaskError) -> bool:
@@ -421,10 +425,10 @@ def _is_refusal(error: TaskError) -> bool:
     return error.type == "InvalidInput" and not error.message.startswith("prediction")
 
 
-def _recorded(recording: Recording) -> tuple[dict[str, Any] | None, _Done]:
+def _recorded(recording: Recording) -> tuple[dict[str, Any] | None, _ForwardResult]:
     reply = recording.reply()
     # The recording captured the trace and usage, so replay them as for a remote run.
-    done = _Done(recording.trace, recording.usage, [], recording.prediction, recording.error)
+    done = _ForwardResult(recording.trace, recording.usage, [], recording.prediction, recording.error)
     return (reply if "trace" in reply and "absent" not in reply else None), done
 
 
@@ -441,13 +445,13 @@ def wish_to_see_inside(module: Any) -> str | None:
     return None
 
 
-def read(module: Any, reply: Mapping[str, Any], near: Iterable[str] = ()) -> _Done:
+def read(module: Any, reply: Mapping[str, Any], near: Iterable[str] = ()) -> _ForwardResult:
     """Decode a reply into DSPy objects bound to the module's predictors. A malformed reply may raise anything."""
     classes = classes_of(module)
     predictors = named_predictors(module)
     signature_of = _signatures(module)
 
-    def told(value: Any) -> Any:
+    def decode_value(value: Any) -> Any:
         return decode(value, classes, signature_of, strict=False)
 
     trace = []
@@ -457,13 +461,13 @@ def read(module: Any, reply: Mapping[str, Any], near: Iterable[str] = ()) -> _Do
             predictor = predictors[name]
         else:
             predictor = copy.copy(predictors[like]) if type(like) is str else _new_predictor(like, classes)
-        trace.append((predictor, told(inputs), told(outputs)))
+        trace.append((predictor, decode_value(inputs), decode_value(outputs)))
     parts = submodules(module)
-    history = [(dict(entry), [parts[place] for place in places[1:]]) for entry, places in reply["history"]]
+    history = [(dict(entry), [parts[index] for index in indices[1:]]) for entry, indices in reply["history"]]
     usage = [(str(model), dict(entry)) for model, entry in reply["usage"]]
     error = None if reply["error"] is None else failures.rebuild(reply["error"], module, classes, near)
-    prediction = told(reply["prediction"]) if reply["place"] is None else trace[reply["place"]][2]
-    return _Done(trace, usage, history, prediction, error, reply.get("changed"))
+    prediction = decode_value(reply["prediction"]) if reply["place"] is None else trace[reply["place"]][2]
+    return _ForwardResult(trace, usage, history, prediction, error, reply.get("changed"))
 
 
 def _new_predictor(signature: Any, classes: Classes) -> Any:
@@ -480,7 +484,7 @@ def _signatures(module: Any) -> Callable[[Any], Any]:
     return signature_of
 
 
-class _Nobody:
+class _NullHistory:
     """Discards history when the caller has no model."""
 
     @property
@@ -488,4 +492,4 @@ class _Nobody:
         return []
 
 
-_NOBODY = _Nobody()
+_NULL_HISTORY = _NullHistory()

@@ -26,7 +26,7 @@ CONNECTION = {
     "api_key", "api_base", "base_url", "headers", "extra_headers", "timeout", "api_version", "azure_ad_token_provider",
     "organization", "project", "extra_query", "custom_llm_provider",
 }  # fmt: skip
-_TALKS = {"chat", "auto"}
+_CHAT_TYPES = {"chat", "auto"}
 _ADAPTERS = {kind.__name__: kind for kind in (dspy.ChatAdapter, dspy.JSONAdapter, dspy.XMLAdapter)}
 
 
@@ -53,14 +53,14 @@ def make(description: Any, known: Iterable[Any]) -> Any:
             made.cache = bool(description["cache"])
             made.kwargs = {k: v for k, v in lm.kwargs.items() if k not in SAMPLING} | wanted
             return made
-    if str(description["model"]).startswith(PREFIX) and description["type"] in _TALKS and is_registered():
+    if str(description["model"]).startswith(PREFIX) and description["type"] in _CHAT_TYPES and is_registered():
         return dspy.LM(description["model"], cache=bool(description["cache"]), num_retries=0, **wanted)
     raise NotCarried(f"the language model {str(description['model'])[:80]!r}")
 
 
 def _same_kind(one: Any, other: Any) -> bool:
     """Return whether two model types are equivalent. DSPy's default changed from "chat" to "auto" after 3.4."""
-    return bool(one == other) or {one, other} == _TALKS
+    return bool(one == other) or {one, other} == _CHAT_TYPES
 
 
 def check_sampling(kwargs: Any) -> dict[str, Any]:

@@ -50,10 +50,12 @@ class MeshEvaluate(dspy.Evaluate):
                 slots = self._mesh_slots()
                 num_threads = slots + max(1, slots // 4)  # the extra threads hide the round trip to a node
         done: dict[int, tuple[Any, Any, Any]] = {}
-        kept = _keeping(metric, done) if metric is not None else None
+        recording = _recording_metric(metric, done) if metric is not None else None
         self.partial = None
         try:
-            self.partial = super().__call__(program, metric=kept, devset=devset, num_threads=num_threads, **options)
+            self.partial = super().__call__(
+                program, metric=recording, devset=devset, num_threads=num_threads, **options
+            )
         except BaseException:
             rows = [done[id(example)] for example in devset or [] if id(example) in done]
             score = round(100 * sum(row[2] for row in rows) / len(rows), 2) if rows else 0.0
@@ -85,13 +87,13 @@ class MeshBootstrapFewShot(dspy.BootstrapFewShot):
         self.metric: Any = options.get("metric")
         self._mesh_slots = mesh_slots
         self._window = window
-        self._ahead: _Ahead | None = None
+        self._ahead: _Lookahead | None = None
         internals.works(internals.AHEAD)  # warns if DSPy no longer calls the overrides below
 
     def _bootstrap(self, *, max_bootstraps: int | None = None) -> None:
         wanted = max_bootstraps or self.max_bootstrapped_demos
         width = max(1, self._window or self._mesh_slots())
-        self._ahead = _Ahead(self, wanted, width)
+        self._ahead = _Lookahead(self, wanted, width)
         try:
             super()._bootstrap(max_bootstraps=max_bootstraps)
         finally:
@@ -104,7 +106,7 @@ class MeshBootstrapFewShot(dspy.BootstrapFewShot):
         attempt = self._ahead.outcome(round_idx)
         teacher: Any = self.teacher
         metric: Any = self.metric
-        self.teacher = _Recorded(teacher, attempt)
+        self.teacher = _ReplayTeacher(teacher, attempt)
         if metric is not None:
             self.metric = _recorded_metric(metric, attempt)
         try:
@@ -115,7 +117,7 @@ class MeshBootstrapFewShot(dspy.BootstrapFewShot):
         return success
 
 
-class _Ahead:
+class _Lookahead:
     """Runs upcoming examples speculatively."""
 
     def __init__(self, optimizer: MeshBootstrapFewShot, wanted: int, width: int) -> None:
@@ -179,9 +181,9 @@ class _Ahead:
             except Exception as error:  # re-raised during replay
                 attempt.failed = error
                 return attempt
-            places = {id(predictor): place for place, (_, predictor) in enumerate(teacher.named_predictors())}
+            positions = {id(predictor): position for position, (_, predictor) in enumerate(teacher.named_predictors())}
             attempt.trace = [
-                (places.get(id(predictor)), predictor, inputs, outputs) for predictor, inputs, outputs in trace
+                (positions.get(id(predictor)), predictor, inputs, outputs) for predictor, inputs, outputs in trace
             ]
             if metric is not None:
                 try:
@@ -202,7 +204,7 @@ class _Ahead:
             return False
 
 
-class _Recorded:
+class _ReplayTeacher:
     """A stand-in teacher that replays a recorded attempt with the real teacher's predictors."""
 
     def __init__(self, teacher: Any, attempt: _Attempt) -> None:
@@ -216,8 +218,8 @@ class _Recorded:
         if self._attempt.failed is not None:
             raise self._attempt.failed
         predictors = [predictor for _, predictor in self._teacher.named_predictors()]
-        for place, other, inputs, outputs in self._attempt.trace or []:
-            dspy.settings.trace.append((other if place is None else predictors[place], inputs, outputs))
+        for position, other, inputs, outputs in self._attempt.trace or []:
+            dspy.settings.trace.append((other if position is None else predictors[position], inputs, outputs))
         return self._attempt.prediction
 
 
@@ -274,7 +276,7 @@ class MeshRandomSearch(dspy.BootstrapFewShotWithRandomSearch):
         return best
 
 
-def _keeping(metric: Any, done: dict[int, tuple[Any, Any, Any]]) -> Any:
+def _recording_metric(metric: Any, done: dict[int, tuple[Any, Any, Any]]) -> Any:
     """Wrap a metric to record each outcome in `done`, keyed by the example's identity."""
 
     def measured(example: Any, prediction: Any, *rest: Any) -> Any:

@@ -18,12 +18,12 @@ import dspy
 from meshnode.errors import InvalidInput
 from meshnode.integrations.dspy.codec import Classes, NotCarried, decode, encode
 from meshnode.programs.isolation.program_copies import copied_also
-from meshnode.programs.isolation.state_diff import GONE, differences, name_of, put, told
-from meshnode.programs.referenced_globals import Reached, names_in
+from meshnode.programs.isolation.state_diff import GONE, differences, name_of, operation_for, put
+from meshnode.programs.referenced_globals import ReferencedGlobals, names_in
 
 copied_also(dspy.Module, dspy.Example, dspy.Completions)
 
-_one_at_a_time = threading.RLock()
+_lock = threading.RLock()
 _WRAPPED = [(("attribute", "forward"),), (("attribute", "aforward"),)]
 _NONE: frozenset[str] = frozenset()
 _OF_MODULES = frozenset({"history", "callbacks", "_compiled"})
@@ -41,38 +41,38 @@ def changed_since_built(built: Any, module: Any) -> list[Any]:
     return [change for change in found if change[0] not in _WRAPPED]
 
 
-def left_by_run(built: Any, module: Any) -> list[Any]:
+def changed_by_run(built: Any, module: Any) -> list[Any]:
     """Return the changes that a run made to its copy of the program."""
     return list(differences(built, module, _hidden_from_runs))
 
 
 def names(changes: Iterable[Any]) -> str:
     """Format the names and new types of changed attributes for a message."""
-    found = [f"`{name_of(way)}`" + ("" if now is GONE else f" ({type(now).__name__})") for way, _, now in changes]
+    found = [f"`{name_of(path)}`" + ("" if now is GONE else f" ({type(now).__name__})") for path, _, now in changes]
     return ", ".join(found[:3]) + (f" and {len(found) - 3} more" if len(found) > 3 else "")
 
 
 def as_data(changes: Iterable[Any], classes: Classes) -> tuple[list[Any], list[str]]:
     """Return the serialized changes, and a description of each one that could not be serialized."""
-    made: list[Any] = []
+    encoded: list[Any] = []
     absent: list[str] = []
-    for way, was, now in changes:
+    for path, was, now in changes:
         try:
-            steps = [[kind, encode(step, classes)] for kind, step in way]
-            verb, *values = told(was, now)
-            made.append([steps, [verb, *(encode(value, classes, name=name_of(way)) for value in values)]])
+            steps = [[kind, encode(step, classes)] for kind, step in path]
+            verb, *values = operation_for(was, now)
+            encoded.append([steps, [verb, *(encode(value, classes, name=name_of(path)) for value in values)]])
         except NotCarried as error:
             absent.append(str(error))
         except RuntimeError as error:  # as above
-            absent.append(f"`{name_of(way)}` ({error})")
-    return made, absent
+            absent.append(f"`{name_of(path)}` ({error})")
+    return encoded, absent
 
 
 def put_all(module: Any, changes: Any, classes: Classes) -> None:
     """Apply serialized changes to a program. Raises InvalidInput for malformed data."""
     if type(changes) is not list:
         raise InvalidInput("program changes must be a list")
-    with _one_at_a_time:  # so that concurrent increments add up
+    with _lock:  # so that concurrent increments add up
         _put_all(module, changes, classes)
 
 
@@ -81,8 +81,8 @@ def _put_all(module: Any, changes: list[Any], classes: Classes) -> None:
         if type(change) is not list or len(change) != 2:
             raise InvalidInput("a program change must be [path, operation]")
         # Copy, because decoding aliases sets and arrays, and the same changes are applied to two programs.
-        way, end = decode(change[0], classes), copy.deepcopy(decode(change[1], classes))
-        put(module, way, end)
+        path, end = decode(change[0], classes), copy.deepcopy(decode(change[1], classes))
+        put(module, path, end)
 
 
 def _hidden_from_runs(before: Any, now: Any) -> frozenset[str]:
@@ -111,7 +111,7 @@ def _named_in(kind: type) -> frozenset[str]:
 
 
 @cache
-def _reached_from(kind: type) -> tuple[Reached, frozenset[str]]:
+def _reached_from(kind: type) -> tuple[ReferencedGlobals, frozenset[str]]:
     found: set[str] = set()
     for base in kind.__mro__:
         if issubclass(base, dspy.Module) and base is not dspy.Module:
@@ -121,5 +121,5 @@ def _reached_from(kind: type) -> tuple[Reached, frozenset[str]]:
                 function = inspect.unwrap(function)
                 if isinstance(code := getattr(function, "__code__", None), CodeType):
                     found |= names_in(code)
-    reached = Reached(kind)
+    reached = ReferencedGlobals(kind)
     return reached, frozenset(found.union(*(names_in(function.__code__) for function in reached.functions)))

@@ -23,13 +23,13 @@ from meshnode.integrations.dspy.codec import NotCarried
 from meshnode.integrations.dspy.link import Known, Link
 from meshnode.integrations.dspy.proxy import is_remote, local, proxied
 from meshnode.integrations.dspy.structure import digest, plain_attributes
-from meshnode.integrations.dspy.worker import CALL, Served
+from meshnode.integrations.dspy.worker import CALL, ServedProgram
 from meshnode.programs.app import App
 from meshnode.programs.isolation.program_copies import Built
 
 ProgramMeta: Any = type(dspy.Module)
 PROGRAM = "proxied"
-PROBLEM = "dspy-local-"  # name prefix of models passed by reference
+BY_REFERENCE_PREFIX = "dspy-local-"  # name prefix of models passed by reference
 
 
 class Proxying:
@@ -82,7 +82,7 @@ class Proxying:
 
     def _serve(self, inputs: dict[str, Any]) -> Any:
         """Dispatch a call to the named program, on the node."""
-        served = Served(self._templates[inputs["name"]], [])
+        served = ServedProgram(self._templates[inputs["name"]], [])
         return served.with_state(inputs["state"])({CALL: inputs[CALL]})
 
     def _describe(self, describe: Any) -> Any:
@@ -90,7 +90,7 @@ class Proxying:
             try:
                 return describe(lm)
             except NotCarried:
-                name = f"{PROBLEM}{id(lm)}"
+                name = f"{BY_REFERENCE_PREFIX}{id(lm)}"
                 self._models[name] = lm
                 return {"model": name, "type": "chat", "cache": False, "kwargs": {}}
 
@@ -112,12 +112,12 @@ class _LoopLink(Link):
     def know(self, name: str, module: Any) -> None:
         self._built[name] = Known(digest(module), plain_attributes(module), Built(module))
 
-    async def _ask(self, name: str, example: bytes, state_data: bytes) -> dict[str, Any] | None:
+    async def _request(self, name: str, example: bytes, state_data: bytes) -> dict[str, Any] | None:
         inputs = {CALL: unpack(example)[CALL], "name": name, "state": state_data}
-        return await super()._ask(PROGRAM, pack(inputs), None)  # type: ignore[arg-type]  # the state is in the inputs
+        return await super()._request(PROGRAM, pack(inputs), None)  # type: ignore[arg-type]  # the state is in the inputs
 
     def why(self) -> list[str]:
-        return sorted(self._said)
+        return sorted(self._warnings)
 
 
 def _patched(owner: Any, name: str, value: Any) -> Any:

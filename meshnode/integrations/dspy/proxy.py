@@ -49,11 +49,11 @@ def remote(link: Link, name: str, program: Any = None) -> Any:
 
 def local(program: Any) -> Any:
     """Return a copy that runs in this process, submodules included."""
-    made = program.deepcopy()
-    for part in submodules(made):
+    result = program.deepcopy()
+    for part in submodules(result):
         if is_remote(part):
             part.__class__ = getattr(type(part), _LOCAL)
-    return made
+    return result
 
 
 def is_remote(program: Any) -> bool:
@@ -74,19 +74,19 @@ def proxied(link: Link, name: str, base: type) -> type:
         return link.call(name, self, base, args, kwargs)
 
     def deepcopy(self: Any, memo: dict[int, Any]) -> Any:
-        made = object.__new__(type(self))
-        memo[id(self)] = made
-        made.__setstate__(copy.deepcopy(self.__getstate__(), memo))
-        return made
+        result = object.__new__(type(self))
+        memo[id(self)] = result
+        result.__setstate__(copy.deepcopy(self.__getstate__(), memo))
+        return result
 
     def copied(self: Any) -> Any:
         """Deep-copy like DSPy, but map large arrays copy-on-write."""
-        made = base.deepcopy(self)  # type: ignore[attr-defined]  # a Module has it
-        for mine, theirs in zip(submodules(self), submodules(made), strict=True):
+        result = base.deepcopy(self)  # type: ignore[attr-defined]  # a Module has it
+        for mine, theirs in zip(submodules(self), submodules(result), strict=True):
             for name, value in vars(mine).items():
                 if type(value).__name__ == "ndarray" and (shared := untouched(value)) is not None:
                     setattr(theirs, name, shared.map())
-        return made
+        return result
 
     def reduce(self: Any, _: Any) -> Any:
         return object.__new__, (base,), self.__getstate__()
@@ -109,5 +109,5 @@ def proxied(link: Link, name: str, base: type) -> type:
             return await link.acall(name, self, base, args, kwargs)
 
         body["aforward"] = aforward
-    made: type = type(dspy.Module)(base.__name__, (base,), body)
-    return made
+    result: type = type(dspy.Module)(base.__name__, (base,), body)
+    return result

@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import TracebackType
 
 from meshnode.errors import MeshError
-from meshnode.integrations.dspy.journal import Journal
+from meshnode.integrations.dspy.journal import ForwardJournal
 from meshnode.integrations.dspy.link import Link
 
 
@@ -16,7 +16,7 @@ class DspySession:
         self.run = run
         self._link = link
         self._runs = runs
-        self._journal: Journal | None = None
+        self._journal: ForwardJournal | None = None
 
     @property
     def resumed(self) -> int:
@@ -26,7 +26,7 @@ class DspySession:
     def __enter__(self) -> DspySession:
         if self._link.journal is not None:
             raise MeshError("a session is open already; close it before opening another")
-        self._journal = self._link.journal = Journal(self.run, self._runs)
+        self._journal = self._link.journal = ForwardJournal(self.run, self._runs)
         return self
 
     def __exit__(

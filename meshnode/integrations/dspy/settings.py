@@ -14,35 +14,37 @@ from meshnode.errors import InvalidInput
 from meshnode.integrations.dspy.codec import Classes, NotCarried, decode, encode
 
 #: Built-in settings that are sent separately, returned after the call, or only relevant to the caller.
-_SEEN_TO = frozenset({
+_HANDLED_ELSEWHERE = frozenset({
     "lm", "adapter", "rm", "trace", "callbacks", "send_stream", "stream_listeners", "disable_history", "track_usage",
     "usage_tracker", "caller_predict", "caller_modules", "branch_idx", "max_trace_size", "max_history_size",
     "max_errors", "num_threads", "provide_traceback", "mesh_recording",
 })  # fmt: skip
 #: DSPy's defaults, which need not be sent.
-_USUAL = {"async_max_workers": 8, "allow_tool_async_sync_conversion": False, "warn_on_type_mismatch": True}
+_DEFAULTS = {"async_max_workers": 8, "allow_tool_async_sync_conversion": False, "warn_on_type_mismatch": True}
 #: Never accepted from another host: it controls where model-generated code runs.
-_NEVER = "interpreter_factory"
+_FORBIDDEN = "interpreter_factory"
 
 
 def describe(classes: Classes) -> dict[str, Any]:
     """Serialize the current settings that a node needs. Raises NotCarried if one is not serializable."""
-    told = {}
+    encoded = {}
     for name, value in dspy.settings.copy().items():
-        if name in _SEEN_TO or name.startswith("_") or (name in _USUAL and value == _USUAL[name]):
+        if name in _HANDLED_ELSEWHERE or name.startswith("_") or (name in _DEFAULTS and value == _DEFAULTS[name]):
             continue
-        if name == _NEVER:
+        if name == _FORBIDDEN:
             if value is not None:
                 raise NotCarried(f"the setting {name}")
             continue
-        told[name] = encode(value, classes, name=f"the setting {name}")
-    return told
+        encoded[name] = encode(value, classes, name=f"the setting {name}")
+    return encoded
 
 
 def read(given: Any, classes: Classes) -> dict[str, Any]:
     """Deserialize a call's settings. Raises InvalidInput for one that cannot be set remotely."""
     if type(given) is not dict or not all(type(name) is str and name.isidentifier() for name in given):
         raise InvalidInput("a call's settings must be an object keyed by name")
-    if refused := sorted(name for name in given if name in _SEEN_TO or name == _NEVER or name.startswith("_")):
+    if refused := sorted(
+        name for name in given if name in _HANDLED_ELSEWHERE or name == _FORBIDDEN or name.startswith("_")
+    ):
         raise InvalidInput(f"settings not allowed in a remote call: {', '.join(refused)}")
     return {name: decode(value, classes) for name, value in given.items()}

@@ -32,7 +32,7 @@ def signature_as_data(signature: Any, classes: Classes = _NO_CLASSES) -> dict[st
     return _as_data(signature, lambda kind: _type_as_data(kind, classes))
 
 
-def signature_as_data_that_can(signature: Any, classes: Classes) -> dict[str, Any]:
+def signature_as_data_lossy(signature: Any, classes: Classes) -> dict[str, Any]:
     """Serialize a signature, replacing unsupported types with Any."""
 
     def described(kind: Any) -> Any:
@@ -61,15 +61,17 @@ def signature_from_data(data: Any, classes: Classes = _NO_CLASSES) -> Any:
         raise InvalidInput(f"a signature must have string instructions and at most {MAX_FIELDS} fields")
     fields, texts = {}, {}
     for field in data["fields"]:
-        if type(field) is not list or len(field) != 5 or not all(type(field[place]) is str for place in (0, 1, 3, 4)):
+        if type(field) is not list or len(field) != 5 or not all(type(field[index]) is str for index in (0, 1, 3, 4)):
             raise InvalidInput("a field must be [name, kind, type, prefix, description]")
         name, kind, annotation, prefix, description = field
         if not name.isidentifier() or name.startswith("_") or kind not in _KINDS:
             raise InvalidInput(f"invalid field: {field[:3]}")
         fields[name] = (_type_from_data(annotation, classes, 0), _KINDS[kind]())
         texts[name] = {"prefix": prefix, "description": description}
-    made = dspy.Signature(fields, data["instructions"])
-    return made.load_state({"instructions": data["instructions"], "fields": [texts[name] for name in made.fields]})
+    signature = dspy.Signature(fields, data["instructions"])
+    return signature.load_state(
+        {"instructions": data["instructions"], "fields": [texts[name] for name in signature.fields]}
+    )
 
 
 def _type_as_data(kind: Any, classes: Classes) -> Any:

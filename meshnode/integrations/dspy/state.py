@@ -28,7 +28,7 @@ from meshnode.integrations.dspy.structure import digest, named_predictors
 MAX_BYTES = 2 * 1024 * 1024
 MAX_DEMOS = 2_000
 
-_BESIDE = frozenset({"structure", "metadata", "variables"})  # not predictors; variables go to the session
+_NON_PREDICTOR_KEYS = frozenset({"structure", "metadata", "variables"})  # not predictors; variables go to the session
 _INSTRUCTIONS = "instructions"
 _KEYS = frozenset({"demos", "signature", "config", "lm", "traces", "train"})
 _LM_OF_DSPY = frozenset({"_dspy_lm_class", "model", "model_type", "cache", "num_retries"})
@@ -59,7 +59,7 @@ def apply(data: bytes, module: Any, classes: Classes, models: Sequence[Any]) -> 
     predictors = named_predictors(module)
     if "structure" in state and state["structure"] != digest(module):
         raise AppError("the state belongs to a program of another shape; run one version of the app on all nodes")
-    state = {name: value for name, value in state.items() if name not in _BESIDE}
+    state = {name: value for name, value in state.items() if name not in _NON_PREDICTOR_KEYS}
     if type(state.get(_INSTRUCTIONS)) is str and _INSTRUCTIONS not in predictors:
         _instruct(predictors, state.pop(_INSTRUCTIONS))
     if list(predictors) == ["self"] and "signature" in state:

@@ -22,7 +22,7 @@ _MODULE_PATH = re.compile(r"\b(?:\w+\.)+(?=\w)")
 
 
 #: Unbounded lists that hold no modules. DSPy's own traversal visits every item.
-_PASSED_OVER = frozenset({"history", "callbacks", "demos", "traces", "train"})
+_SKIPPED = frozenset({"history", "callbacks", "demos", "traces", "train"})
 
 
 def named_modules(module: Any) -> dict[str, Any]:
@@ -47,7 +47,7 @@ def named_modules(module: Any) -> dict[str, Any]:
 
 def _parts(module: Any) -> Iterator[tuple[str, Any]]:
     for name, value in module.__dict__.items():
-        if name in _PASSED_OVER:
+        if name in _SKIPPED:
             continue
         if isinstance(value, list | tuple):
             yield from ((f"{name}[{index}]", part) for index, part in enumerate(value))

@@ -23,11 +23,11 @@ from meshnode.core.user_types import look_in
 from meshnode.errors import InvalidInput
 from meshnode.integrations.dspy import demos, failures, program_attributes, state
 from meshnode.integrations.dspy.cache_setup import share_in_worker
-from meshnode.integrations.dspy.codec import Classes, NotCarried, decode, encode_what_can
+from meshnode.integrations.dspy.codec import Classes, NotCarried, decode, encode_lossy
 from meshnode.integrations.dspy.internals import UsageTracker
 from meshnode.integrations.dspy.lm_serialization import as_models, check_sampling, make, make_adapter
 from meshnode.integrations.dspy.settings import read as read_settings
-from meshnode.integrations.dspy.signatures import signature_as_data_that_can
+from meshnode.integrations.dspy.signatures import signature_as_data_lossy
 from meshnode.integrations.dspy.structure import classes_of, named_predictors, submodules
 from meshnode.integrations.dspy_provider import SETTING
 from meshnode.models.gateway_address import running_here
@@ -39,14 +39,14 @@ REPLY = "mesh.dspy.reply"
 #: Special arguments of `dspy.Predict`. Only "config" is allowed, and only with sampling settings.
 PRIVILEGED = ("signature", "demos", "config", "lm", "new_signature", "_trace")
 _CALL = {"args", "kwargs", "lm", "adapter", "async", "settings"}
-_MAY_HAVE = {"held", "own"}  # caller-owned attributes; user-defined DSPy settings
-_TEXT = 200_000  # maximum characters per string in the LM history
+_OPTIONAL_KEYS = {"held", "own"}  # caller-owned attributes; user-defined DSPy settings
+_MAX_TEXT_CHARS = 200_000  # maximum characters per string in the LM history
 
 
 copied_also(demos.Bootstrapping)
 
 
-class Served:
+class ServedProgram:
     """Wraps a built `dspy.Module` for a worker: `(inputs) -> dict`, or an awaitable for `acall`."""
 
     def __init__(
@@ -90,7 +90,7 @@ class Served:
         served._take(self._built.variant(change, dspy.Module))
         if wanted is None:
             return served
-        plain = served._inputs_of, served._plainly
+        plain = served._inputs_of, served._minimal_context
         whole = demos.Bootstrapping(served._module, wanted, self._metrics, *plain, self._classes)
         attempts = served._built.around(whole)
         return lambda inputs: attempts.fresh()(inputs)
@@ -110,22 +110,26 @@ class Served:
                 f"the program takes {', '.join(wanted)}, and the example has {there}; choose a column "
                 f"with --map {wanted[0]}=COLUMN"
             )
-        with self._plainly():
+        with self._minimal_context():
             module = self._fresh()
             try:
                 return as_mapping(module(**given))
             finally:
-                _tell_steps(module)
+                _report_steps(module)
 
-    def _plainly(self) -> Any:
+    def _minimal_context(self) -> Any:
         """Return the DSPy context for a run that records only its result."""
-        counted = {"usage_tracker": Counting(), "callbacks": _with(Failures()), SETTING: running_here.get()}
+        counted = {
+            "usage_tracker": MetricsUsageTracker(),
+            "callbacks": _with(FailureCallback()),
+            SETTING: running_here.get(),
+        }
         return dspy.context(lm=self._default_model(), trace=[], disable_history=True, **counted)
 
     def _serve(self, call: Any) -> Any:
-        if type(call) is not dict or not _CALL <= call.keys() <= _CALL | _MAY_HAVE:
+        if type(call) is not dict or not _CALL <= call.keys() <= _CALL | _OPTIONAL_KEYS:
             raise InvalidInput(
-                f"a call requires {', '.join(sorted(_CALL))}, and may have {' and '.join(sorted(_MAY_HAVE))}"
+                f"a call requires {', '.join(sorted(_CALL))}, and may have {' and '.join(sorted(_OPTIONAL_KEYS))}"
             )
         args, kwargs = decode(call["args"], self._classes), decode(call["kwargs"], self._classes)
         if type(args) is not list or type(kwargs) is not dict:
@@ -198,7 +202,7 @@ class Served:
         return {name: is_required for name, is_required in names.items() if name not in PRIVILEGED}
 
 
-class Counting(UsageTracker):
+class MetricsUsageTracker(UsageTracker):
     """A DSPy usage tracker that also updates the node's metrics. Cache hits are not counted.
 
     `dspy.Parallel` gives each of its threads a copy.
@@ -215,37 +219,37 @@ class Counting(UsageTracker):
         super().add_usage(lm, usage_entry)
 
 
-class Failures(BaseCallback):
+class FailureCallback(BaseCallback):
     """Counts model requests that failed after all of DSPy's retries.
 
     endpoint: that of the last failed model. called_tool: whether a tool ran, in which case the run must not be retried.
     """
 
     def __init__(self) -> None:
-        self._asked: dict[str, Any] = {}
+        self._in_flight: dict[str, Any] = {}
         self._run = usage.counted_also.get()
-        self.place = ""
-        self.acted = False
+        self.endpoint = ""
+        self.called_tool = False
 
     def on_lm_start(self, call_id: str, instance: Any, inputs: dict[str, Any]) -> None:
         """Track the request and register its API key for redaction."""
         del inputs
         register_secret(getattr(instance, "kwargs", {}).get("api_key"))
-        self._asked[call_id] = instance
+        self._in_flight[call_id] = instance
 
     def on_lm_end(self, call_id: str, outputs: dict[str, Any] | None, exception: Exception | None = None) -> None:
         """Count the request if it failed."""
         del outputs
-        lm = self._asked.pop(call_id, None)
+        lm = self._in_flight.pop(call_id, None)
         if exception is not None:
-            self.place = failures.place_of(lm)
+            self.endpoint = failures.endpoint_fingerprint(lm)
             model, why = str(getattr(lm, "model", type(lm).__name__)), f"{type(exception).__name__}: {exception}"
             usage.count(model, error=why, run=self._run)
 
     def on_tool_start(self, call_id: str, instance: Any, inputs: dict[str, Any]) -> None:
         """Record that a tool was called."""
         del call_id, instance, inputs
-        self.acted = True
+        self.called_tool = True
 
 
 class Recording:
@@ -261,8 +265,8 @@ class Recording:
         self._module = module
         self._classes = classes
         self.trace: list[Any] = []
-        self._usage = Counting()
-        self._failures = Failures()
+        self._usage = MetricsUsageTracker()
+        self._failures = FailureCallback()
         self._history: list[Any] = []
 
     def context(self, settings: Mapping[str, Any]) -> Any:
@@ -286,37 +290,37 @@ class Recording:
         absent: list[str] = []
 
         def told(value: Any, name: str) -> Any:
-            return encode_what_can(value, self._classes, predictor_of, name, absent)
+            return encode_lossy(value, self._classes, predictor_of, name, absent)
 
         trace = []
         for predictor, inputs, outputs in self.trace:
             name = names.get(id(predictor))
             like: Any = predictor_of(predictor.signature) if name is None else None
             if name is None and like is None:
-                like = signature_as_data_that_can(predictor.signature, self._classes)
+                like = signature_as_data_lossy(predictor.signature, self._classes)
             trace.append([name, like, told(inputs, "trace.inputs"), told(outputs, "trace.outputs")])
-        place = next((i for i, step in enumerate(self.trace) if step[2] is self.prediction), None)
+        index = next((i for i, step in enumerate(self.trace) if step[2] is self.prediction), None)
         reply = {
-            "prediction": told(self.prediction, "prediction") if place is None else None,
-            "place": place,  # the trace step whose output is the prediction object
+            "prediction": told(self.prediction, "prediction") if index is None else None,
+            "place": index,  # the trace step whose output is the prediction object
             "trace": trace,
             "usage": [[lm, _plain(entry)] for lm, entry in self.usage],
-            "history": self._told_history(),
+            "history": self._encode_history(),
             "error": failures.describe(self.error, self._module, self._classes) if self.error else None,
         }
         if self._before is not None:
             changed, lost = program_attributes.as_data(
-                program_attributes.left_by_run(self._before, self._module), self._classes
+                program_attributes.changed_by_run(self._before, self._module), self._classes
             )
             absent += lost
             if changed:
                 reply["changed"] = changed
         if absent:
             reply["absent"] = absent
-        if self.error is not None and failures.is_trouble(self.error) and not self._failures.acted:
+        if self.error is not None and failures.is_host_specific(self.error) and not self._failures.called_tool:
             reply |= {
                 "trouble": f"{type(self.error).__name__}: {redacted_message(self.error)}",
-                "asked": self._failures.place,
+                "asked": self._failures.endpoint,
             }
         return reply
 
@@ -325,14 +329,14 @@ class Recording:
         if not dspy.settings.disable_history:
             self._history.append((entry, list(dspy.settings.caller_modules or [])))
 
-    def _told_history(self) -> list[Any]:
-        places = {id(module): place for place, module in enumerate(submodules(self._module))}
+    def _encode_history(self) -> list[Any]:
+        indices = {id(module): index for index, module in enumerate(submodules(self._module))}
         names = ("prompt", "messages", "kwargs", "outputs", "usage", "cost", "timestamp", "uuid", "model",
                  "response_model", "model_type")  # fmt: skip
         return [
             [
                 {name: _plain(entry.get(name)) for name in names},
-                [places[id(module)] for module in callers if id(module) in places],
+                [indices[id(module)] for module in callers if id(module) in indices],
             ]
             for entry, callers in self._history
         ]
@@ -347,7 +351,7 @@ def as_mapping(prediction: Any) -> dict[str, Any]:
     raise TypeError(f"the program returned a {type(prediction).__name__}; return a dspy.Prediction")
 
 
-def _tell_steps(module: Any) -> None:
+def _report_steps(module: Any) -> None:
     """Report each predictor's inputs and outputs as the steps of this run."""
     names = {id(predictor): name for name, predictor in named_predictors(module).items()}
     account.steps(
@@ -372,7 +376,7 @@ def adapt(module: Any, app: App, name: str = "") -> Callable[[Mapping[str, Any]]
     models = models_of(app)
     share_in_worker()  # last: the builders may have configured a cache
     look_for_types(app)
-    return Served(module, models, app.metrics, home=_home_of(app, name), keeps=keeps_of(app, name))
+    return ServedProgram(module, models, app.metrics, home=_builder_module(app, name), keeps=keeps_of(app, name))
 
 
 def keeps_of(app: App, name: str) -> str:
@@ -380,7 +384,7 @@ def keeps_of(app: App, name: str) -> str:
     return app.keeps.get(name, "nothing")
 
 
-def _home_of(app: App, name: str) -> str:
+def _builder_module(app: App, name: str) -> str:
     builder = app.programs.get(name)
     return "" if builder is None else builder.__module__
 
@@ -403,7 +407,7 @@ def _recorded(lm: Any) -> Any:
     return lm
 
 
-def _with(told: Failures) -> list[Any]:
+def _with(told: FailureCallback) -> list[Any]:
     return [*(dspy.settings.get("callbacks") or []), told]
 
 
@@ -424,7 +428,7 @@ def _settings(given: Any) -> dict[str, Any]:
 def _plain(value: Any) -> Any:
     """Convert a value to built-in types for the history, falling back to `str`."""
     if isinstance(value, str):
-        return str(value)[:_TEXT]
+        return str(value)[:_MAX_TEXT_CHARS]
     if value is None or isinstance(value, bool | int | float):
         return value
     if isinstance(value, Mapping):
@@ -432,4 +436,4 @@ def _plain(value: Any) -> Any:
     if isinstance(value, list | tuple):
         return [_plain(item) for item in value]
     dump = getattr(value, "model_dump", None)
-    return _plain(dump()) if callable(dump) else str(value)[:_TEXT]
+    return _plain(dump()) if callable(dump) else str(value)[:_MAX_TEXT_CHARS]

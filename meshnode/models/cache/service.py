@@ -20,7 +20,7 @@ import msgspec
 from meshnode.errors import MeshError
 from meshnode.mesh import Caller, Mesh, Request
 from meshnode.models.cache import ENTRY_BYTES, KEY_BYTES, TAG
-from meshnode.models.cache.store import USUAL_S, Store
+from meshnode.models.cache.store import DEFAULT_COST_S, Store
 
 COPIES = 2
 PAUSE_S = 5.0
@@ -29,37 +29,37 @@ MAX_MISSED = 10_000
 MAX_PUTS = 128  # concurrent replication requests; further ones are dropped
 
 
-class Found(msgspec.Struct, array_like=True, frozen=True):
+class CacheLookupResult(msgspec.Struct, array_like=True, frozen=True):
     """Lookup result. An empty value is a miss. took_s: the time it took to generate the value."""
 
     value: bytes = b""
-    took_s: float = USUAL_S
+    took_s: float = DEFAULT_COST_S
 
 
-class Kept(msgspec.Struct, array_like=True, frozen=True):
+class CachePutResult(msgspec.Struct, array_like=True, frozen=True):
     """Reply that says whether a value was stored."""
 
     kept: bool
 
 
-class GetAnswer(Request[Found], array_like=True, frozen=True):
+class GetAnswer(Request[CacheLookupResult], array_like=True, frozen=True):
     """Request to look up a key in a peer's shard."""
 
     command: ClassVar[str] = "mesh.lm_cache.get"
-    reply: ClassVar[type[Found]] = Found
+    reply: ClassVar[type[CacheLookupResult]] = CacheLookupResult
 
     key: bytes
 
 
-class PutAnswer(Request[Kept], array_like=True, frozen=True):
+class PutAnswer(Request[CachePutResult], array_like=True, frozen=True):
     """Request to store a value in a peer's shard."""
 
     command: ClassVar[str] = "mesh.lm_cache.put"
-    reply: ClassVar[type[Kept]] = Kept
+    reply: ClassVar[type[CachePutResult]] = CachePutResult
 
     key: bytes
     value: bytes
-    took_s: float = USUAL_S
+    took_s: float = DEFAULT_COST_S
 
 
 class LmCache:
@@ -77,8 +77,8 @@ class LmCache:
         self._counts: Counter[str] = Counter()
         self._missed_at: dict[bytes, float] = {}  # recent misses, whose values may be being generated
         if store is not None:
-            mesh.serve(GetAnswer, self._answer_get)
-            mesh.serve(PutAnswer, self._answer_put)
+            mesh.serve(GetAnswer, self._handle_get)
+            mesh.serve(PutAnswer, self._handle_put)
 
     async def get(self, key: bytes) -> bytes | None:
         """Return the cached value, or None on a miss, timeout or failure. Never raises."""
@@ -86,7 +86,7 @@ class LmCache:
         if found is not None:
             self._counts["hits_node"] += 1
             return found
-        answer = await self._ask(key)
+        answer = await self._query_owners(key)
         self._counts["misses" if answer is None else "hits_mesh"] += 1
         if answer is None:
             if self.store is not None:
@@ -109,7 +109,7 @@ class LmCache:
             return
         self._counts["puts"] += 1
         missed_at = self._missed_at.pop(key, None)
-        took_s = USUAL_S if missed_at is None else asyncio.get_running_loop().time() - missed_at
+        took_s = DEFAULT_COST_S if missed_at is None else asyncio.get_running_loop().time() - missed_at
         if self.store is not None:
             self.store.put(key, value, took_s)
         for peer in self._owners(key):
@@ -151,30 +151,30 @@ class LmCache:
 
     def _owners(self, key: bytes) -> list[str]:
         """Return the node ids of the key's owner and replica, excluding this node."""
-        able = [m.node_id for m in self._mesh.members() if m.state == "alive" and TAG in m.tags]
-        first = sorted(able, key=lambda node_id: blake2b(node_id.encode(), key=key, digest_size=8).digest())[:COPIES]
+        holders = [m.node_id for m in self._mesh.members() if m.state == "alive" and TAG in m.tags]
+        first = sorted(holders, key=lambda node_id: blake2b(node_id.encode(), key=key, digest_size=8).digest())[:COPIES]
         me = self._mesh.me.node_id
         return [node_id for node_id in first if node_id != me]
 
-    async def _ask(self, key: bytes) -> Found | None:
+    async def _query_owners(self, key: bytes) -> CacheLookupResult | None:
         now = asyncio.get_running_loop().time()
-        asked = {
-            asyncio.ensure_future(self._ask_one(peer, key))
+        pending = {
+            asyncio.ensure_future(self._query_peer(peer, key))
             for peer in self._owners(key)
             if self._paused.get(peer, now) <= now
         }
         try:
-            while asked:
-                done, asked = await asyncio.wait(asked, return_when=asyncio.FIRST_COMPLETED)
+            while pending:
+                done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
                 for answer in done:
                     if answer.result() is not None:
                         return answer.result()
             return None
         finally:
-            for question in asked:
-                question.cancel()
+            for lookup in pending:
+                lookup.cancel()
 
-    async def _ask_one(self, peer: str, key: bytes) -> Found | None:
+    async def _query_peer(self, peer: str, key: bytes) -> CacheLookupResult | None:
         try:
             found = await self._mesh.request(peer, GetAnswer(key), timeout_s=self._timeout_s)
         except (MeshError, TimeoutError) as error:
@@ -200,16 +200,16 @@ class LmCache:
 
     # Request handlers.
 
-    def _answer_get(self, message: GetAnswer, _caller: Caller) -> Found:
+    def _handle_get(self, message: GetAnswer, _caller: Caller) -> CacheLookupResult:
         assert self.store is not None
         self._counts["asked"] += 1
         if (found := self.store.get(message.key)) is None:
             self.store.missed(message.key)
-            return Found()
-        return Found(found, self.store.worth_s(message.key))
+            return CacheLookupResult()
+        return CacheLookupResult(found, self.store.worth_s(message.key))
 
-    def _answer_put(self, message: PutAnswer, _caller: Caller) -> Any:
+    def _handle_put(self, message: PutAnswer, _caller: Caller) -> Any:
         assert self.store is not None
-        kept = self.store.put(message.key, message.value, message.took_s)
-        self._counts["refused"] += not kept
-        return Kept(kept)
+        stored = self.store.put(message.key, message.value, message.took_s)
+        self._counts["refused"] += not stored
+        return CachePutResult(stored)

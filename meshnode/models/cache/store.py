@@ -16,9 +16,9 @@ from meshnode.models.cache import ENTRY_BYTES, KEY_BYTES
 
 OVERHEAD_BYTES = 400  # per entry: the key, dict slot, entry object and heap item
 MAX_ENTRIES = 1_000_000
-REMEMBERED = 10_000  # evicted keys to track; one or two megabytes
-LONGEST_S = 3600.0
-USUAL_S = 1.0  # generation time assumed when it is unknown
+MAX_GHOST_KEYS = 10_000  # evicted keys to track; one or two megabytes
+MAX_COST_S = 3600.0
+DEFAULT_COST_S = 1.0  # generation time assumed when it is unknown
 
 
 class _Entry:
@@ -45,8 +45,8 @@ class Store:
         self._order: list[tuple[float, int, bytes]] = []  # a heap; an entry's rank may have risen since
         self._count = 0
         self._floor = 0.0
-        self._gone: OrderedDict[bytes, tuple[float, int]] = OrderedDict()
-        self._gone_bytes = 0
+        self._ghosts: OrderedDict[bytes, tuple[float, int]] = OrderedDict()
+        self._ghost_bytes = 0
         self.bytes = 0  # never above max_bytes
         self.evicted = 0
         self.saved_s = self.missed_s = 0.0
@@ -67,15 +67,15 @@ class Store:
     def worth_s(self, key: bytes) -> float:
         """Return the time it took to generate the key's value."""
         entry = self._entries.get(key)
-        return USUAL_S if entry is None else entry.worth_s
+        return DEFAULT_COST_S if entry is None else entry.worth_s
 
     def missed(self, key: bytes) -> None:
         """Record a miss on this key."""
-        if (gone := self._gone.pop(key, None)) is not None:
-            self.missed_s += gone[0]
-            self._gone_bytes -= gone[1]
+        if (ghost := self._ghosts.pop(key, None)) is not None:
+            self.missed_s += ghost[0]
+            self._ghost_bytes -= ghost[1]
 
-    def put(self, key: bytes, value: bytes, worth_s: float = USUAL_S) -> bool:
+    def put(self, key: bytes, value: bytes, worth_s: float = DEFAULT_COST_S) -> bool:
         """Insert or replace a value. Return False if the key is malformed or the value is empty or too large."""
         size = len(value) + OVERHEAD_BYTES
         if len(key) != KEY_BYTES or not value or len(value) > ENTRY_BYTES or size > self.max_bytes:
@@ -83,10 +83,10 @@ class Store:
         before = self._entries.pop(key, None)
         if before is not None:
             self.bytes -= len(before.value) + OVERHEAD_BYTES
-        if not 0 < worth_s < LONGEST_S:  # also catches NaN from a peer
-            worth_s = USUAL_S
-        if (gone := self._gone.pop(key, None)) is not None:
-            self._gone_bytes -= gone[1]
+        if not 0 < worth_s < MAX_COST_S:  # also catches NaN from a peer
+            worth_s = DEFAULT_COST_S
+        if (ghost := self._ghosts.pop(key, None)) is not None:
+            self._ghost_bytes -= ghost[1]
         self._make_room(size, 1)
         entry = _Entry(value, worth_s, 1 if before is None else before.used)
         entry.rank = self._rank(entry)
@@ -127,7 +127,7 @@ class Store:
         size = len(entry.value) + OVERHEAD_BYTES
         self.bytes -= size
         self.evicted += 1
-        self._gone[key] = (entry.worth_s, size)
-        self._gone_bytes += size
-        while self._gone_bytes > self.max_bytes or len(self._gone) > REMEMBERED:
-            self._gone_bytes -= self._gone.popitem(last=False)[1][1]
+        self._ghosts[key] = (entry.worth_s, size)
+        self._ghost_bytes += size
+        while self._ghost_bytes > self.max_bytes or len(self._ghosts) > MAX_GHOST_KEYS:
+            self._ghost_bytes -= self._ghosts.popitem(last=False)[1][1]

@@ -106,34 +106,34 @@ class _Service:
         self.statistics = Statistics()
         self._random = random.Random(settings.seed)
         self._bucket = TokenBucket(settings.rate, settings.burst) if settings.rate else None
-        self._born = int(time.time())
+        self._created_at = int(time.time())
 
     async def chat(self, request: Request) -> Response:
-        async with self._question(request, ChatRequest) as body:
-            said = self._answer(body)
-            if isinstance(said, dict):
-                return _json(said)
-            return StreamingResponse(_events(said), media_type="text/event-stream")
+        async with self._admit(request, ChatRequest) as body:
+            content = self._complete(body)
+            if isinstance(content, dict):
+                return _json(content)
+            return StreamingResponse(_events(content), media_type="text/event-stream")
 
     async def respond(self, request: Request) -> Response:
-        async with self._question(request, dict[str, Any]) as told:
+        async with self._admit(request, dict[str, Any]) as payload:
             try:
-                body = msgspec.convert(responses_to_chat.to_chat(told), ChatRequest)
+                body = msgspec.convert(responses_to_chat.to_chat(payload), ChatRequest)
             except (InvalidInput, msgspec.ValidationError) as error:
                 raise _Refusal(400, "invalid_request_error", None, str(error)) from None
-            said = self._answer(body)
-            if isinstance(said, dict):
-                return _json(responses_to_chat.from_chat(said))
-            return StreamingResponse(_named_events(said), media_type="text/event-stream")
+            content = self._complete(body)
+            if isinstance(content, dict):
+                return _json(responses_to_chat.from_chat(content))
+            return StreamingResponse(_named_events(content), media_type="text/event-stream")
 
-    def _answer(self, body: ChatRequest) -> dict[str, Any] | Iterator[dict[str, Any]]:
+    def _complete(self, body: ChatRequest) -> dict[str, Any] | Iterator[dict[str, Any]]:
         """Return a chat completion, or its chunks for a streaming request."""
         choices = body.n or 1
         if not 1 <= choices <= MAX_CHOICES:
             raise _Refusal(400, "invalid_request_error", None, f"n must be from 1 to {MAX_CHOICES} (got {choices})")
         messages = [message.plain() for message in body.messages]
         text = nearest_neighbour.answer(messages)
-        usage = self._use(
+        usage = self._record_usage(
             sum(nearest_neighbour.count_tokens(m.text) for m in messages),
             choices * nearest_neighbour.count_tokens(text),
         )
@@ -145,22 +145,22 @@ class _Service:
         if body.stream:
             with_usage = body.stream_options is not None and body.stream_options.include_usage
             return _chunks(head, text, choices, usage if with_usage else None)
-        said = {"role": "assistant", "content": text}
+        content = {"role": "assistant", "content": text}
         return {
             **head,
             "object": "chat.completion",
-            "choices": [{"index": i, "message": said, "finish_reason": "stop"} for i in range(choices)],
+            "choices": [{"index": i, "message": content, "finish_reason": "stop"} for i in range(choices)],
             "usage": usage,
         }
 
     async def embeddings(self, request: Request) -> Response:
-        async with self._question(request, EmbeddingsRequest) as body:
+        async with self._admit(request, EmbeddingsRequest) as body:
             size = nearest_neighbour.EMBEDDING_SIZE if body.dimensions is None else body.dimensions
             if not 1 <= size <= 4096:
                 raise _Refusal(400, "invalid_request_error", None, f"dimensions must be from 1 to 4096 (got {size})")
             texts = [body.input] if isinstance(body.input, str) else body.input
             vectors = [nearest_neighbour.embed(text, size=size) for text in texts]
-            usage = self._use(sum(nearest_neighbour.count_tokens(text) for text in texts), 0)
+            usage = self._record_usage(sum(nearest_neighbour.count_tokens(text) for text in texts), 0)
             return _json(
                 {
                     "object": "list",
@@ -172,17 +172,17 @@ class _Service:
 
     async def models(self, request: Request) -> Response:
         self._check_key(request)
-        model = {"id": self.settings.model, "object": "model", "created": self._born, "owned_by": "meshnode"}
+        model = {"id": self.settings.model, "object": "model", "created": self._created_at, "owned_by": "meshnode"}
         return _json({"object": "list", "data": [model]})
 
     async def health(self, _: Request) -> Response:
         return _json({"status": "ok"})
 
-    async def tell_statistics(self, _: Request) -> Response:
+    async def get_statistics(self, _: Request) -> Response:
         return _json(self.statistics)
 
     @contextlib.asynccontextmanager
-    async def _question(self, request: Request, kind: type[B]) -> AsyncIterator[B]:
+    async def _admit(self, request: Request, kind: type[B]) -> AsyncIterator[B]:
         """Apply authentication, limits and fault injection to a request, and count its outcome."""
         statistics = self.statistics
         statistics.asked += 1
@@ -223,22 +223,22 @@ class _Service:
             return
         given = request.headers.get("authorization", "").removeprefix("Bearer ").strip()
         if not hmac.compare_digest(given.encode(), self.settings.key.encode()):
-            said = "the API key is wrong" if given else "there is no API key; send `Authorization: Bearer KEY`"
-            raise _Refusal(401, "invalid_request_error", "invalid_api_key", said)
+            content = "the API key is wrong" if given else "there is no API key; send `Authorization: Bearer KEY`"
+            raise _Refusal(401, "invalid_request_error", "invalid_api_key", content)
 
     def _check_limits(self) -> None:
         limit = self.settings.max_concurrent
         if limit is not None and self.statistics.in_flight >= limit:
-            said = f"concurrency limit of {limit} requests reached; try again"
+            content = f"concurrency limit of {limit} requests reached; try again"
             raise _Refusal(
-                429, "rate_limit_error", "concurrency_limit_exceeded", said, max(self.settings.latency_s, 0.01)
+                429, "rate_limit_error", "concurrency_limit_exceeded", content, max(self.settings.latency_s, 0.01)
             )
         wait_s = self._bucket.take(time.monotonic()) if self._bucket else 0.0
         if wait_s:
-            said = f"more than {self.settings.rate:g} requests per second; try again in {wait_s:.3f} s"
-            raise _Refusal(429, "rate_limit_error", "rate_limit_exceeded", said, wait_s)
+            content = f"more than {self.settings.rate:g} requests per second; try again in {wait_s:.3f} s"
+            raise _Refusal(429, "rate_limit_error", "rate_limit_exceeded", content, wait_s)
 
-    def _use(self, prompt: int, completion: int) -> dict[str, int]:
+    def _record_usage(self, prompt: int, completion: int) -> dict[str, int]:
         self.statistics.prompt_tokens += prompt
         self.statistics.completion_tokens += completion
         return {"prompt_tokens": prompt, "completion_tokens": completion, "total_tokens": prompt + completion}
@@ -254,7 +254,7 @@ def application(settings: Settings | None = None) -> Starlette:
             Route("/v1/embeddings", service.embeddings, methods=["POST"]),
             Route("/v1/models", service.models),
             Route("/healthz", service.health),
-            Route("/statistics", service.tell_statistics),
+            Route("/statistics", service.get_statistics),
         ],
         exception_handlers={_Refusal: _refused, HTTPException: _not_found},
     )
@@ -305,7 +305,7 @@ def _events(chunks: Iterator[dict[str, Any]]) -> Iterator[bytes]:
 
 def _named_events(chunks: Iterator[dict[str, Any]]) -> Iterator[bytes]:
     translator = responses_to_chat.ResponsesOfChat()
-    for event in (*(told for chunk in chunks for told in translator.take(chunk)), *translator.end()):
+    for event in (*(payload for chunk in chunks for payload in translator.take(chunk)), *translator.end()):
         yield f"event: {event['type']}\ndata: ".encode() + msgspec.json.encode(event) + b"\n\n"
 
 
@@ -329,5 +329,5 @@ async def _refused(_: Request, error: Exception) -> Response:
 async def _not_found(request: Request, error: Exception) -> Response:
     assert isinstance(error, HTTPException)
     offered = "/v1/chat/completions, /v1/responses, /v1/embeddings, /v1/models"
-    said = f"{request.method} {request.url.path} is not supported; use one of {offered}"
-    return _error(error.status_code, "invalid_request_error", None, said)
+    content = f"{request.method} {request.url.path} is not supported; use one of {offered}"
+    return _error(error.status_code, "invalid_request_error", None, content)

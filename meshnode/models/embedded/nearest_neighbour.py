@@ -35,19 +35,19 @@ def answer(messages: Sequence[Message]) -> str:
     """Return the model's response to a chat. Never raises: an unparsable prompt yields "unknown"."""
     prompt = prompt_parsing.read(messages)
     index = _index(tuple(demonstration.question for demonstration in prompt.demonstrations))
-    likeness = index.likeness(prompt.question)
+    similarity = index.similarities(prompt.question)
     answers = {}
     best = 0.0
     for name, default in prompt.defaults.items():
         # The first demonstration wins ties; one with no shared word never matches.
-        known = [place for place, shown in enumerate(prompt.demonstrations) if name in shown.answers]
-        nearest = max(known, key=likeness.__getitem__, default=None)
-        if nearest is None or likeness[nearest] == 0.0:
+        known = [position for position, shown in enumerate(prompt.demonstrations) if name in shown.answers]
+        nearest = max(known, key=similarity.__getitem__, default=None)
+        if nearest is None or similarity[nearest] == 0.0:
             answers[name] = default
         else:
             answers[name] = prompt.demonstrations[nearest].answers[name]
-            best = max(best, likeness[nearest])
-    return prompt_parsing.write(prompt, answers, _why(len(prompt.demonstrations), best))
+            best = max(best, similarity[nearest])
+    return prompt_parsing.write(prompt, answers, _explanation(len(prompt.demonstrations), best))
 
 
 def terms(text: str) -> list[str]:
@@ -70,24 +70,24 @@ class Index:
         self._size = len(texts)
         self._idf = {term: 1.0 + math.log((1 + len(texts)) / (1 + df)) for term, df in seen.items()}
         self._postings: defaultdict[str, list[tuple[int, float]]] = defaultdict(list)
-        for place, count in enumerate(counts):
+        for position, count in enumerate(counts):
             weights = {term: (1.0 + math.log(n)) * self._idf[term] for term, n in count.items()}
             norm = math.hypot(*weights.values())
             for term, weight in weights.items():
-                self._postings[term].append((place, weight / norm))
+                self._postings[term].append((position, weight / norm))
 
-    def likeness(self, question: str) -> list[float]:
+    def similarities(self, question: str) -> list[float]:
         """The cosine between the question and each text, 0 to 1, in the texts' order."""
         unseen = 1.0 + math.log(1 + self._size)
         weights = {
             term: (1.0 + math.log(n)) * self._idf.get(term, unseen) for term, n in Counter(terms(question)).items()
         }
         norm = math.hypot(*weights.values())
-        likeness = [0.0] * self._size
+        similarity = [0.0] * self._size
         for term, weight in weights.items():
-            for place, other in self._postings.get(term, ()):
-                likeness[place] += weight * other / norm
-        return likeness
+            for position, other in self._postings.get(term, ()):
+                similarity[position] += weight * other / norm
+        return similarity
 
 
 def embed(text: str, *, size: int = EMBEDDING_SIZE) -> list[float]:
@@ -109,7 +109,7 @@ def count_tokens(text: str) -> int:
 _index = lru_cache(maxsize=64)(Index)
 
 
-def _why(shown: int, likeness: float) -> str:
-    if likeness:
-        return f"Repeating the nearest of {shown} demonstrations, by words in common (cosine {likeness:.3f})."
+def _explanation(shown: int, similarity: float) -> str:
+    if similarity:
+        return f"Repeating the nearest of {shown} demonstrations, by words in common (cosine {similarity:.3f})."
     return f"Nothing in common with any of {shown} demonstrations." if shown else "No demonstrations to go by."

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any, get_args
 
 from consensus.machines.ledger import NANO, Kind, Per, Rules
-from meshnode.core.config.limits import LEAST_TOKENS
+from meshnode.core.config.limits import MIN_TOKENS
 from meshnode.core.config.models import ModelSettings
 from meshnode.core.text.money import dollars
 from meshnode.core.text.suggestions import did_you_mean
@@ -70,10 +70,10 @@ def fields_of(given: Mapping[str, Any]) -> dict[str, Any]:
             raise InvalidInput(f"there is no field {name!r}; {hint}")
         if value is None:
             continue
-        ours = _CONFIGURED.get(name, name)
-        if ours in found:
-            raise InvalidInput(f"{name} is an alias of {ours!r}; give only one of them")
-        found[ours] = f"{value:f}" if name == "budget_usd" and isinstance(value, float) else value
+        canonical = _CONFIGURED.get(name, name)
+        if canonical in found:
+            raise InvalidInput(f"{name} is an alias of {canonical!r}; give only one of them")
+        found[canonical] = f"{value:f}" if name == "budget_usd" and isinstance(value, float) else value
     if (per := found.pop("budget_per", None)) is not None:
         if given.get("budget_usd") is None:
             raise InvalidInput("budget_per requires budget_usd; or give both in 'budget', e.g. 50/day")
@@ -88,16 +88,16 @@ def read_rules(given: Mapping[str, Any]) -> Rules:
         amount = given.get(kind)
         if amount is not None and (type(amount) is not int or not 0 < amount < 1 << 50):
             raise InvalidInput(f"{kind}: a limit must be an integer above 0, got {amount!r}; `--end` removes a limit")
-        if kind == "tokens" and amount is not None and amount < LEAST_TOKENS:
+        if kind == "tokens" and amount is not None and amount < MIN_TOKENS:
             raise InvalidInput(
-                f"tokens: the limit must be at least {LEAST_TOKENS} a minute to fit one call, got {amount}"
+                f"tokens: the limit must be at least {MIN_TOKENS} a minute to fit one call, got {amount}"
             )
         counts[kind] = amount or 0
     money, per = read_budget(str(given["budget"])) if given.get("budget") is not None else (0, "ever")
     return Rules(**counts, money=money, per=per)
 
 
-def shown(rules: Rules, kind: Kind) -> str:
+def format_limit(rules: Rules, kind: Kind) -> str:
     """Format one limit for display."""
     match kind:
         case "requests":

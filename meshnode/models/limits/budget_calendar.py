@@ -15,7 +15,7 @@ from consensus.machines.ledger import Ledger, Per
 from meshnode.mesh import Request
 
 DAY_S = 86_400
-MOMENT_S = 30.0  # smaller clock differences are ignored
+CLOCK_TOLERANCE_S = 30.0  # smaller clock differences are ignored
 
 
 class WhatTime(Request[float], array_like=True, frozen=True):
@@ -26,12 +26,12 @@ class WhatTime(Request[float], array_like=True, frozen=True):
     reply: ClassVar[Any] = float
 
 
-class Days:
+class BudgetCalendar:
     """Maps monotonic time (`now_s`) to budget periods. Performs no I/O."""
 
     def __init__(self) -> None:
         self._ahead_s: float | None = None
-        self._stays: dict[Per, tuple[float, int]] = {}  # after a clock jump: (end time, period number)
+        self._pinned: dict[Per, tuple[float, int]] = {}  # after a clock jump: (end time, period number)
 
     @property
     def are_known(self) -> bool:
@@ -42,10 +42,10 @@ class Days:
         """Adopt the median of these wall clocks, or the lower median for an even count."""
         ahead_s = sorted(clocks)[(len(clocks) - 1) // 2] - now_s
         if self._ahead_s is not None:
-            if abs(ahead_s - self._ahead_s) <= MOMENT_S:
+            if abs(ahead_s - self._ahead_s) <= CLOCK_TOLERANCE_S:
                 return
             date_s = now_s + ahead_s
-            self._stays = {per: (next_s(per, date_s) - ahead_s, self.number(now_s, per)) for per in ("day", "month")}
+            self._pinned = {per: (next_s(per, date_s) - ahead_s, self.number(now_s, per)) for per in ("day", "month")}
         self._ahead_s = ahead_s
 
     def number(self, now_s: float, per: Per) -> int:
@@ -53,7 +53,7 @@ class Days:
         assert self._ahead_s is not None, "call set() first"
         if per == "ever":
             return 0
-        until_s, number = self._stays.get(per, (now_s, 0))
+        until_s, number = self._pinned.get(per, (now_s, 0))
         return number if now_s < until_s else number_of(per, now_s + self._ahead_s)
 
 

@@ -25,16 +25,16 @@ MINUTE_S = 60.0
 OUTDATED_S = 3600.0  # a learned limit expires unless the server repeats it
 
 
-def told_limits(headers: Mapping[str, str]) -> tuple[Rules, bool] | None:
+def reported_limits(headers: Mapping[str, str]) -> tuple[Rules, bool] | None:
     """Return the reported per-minute limits and whether over half is used, or None if none are reported."""
-    requests, tokens = _told(headers, "requests"), _told(headers, "tokens")
+    requests, tokens = _reported(headers, "requests"), _reported(headers, "tokens")
     if requests is None and tokens is None:
         return None
     is_near = any(one is not None and one[1] is not None and one[1] * 2 < one[0] for one in (requests, tokens))
     return Rules(requests[0] if requests else 0, tokens[0] if tokens else 0), is_near
 
 
-def _told(headers: Mapping[str, str], what: str) -> tuple[int, int | None] | None:
+def _reported(headers: Mapping[str, str], what: str) -> tuple[int, int | None] | None:
     """Return the per-minute limit and remaining quota for requests or tokens."""
     if limit := _count(headers.get(f"anthropic-ratelimit-{what}-limit")):
         return limit, _count(headers.get(f"anthropic-ratelimit-{what}-remaining"))
@@ -53,7 +53,7 @@ def _count(text: str | None) -> int | None:
     return int(text) if text and text.isascii() and text.isdecimal() and len(text) < 15 else None
 
 
-class Lessons:
+class RateLimitLearner:
     """Decides when one endpoint's responses should change the mesh's learned limit.
 
     Methods take the current limit as `learned`, and return the new one or None for no change.
@@ -64,27 +64,27 @@ class Lessons:
         self._since_s = -math.inf  # when the limit last changed or was confirmed
         self._second = -1.0  # time of the last response, truncated to seconds
 
-    def hear(self, now_s: float, learned: Rules, told: Rules, *, is_near: bool) -> Rules | None:
+    def on_reported(self, now_s: float, learned: Rules, reported: Rules, *, is_near: bool) -> Rules | None:
         """Handle a reported limit. A first limit is only adopted when usage is close to it (`is_near`)."""
-        self._look(now_s, learned)
-        if told == learned:
+        self._track(now_s, learned)
+        if reported == learned:
             self._since_s = now_s
             return None
         # Change rarely: servers may report different limits, and each change is a Raft write.
         may_change = now_s - self._since_s >= MINUTE_S or learned.per == GUESSED or learned == NONE
-        return told if may_change and (is_near or learned != NONE) else None
+        return reported if may_change and (is_near or learned != NONE) else None
 
-    def count(self, now_s: float) -> bool:
+    def should_sample(self, now_s: float) -> bool:
         """Return True at most once per second, to sample responses for rate limit headers."""
         second, self._second = self._second, now_s // 1
         return second != self._second
 
-    def go_on(self, now_s: float, learned: Rules) -> Rules | None:
+    def on_unreported(self, now_s: float, learned: Rules) -> Rules | None:
         """Handle a response that reports no limit, expiring an outdated one."""
-        self._look(now_s, learned)
+        self._track(now_s, learned)
         is_over = learned.per == GUESSED or now_s - self._since_s >= OUTDATED_S
         return NONE if is_over and learned != NONE else None
 
-    def _look(self, now_s: float, learned: Rules) -> None:
+    def _track(self, now_s: float, learned: Rules) -> None:
         if learned != self._learned:
             self._learned, self._since_s = learned, now_s

@@ -17,7 +17,7 @@ from meshnode.models.request_types import Call, Usage
 from meshnode.usage import Use
 
 _PER_TOKEN = NANO / 1_000_000  # converts dollars per million tokens to nanodollars per token
-USUAL_TOKENS = 4096  # assumed output limit for requests that set none
+DEFAULT_OUTPUT_TOKENS = 4096  # assumed output limit for requests that set none
 
 
 class Price(msgspec.Struct, array_like=True, frozen=True):
@@ -47,16 +47,16 @@ class Price(msgspec.Struct, array_like=True, frozen=True):
         return self.of(Usage(prompt, completion))
 
 
-class _Listed(msgspec.Struct):
+class _PriceList(msgspec.Struct):
     source: str
     taken: str
     models: dict[str, Price]
 
 
 @cache
-def listed() -> _Listed:
+def listed() -> _PriceList:
     """Load the bundled price list."""
-    return msgspec.json.decode((Path(__file__).parent / "prices.json").read_bytes(), type=_Listed)
+    return msgspec.json.decode((Path(__file__).parent / "prices.json").read_bytes(), type=_PriceList)
 
 
 def price_of(name: str, settings: ModelSettings) -> Price | None:
@@ -78,7 +78,7 @@ def cost_of(use: Use) -> float | None:
     return None if price is None else price.of(Usage(use.prompt_tokens, use.completion_tokens)) / NANO
 
 
-class _Asked(msgspec.Struct):
+class _OutputLimits(msgspec.Struct):
     """The request fields that bound the output length."""
 
     max_tokens: int | None = None
@@ -87,16 +87,16 @@ class _Asked(msgspec.Struct):
     n: int | None = None
 
 
-_asked = msgspec.json.Decoder(_Asked).decode
+_decode_output_limits = msgspec.json.Decoder(_OutputLimits).decode
 
 
-def longest_answer(call: Call) -> int | None:
+def max_output_tokens(call: Call) -> int | None:
     """Return the request's output token limit across all choices, or None if it sets none."""
     if call.form == "embeddings":
         return 0
     try:
-        asked = _asked(call.body)
+        limits = _decode_output_limits(call.body)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return None  # let the server report the invalid body
-    most = asked.max_completion_tokens or asked.max_output_tokens or asked.max_tokens
-    return None if most is None else max(0, most) * max(1, asked.n or 1)
+    most = limits.max_completion_tokens or limits.max_output_tokens or limits.max_tokens
+    return None if most is None else max(0, most) * max(1, limits.n or 1)

@@ -13,9 +13,9 @@ from channels.transport import ChannelName
 from consensus.machines.ledger import NONE, Limit, Rules
 from meshnode.errors import MeshError, UnknownMethod
 from meshnode.mesh import Mesh, Request
-from meshnode.models.limits.set_limit import agree
+from meshnode.models.limits.set_limit import commit_limit
 
-ASK_S = 5.0
+REQUEST_TIMEOUT_S = 5.0
 
 
 class IsConfigured(Request[bool], array_like=True, frozen=True):
@@ -30,11 +30,11 @@ class IsConfigured(Request[bool], array_like=True, frozen=True):
 
 async def end(mesh: Mesh, account: str) -> Rules:
     """Remove manual and learned limits and return the remaining rules. Raises NoLeader or OutcomeUnknown."""
-    await agree(mesh.state, Limit(account, NONE, "server"))
-    limited = await agree(mesh.state, Limit(account, NONE, "person"))
+    await commit_limit(mesh.state, Limit(account, NONE, "server"))
+    limited = await commit_limit(mesh.state, Limit(account, NONE, "person"))
     if limited.rules == NONE or await _may_be_configured(mesh, account):
         return limited.rules
-    await agree(mesh.state, Limit(account, NONE, "configuration"))
+    await commit_limit(mesh.state, Limit(account, NONE, "configuration"))
     return NONE
 
 
@@ -47,8 +47,8 @@ async def _may_be_configured(mesh: Mesh, account: str) -> bool:
     living = [member.node_id for member in members if member.state in ("alive", "suspect")]
     if any(member.role == "node" and member.node_id not in living for member in members):
         return True
-    asked = (mesh.request(node_id, IsConfigured(account), timeout_s=ASK_S) for node_id in living)
-    answers = await asyncio.gather(*asked, return_exceptions=True)
+    requests = (mesh.request(node_id, IsConfigured(account), timeout_s=REQUEST_TIMEOUT_S) for node_id in living)
+    answers = await asyncio.gather(*requests, return_exceptions=True)
     for one in answers:
         if isinstance(one, BaseException) and not isinstance(one, MeshError):
             raise one

@@ -21,11 +21,11 @@ from consensus.machines.ledger import NANO, NONE, By, Kind, Ledger, Limit, Per, 
 from meshnode.core.text.money import dollars
 from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError, NoLeader, Overloaded
 from meshnode.mesh import Mesh, Request
-from meshnode.models.limits.accounts import name_of, shown
-from meshnode.models.limits.budget_calendar import Days, WhatTime, period_of
-from meshnode.models.limits.set_limit import agree
+from meshnode.models.limits.accounts import format_limit, name_of
+from meshnode.models.limits.budget_calendar import BudgetCalendar, WhatTime, period_of
+from meshnode.models.limits.set_limit import commit_limit
 from meshnode.models.limits.shares import Shares
-from meshnode.models.limits.spend_checkpoint import Remains
+from meshnode.models.limits.spend_checkpoint import SpendCheckpoint
 
 if TYPE_CHECKING:
     from meshnode.models.limits.shares import Charge
@@ -35,9 +35,9 @@ log = structlog.get_logger("meshnode.models.limits")
 WAIT_S = 600.0  # longest time a request waits for quota
 PROPOSE_S = 5.0
 SYNC_S = 2.0  # a limited call waits this long for a leader on a node that has only stale state
-LOOK_S = 60.0  # interval between polls of peers' clocks
-ASKED = 8  # peers per poll
-ANSWER_S = 1.0
+CLOCK_POLL_INTERVAL_S = 60.0  # interval between polls of peers' clocks
+CLOCK_POLL_PEERS = 8  # peers per poll
+CLOCK_POLL_TIMEOUT_S = 1.0
 _YEAR_5138 = 1e11
 
 #: Monotonic clock that includes system suspend where possible, so that leases expire on time.
@@ -52,22 +52,22 @@ class Waiting(Request[dict[str, int]], array_like=True, frozen=True):
     reply: ClassVar[Any] = dict[str, int]
 
 
-class Limits:
+class LimitService:
     """A node's rate limit and budget enforcement. remains: the spend checkpoint, for crash recovery."""
 
-    def __init__(self, mesh: Mesh, node_id: str, remains: Remains) -> None:
+    def __init__(self, mesh: Mesh, node_id: str, remains: SpendCheckpoint) -> None:
         self._mesh = mesh
         self._node_id = node_id
-        self._remains = remains
-        self._days = Days()
-        self._looking: asyncio.Task[None] | None = None
-        self._look_s = -math.inf
+        self._checkpoint = remains
+        self._calendar = BudgetCalendar()
+        self._clock_task: asyncio.Task[None] | None = None
+        self._next_poll_s = -math.inf
         self._shares: Shares | None = None
         self._configured: dict[str, Rules] = {}  # not yet committed
         self._declaring: asyncio.Task[None] | None = None
         self._learning: asyncio.Task[None] | None = None
         self._futures: dict[Charge, asyncio.Future[None]] = {}
-        self._asking: asyncio.Task[None] | None = None
+        self._renewal: asyncio.Task[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._timer_s = math.inf
 
@@ -83,7 +83,7 @@ class Limits:
 
     async def set(self, account: str, rules: Rules, by: By = "person") -> Rules:
         """Set an account's limits and return the effective rules. Raises InvalidInput, NoLeader, OutcomeUnknown."""
-        return (await agree(self._mesh.state, Limit(account, rules, by))).rules
+        return (await commit_limit(self._mesh.state, Limit(account, rules, by))).rules
 
     def configure(self, account: str, rules: Rules, is_known: bool) -> None:
         """Queue configured limits to be committed. Affected requests wait for the commit.
@@ -148,8 +148,8 @@ class Limits:
             await self._agree(account)
         ledger = self.ledger
         found = [(account, rules) for account in accounts if (rules := ledger.rules(account)) is not None]
-        if not self._days.are_known and any(rules.money and rules.per != "ever" for _, rules in found):
-            await self.look()
+        if not self._calendar.are_known and any(rules.money and rules.per != "ever" for _, rules in found):
+            await self.sync_clock()
         return found
 
     async def enter(self, charge: Charge) -> None:
@@ -160,13 +160,13 @@ class Limits:
         shares = self._shares
         assert shares is not None, "call rules() first"
         if shares.enter(clock(), charge):
-            self._wake()
+            self._schedule_renewal()
             return
         if (account := shares.used_up(clock(), charge)) is not None:
             self.leave(charge)
             raise self._used_up(account, charge)
         future = self._futures[charge] = asyncio.get_running_loop().create_future()
-        self._wake()
+        self._schedule_renewal()
         try:
             async with asyncio.timeout(WAIT_S):
                 await future
@@ -174,7 +174,7 @@ class Limits:
             lacks = charge.lacks
             self.leave(charge)
             if isinstance(error, TimeoutError):
-                why = self._told(*lacks) if lacks is not None else "its turn"
+                why = self._wait_reason(*lacks) if lacks is not None else "its turn"
                 raise Overloaded(f"no quota within {WAIT_S:g} s: waiting for {why}", retry_after_s=10.0) from None
             raise
         finally:
@@ -183,32 +183,32 @@ class Limits:
     def leave(self, charge: Charge, *, tokens: int = 0, money: int = 0) -> None:
         """Release a finished or abandoned request and record its usage."""
         if self._shares is not None:
-            self._go(self._shares.leave(clock(), charge, tokens=tokens, money=money))
-            self._wake()
+            self._admit(self._shares.leave(clock(), charge, tokens=tokens, money=money))
+            self._schedule_renewal()
 
     def waiting(self) -> dict[str, int]:
         """Return the number of waiting requests, by human-readable reason."""
         found: dict[str, int] = {}
         if self._shares is not None:
-            told = ""
+            reported = ""
             for charge in self._shares.waiting:
-                told = self._told(*charge.lacks) if charge.lacks is not None else told
-                found[told] = found.get(told, 0) + 1
+                reported = self._wait_reason(*charge.lacks) if charge.lacks is not None else reported
+                found[reported] = found.get(reported, 0) + 1
         return found
 
     async def give_back(self) -> None:
         """Release this node's leases at shutdown."""
-        while self._asking is not None:
-            await asyncio.wait([self._asking])
+        while self._renewal is not None:
+            await asyncio.wait([self._renewal])
         if self._shares is not None:
             self._shares.end()
-            await asyncio.wait([self._begin()])
+            await asyncio.wait([self._start_renewal()])
 
     async def aclose(self) -> None:
         """Cancel lease renewal and all background tasks."""
         if self._timer is not None:
             self._timer.cancel()
-        tasks = [t for t in (self._asking, self._declaring, self._learning, self._looking) if t is not None]
+        tasks = [t for t in (self._renewal, self._declaring, self._learning, self._clock_task) if t is not None]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -227,51 +227,51 @@ class Limits:
             reason = f"cannot enforce rate limits and budgets: {state.freshness.error()}"
             raise NoLeader(reason, retry_after_s=1.0) from None
         if self._shares is None:
-            self._shares = self._begun()
-            self._wake()
+            self._shares = self._create_shares()
+            self._schedule_renewal()
 
-    def _begun(self) -> Shares:
+    def _create_shares(self) -> Shares:
         """Create this node's leases, resuming from the spend checkpoint if there is one."""
-        asked = self.ledger.newest(self._node_id)
-        before = self._remains.before()
-        if before is None or before[0] < asked[0]:
-            before = max(int(time.time() * 1000), asked[0] + 1), {}
-            self._remains.begin(before[0])
-        life, spent = before
-        shares = Shares(self._node_id, life, self.ledger.rules, self.period, kept=self._remains, before=spent)
-        shares.overtake(*asked)
+        requested = self.ledger.newest(self._node_id)
+        before = self._checkpoint.before()
+        if before is None or before[0] < requested[0]:
+            before = max(int(time.time() * 1000), requested[0] + 1), {}
+            self._checkpoint.begin(before[0])
+        epoch, spent = before
+        shares = Shares(self._node_id, epoch, self.ledger.rules, self.period, kept=self._checkpoint, before=spent)
+        shares.overtake(*requested)
         return shares
 
     def period(self, account: str, per: Per) -> int:
         """Return the account's current ledger period."""
-        if not self._days.are_known:
-            self._days.set(clock(), [time.time()])
-        return period_of(self.ledger, account, self._days.number(clock(), per))
+        if not self._calendar.are_known:
+            self._calendar.set(clock(), [time.time()])
+        return period_of(self.ledger, account, self._calendar.number(clock(), per))
 
-    async def look(self) -> None:
+    async def sync_clock(self) -> None:
         """Update the budget calendar from peers' clocks."""
-        if self._looking is None:
-            self._looking = asyncio.get_running_loop().create_task(self._look())
-            self._looking.add_done_callback(self._looked)
-        await asyncio.shield(self._looking)
+        if self._clock_task is None:
+            self._clock_task = asyncio.get_running_loop().create_task(self._poll_clocks())
+            self._clock_task.add_done_callback(self._on_clocks_polled)
+        await asyncio.shield(self._clock_task)
 
-    async def _look(self) -> None:
+    async def _poll_clocks(self) -> None:
         me = self._mesh.me.node_id
         others = [member.node_id for member in self._mesh.members() if member.state == "alive" and member.node_id != me]
-        asked = chance.sample(others, min(ASKED, len(others)))
-        answers = await asyncio.gather(*map(self._time_of, asked))
-        told = [one for one in answers if one is not None and 0 < one < _YEAR_5138]
-        if 2 * len(told) >= len(asked) or not self._days.are_known:
-            self._days.set(clock(), [time.time(), *told])
+        requested = chance.sample(others, min(CLOCK_POLL_PEERS, len(others)))
+        answers = await asyncio.gather(*map(self._time_of, requested))
+        reported = [one for one in answers if one is not None and 0 < one < _YEAR_5138]
+        if 2 * len(reported) >= len(requested) or not self._calendar.are_known:
+            self._calendar.set(clock(), [time.time(), *reported])
 
     async def _time_of(self, node: str) -> float | None:
         try:
-            return await self._mesh.request(node, WhatTime(), timeout_s=ANSWER_S)
+            return await self._mesh.request(node, WhatTime(), timeout_s=CLOCK_POLL_TIMEOUT_S)
         except MeshError:
             return None  # the peer is leaving or runs an older release
 
-    def _looked(self, _: object) -> None:
-        self._looking, self._look_s = None, clock() + LOOK_S
+    def _on_clocks_polled(self, _: object) -> None:
+        self._clock_task, self._next_poll_s = None, clock() + CLOCK_POLL_INTERVAL_S
 
     async def _agree(self, account: str) -> None:
         rules = self._configured[account]
@@ -289,41 +289,41 @@ class Limits:
             log.info("limit committed", account=account, rules=str(rules))
         self._configured.pop(account, None)
 
-    def _wake(self) -> None:
+    def _schedule_renewal(self) -> None:
         """Schedule the next lease renewal, unless one is in flight."""
         shares = self._shares
-        if shares is None or self._asking is not None or shares.due_s >= self._timer_s:
+        if shares is None or self._renewal is not None or shares.due_s >= self._timer_s:
             return
         if self._timer is not None:
             self._timer.cancel()
         self._timer_s = shares.due_s
-        self._timer = asyncio.get_running_loop().call_later(max(0.0, shares.due_s - clock()), self._begin)
+        self._timer = asyncio.get_running_loop().call_later(max(0.0, shares.due_s - clock()), self._start_renewal)
 
-    def _begin(self) -> asyncio.Task[None]:
+    def _start_renewal(self) -> asyncio.Task[None]:
         if self._timer is not None:
             self._timer.cancel()
         self._timer, self._timer_s = None, math.inf
-        self._asking = asyncio.get_running_loop().create_task(self._ask())
-        return self._asking
+        self._renewal = asyncio.get_running_loop().create_task(self._renew())
+        return self._renewal
 
-    async def _ask(self) -> None:
+    async def _renew(self) -> None:
         shares = self._shares
         assert shares is not None, "renewal is only scheduled once leases exist"
-        if self._days.are_known and self._looking is None and clock() >= self._look_s:
-            self._looking = asyncio.get_running_loop().create_task(self._look())
-            self._looking.add_done_callback(self._looked)
+        if self._calendar.are_known and self._clock_task is None and clock() >= self._next_poll_s:
+            self._clock_task = asyncio.get_running_loop().create_task(self._poll_clocks())
+            self._clock_task.add_done_callback(self._on_clocks_polled)
         take = shares.next_take(clock())
         try:
             if take is None:
-                self._go(shares.look(clock()))
+                self._admit(shares.look(clock()))
             else:
                 freed, refused = shares.taken(clock(), await self._take(take))
-                self._go(freed)
+                self._admit(freed)
                 for charge in refused:
                     self._refuse(charge, shares)
         finally:
-            self._asking = None
-        self._wake()
+            self._renewal = None
+        self._schedule_renewal()
 
     async def _take(self, take: Take) -> Taken | None:
         try:
@@ -338,7 +338,7 @@ class Limits:
             return None
         return answer
 
-    def _go(self, freed: list[Charge]) -> None:
+    def _admit(self, freed: list[Charge]) -> None:
         for charge in freed:
             if (future := self._futures.get(charge)) is not None and not future.done():
                 future.set_result(None)
@@ -348,23 +348,23 @@ class Limits:
         if (future := self._futures.get(charge)) is not None and not future.done():
             future.set_exception(self._used_up(account, charge))
 
-    def _told(self, account: str, kind: Kind) -> str:
+    def _wait_reason(self, account: str, kind: Kind) -> str:
         rules = self.ledger.rules(account) or Rules()
         outage = "" if self._mesh.state.freshness.level == "current" else " (no leader is reachable to grant quota)"
-        return f"the limit of {name_of(account)}: {shown(rules, kind)}{outage}"
+        return f"the limit of {name_of(account)}: {format_limit(rules, kind)}{outage}"
 
     def _used_up(self, account: str, charge: Charge) -> BudgetUsedUp:
         rules = self.ledger.rules(account) or Rules()
         scope, _, name = account.partition(" ")
-        budget, way = shown(rules, "money"), "raise it"
-        told = f"the budget of {name_of(account)} is used up ({budget})"
+        budget, remedy = format_limit(rules, "money"), "raise it"
+        reported = f"the budget of {name_of(account)} is used up ({budget})"
         if self._shares is not None and (left := self._shares.left(account)):
-            told = (
+            reported = (
                 f"the budget of {name_of(account)} is used up for this call ({budget}): it might cost "
                 f"{dollars(charge.money / NANO)}, more than the {dollars(left / NANO)} that is left"
             )
-            way = "set max_tokens on the call, or raise the budget"
+            remedy = "set max_tokens on the call, or raise the budget"
         if scope == "run":
-            return BudgetUsedUp(told)
+            return BudgetUsedUp(reported)
         flag = "" if scope == "model" else f"--{scope} "
-        return BudgetUsedUp(f"{told}; to continue, {way}: meshnode models limit {flag}{name} --budget AMOUNT")
+        return BudgetUsedUp(f"{reported}; to continue, {remedy}: meshnode models limit {flag}{name} --budget AMOUNT")

@@ -8,7 +8,7 @@ from meshnode.errors import InvalidInput
 from meshnode.mesh import State
 
 
-async def agree(state: State, limit: Limit) -> Limited:
+async def commit_limit(state: State, limit: Limit) -> Limited:
     """Commit a limit and return the account's effective rules. Raises InvalidInput, NoLeader, OutcomeUnknown."""
     try:
         limited = await state.propose(limit)

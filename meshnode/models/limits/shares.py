@@ -29,21 +29,21 @@ SLICE_S = SLICE_MS / 1000
 SOON_S = 0.02  # minimum interval between Takes while they are fully granted
 AGAIN_S = 0.25  # interval otherwise, so a busy node writes up to four times a second
 LONGEST_S = 1.0  # interval when quota is scarce; kept short because the limit may be raised
-TELL_S = SILENT_MS / 3000  # heartbeat interval while budget is reserved
+HEARTBEAT_S = SILENT_MS / 3000  # heartbeat interval while budget is reserved
 IDLE_S = 2.0  # idle time after which slots and budget are released
 MONEY_S = 4.0  # a budget lease is sized to last this long
 EARLY_S = 0.5  # renew a lease this long before it expires
 _FIRST_S = 0.25  # shortest window for estimating demand
-_AHEAD = 8  # each checkpoint covers 1/8 of the remaining lease
-_MAX_PURSES = 64
+_CHECKPOINT_STEPS = 8  # each checkpoint covers 1/8 of the remaining lease
+_MAX_PERIODS = 64
 #: Serial number jump that exceeds any Take still in flight from a previous process.
-_BEYOND = 1 << 20
+_SERIAL_JUMP = 1 << 20
 
 _NOTHING: frozenset[str] = frozenset()
 _WINDOWED: tuple[Kind, ...] = ("requests", "tokens")
 
 
-class Kept(Protocol):
+class CheckpointStore(Protocol):
     """Storage for an upper bound on a node's spending. Writes must survive a process crash."""
 
     def keep(self, account: str, period: int, money: int) -> bool:
@@ -58,18 +58,18 @@ class Kept(Protocol):
 class Charge:
     """A request's worst-case usage, charged to each of its accounts. `money` is in nanodollars."""
 
-    __slots__ = ("accounts", "entered", "lacks", "money", "purses", "tokens")
+    __slots__ = ("accounts", "budgets", "entered", "lacks", "money", "tokens")
 
     def __init__(self, accounts: Sequence[str], tokens: int = 0, money: int = 0) -> None:
         self.accounts = accounts
         self.tokens = tokens
         self.money = money
-        self.entered: list[_Share] | None = None
-        self.purses: list[_Purse | None] = []
+        self.entered: list[_AccountLeases] | None = None
+        self.budgets: list[_BudgetLease | None] = []
         self.lacks: tuple[str, Kind] | None = None  # the limit it is waiting for
 
 
-class _Slice:
+class _QuotaLease:
     """Time-limited quota of requests or tokens."""
 
     __slots__ = ("_parts", "given", "owed", "used")
@@ -105,32 +105,43 @@ class _Slice:
         self._parts.append((until_s, amount))
 
 
-class _Purse:
+class _BudgetLease:
     """This node's budget lease for one period. Invariant: spent + reserved <= min(held, checkpointed)."""
 
-    __slots__ = ("held", "kept", "period", "reserved", "spent", "told")
+    __slots__ = ("checkpointed", "held", "period", "reported", "reserved", "spent")
 
     def __init__(self, period: int, spent: int = 0) -> None:
         self.period = period
-        self.spent = self.held = self.told = self.kept = spent
+        self.spent = self.held = self.reported = self.checkpointed = spent
         self.reserved = 0
 
 
-class _Share:
+class _AccountLeases:
     """This node's leases for one account."""
 
     __slots__ = (
-        "account", "fresh_s", "gives_back", "most", "most_of", "most_s", "not_before_s", "places", "purse", "purses",
-        "running", "slices", "used_s",
+        "account",
+        "budget",
+        "budgets",
+        "fresh_s",
+        "gives_back",
+        "most",
+        "most_of",
+        "most_s",
+        "not_before_s",
+        "running",
+        "slices",
+        "slots",
+        "used_s",
     )  # fmt: skip
 
     def __init__(self, account: str) -> None:
         self.account = account
-        self.slices: dict[Kind, _Slice] = {"requests": _Slice(), "tokens": _Slice()}
-        self.running = self.places = 0
+        self.slices: dict[Kind, _QuotaLease] = {"requests": _QuotaLease(), "tokens": _QuotaLease()}
+        self.running = self.slots = 0
         self.fresh_s = 0.0  # expiry of the concurrency lease
-        self.purse: _Purse | None = None  # for the current period
-        self.purses: dict[int, _Purse] = {}  # by period: clocks can go back, and requests can span periods
+        self.budget: _BudgetLease | None = None  # for the current period
+        self.budgets: dict[int, _BudgetLease] = {}  # by period: clocks can go back, and requests can span periods
         self.most_of: Rules | None = None  # the rules at the time of that grant
         self.most = 0  # the largest possible budget lease, as of the last partial grant
         self.most_s = -math.inf
@@ -144,25 +155,25 @@ class _Share:
             return "requests"
         if rules.tokens and self.slices["tokens"].left(now_s) < charge.tokens:
             return "tokens"
-        if rules.parallel and (self.running >= self.places or now_s >= self.fresh_s):
+        if rules.parallel and (self.running >= self.slots or now_s >= self.fresh_s):
             return "parallel"
         if rules.money:
-            purse = self.purse
-            if purse is None or purse.period != period:
-                purse = self.purse_of(period)
-            if purse.spent + purse.reserved + charge.money > purse.held:
+            budget = self.budget
+            if budget is None or budget.period != period:
+                budget = self.budget_for(period)
+            if budget.spent + budget.reserved + charge.money > budget.held:
                 return "money"
         return None
 
-    def purse_of(self, period: int, spent: int = 0) -> _Purse:
+    def budget_for(self, period: int, spent: int = 0) -> _BudgetLease:
         """Return this period's budget lease and make it the current one."""
-        purse = self.purses.get(period)
-        if purse is None:
-            purse = self.purses[period] = _Purse(period, spent)
-            if len(self.purses) > _MAX_PURSES:
-                del self.purses[min(self.purses)]
-        self.purse = purse
-        return purse
+        budget = self.budgets.get(period)
+        if budget is None:
+            budget = self.budgets[period] = _BudgetLease(period, spent)
+            if len(self.budgets) > _MAX_PERIODS:
+                del self.budgets[min(self.budgets)]
+        self.budget = budget
+        return budget
 
     def is_low(self, now_s: float, rules: Rules) -> bool:
         """Return whether a lease is low enough to renew ahead of demand."""
@@ -172,12 +183,12 @@ class _Share:
                 part.left(now_s) * 4 < part.given or (part.ends_s() - now_s < EARLY_S and part.used > 1)
             ):
                 return True
-        if rules.parallel and (self.fresh_s - now_s < EARLY_S or self.running == self.places > 1):
+        if rules.parallel and (self.fresh_s - now_s < EARLY_S or self.running == self.slots > 1):
             return True
-        purse = self.purse
-        if not rules.money or purse is None:
+        budget = self.budget
+        if not rules.money or budget is None:
             return False
-        return (purse.held - purse.spent - purse.reserved) * 4 < purse.held - purse.spent
+        return (budget.held - budget.spent - budget.reserved) * 4 < budget.held - budget.spent
 
 
 class Shares:
@@ -195,23 +206,23 @@ class Shares:
         period: Callable[[str, Per], int],
         *,
         longest_call_s: float = 600.0,
-        kept: Kept | None = None,
+        kept: CheckpointStore | None = None,
         before: Mapping[tuple[str, int], int] | None = None,
     ) -> None:
         self.waiting: dict[Charge, None] = {}
         self.due_s = math.inf  # when to call `next_take`
         self.longest_call_s = longest_call_s
         self._node = node
-        self._life = life
+        self._epoch = life
         self._rules = rules
         self._period = period
-        self._shares: dict[str, _Share] = {}
+        self._shares: dict[str, _AccountLeases] = {}
         self._serial = 0
-        self._asked: Take | None = None
-        self._asked_s = -math.inf
-        self._kept = kept
+        self._pending_take: Take | None = None
+        self._last_take_s = -math.inf
+        self._checkpoints = kept
         for (account, number), spent in sorted((before or {}).items()):
-            self._shares.setdefault(account, _Share(account)).purse_of(number, spent)
+            self._shares.setdefault(account, _AccountLeases(account)).budget_for(number, spent)
             self.due_s = -math.inf  # release the unspent remainder immediately
 
     def limited(self, accounts: Iterator[str] | Sequence[str]) -> list[str]:
@@ -221,10 +232,10 @@ class Shares:
     def enter(self, now_s: float, charge: Charge) -> bool:
         """Admit a request and return True, or queue it behind others waiting for the same accounts."""
         short = {each.lacks[0] for each in self.waiting if each.lacks is not None} if self.waiting else _NOTHING
-        if short.isdisjoint(charge.accounts) and self._enters(now_s, charge):
+        if short.isdisjoint(charge.accounts) and self._try_admit(now_s, charge):
             return True
         self.waiting[charge] = None
-        self._hurry(self._may_ask_s(now_s, charge))
+        self._schedule(self._next_take_s(now_s, charge))
         return False
 
     def used_up(self, now_s: float, charge: Charge) -> str | None:
@@ -233,39 +244,39 @@ class Shares:
             share = self._shares.get(account)
             if share is None or now_s >= share.most_s + LONGEST_S or self._rules(account) is not share.most_of:
                 continue
-            if share.purse is not None and share.purse.spent + charge.money > share.most:
+            if share.budget is not None and share.budget.spent + charge.money > share.most:
                 return account
         return None
 
     def left(self, account: str) -> int:
         """Return the last known remainder of an account's budget."""
         share = self._shares.get(account)
-        return 0 if share is None or share.purse is None else max(0, share.most - share.purse.spent)
+        return 0 if share is None or share.budget is None else max(0, share.most - share.budget.spent)
 
     def leave(self, now_s: float, charge: Charge, *, tokens: int = 0, money: int = 0) -> list[Charge]:
         """Settle a finished or abandoned request, and return the charges admitted as a result."""
         if charge.entered is None:
             self.waiting.pop(charge, None)
         else:
-            for share, purse in zip(charge.entered, charge.purses, strict=True):
+            for share, budget in zip(charge.entered, charge.budgets, strict=True):
                 share.running -= 1
                 share.used_s = now_s
-                if purse is not None:
-                    purse.reserved -= charge.money
-                    purse.spent += money
-                    if purse.spent + purse.reserved > purse.kept:
-                        self._keep(share, purse)
+                if budget is not None:
+                    budget.reserved -= charge.money
+                    budget.spent += money
+                    if budget.spent + budget.reserved > budget.checkpointed:
+                        self._checkpoint(share, budget)
                 share.slices["tokens"].owed += max(0, tokens - charge.tokens)
             charge.entered = None
-            self._hurry(now_s + IDLE_S)
+            self._schedule(now_s + IDLE_S)
         freed = self._admit(now_s) if self.waiting else []
-        if self.waiting and self._asked is None and self.due_s == math.inf:
-            self._hurry(self._may_ask_s(now_s, next(iter(self.waiting))))  # the queue may have a new head
+        if self.waiting and self._pending_take is None and self.due_s == math.inf:
+            self._schedule(self._next_take_s(now_s, next(iter(self.waiting))))  # the queue may have a new head
         return freed
 
     def next_take(self, now_s: float) -> Take | None:
         """Return the next lease request, whose result must go to `taken`. If None, call `look` instead."""
-        assert self._asked is None, "a Take is already in flight"
+        assert self._pending_take is None, "a Take is already in flight"
         self.due_s = math.inf
         waiting: dict[str, list[Charge]] = {}
         for charge in self.waiting:
@@ -277,24 +288,24 @@ class Shares:
             if rules is None:
                 if not share.running and share.account not in waiting:
                     del self._shares[share.account]  # its limit was removed
-                    if share.purses and self._kept is not None:
-                        self._kept.drop(share.account)
+                    if share.budgets and self._checkpoints is not None:
+                        self._checkpoints.drop(share.account)
                 continue
             wants += self._wants(now_s, share, rules, waiting.get(share.account, []))
         if not wants:
             return None
         self._serial += 1
         lapse_ms = int((self.longest_call_s + SLICE_S + 1) * 1000)
-        self._asked = Take(self._node, self._life, self._serial, tuple(wants[:1000]), lapse_ms)
-        self._asked_s = now_s
-        return self._asked
+        self._pending_take = Take(self._node, self._epoch, self._serial, tuple(wants[:1000]), lapse_ms)
+        self._last_take_s = now_s
+        return self._pending_take
 
     def overtake(self, life: int, serial: int) -> None:
         """Advance past the ledger's newest epoch and serial for this node, so that the next Take is accepted."""
-        if life > self._life:
-            self._life = life + 1
-        elif life == self._life:
-            self._serial = max(self._serial, serial + _BEYOND)
+        if life > self._epoch:
+            self._epoch = life + 1
+        elif life == self._epoch:
+            self._serial = max(self._serial, serial + _SERIAL_JUMP)
 
     def end(self) -> None:
         """Make the next Take release all unused quota, for shutdown."""
@@ -305,17 +316,17 @@ class Shares:
         """Admit and return the queued charges that need no new grant, e.g. because a limit was removed."""
         freed = self._admit(now_s)
         if self.waiting:
-            self._hurry(now_s + LONGEST_S)
+            self._schedule(now_s + LONGEST_S)
         return freed
 
     def taken(self, now_s: float, answer: Taken | None) -> tuple[list[Charge], list[Charge]]:
         """Apply the last Take's result (None if unknown). Return the admitted and the over-budget charges."""
-        take, self._asked = self._asked, None
+        take, self._pending_take = self._pending_take, None
         assert take is not None, "no Take is in flight"
         for want, given in zip(take.wants, answer.given if answer is not None else (), strict=False):
             share = self._shares.get(want.account)
             if share is not None:
-                self._got(now_s, share, want, given)
+                self._apply_grant(now_s, share, want, given)
         freed = self._admit(now_s)
         refused: list[Charge] = []
         while spent := [charge for charge in self.waiting if self.used_up(now_s, charge) is not None]:
@@ -325,39 +336,39 @@ class Shares:
             freed += self._admit(now_s)  # re-evaluate the charges queued behind them
         if self.waiting:
             pause_s = 0.0 if answer is not None and answer.given else AGAIN_S
-            self._hurry(max(now_s + pause_s, min(self._may_ask_s(now_s, charge) for charge in self.waiting)))
+            self._schedule(max(now_s + pause_s, min(self._next_take_s(now_s, charge) for charge in self.waiting)))
         elif answer is None or any(map(_has_spare, self._shares.values())):
-            self._hurry(now_s + IDLE_S)
-        elif any(share.purse is not None and share.purse.reserved for share in self._shares.values()):
-            self._hurry(now_s + TELL_S)
+            self._schedule(now_s + IDLE_S)
+        elif any(share.budget is not None and share.budget.reserved for share in self._shares.values()):
+            self._schedule(now_s + HEARTBEAT_S)
         return freed, refused
 
-    def _got(self, now_s: float, share: _Share, want: Want, given: Given) -> None:
+    def _apply_grant(self, now_s: float, share: _AccountLeases, want: Want, given: Given) -> None:
         if want.kind in _WINDOWED:
             if given.amount:
-                share.slices[want.kind].add(self._asked_s + SLICE_S, given.amount)
+                share.slices[want.kind].add(self._last_take_s + SLICE_S, given.amount)
             if given.amount < want.wants:
                 share.not_before_s = now_s + LONGEST_S
         elif want.kind == "parallel":
-            share.places, share.fresh_s = given.amount, self._asked_s + SLICE_S
-        elif share.purse is not None and want.period == share.purse.period:
-            share.purse.held = given.amount
+            share.slots, share.fresh_s = given.amount, self._last_take_s + SLICE_S
+        elif share.budget is not None and want.period == share.budget.period:
+            share.budget.held = given.amount
             if given.amount < want.need <= want.wants:
                 share.most, share.most_s, share.most_of = given.most, now_s, self._rules(share.account)
                 share.gives_back = True
         if given.amount < want.need:
             share.not_before_s = max(share.not_before_s, now_s + AGAIN_S)
 
-    def _may_ask_s(self, now_s: float, charge: Charge) -> float:
+    def _next_take_s(self, now_s: float, charge: Charge) -> float:
         """Return when to request quota for a charge; infinity if it is only queued behind another."""
         if charge.lacks is None:
             return math.inf
-        return max(now_s, self._asked_s + SOON_S, self._shares[charge.lacks[0]].not_before_s)
+        return max(now_s, self._last_take_s + SOON_S, self._shares[charge.lacks[0]].not_before_s)
 
-    def _hurry(self, due_s: float) -> None:
+    def _schedule(self, due_s: float) -> None:
         self.due_s = min(self.due_s, due_s)
 
-    def _enters(self, now_s: float, charge: Charge) -> bool:
+    def _try_admit(self, now_s: float, charge: Charge) -> bool:
         found = []
         for account in charge.accounts:
             rules = self._rules(account)
@@ -365,7 +376,7 @@ class Shares:
                 continue
             share = self._shares.get(account)
             if share is None:
-                share = self._shares[account] = _Share(account)
+                share = self._shares[account] = _AccountLeases(account)
             lacking = share.lacks(now_s, rules, charge, self._period(account, rules.per) if rules.money else 0)
             if lacking is not None:
                 charge.lacks = account, lacking
@@ -378,27 +389,29 @@ class Shares:
                 share.slices["tokens"].use(charge.tokens)
             share.running += 1
             share.used_s = now_s
-            if rules.money and (purse := share.purse) is not None:
-                purse.reserved += charge.money
-                if purse.spent + purse.reserved > purse.kept:
-                    self._keep(share, purse)
+            if rules.money and (budget := share.budget) is not None:
+                budget.reserved += charge.money
+                if budget.spent + budget.reserved > budget.checkpointed:
+                    self._checkpoint(share, budget)
             if share.is_low(now_s, rules):
-                self._hurry(max(now_s, self._asked_s + AGAIN_S, share.not_before_s))
+                self._schedule(max(now_s, self._last_take_s + AGAIN_S, share.not_before_s))
         charge.entered = [share for share, _ in found]
-        charge.purses = [share.purse if rules.money else None for share, rules in found]
+        charge.budgets = [share.budget if rules.money else None for share, rules in found]
         charge.lacks = None
         return True
 
-    def _keep(self, share: _Share, purse: _Purse) -> None:
+    def _checkpoint(self, share: _AccountLeases, budget: _BudgetLease) -> None:
         """Checkpoint a new upper bound on spending."""
-        covered = purse.spent + purse.reserved
-        purse.kept = covered + max(0, purse.held - covered) // _AHEAD
-        if self._kept is not None and not self._kept.keep(share.account, purse.period, purse.kept):
+        covered = budget.spent + budget.reserved
+        budget.checkpointed = covered + max(0, budget.held - covered) // _CHECKPOINT_STEPS
+        if self._checkpoints is not None and not self._checkpoints.keep(
+            share.account, budget.period, budget.checkpointed
+        ):
             # The stored bound is now too low to trust: start a new epoch and forfeit the old leases.
-            self._kept = None
-            self._life += 1
-            for one in [one for each in self._shares.values() for one in each.purses.values()]:
-                one.spent = one.held = one.told = 0
+            self._checkpoints = None
+            self._epoch += 1
+            for one in [one for each in self._shares.values() for one in each.budgets.values()]:
+                one.spent = one.held = one.reported = 0
 
     def _admit(self, now_s: float) -> list[Charge]:
         """Admit queued charges in order. A blocked charge only delays those that share the blocking account."""
@@ -408,7 +421,7 @@ class Shares:
             if short and not short.isdisjoint(charge.accounts):
                 charge.lacks = None
                 continue
-            if self._enters(now_s, charge):
+            if self._try_admit(now_s, charge):
                 freed.append(charge)
             elif charge.lacks is not None:
                 short.add(charge.lacks[0])
@@ -416,9 +429,9 @@ class Shares:
             del self.waiting[charge]
         return freed
 
-    def _wants(self, now_s: float, share: _Share, rules: Rules, waiting: list[Charge]) -> Iterator[Want]:
+    def _wants(self, now_s: float, share: _AccountLeases, rules: Rules, waiting: list[Charge]) -> Iterator[Want]:
         account = share.account
-        elapsed_s = max(_FIRST_S, now_s - self._asked_s)
+        elapsed_s = max(_FIRST_S, now_s - self._last_take_s)
         first = waiting[0] if waiting else None
         is_idle = not waiting and now_s - share.used_s >= IDLE_S
         for kind in _WINDOWED:
@@ -439,22 +452,22 @@ class Shares:
         if rules.parallel:
             wants = share.running if is_idle else share.running + max(1, len(waiting), share.running // 2)
             yield Want(account, "parallel", share.running + (first is not None), wants, share.running)
-        if rules.money and (purse := share.purse) is not None:
-            covered = purse.spent + purse.reserved
+        if rules.money and (budget := share.budget) is not None:
+            covered = budget.spent + budget.reserved
             need = covered + (first.money if first is not None else 0)
             queued = covered + sum(charge.money for charge in waiting)
-            ahead = math.ceil(max(0, covered - purse.told) / elapsed_s * MONEY_S)
-            purse.told = covered
+            ahead = math.ceil(max(0, covered - budget.reported) / elapsed_s * MONEY_S)
+            budget.reported = covered
             wants = covered if is_idle or share.gives_back else queued + ahead
             share.gives_back = False
-            if wants < purse.held:
-                purse.held = wants  # treat it as released, whatever the outcome of the Take
-            if covered < purse.kept:
-                self._keep(share, purse)
-            yield Want(account, "money", need, wants, purse.spent, purse.period)
+            if wants < budget.held:
+                budget.held = wants  # treat it as released, whatever the outcome of the Take
+            if covered < budget.checkpointed:
+                self._checkpoint(share, budget)
+            yield Want(account, "money", need, wants, budget.spent, budget.period)
 
 
-def _has_spare(share: _Share) -> bool:
+def _has_spare(share: _AccountLeases) -> bool:
     """Return whether the leases hold unused budget or slots."""
-    purse = share.purse
-    return (purse is not None and purse.held > purse.spent + purse.reserved) or share.places > share.running
+    budget = share.budget
+    return (budget is not None and budget.held > budget.spent + budget.reserved) or share.slots > share.running

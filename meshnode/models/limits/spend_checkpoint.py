@@ -15,7 +15,7 @@ from pathlib import Path
 
 import structlog
 
-from meshnode.models.limits.spend_database import SCOPES, Book
+from meshnode.models.limits.spend_database import SCOPES, SpendDatabase
 
 log = structlog.get_logger("meshnode.models.limits")
 
@@ -30,58 +30,58 @@ def boot() -> str:
         return ""
 
 
-class Remains:
+class SpendCheckpoint:
     """A `shares.CheckpointStore` in the spend database. write: flushes pending spend records."""
 
-    def __init__(self, book: Book, write: Callable[[], None]) -> None:
-        self._book = book
+    def __init__(self, book: SpendDatabase, write: Callable[[], None]) -> None:
+        self._database = book
         self._write_spent = write
         self._begun: set[tuple[str, int]] = set()  # budgets whose baseline spend is recorded
 
     def before(self) -> tuple[int, dict[tuple[str, int], int]] | None:
         """Return the previous process's epoch and spend bounds by account and period, or None if unreliable."""
-        if not self._book.is_kept or self._book.is_empty or not (now := boot()):
+        if not self._database.is_persistent or self._database.is_empty or not (now := boot()):
             return None
         try:
-            database = self._book.opened()
+            database = self._database.connection()
             known = database.execute("SELECT life FROM life WHERE boot = ?", (now,)).fetchone()
             if known is None:
                 return None
             held = {(row[0], row[1]): row[2] for row in database.execute("SELECT * FROM held")}
             with database:
-                _note_cut_off(database, held)
+                _record_interrupted(database, held)
             return known[0], held
         except sqlite3.Error as error:
             log.warning("cannot recover this node's budget leases", why=str(error))
             return None
 
-    def begin(self, life: int) -> None:
+    def begin(self, epoch: int) -> None:
         """Start a new epoch with nothing spent."""
-        if self._book.is_kept:
+        if self._database.is_persistent:
             forget = ("DELETE FROM held",), ("DELETE FROM noted",), ("DELETE FROM life",)
-            self._write(*forget, ("INSERT INTO life VALUES (?, ?)", boot(), life))
+            self._write(*forget, ("INSERT INTO life VALUES (?, ?)", boot(), epoch))
 
     def keep(self, account: str, period: int, money: int) -> bool:
         """Record the upper bound for an account and period. Return False if the write fails."""
-        if not self._book.is_kept:
+        if not self._database.is_persistent:
             return True
         if (account, period) not in self._begun:
             self._write_spent()
             self._begun.add((account, period))
             scope, _, name = account.partition(" ")
-            begin = f"INSERT OR IGNORE INTO noted SELECT ?, ?, ({_noted(scope)})"
+            begin = f"INSERT OR IGNORE INTO noted SELECT ?, ?, ({_total_spend_sql(scope)})"
             self._write((begin, account, period, name, name))
         return self._write(("INSERT OR REPLACE INTO held VALUES (?, ?, ?)", account, period, money))
 
     def drop(self, account: str) -> None:
         """Delete the records of an account whose limit was removed."""
-        if self._book.is_kept:
+        if self._database.is_persistent:
             self._begun = {one for one in self._begun if one[0] != account}
             self._write(*((f"DELETE FROM {table} WHERE account = ?", account) for table in ("held", "noted")))  # noqa: S608 - ours
 
     def _write(self, *statements: tuple[str, *tuple[object, ...]]) -> bool:
         try:
-            with self._book.opened() as database:
+            with self._database.connection() as database:
                 for statement, *values in statements:
                     database.execute(statement, values)
         except sqlite3.Error as error:
@@ -90,14 +90,14 @@ class Remains:
         return True
 
 
-def _noted(scope: str) -> str:
+def _total_spend_sql(scope: str) -> str:
     """Return SQL for the total recorded spend of one name, which must be bound twice."""
     assert scope in SCOPES, "an account begins with its scope"
     parts = (f"(SELECT coalesce(sum(money), 0) FROM {table} WHERE {scope} = ?)" for table in ("spent", "cut_off"))  # noqa: S608
     return f"SELECT {' + '.join(parts)}"
 
 
-def _note_cut_off(database: sqlite3.Connection, held: Mapping[tuple[str, int], int]) -> None:
+def _record_interrupted(database: sqlite3.Connection, held: Mapping[tuple[str, int], int]) -> None:
     """Record the amount that budgets were charged for interrupted requests.
 
     A request is charged to all its accounts, so only one scope is used, to avoid double counting.
@@ -110,7 +110,7 @@ def _note_cut_off(database: sqlite3.Connection, held: Mapping[tuple[str, int], i
             before = database.execute("SELECT money FROM noted WHERE (account, period) = (?, ?)", (account, period))
             if (begun := before.fetchone()) is None:
                 continue  # written by an earlier release
-            (noted,) = database.execute(_noted(scope), (name, name)).fetchone()
+            (noted,) = database.execute(_total_spend_sql(scope), (name, name)).fetchone()
             if (money := held[account, period] - (noted - begun[0])) > 0:
                 columns = [name if column == scope else "" for column in ("model", "program", "run", "node", "user")]
                 database.execute(

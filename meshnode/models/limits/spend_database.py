@@ -33,7 +33,7 @@ CREATE TABLE IF NOT EXISTS life (boot TEXT, life INTEGER);
 """
 
 
-class Book:
+class SpendDatabase:
     """The spend database, stored in `folder`, or in memory if that is None."""
 
     def __init__(self, folder: Path | None) -> None:
@@ -41,7 +41,7 @@ class Book:
         self._database: sqlite3.Connection | None = None
 
     @property
-    def is_kept(self) -> bool:
+    def is_persistent(self) -> bool:
         """Whether the database is on disk."""
         return self._path is not None
 
@@ -52,7 +52,7 @@ class Book:
             self._path is None or not self._path.exists() or not self._path.stat().st_size
         )
 
-    def opened(self) -> sqlite3.Connection:
+    def connection(self) -> sqlite3.Connection:
         """Return the connection. A corrupt file is moved aside and replaced. Raises sqlite3.Error."""
         if self._database is None:
             try:

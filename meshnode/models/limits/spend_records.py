@@ -17,11 +17,11 @@ from channels.transport import ChannelName
 from meshnode.core.host import failed_writes
 from meshnode.errors import StorageError
 from meshnode.mesh import Request
-from meshnode.models.limits.spend_database import Book
+from meshnode.models.limits.spend_database import SpendDatabase
 from meshnode.models.request_types import Origin, Usage
 
 WRITE_S = 1.0  # flush interval, and so the most that a crash can lose
-LARGEST_ANSWER = 1000
+MAX_ROWS = 1000
 
 By: TypeAlias = Literal["model", "program", "run", "node", "user"]
 
@@ -36,7 +36,7 @@ _ALL = """(SELECT *, 0 AS cut FROM spent
     UNION ALL SELECT hour, model, program, run, node, user, 0, 0, 0, money, 0, money FROM cut_off)"""
 
 
-class Sum(msgspec.Struct, array_like=True, frozen=True):
+class SpendTotal(msgspec.Struct, array_like=True, frozen=True):
     """Totals for one name. money: in nanodollars. unpriced: requests with an unknown price.
 
     cut_off: the part of `money` charged, at worst-case price, for requests interrupted by a node crash.
@@ -50,9 +50,9 @@ class Sum(msgspec.Struct, array_like=True, frozen=True):
     unpriced: int = 0
     cut_off: int = 0
 
-    def plus(self, other: Sum) -> Sum:
+    def plus(self, other: SpendTotal) -> SpendTotal:
         """Return the combined totals."""
-        return Sum(
+        return SpendTotal(
             self.name,
             self.calls + other.calls,
             self.prompt + other.prompt,
@@ -63,12 +63,12 @@ class Sum(msgspec.Struct, array_like=True, frozen=True):
         )
 
 
-class Spent(Request[list[Sum]], array_like=True, frozen=True):
+class Spent(Request[list[SpendTotal]], array_like=True, frozen=True):
     """Request for a node's spending since a Unix time, highest cost first. only: a name to filter by."""
 
     command: ClassVar[str] = "mesh.models.spent"
     channel: ClassVar[ChannelName] = "coordination"
-    reply: ClassVar[Any] = list[Sum]
+    reply: ClassVar[Any] = list[SpendTotal]
 
     by: By = "model"
     since: float = 0.0
@@ -79,24 +79,24 @@ class Spending:
     """A node's spend records, stored in `folder`, or in memory if that is None."""
 
     def __init__(self, folder: Path | None) -> None:
-        self.book = Book(folder)
+        self.database = SpendDatabase(folder)
         self._failed_writes = failed_writes.current()
-        self.totals: dict[str, Sum] = {}  # since this process began, by model
-        self._new: dict[tuple[int | str, ...], list[int]] = {}
+        self.totals: dict[str, SpendTotal] = {}  # since this process began, by model
+        self._pending: dict[tuple[int | str, ...], list[int]] = {}
         self._writing: asyncio.TimerHandle | None = None
 
-    def note(self, model: str, origin: Origin, usage: Usage, money: int | None) -> None:
+    def record(self, model: str, origin: Origin, usage: Usage, money: int | None) -> None:
         """Record one request. money: its cost in nanodollars, or None if unknown."""
-        one = Sum(model, 1, usage.prompt, usage.completion, money or 0, int(money is None))
+        one = SpendTotal(model, 1, usage.prompt, usage.completion, money or 0, int(money is None))
         self.totals[model] = one if (known := self.totals.get(model)) is None else known.plus(one)
         key = (int(time.time() // 3600), model, origin.program, origin.run, origin.node, origin.user)
-        row = self._new.setdefault(key, [0, 0, 0, 0, 0])
+        row = self._pending.setdefault(key, [0, 0, 0, 0, 0])
         for at, amount in enumerate((1, one.prompt, one.completion, one.money, one.unpriced)):
             row[at] += amount
         if self._writing is None:
             self._writing = asyncio.get_running_loop().call_later(WRITE_S, self.write)
 
-    def sums(self, by: By, since: float, only: str = "") -> list[Sum]:
+    def sums(self, by: By, since: float, only: str = "") -> list[SpendTotal]:
         """The sums by this column, highest cost first, including unwritten calls. only: a value to filter by.
 
         Raises StorageError if the database cannot be read.
@@ -106,38 +106,38 @@ class Spending:
             sums = {one.name: one for one in self._stored_sums(by, since, only)}
         except sqlite3.Error as error:
             raise StorageError(f"cannot read model spend ({error}); {failed_writes.ADVICE}") from None
-        for key, row in self._new.items():
+        for key, row in self._pending.items():
             name = str(key[_KEY.index(by)])
             if int(key[0]) >= since // 3600 and only in ("", name):
-                sums[name] = sums.get(name, Sum(name)).plus(Sum(name, *row))
-        return sorted(sums.values(), key=lambda one: (-one.money, -one.calls))[:LARGEST_ANSWER]
+                sums[name] = sums.get(name, SpendTotal(name)).plus(SpendTotal(name, *row))
+        return sorted(sums.values(), key=lambda one: (-one.money, -one.calls))[:MAX_ROWS]
 
-    def _stored_sums(self, by: By, since: float, only: str) -> list[Sum]:
-        if self.book.is_empty:
+    def _stored_sums(self, by: By, since: float, only: str) -> list[SpendTotal]:
+        if self.database.is_empty:
             return []
-        rows = self.book.opened().execute(
+        rows = self.database.connection().execute(
             f"SELECT {by}, sum(calls), sum(prompt), sum(completion), sum(money), sum(unpriced), sum(cut) FROM {_ALL}"  # noqa: S608 - one of By
             f" WHERE hour >= ? AND ? IN ('', {by}) GROUP BY 1 ORDER BY 5 DESC, 2 DESC LIMIT ?",
-            (int(since // 3600), only, LARGEST_ANSWER),
+            (int(since // 3600), only, MAX_ROWS),
         )
-        return [Sum(*row) for row in rows]
+        return [SpendTotal(*row) for row in rows]
 
     def write(self) -> None:
         """Flush pending records, as one row per hour and caller."""
         if self._writing is not None:
             self._writing.cancel()
             self._writing = None
-        if self._new:
+        if self._pending:
             try:
-                with self.book.opened() as database:
-                    database.executemany(_ADD, [(*key, *row) for key, row in self._new.items()])
+                with self.database.connection() as database:
+                    database.executemany(_ADD, [(*key, *row) for key, row in self._pending.items()])
             except (sqlite3.Error, OSError) as error:
                 self._failed_writes.report(self, "model spend", error, self.write)
                 return
-            self._new = {}
+            self._pending = {}
             self._failed_writes.clear(self)
 
     def close(self) -> None:
         """Flush pending records and close the database."""
         self.write()
-        self.book.close()
+        self.database.close()

@@ -36,7 +36,7 @@ class Breaker:
         opened: Callable[[], None] | None = None,
     ) -> None:
         self._opened = opened
-        self._most = failures
+        self._threshold = failures
         self._pause_s = pause_s
         self._pause_max_s = pause_max_s
         self._pause_now_s = pause_s
@@ -47,7 +47,7 @@ class Breaker:
     @property
     def is_open(self) -> bool:
         """Whether the circuit is open."""
-        return self.failures >= self._most
+        return self.failures >= self._threshold
 
     def check(self) -> None:
         """Raise Unreachable if the request is blocked, with `retry_after_s` set to the next probe."""
@@ -60,26 +60,26 @@ class Breaker:
         self._next_try = now + self._pause_now_s * chance.uniform(0.8, 1.2)
         self._pause_now_s = backoff_delay(self._pause_now_s, self._pause_max_s)
 
-    def failed(self, reason: str) -> None:
+    def record_failure(self, reason: str) -> None:
         """Record a failure."""
         self.failures += 1
         self.reason = reason
-        if self.failures == self._most:
+        if self.failures == self._threshold:
             self._next_try = asyncio.get_running_loop().time() + self._pause_s
             if self._opened is not None:
                 self._opened()
 
-    def seems_well(self) -> None:
+    def half_open(self) -> None:
         """Allow requests again, but reopen on the next failure."""
-        self.failures = min(self.failures, self._most - 1)
+        self.failures = min(self.failures, self._threshold - 1)
 
-    def forget(self) -> bool:
+    def reset(self) -> bool:
         """Close the circuit, and return whether it was open."""
         was_open = self.is_open
-        self.answered()
+        self.record_success()
         return was_open
 
-    def answered(self) -> None:
+    def record_success(self) -> None:
         """Record a success."""
         self.failures = 0
         self._pause_now_s = self._pause_s
@@ -87,28 +87,28 @@ class Breaker:
 
 def with_breaker(backend: Backend, breaker: Breaker | None = None) -> Backend:
     """Wrap a backend in a circuit breaker."""
-    guard = breaker or Breaker()
+    circuit = breaker or Breaker()
 
-    def over(error: BaseException | None, _: Usage | None) -> None:
+    def on_done(error: BaseException | None, _: Usage | None) -> None:
         if error is None:
-            guard.answered()
+            circuit.record_success()
         else:
-            guard.failed(str(error))
+            circuit.record_failure(str(error))
 
-    async def answer_if_well(call: Call) -> Answer:
-        guard.check()
+    async def request(call: Call) -> Answer:
+        circuit.check()
         try:
             answer = await backend(call)
         except MeshError as error:
             if is_fault(call, error):
-                guard.failed(str(error))
+                circuit.record_failure(str(error))
             raise
         if answer.status >= 500 and not is_busy(answer.status):
-            guard.failed(f"the model server answers with status {answer.status}")
+            circuit.record_failure(f"the model server answers with status {answer.status}")
             return answer
-        if guard.is_open:
-            guard.answered()  # close on the first token, so that waiting callers can proceed
-        answer.when_read(over)
+        if circuit.is_open:
+            circuit.record_success()  # close on the first token, so that waiting callers can proceed
+        answer.when_read(on_done)
         return answer
 
-    return answer_if_well
+    return request

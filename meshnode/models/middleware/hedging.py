@@ -12,10 +12,10 @@ from collections.abc import Awaitable, Callable
 from meshnode.models.request_types import Answer
 
 SHARE = 0.05
-USUAL = 0.95  # hedge after this latency quantile
+QUANTILE = 0.95  # hedge after this latency quantile
 MARGIN = 1.1  # avoids hedging when latency is uniform
-MIN_KNOWN = 20
-KEPT = 200
+MIN_SAMPLES = 20
+MAX_SAMPLES = 200
 
 
 class Hedges:
@@ -23,24 +23,24 @@ class Hedges:
 
     def __init__(self, *, share: float = SHARE) -> None:
         self._share = share
-        self._took_s: deque[float] = deque(maxlen=KEPT)
+        self._took_s: deque[float] = deque(maxlen=MAX_SAMPLES)
         self._left = 0.0
-        self._usual_s: float | None = None
+        self._delay_s: float | None = None
         self.made = 0
 
     @property
     def after_s(self) -> float | None:
         """Delay before hedging, or None if hedging is not currently allowed."""
-        return self._usual_s if self._left >= 1 else None
+        return self._delay_s if self._left >= 1 else None
 
     def answered(self, took_s: float) -> None:
         """Record a response latency."""
         self._left = min(10.0, self._left + self._share)
         self._took_s.append(took_s)
-        if len(self._took_s) >= MIN_KNOWN:
-            self._usual_s = sorted(self._took_s)[int(len(self._took_s) * USUAL)] * MARGIN
+        if len(self._took_s) >= MIN_SAMPLES:
+            self._delay_s = sorted(self._took_s)[int(len(self._took_s) * QUANTILE)] * MARGIN
 
-    def made_one(self) -> None:
+    def record_hedge(self) -> None:
         """Record a hedged request."""
         self._left -= 1
         self.made += 1
@@ -57,14 +57,14 @@ async def hedged(
     try:
         await asyncio.wait(calls, timeout=hedges.after_s)
         if not calls[0].done() and hedges.after_s is not None and (again := second()) is not None:
-            hedges.made_one()
+            hedges.record_hedge()
             calls.append(asyncio.ensure_future(again))
         pending = set(calls)
         while pending:
             done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
-            well = next((one for one in done if one.exception() is None and one.result().status < 400), None)
-            if well is not None or not pending:
-                answer = await (well or calls[0])
+            succeeded = next((one for one in done if one.exception() is None and one.result().status < 400), None)
+            if succeeded is not None or not pending:
+                answer = await (succeeded or calls[0])
                 hedges.answered(loop.time() - began)
                 return answer
         raise AssertionError("the loop returns when the last request completes")

@@ -11,7 +11,7 @@ import re
 from collections.abc import AsyncIterator
 from typing import Any
 
-from meshnode.core.sse import Events, data_of
+from meshnode.core.sse import SseParser, data_of
 from meshnode.core.text.redaction import current_redaction, redacted_message
 from meshnode.errors import MeshError
 from meshnode.models.request_types import Answer, Backend, Call, Chunks, Usage
@@ -47,7 +47,7 @@ class _RedactedStream:
 
     def __init__(self, source: Chunks) -> None:
         self._source = source
-        self._events = Events()
+        self._events = SseParser()
 
     @property
     def usage(self) -> Usage | None:

@@ -33,7 +33,7 @@ class Cache(Protocol):
         ...
 
 
-class _Kept(msgspec.Struct, array_like=True):
+class _CachedResponse(msgspec.Struct, array_like=True):
     body: bytes
     headers: dict[str, str]
     usage: Usage | None
@@ -44,7 +44,7 @@ class _Sampling(msgspec.Struct):
 
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(_Kept).decode
+_decode = msgspec.msgpack.Decoder(_CachedResponse).decode
 _sampling = msgspec.json.Decoder(_Sampling).decode
 
 
@@ -84,14 +84,14 @@ def with_sharing(backend: Backend, cache: Cache | None = None) -> Backend:
     """Wrap a backend to deduplicate identical requests and serve them from the cache."""
     flights: dict[bytes, _Flight] = {}
 
-    def keep(key: bytes, headers: Mapping[str, str], body: bytes, usage: Usage | None) -> None:
+    def store(key: bytes, headers: Mapping[str, str], body: bytes, usage: Usage | None) -> None:
         if cache is not None:
-            cache.put(key, _encode(_Kept(body, dict(headers), usage)))
+            cache.put(key, _encode(_CachedResponse(body, dict(headers), usage)))
 
-    async def found_or_asked(call: Call, key: bytes) -> Answer | Fanout:
-        if cache is not None and (kept := await cache.get(key)) is not None:
+    async def fetch(call: Call, key: bytes) -> Answer | Fanout:
+        if cache is not None and (cached := await cache.get(key)) is not None:
             try:
-                found = _decode(kept)
+                found = _decode(cached)
             except UNDECODABLE:
                 pass  # cached by another version
             else:
@@ -99,17 +99,17 @@ def with_sharing(backend: Backend, cache: Cache | None = None) -> Backend:
         answer = await backend(call)
         if answer.body is not None:
             if answer.status == 200:
-                keep(key, answer.headers, answer.body, answer.usage)
+                store(key, answer.headers, answer.body, answer.usage)
             return answer
 
-        def over(body: bytes | None, usage: Usage | None) -> None:
+        def on_done(body: bytes | None, usage: Usage | None) -> None:
             flights.pop(key, None)
             if body is not None:
-                keep(key, answer.headers, body, usage)
+                store(key, answer.headers, body, usage)
 
-        return Fanout(answer, over)
+        return Fanout(answer, on_done)
 
-    def begun(key: bytes, task: asyncio.Task[Answer | Fanout]) -> None:
+    def on_response(key: bytes, task: asyncio.Task[Answer | Fanout]) -> None:
         if task.cancelled() or task.exception() is not None or isinstance(task.result(), Answer):
             flights.pop(key, None)  # a stream stays registered until it ends
 
@@ -119,9 +119,9 @@ def with_sharing(backend: Backend, cache: Cache | None = None) -> Backend:
         key = key_of(call)
         flight = flights.get(key)
         if flight is None:
-            task = asyncio.get_running_loop().create_task(found_or_asked(call, key))
+            task = asyncio.get_running_loop().create_task(fetch(call, key))
             flight = flights[key] = _Flight(task)
-            task.add_done_callback(partial(begun, key))
+            task.add_done_callback(partial(on_response, key))
         flight.waiting += 1
         try:
             shared = await asyncio.shield(flight.task)

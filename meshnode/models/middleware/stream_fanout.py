@@ -14,9 +14,9 @@ class Fanout:
     The callback receives the full body at the end, or None if the stream failed or was abandoned.
     """
 
-    def __init__(self, answer: Answer, over: Callable[[bytes | None, Usage | None], None]) -> None:
+    def __init__(self, answer: Answer, on_done: Callable[[bytes | None, Usage | None], None]) -> None:
         self._answer = answer
-        self._over = over
+        self._on_done = on_done
         self._chunks: list[bytes] = []
         self._error: BaseException | None = None
         self._ended = False
@@ -62,7 +62,7 @@ class Fanout:
             self._error = error
         finally:
             self._ended = True
-            self._over(body, self.usage)
+            self._on_done(body, self.usage)
             self._wake()
             await chunks.aclose()
 

@@ -7,16 +7,16 @@ from collections import deque
 
 from meshnode.core.backoff import backoff_delay
 from meshnode.errors import Overloaded
-from meshnode.models.error_messages import again, rest
+from meshnode.models.error_messages import format_cooldown, format_retry_delay
 from meshnode.models.request_types import Answer, Backend, Call
-from meshnode.models.upstream_errors import RETRY_AFTER_MS, SHOULD_RETRY, is_busy, said_in
+from meshnode.models.upstream_errors import RETRY_AFTER_MS, SHOULD_RETRY, is_busy, summarize_error
 
-WAITING = 4096  # queue capacity; further requests are rejected immediately
+MAX_QUEUED = 4096  # queue capacity; further requests are rejected immediately
 WAIT_S = 600.0  # longest time in the queue
-KEPT = 0.7  # fraction of the concurrency that remains after an overload
-KNOWN = 0.8  # recover quickly up to this fraction of the last overload level
-FIRST_REST_S, LONGEST_REST_S = 0.05, 8.0  # cooldown bounds, unless the server requests longer
-RECOVERS = 0.8  # each success multiplies the cooldown by this
+DECREASE_FACTOR = 0.7  # fraction of the concurrency that remains after an overload
+FAST_RECOVERY_FRACTION = 0.8  # recover quickly up to this fraction of the last overload level
+MIN_COOLDOWN_S, MAX_COOLDOWN_S = 0.05, 8.0  # cooldown bounds, unless the server requests longer
+COOLDOWN_DECAY = 0.8  # each success multiplies the cooldown by this
 
 
 class Throttle:
@@ -28,7 +28,7 @@ class Throttle:
     shares of an unknown limit.
     """
 
-    def __init__(self, places: int, *, waiting: int = WAITING) -> None:
+    def __init__(self, places: int, *, waiting: int = MAX_QUEUED) -> None:
         self.places = places
         self.running = 0
         self.allowed = float(places)
@@ -36,9 +36,9 @@ class Throttle:
         self._waiting: deque[asyncio.Future[None]] = deque()
         self._waiting_max = waiting
         self._round = 0
-        self._too_much = float(places)  # concurrency when the last overload began
+        self._overload_level = float(places)  # concurrency when the last overload began
         self._has_answered = True  # since the last overload
-        self._rest_s = 0.0
+        self._cooldown_s = 0.0
         self._reason = ""  # the server's last overload message
 
     @property
@@ -70,13 +70,13 @@ class Throttle:
             return
         if len(self._waiting) >= self._waiting_max:
             raise Overloaded(f"{len(self._waiting)} calls are already queued for this model", retry_after_s=1.0)
-        place: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._waiting.append(place)
+        slot: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._waiting.append(slot)
         try:
             async with asyncio.timeout(WAIT_S):
-                await place
+                await slot
         except BaseException as error:
-            if place.done() and not place.cancelled() and place.exception() is None:
+            if slot.done() and not slot.cancelled() and slot.exception() is None:
                 self.leave()  # the slot was already granted
             if isinstance(error, TimeoutError):
                 raise Overloaded(f"this model had no free slot for {WAIT_S:g} s", retry_after_s=10.0) from None
@@ -87,46 +87,46 @@ class Throttle:
         self.running -= 1
         self._admit()
 
-    def answered(self) -> None:
+    def record_success(self) -> None:
         """Record a success and raise the limit."""
         self._has_answered = True
-        self._rest_s *= RECOVERS
+        self._cooldown_s *= COOLDOWN_DECAY
         if self.allowed < self.places:
-            is_known = self.allowed < KNOWN * self._too_much
+            is_known = self.allowed < FAST_RECOVERY_FRACTION * self._overload_level
             self.allowed = min(self.places, self.allowed + (1.0 if is_known else 1 / self.allowed))
             self._admit()
 
-    def forget_rest(self) -> bool:
+    def clear_cooldown(self) -> bool:
         """Clear the cooldown, and return whether one was active."""
         was_paused = self.is_paused
-        self.paused_until = self._rest_s = 0.0
+        self.paused_until = self._cooldown_s = 0.0
         return was_paused
 
-    def refused(self, began: int, wait_s: float, reason: str = "") -> None:
+    def record_overload(self, began: int, wait_s: float, reason: str = "") -> None:
         """Back off after an overload response to a request from round `began`. wait_s: its retry delay, or 0."""
         self._reason = reason or self._reason
         if began == self._round:
             self._round += 1
             used = min(self.allowed, self.running)
             if self._has_answered:
-                self._too_much, self._has_answered = used, False
-            self.allowed = max(1.0, KEPT * used)
-            self._rest_s = backoff_delay(self._rest_s, LONGEST_REST_S, minimum=FIRST_REST_S)
-            wait_s = max(wait_s, self._rest_s)
+                self._overload_level, self._has_answered = used, False
+            self.allowed = max(1.0, DECREASE_FACTOR * used)
+            self._cooldown_s = backoff_delay(self._cooldown_s, MAX_COOLDOWN_S, minimum=MIN_COOLDOWN_S)
+            wait_s = max(wait_s, self._cooldown_s)
         if wait_s > 0:
             self.paused_until = max(self.paused_until, asyncio.get_running_loop().time() + wait_s)
             # Reject queued requests, so that they can fail over.
             waiting, self._waiting = self._waiting, deque()
-            for place in waiting:
-                if not place.done():
-                    place.set_exception(self._pause())
+            for slot in waiting:
+                if not slot.done():
+                    slot.set_exception(self._pause())
 
     def _admit(self) -> None:
         while self._waiting and self.running < int(self.allowed):
-            place = self._waiting.popleft()
-            if not place.done():
+            slot = self._waiting.popleft()
+            if not slot.done():
                 self.running += 1
-                place.set_result(None)
+                slot.set_result(None)
 
     def _paused_s(self) -> float:
         return self.paused_until - asyncio.get_running_loop().time() if self.paused_until else 0.0
@@ -140,15 +140,15 @@ class Throttle:
     def _pause(self) -> Overloaded:
         wait_s = self._paused_s()
         why = f" ({self._reason})" if self._reason else ""
-        told = rest(wait_s) or again(wait_s)
-        return Overloaded(f"the model server refuses calls{why}{told}", retry_after_s=wait_s)
+        hint = format_cooldown(wait_s) or format_retry_delay(wait_s)
+        return Overloaded(f"the model server refuses calls{why}{hint}", retry_after_s=wait_s)
 
 
 def with_throttle(backend: Backend, places: int | Throttle) -> Backend:
     """Wrap a backend in a concurrency limit."""
     throttle = places if isinstance(places, Throttle) else Throttle(places)
 
-    async def answer_in_turn(call: Call) -> Answer:
+    async def request(call: Call) -> Answer:
         await throttle.enter()
         began = throttle.round
         try:
@@ -159,10 +159,10 @@ def with_throttle(backend: Backend, places: int | Throttle) -> Backend:
         if is_busy(answer.status):
             if answer.headers.get(SHOULD_RETRY) != "false":
                 wait_s = float(answer.headers.get(RETRY_AFTER_MS, 0)) / 1000
-                throttle.refused(began, wait_s, said_in(answer.status, answer.body or b""))
+                throttle.record_overload(began, wait_s, summarize_error(answer.status, answer.body or b""))
         elif answer.status < 400:
-            throttle.answered()
+            throttle.record_success()
         answer.when_read(lambda _, __: throttle.leave())
         return answer
 
-    return answer_in_turn
+    return request

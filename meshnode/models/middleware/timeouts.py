@@ -17,7 +17,7 @@ def with_time_limits(backend: Backend, *, first_token_s: float, gap_s: float, to
 
     async def answer_in_time(call: Call) -> Answer:
         limit_s = call.timeout_s or total_s
-        ends = asyncio.get_running_loop().time() + limit_s
+        deadline = asyncio.get_running_loop().time() + limit_s
         first_s = min(first_token_s, limit_s) if call.stream else limit_s
         try:
             async with asyncio.timeout(first_s):
@@ -28,7 +28,7 @@ def with_time_limits(backend: Backend, *, first_token_s: float, gap_s: float, to
             what = "did not start responding" if call.stream else "did not respond"
             raise MeshTimeout(f"the model server {what} within {first_s:g} s") from None
         if answer.body is None:
-            answer.through(lambda chunks: _Timed(chunks, gap_s, ends))
+            answer.through(lambda chunks: _Timed(chunks, gap_s, deadline))
         return answer
 
     return answer_in_time
@@ -37,10 +37,10 @@ def with_time_limits(backend: Backend, *, first_token_s: float, gap_s: float, to
 class _Timed:
     """A stream with a timeout per chunk (`gap_s`) and an overall deadline."""
 
-    def __init__(self, chunks: Chunks, gap_s: float, ends: float) -> None:
+    def __init__(self, chunks: Chunks, gap_s: float, deadline: float) -> None:
         self._chunks = chunks
         self._gap_s = gap_s
-        self._ends = ends
+        self._deadline = deadline
 
     @property
     def usage(self) -> Usage | None:
@@ -53,13 +53,13 @@ class _Timed:
     async def __anext__(self) -> bytes:
         due = asyncio.get_running_loop().time() + self._gap_s
         try:
-            async with asyncio.timeout_at(min(due, self._ends)):
+            async with asyncio.timeout_at(min(due, self._deadline)):
                 return await self._chunks.__anext__()
         except TimeoutError as error:
             await self._chunks.aclose()
             if isinstance(error, MeshTimeout):
                 raise
-            what = f"sent nothing for {self._gap_s:g} s" if due <= self._ends else "exceeded the request timeout"
+            what = f"sent nothing for {self._gap_s:g} s" if due <= self._deadline else "exceeded the request timeout"
             raise MeshTimeout(f"the model server {what}, in the middle of its answer") from None
 
     async def aclose(self) -> None:

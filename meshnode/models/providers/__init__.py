@@ -58,17 +58,17 @@ class Findable(Protocol):
         ...
 
 
-Make: TypeAlias = Callable[[ModelSettings, str | None], Provider]
-_OURS: dict[str, Make] = {"openai": OpenAI, "azure": OpenAI, "anthropic": Anthropic, "gemini": Gemini}
+ProviderFactory: TypeAlias = Callable[[ModelSettings, str | None], Provider]
+_BUILT_IN: dict[str, ProviderFactory] = {"openai": OpenAI, "azure": OpenAI, "anthropic": Anthropic, "gemini": Gemini}
 
 
 def provider_of(settings: ModelSettings, key: str | None = None) -> Provider:
     """Create the provider selected by an endpoint's settings. Raises ConfigError."""
-    make = _OURS.get(settings.api)
-    if make is None:
-        others = entry_points(group=GROUP)
-        if settings.api not in others.names:
-            known = ", ".join(sorted({*_OURS, *others.names}))
+    factory = _BUILT_IN.get(settings.api)
+    if factory is None:
+        plugins = entry_points(group=GROUP)
+        if settings.api not in plugins.names:
+            known = ", ".join(sorted({*_BUILT_IN, *plugins.names}))
             raise ConfigError(f"api {settings.api!r}: there is no such provider; available: {known}")
-        make = others[settings.api].load()
-    return make(settings, key)
+        factory = plugins[settings.api].load()
+    return factory(settings, key)

@@ -9,13 +9,13 @@ import msgspec
 
 from meshnode.core.config.models import ModelSettings
 from meshnode.core.sse import DONE_EVENT
-from meshnode.models.http_client import Reply, Server
+from meshnode.models.http_client import HttpConnectionPool, UpstreamResponse
 from meshnode.models.json_bodies import encode, object_of, with_fields
-from meshnode.models.providers.http_responses import as_openai, begun, passed, whole
+from meshnode.models.providers.http_responses import as_openai, buffered_response, forwarded_headers, open_stream
 from meshnode.models.request_types import Answer, Call, Form
-from meshnode.models.token_usage import Counted
+from meshnode.models.token_usage import UsageCountingStream
 from meshnode.models.translation.chat_to_anthropic import ChatOfMessages, to_chat, to_messages
-from meshnode.models.translation.stream import Translated
+from meshnode.models.translation.stream import TranslatedStream
 
 BASE = "https://api.anthropic.com/v1"
 VERSION = {"anthropic-version": "2023-06-01"}
@@ -30,28 +30,34 @@ class Anthropic:
     def __init__(self, settings: ModelSettings, key: str | None) -> None:
         headers = {"x-api-key": key} if key is not None else {}
         self._model = settings.model
-        self._server = Server(settings.base or BASE, headers, connect_timeout_s=settings.connect_timeout_s)
+        self._server = HttpConnectionPool(settings.base or BASE, headers, connect_timeout_s=settings.connect_timeout_s)
 
     async def generate(self, call: Call) -> Answer:
         """Return a complete response."""
-        answer = whole(await self._ask(call), _API)
+        answer = buffered_response(await self._post(call), _API)
         if call.form == "messages":
             return answer
         if answer.status >= 400:
             return as_openai(answer)
-        said = encode(to_chat(object_of(answer.body or b"")))
-        return Answer(answer.status, said, headers=answer.headers, usage=answer.usage)
+        result = encode(to_chat(object_of(answer.body or b"")))
+        return Answer(answer.status, result, headers=answer.headers, usage=answer.usage)
 
     async def stream(self, call: Call) -> Answer:
         """Return a streamed response."""
-        reply = await self._ask(call)
-        said = await begun(reply, _API)
-        if isinstance(said, Answer):
-            return said if call.form == "messages" else as_openai(said)
+        reply = await self._post(call)
+        result = await open_stream(reply, _API)
+        if isinstance(result, Answer):
+            return result if call.form == "messages" else as_openai(result)
         if call.form == "messages":
-            return Answer(reply.status, chunks=Counted(said, show=True), headers=passed(reply.headers))
-        chunks = Translated(said, ChatOfMessages(), last=DONE_EVENT)
-        return Answer(reply.status, chunks=Counted(chunks, show=asks_usage(call.body)), headers=passed(reply.headers))
+            return Answer(
+                reply.status, chunks=UsageCountingStream(result, show=True), headers=forwarded_headers(reply.headers)
+            )
+        chunks = TranslatedStream(result, ChatOfMessages(), last=DONE_EVENT)
+        return Answer(
+            reply.status,
+            chunks=UsageCountingStream(chunks, show=includes_usage(call.body)),
+            headers=forwarded_headers(reply.headers),
+        )
 
     async def embed(self, call: Call) -> Answer:
         """Unsupported, and never called because `forms` excludes embeddings."""
@@ -65,7 +71,7 @@ class Anthropic:
         """Close all connections."""
         await self._server.aclose()
 
-    async def _ask(self, call: Call) -> Reply:
+    async def _post(self, call: Call) -> UpstreamResponse:
         model = self._model or call.model
         if call.form == "messages":
             body = with_fields(call.body, {"model": model})
@@ -82,7 +88,7 @@ class _Streamed(msgspec.Struct):
     stream_options: _Options | None = None
 
 
-def asks_usage(body: bytes | Mapping[str, Any]) -> bool:
+def includes_usage(body: bytes | Mapping[str, Any]) -> bool:
     """Return whether a streaming chat request sets `include_usage`."""
     try:
         options = msgspec.json.decode(body, type=_Streamed).stream_options  # type: ignore[arg-type]

@@ -12,11 +12,11 @@ from typing import Any
 import msgspec
 
 from meshnode.core.config.models import ModelSettings
-from meshnode.models.http_client import Reply, Server
+from meshnode.models.http_client import HttpConnectionPool, UpstreamResponse
 from meshnode.models.json_bodies import fields_of, with_fields
-from meshnode.models.providers.http_responses import begun, passed, whole
+from meshnode.models.providers.http_responses import buffered_response, forwarded_headers, open_stream
 from meshnode.models.request_types import PATHS, Answer, Call, Form
-from meshnode.models.token_usage import Counted
+from meshnode.models.token_usage import UsageCountingStream
 
 BASE = "https://api.openai.com/v1"
 
@@ -32,16 +32,16 @@ class OpenAI:
             headers = {"api-key": key} if settings.api == "azure" else {"authorization": f"Bearer {key}"}
         self._api = settings.api
         self._model = settings.model
-        self._tells_usage = True
-        self._server = Server(settings.base or BASE, headers, connect_timeout_s=settings.connect_timeout_s)
+        self._reports_usage = True
+        self._server = HttpConnectionPool(settings.base or BASE, headers, connect_timeout_s=settings.connect_timeout_s)
 
     async def generate(self, call: Call) -> Answer:
         """Return a complete response."""
-        return whole(await self._ask(call, {}), self._api)
+        return buffered_response(await self._post(call, {}), self._api)
 
     async def stream(self, call: Call) -> Answer:
         """Return a streamed response."""
-        if call.form != "chat" or not self._tells_usage:
+        if call.form != "chat" or not self._reports_usage:
             return await self._stream(call, {}, show=True)
         given = fields_of(call.body).get("stream_options")
         options = msgspec.json.decode(given) if given is not None else None
@@ -50,7 +50,7 @@ class OpenAI:
         show = bool(options and options.get("include_usage"))
         answer = await self._stream(call, {"stream_options": {**(options or {}), "include_usage": True}}, show=show)
         if not show and answer.status in (400, 422) and b"stream_options" in (answer.body or b""):
-            self._tells_usage = False  # the server does not support the option
+            self._reports_usage = False  # the server does not support the option
             return await self._stream(call, {}, show=True)
         return answer
 
@@ -67,12 +67,14 @@ class OpenAI:
         await self._server.aclose()
 
     async def _stream(self, call: Call, changes: dict[str, Any], *, show: bool) -> Answer:
-        reply = await self._ask(call, changes)
-        said = await begun(reply, self._api)
-        if isinstance(said, Answer):
-            return said
-        return Answer(reply.status, chunks=Counted(said, show=show), headers=passed(reply.headers))
+        reply = await self._post(call, changes)
+        result = await open_stream(reply, self._api)
+        if isinstance(result, Answer):
+            return result
+        return Answer(
+            reply.status, chunks=UsageCountingStream(result, show=show), headers=forwarded_headers(reply.headers)
+        )
 
-    async def _ask(self, call: Call, changes: dict[str, Any]) -> Reply:
+    async def _post(self, call: Call, changes: dict[str, Any]) -> UpstreamResponse:
         body = with_fields(call.body, {"model": self._model or call.model, **changes})
         return await self._server.post(PATHS[call.form], body, call.headers)

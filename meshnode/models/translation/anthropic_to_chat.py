@@ -17,8 +17,8 @@ _KNOWN = names(
     "messages model max_tokens system stop_sequences temperature top_p stream metadata tools tool_choice thinking "
     "output_config service_tier cache_control container context_management"
 )
-_STOPPED = {"length": "max_tokens", "tool_calls": "tool_use", "content_filter": "refusal"}
-_REFUSALS = {
+_STOP_REASONS = {"length": "max_tokens", "tool_calls": "tool_use", "content_filter": "refusal"}
+_ERROR_TYPES = {
     400: "invalid_request_error",
     401: "authentication_error",
     403: "permission_error",
@@ -39,28 +39,28 @@ def to_chat(body: Mapping[str, Any]) -> dict[str, Any]:
         messages.append({"role": "system", "content": text})
     for message in messages_of(body):
         messages += _messages(message)
-    told = {**without(body, _KNOWN), "model": body.get("model"), "messages": messages}
+    payload = {**without(body, _KNOWN), "model": body.get("model"), "messages": messages}
     if body.get("max_tokens") is not None:
-        told["max_completion_tokens"] = body["max_tokens"]
+        payload["max_completion_tokens"] = body["max_tokens"]
     for name in ("temperature", "top_p", "stream"):
         if body.get(name) is not None:
-            told[name] = body[name]
+            payload[name] = body[name]
     if body.get("stream"):
-        told["stream_options"] = {"include_usage": True}
+        payload["stream_options"] = {"include_usage": True}
     if stop := body.get("stop_sequences"):
-        told["stop"] = stop
+        payload["stop"] = stop
     if tools := body.get("tools"):
-        told["tools"] = [_tool(tool) for tool in tools]
+        payload["tools"] = [_tool(tool) for tool in tools]
     if choice := body.get("tool_choice"):
         named = {"type": "function", "function": {"name": choice.get("name")}}
-        told["tool_choice"] = named if choice.get("type") == "tool" else _CHOICES.get(choice.get("type"), "auto")
+        payload["tool_choice"] = named if choice.get("type") == "tool" else _CHOICES.get(choice.get("type"), "auto")
         if choice.get("disable_parallel_tool_use"):
-            told["parallel_tool_calls"] = False
+            payload["parallel_tool_calls"] = False
     config = body.get("output_config") or {}
     if (wanted := config.get("format") or {}).get("type") == "json_schema":
         schema = {"name": "answer", "schema": wanted.get("schema"), "strict": True}
-        told["response_format"] = {"type": "json_schema", "json_schema": schema}
-    return told
+        payload["response_format"] = {"type": "json_schema", "json_schema": schema}
+    return payload
 
 
 def _messages(message: Mapping[str, Any]) -> list[dict[str, Any]]:
@@ -86,10 +86,10 @@ def _messages(message: Mapping[str, Any]) -> list[dict[str, Any]]:
                 pass  # only meaningful to the model that produced it
             case kind:
                 raise InvalidInput(f"messages: this model accepts text, images, files and tools, but not {kind}")
-    told: dict[str, Any] = {"role": role, "content": _plain(parts)}
+    payload: dict[str, Any] = {"role": role, "content": _plain(parts)}
     if calls:
-        told["tool_calls"] = calls
-    return [*results, told] if parts or calls else results
+        payload["tool_calls"] = calls
+    return [*results, payload] if parts or calls else results
 
 
 def _plain(parts: list[dict[str, Any]]) -> Any:
@@ -116,9 +116,9 @@ def _tool(tool: Mapping[str, Any]) -> dict[str, Any]:
     return {"type": "function", "function": function}
 
 
-def from_chat(said: Mapping[str, Any]) -> dict[str, Any]:
+def from_chat(response: Mapping[str, Any]) -> dict[str, Any]:
     """Convert a chat completion to a Messages response."""
-    choice = (said.get("choices") or [{}])[0]
+    choice = (response.get("choices") or [{}])[0]
     message = choice.get("message") or {}
     content: list[dict[str, Any]] = []
     if thoughts := message.get("reasoning_content") or message.get("reasoning"):
@@ -131,14 +131,14 @@ def from_chat(said: Mapping[str, Any]) -> dict[str, Any]:
             {"type": "tool_use", "id": call.get("id"), "name": function.get("name"), "input": _input(function)}
         )
     return {
-        "id": _identity(said),
+        "id": _identity(response),
         "type": "message",
         "role": "assistant",
-        "model": said.get("model"),
+        "model": response.get("model"),
         "content": content,
-        "stop_reason": stopped(choice.get("finish_reason")),
+        "stop_reason": stop_reason(choice.get("finish_reason")),
         "stop_sequence": None,
-        "usage": usage(said.get("usage") or {}),
+        "usage": usage(response.get("usage") or {}),
     }
 
 
@@ -149,29 +149,29 @@ def _input(function: Mapping[str, Any]) -> Any:
         return {}  # the model produced invalid JSON; let the tool report the error
 
 
-def stopped(reason: Any) -> str:
+def stop_reason(reason: Any) -> str:
     """Convert a chat `finish_reason` to a Messages `stop_reason`."""
-    return _STOPPED.get(str(reason), "end_turn")
+    return _STOP_REASONS.get(str(reason), "end_turn")
 
 
-def usage(told: Mapping[str, Any]) -> dict[str, Any]:
+def usage(payload: Mapping[str, Any]) -> dict[str, Any]:
     """Convert usage to the Messages format, where input tokens exclude cached tokens."""
-    cached = (told.get("prompt_tokens_details") or {}).get("cached_tokens") or 0
+    cached = (payload.get("prompt_tokens_details") or {}).get("cached_tokens") or 0
     return {
-        "input_tokens": max(0, (told.get("prompt_tokens") or 0) - cached),
-        "output_tokens": told.get("completion_tokens") or 0,
+        "input_tokens": max(0, (payload.get("prompt_tokens") or 0) - cached),
+        "output_tokens": payload.get("completion_tokens") or 0,
         "cache_read_input_tokens": cached,
         "cache_creation_input_tokens": 0,
     }
 
 
-def refusal(status: int, message: str) -> dict[str, Any]:
+def error_body(status: int, message: str) -> dict[str, Any]:
     """Build an error body in Anthropic's format."""
-    return {"type": "error", "error": {"type": _REFUSALS.get(status, "api_error"), "message": message}}
+    return {"type": "error", "error": {"type": _ERROR_TYPES.get(status, "api_error"), "message": message}}
 
 
-def _identity(said: Mapping[str, Any]) -> str:
-    return f"msg_{said.get('id') or uuid.uuid4().hex}"
+def _identity(response: Mapping[str, Any]) -> str:
+    return f"msg_{response.get('id') or uuid.uuid4().hex}"
 
 
 class MessagesOfChat:
@@ -189,34 +189,34 @@ class MessagesOfChat:
         if error := event.get("error"):
             message = str(error.get("message") if isinstance(error, dict) else error)
             return [{"type": "error", "error": {"type": "api_error", "message": message}}]
-        told: list[dict[str, Any]] = []
+        payload: list[dict[str, Any]] = []
         if not self._begun:
             self._begun = True
             begun = {**from_chat({**event, "choices": []}), "stop_reason": None}
-            told.append({"type": "message_start", "message": begun})
+            payload.append({"type": "message_start", "message": begun})
         if event.get("usage"):
             self._usage = event["usage"]
         for choice in event.get("choices") or ():
             delta = choice.get("delta") or {}
             if thoughts := delta.get("reasoning_content") or delta.get("reasoning"):
-                told += self._open("thinking", {"type": "thinking", "thinking": "", "signature": ""})
-                told.append(self._delta({"type": "thinking_delta", "thinking": thoughts}))
+                payload += self._open("thinking", {"type": "thinking", "thinking": "", "signature": ""})
+                payload.append(self._delta({"type": "thinking_delta", "thinking": thoughts}))
             if text := delta.get("content"):
-                told += self._open("text", {"type": "text", "text": ""})
-                told.append(self._delta({"type": "text_delta", "text": text}))
+                payload += self._open("text", {"type": "text", "text": ""})
+                payload.append(self._delta({"type": "text_delta", "text": text}))
             for call in delta.get("tool_calls") or ():
                 function = call.get("function") or {}
                 kind = f"tool {call.get('index', 0)}"
                 block = {"type": "tool_use", "id": call.get("id"), "name": function.get("name"), "input": {}}
-                told += self._open(kind, block)
+                payload += self._open(kind, block)
                 if arguments := function.get("arguments"):
-                    told.append(self._delta({"type": "input_json_delta", "partial_json": arguments}))
+                    payload.append(self._delta({"type": "input_json_delta", "partial_json": arguments}))
             self._reason = choice.get("finish_reason") or self._reason
-        return told
+        return payload
 
     def end(self) -> list[dict[str, Any]]:
         """Return the closing events, with the final token usage."""
-        delta = {"stop_reason": stopped(self._reason), "stop_sequence": None}
+        delta = {"stop_reason": stop_reason(self._reason), "stop_sequence": None}
         return [
             *self._close(),
             {"type": "message_delta", "delta": delta, "usage": usage(self._usage)},
@@ -226,9 +226,9 @@ class MessagesOfChat:
     def _open(self, kind: str, block: dict[str, Any]) -> list[dict[str, Any]]:
         if kind == self._kind:
             return []
-        told = self._close()
+        payload = self._close()
         self._kind, self._block = kind, self._block + 1
-        return [*told, {"type": "content_block_start", "index": self._block, "content_block": block}]
+        return [*payload, {"type": "content_block_start", "index": self._block, "content_block": block}]
 
     def _close(self) -> list[dict[str, Any]]:
         if not self._kind:

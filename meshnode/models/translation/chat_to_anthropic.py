@@ -49,28 +49,28 @@ def to_messages(body: Mapping[str, Any]) -> dict[str, Any]:
             messages[-1]["content"] += blocks  # multiple tool results must share one turn
         elif blocks:
             messages.append({"role": turn, "content": blocks})
-    told = without(body, CHAT_FIELDS)
-    told["model"] = body.get("model")
-    told["max_tokens"] = body.get("max_completion_tokens") or body.get("max_tokens") or MAX_TOKENS
-    told["messages"] = messages
+    payload = without(body, CHAT_FIELDS)
+    payload["model"] = body.get("model")
+    payload["max_tokens"] = body.get("max_completion_tokens") or body.get("max_tokens") or MAX_TOKENS
+    payload["messages"] = messages
     if system:
-        told["system"] = "\n\n".join(system)
+        payload["system"] = "\n\n".join(system)
     for name in ("temperature", "top_p", "stream"):
         if body.get(name) is not None:
-            told[name] = body[name]
-    if told.get("temperature", 0) > 1:
-        told["temperature"] = 1  # Anthropic's maximum
+            payload[name] = body[name]
+    if payload.get("temperature", 0) > 1:
+        payload["temperature"] = 1  # Anthropic's maximum
     if stop := body.get("stop"):
-        told["stop_sequences"] = [stop] if isinstance(stop, str) else stop
+        payload["stop_sequences"] = [stop] if isinstance(stop, str) else stop
     if user := body.get("user"):
-        told["metadata"] = {"user_id": user}
+        payload["metadata"] = {"user_id": user}
     if tools := body.get("tools"):
-        told["tools"] = [_tool(tool) for tool in tools]
+        payload["tools"] = [_tool(tool) for tool in tools]
         if choice := _tool_choice(body):
-            told["tool_choice"] = choice
+            payload["tool_choice"] = choice
     if config := _output_config(body):
-        told["output_config"] = {**config, **(told.get("output_config") or {})}
-    return told
+        payload["output_config"] = {**config, **(payload.get("output_config") or {})}
+    return payload
 
 
 def _blocks(message: Mapping[str, Any]) -> list[dict[str, Any]]:
@@ -108,22 +108,22 @@ def _tool(tool: Mapping[str, Any]) -> dict[str, Any]:
     function = tool.get("function")
     if not isinstance(function, dict):
         return dict(tool)  # a native Anthropic tool
-    told = {"name": function.get("name"), "input_schema": function.get("parameters") or {"type": "object"}}
+    payload = {"name": function.get("name"), "input_schema": function.get("parameters") or {"type": "object"}}
     if function.get("description"):
-        told["description"] = function["description"]
-    return told
+        payload["description"] = function["description"]
+    return payload
 
 
 def _tool_choice(body: Mapping[str, Any]) -> dict[str, Any] | None:
     choice = body.get("tool_choice")
-    told: dict[str, Any] | None = None
+    payload: dict[str, Any] | None = None
     if isinstance(choice, str):
-        told = {"type": _CHOICES.get(choice, "auto")}
+        payload = {"type": _CHOICES.get(choice, "auto")}
     elif isinstance(choice, dict):
-        told = {"type": "tool", "name": (choice.get("function") or {}).get("name")}
-    if body.get("parallel_tool_calls") is False and (told or {}).get("type") != "none":
-        told = {**(told or {"type": "auto"}), "disable_parallel_tool_use": True}
-    return told
+        payload = {"type": "tool", "name": (choice.get("function") or {}).get("name")}
+    if body.get("parallel_tool_calls") is False and (payload or {}).get("type") != "none":
+        payload = {**(payload or {"type": "auto"}), "disable_parallel_tool_use": True}
+    return payload
 
 
 def _output_config(body: Mapping[str, Any]) -> dict[str, Any]:
@@ -136,9 +136,9 @@ def _output_config(body: Mapping[str, Any]) -> dict[str, Any]:
     return config
 
 
-def to_chat(said: Mapping[str, Any]) -> dict[str, Any]:
+def to_chat(response: Mapping[str, Any]) -> dict[str, Any]:
     """Convert a Messages response to a chat completion."""
-    blocks = said.get("content") or []
+    blocks = response.get("content") or []
     message: dict[str, Any] = {"role": "assistant", "content": None}
     if texts := [block.get("text", "") for block in blocks if block.get("type") == "text"]:
         message["content"] = "".join(texts)
@@ -146,14 +146,19 @@ def to_chat(said: Mapping[str, Any]) -> dict[str, Any]:
         message["reasoning_content"] = "".join(thoughts)
     if calls := [block for block in blocks if block.get("type") == "tool_use"]:
         message["tool_calls"] = [tool_call(block["id"], block["name"], block.get("input") or {}) for block in calls]
-    choice = {"index": 0, "message": message, "finish_reason": finished(said.get("stop_reason")), "logprobs": None}
+    choice = {
+        "index": 0,
+        "message": message,
+        "finish_reason": finish_reason(response.get("stop_reason")),
+        "logprobs": None,
+    }
     return {
-        "id": said.get("id"),
+        "id": response.get("id"),
         "object": "chat.completion",
         "created": int(time.time()),
-        "model": said.get("model"),
+        "model": response.get("model"),
         "choices": [choice],
-        "usage": usage(said.get("usage") or {}),
+        "usage": usage(response.get("usage") or {}),
     }
 
 
@@ -163,16 +168,16 @@ def tool_call(identity: str, name: str, arguments: Any) -> dict[str, Any]:
     return {"id": identity, "type": "function", "function": {"name": name, "arguments": text}}
 
 
-def finished(reason: Any) -> str:
+def finish_reason(reason: Any) -> str:
     """Convert a Messages `stop_reason` to a chat `finish_reason`."""
     return _FINISHED.get(str(reason), "stop")
 
 
-def usage(told: Mapping[str, Any]) -> dict[str, Any]:
+def usage(payload: Mapping[str, Any]) -> dict[str, Any]:
     """Convert usage to the chat format, where prompt tokens include cached tokens."""
-    cached = told.get("cache_read_input_tokens") or 0
-    prompt = (told.get("input_tokens") or 0) + cached + (told.get("cache_creation_input_tokens") or 0)
-    completion = told.get("output_tokens") or 0
+    cached = payload.get("cache_read_input_tokens") or 0
+    prompt = (payload.get("input_tokens") or 0) + cached + (payload.get("cache_creation_input_tokens") or 0)
+    completion = payload.get("output_tokens") or 0
     return {
         "prompt_tokens": prompt,
         "completion_tokens": completion,
@@ -208,8 +213,10 @@ class ChatOfMessages:
             case "content_block_delta":
                 return self._delta(event.get("index", 0), event.get("delta") or {})
             case "message_delta":
-                self._usage |= {name: told for name, told in (event.get("usage") or {}).items() if told is not None}
-                return [self._chunk({}, finished((event.get("delta") or {}).get("stop_reason")))]
+                self._usage |= {
+                    name: payload for name, payload in (event.get("usage") or {}).items() if payload is not None
+                }
+                return [self._chunk({}, finish_reason((event.get("delta") or {}).get("stop_reason")))]
             case "message_stop":
                 return [{**self._head, "choices": [], "usage": usage(self._usage)}]
             case "error":

@@ -50,16 +50,16 @@ def to_gemini(body: Mapping[str, Any]) -> dict[str, Any]:
             contents[-1]["parts"] += parts
         elif parts:
             contents.append({"role": turn, "parts": parts})
-    told = {**without(body, CHAT_FIELDS), "contents": contents}
+    payload = {**without(body, CHAT_FIELDS), "contents": contents}
     if system:
-        told["systemInstruction"] = {"parts": [{"text": "\n\n".join(system)}]}
+        payload["systemInstruction"] = {"parts": [{"text": "\n\n".join(system)}]}
     if config := _config(body):
-        told["generationConfig"] = {**config, **(told.get("generationConfig") or {})}
+        payload["generationConfig"] = {**config, **(payload.get("generationConfig") or {})}
     if tools := body.get("tools"):
-        told["tools"] = [{"functionDeclarations": [_tool(tool) for tool in tools]}]
+        payload["tools"] = [{"functionDeclarations": [_tool(tool) for tool in tools]}]
         if (choice := body.get("tool_choice")) is not None:
-            told["toolConfig"] = {"functionCallingConfig": _choice(choice)}
-    return told
+            payload["toolConfig"] = {"functionCallingConfig": _choice(choice)}
+    return payload
 
 
 def _parts(message: Mapping[str, Any], names: dict[str, str]) -> list[dict[str, Any]]:
@@ -120,10 +120,10 @@ def _tool(tool: Mapping[str, Any]) -> dict[str, Any]:
     function = tool.get("function")
     if not isinstance(function, dict):
         raise InvalidInput("tools: this model only accepts function tools")
-    told = {"name": function.get("name"), "description": function.get("description") or ""}
+    payload = {"name": function.get("name"), "description": function.get("description") or ""}
     if function.get("parameters"):
-        told["parametersJsonSchema"] = function["parameters"]
-    return told
+        payload["parametersJsonSchema"] = function["parameters"]
+    return payload
 
 
 def _choice(choice: Any) -> dict[str, Any]:
@@ -132,29 +132,29 @@ def _choice(choice: Any) -> dict[str, Any]:
     return {"mode": _MODES.get(str(choice), "AUTO")}
 
 
-def to_chat(said: Mapping[str, Any], model: str) -> dict[str, Any]:
+def to_chat(response: Mapping[str, Any], model: str) -> dict[str, Any]:
     """Convert a generateContent response to a chat completion."""
     choices = []
-    for at, candidate in enumerate(said.get("candidates") or ()):
+    for at, candidate in enumerate(response.get("candidates") or ()):
         message = {"role": "assistant", "content": None, **_message(candidate, 0)}
         choices.append({"index": at, "message": message, "finish_reason": _finished(candidate), "logprobs": None})
     if not choices:  # the prompt was blocked
         message = {"role": "assistant", "content": None}
         choices = [{"index": 0, "message": message, "finish_reason": "content_filter", "logprobs": None}]
-    head = {"id": said.get("responseId") or _identity(), "object": "chat.completion", "created": int(time.time())}
-    return {**head, "model": model, "choices": choices, "usage": usage(said.get("usageMetadata") or {})}
+    head = {"id": response.get("responseId") or _identity(), "object": "chat.completion", "created": int(time.time())}
+    return {**head, "model": model, "choices": choices, "usage": usage(response.get("usageMetadata") or {})}
 
 
-def usage(told: Mapping[str, Any]) -> dict[str, Any]:
+def usage(payload: Mapping[str, Any]) -> dict[str, Any]:
     """Convert usage to the chat format. Reasoning counts as completion tokens; missing counters are 0."""
-    prompt = told.get("promptTokenCount") or 0
-    thoughts = told.get("thoughtsTokenCount") or 0
-    completion = (told.get("candidatesTokenCount") or 0) + thoughts
+    prompt = payload.get("promptTokenCount") or 0
+    thoughts = payload.get("thoughtsTokenCount") or 0
+    completion = (payload.get("candidatesTokenCount") or 0) + thoughts
     return {
         "prompt_tokens": prompt,
         "completion_tokens": completion,
         "total_tokens": prompt + completion,
-        "prompt_tokens_details": {"cached_tokens": told.get("cachedContentTokenCount") or 0},
+        "prompt_tokens_details": {"cached_tokens": payload.get("cachedContentTokenCount") or 0},
         "completion_tokens_details": {"reasoning_tokens": thoughts},
     }
 
@@ -162,20 +162,20 @@ def usage(told: Mapping[str, Any]) -> dict[str, Any]:
 def _message(candidate: Mapping[str, Any], calls_before: int) -> dict[str, Any]:
     """Convert a candidate to chat message fields, omitting absent ones."""
     parts = (candidate.get("content") or {}).get("parts") or ()
-    said: dict[str, Any] = {}
+    response: dict[str, Any] = {}
     calls: list[dict[str, Any]] = []
     for part in parts:
         if (text := part.get("text")) is not None:
             name = "reasoning_content" if part.get("thought") else "content"
-            said[name] = said.get(name, "") + text
+            response[name] = response.get(name, "") + text
         elif called := part.get("functionCall"):
             call = tool_call(called.get("id") or _identity(), called.get("name"), called.get("args") or {})
             if signature := part.get("thoughtSignature"):
                 call["extra_content"] = {"google": {"thought_signature": signature}}
             calls.append({"index": calls_before + len(calls), **call})
     if calls:
-        said["tool_calls"] = calls
-    return said
+        response["tool_calls"] = calls
+    return response
 
 
 def _finished(candidate: Mapping[str, Any]) -> str | None:
@@ -217,8 +217,8 @@ class ChatOfGemini:
             finished = finished or reason is not None
             choice = {"index": candidate.get("index", at), "delta": delta, "finish_reason": reason}
             chunks.append({**self._head, "choices": [choice]})
-        if finished and (told := event.get("usageMetadata")):
-            chunks.append({**self._head, "choices": [], "usage": usage(told)})
+        if finished and (payload := event.get("usageMetadata")):
+            chunks.append({**self._head, "choices": [], "usage": usage(payload)})
         return chunks
 
     def end(self) -> list[dict[str, Any]]:
@@ -229,17 +229,17 @@ class ChatOfGemini:
 def to_embeddings(body: Mapping[str, Any], model: str) -> dict[str, Any]:
     """Convert an embeddings request to a batchEmbedContents request."""
     texts = body.get("input")
-    several = [texts] if isinstance(texts, str) else texts
-    if not isinstance(several, list) or not several or not all(isinstance(text, str) for text in several):
+    inputs = [texts] if isinstance(texts, str) else texts
+    if not isinstance(inputs, list) or not inputs or not all(isinstance(text, str) for text in inputs):
         raise InvalidInput("input: must be a string or a non-empty list of strings for this model")
     options = {"outputDimensionality": body["dimensions"]} if body.get("dimensions") else {}
     common = {"model": f"models/{model}", **options}
-    return {"requests": [{**common, "content": {"parts": [{"text": text}]}} for text in several]}
+    return {"requests": [{**common, "content": {"parts": [{"text": text}]}} for text in inputs]}
 
 
-def from_embeddings(said: Mapping[str, Any], model: str, encoding: Any) -> dict[str, Any]:
+def from_embeddings(response: Mapping[str, Any], model: str, encoding: Any) -> dict[str, Any]:
     """Convert Gemini embeddings to OpenAI's format, base64-encoded if requested."""
-    vectors = [one.get("values") or [] for one in said.get("embeddings") or ()]
+    vectors = [one.get("values") or [] for one in response.get("embeddings") or ()]
     data = [
         {"object": "embedding", "index": at, "embedding": _packed(one) if encoding == "base64" else one}
         for at, one in enumerate(vectors)

@@ -36,27 +36,27 @@ def to_chat(body: Mapping[str, Any]) -> dict[str, Any]:
             _add(messages, item)
     else:
         raise InvalidInput("input: must be a string or a list of items")
-    told = {**without(body, _KNOWN), "model": body.get("model"), "messages": messages}
+    payload = {**without(body, _KNOWN), "model": body.get("model"), "messages": messages}
     for name in ("temperature", "top_p", "stream", "parallel_tool_calls", "user"):
         if body.get(name) is not None:
-            told[name] = body[name]
+            payload[name] = body[name]
     if body.get("stream"):
-        told["stream_options"] = {"include_usage": True}
+        payload["stream_options"] = {"include_usage": True}
     if limit := body.get("max_output_tokens"):
-        told["max_completion_tokens"] = limit
+        payload["max_completion_tokens"] = limit
     if effort := (body.get("reasoning") or {}).get("effort"):
-        told["reasoning_effort"] = effort
+        payload["reasoning_effort"] = effort
     if tools := body.get("tools"):
-        told["tools"] = [_tool(tool) for tool in tools]
+        payload["tools"] = [_tool(tool) for tool in tools]
         if (choice := body.get("tool_choice")) is not None:
             named = isinstance(choice, dict)
-            told["tool_choice"] = {"type": "function", "function": {"name": choice.get("name")}} if named else choice
+            payload["tool_choice"] = {"type": "function", "function": {"name": choice.get("name")}} if named else choice
     wanted = (body.get("text") or {}).get("format") or {}
     if wanted.get("type") == "json_schema":
-        told["response_format"] = {"type": "json_schema", "json_schema": without(wanted, ["type"])}
+        payload["response_format"] = {"type": "json_schema", "json_schema": without(wanted, ["type"])}
     elif wanted.get("type") == "json_object":
-        told["response_format"] = {"type": "json_object"}
-    return told
+        payload["response_format"] = {"type": "json_object"}
+    return payload
 
 
 def _add(messages: list[dict[str, Any]], item: Mapping[str, Any]) -> None:
@@ -100,9 +100,9 @@ def _tool(tool: Mapping[str, Any]) -> dict[str, Any]:
     return {"type": "function", "function": without(tool, ["type"])}
 
 
-def from_chat(said: Mapping[str, Any]) -> dict[str, Any]:
+def from_chat(chat: Mapping[str, Any]) -> dict[str, Any]:
     """Convert a chat completion to a Responses API response."""
-    choice = (said.get("choices") or [{}])[0]
+    choice = (chat.get("choices") or [{}])[0]
     message = choice.get("message") or {}
     output: list[dict[str, Any]] = []
     if text := message.get("content"):
@@ -110,7 +110,7 @@ def from_chat(said: Mapping[str, Any]) -> dict[str, Any]:
     for call in message.get("tool_calls") or ():
         function = call.get("function") or {}
         output.append(_call(_identity("fc"), call.get("id"), function.get("name"), function.get("arguments") or ""))
-    return _response(_identity("resp"), said, output, choice.get("finish_reason"), said.get("usage"))
+    return _response(_identity("resp"), chat, output, choice.get("finish_reason"), chat.get("usage"))
 
 
 def _message(identity: str, text: str, status: str = "completed") -> dict[str, Any]:
@@ -134,15 +134,15 @@ def _call(identity: str, call_id: Any, name: Any, arguments: str, status: str = 
 
 
 def _response(
-    identity: str, said: Mapping[str, Any], output: list[dict[str, Any]], reason: Any, usage: Any, status: str = ""
+    identity: str, chat: Mapping[str, Any], output: list[dict[str, Any]], reason: Any, usage: Any, status: str = ""
 ) -> dict[str, Any]:
     cut = {"length": "max_output_tokens", "content_filter": "content_filter"}.get(str(reason))
     return {
         "id": identity,
         "object": "response",
-        "created_at": said.get("created") or int(time.time()),
+        "created_at": chat.get("created") or int(time.time()),
         "status": status or ("incomplete" if cut else "completed"),
-        "model": said.get("model"),
+        "model": chat.get("model"),
         "output": output,
         "error": None,
         "incomplete_details": {"reason": cut} if cut else None,
@@ -157,10 +157,10 @@ def _response(
     }
 
 
-def _usage(told: Mapping[str, Any]) -> dict[str, Any]:
-    prompt, completion = told.get("prompt_tokens") or 0, told.get("completion_tokens") or 0
-    cached = (told.get("prompt_tokens_details") or {}).get("cached_tokens") or 0
-    thoughts = (told.get("completion_tokens_details") or {}).get("reasoning_tokens") or 0
+def _usage(payload: Mapping[str, Any]) -> dict[str, Any]:
+    prompt, completion = payload.get("prompt_tokens") or 0, payload.get("completion_tokens") or 0
+    cached = (payload.get("prompt_tokens_details") or {}).get("cached_tokens") or 0
+    thoughts = (payload.get("completion_tokens_details") or {}).get("reasoning_tokens") or 0
     return {
         "input_tokens": prompt,
         "input_tokens_details": {"cached_tokens": cached, "cache_write_tokens": 0},
@@ -180,10 +180,10 @@ class ResponsesOfChat:
     def __init__(self) -> None:
         self._id = _identity("resp")
         self._count = 0
-        self._said: Mapping[str, Any] = {}
+        self._metadata: Mapping[str, Any] = {}
         self._output: list[dict[str, Any]] = []  # output items for the final response
         self._open = ""  # "text" or "tool 0"; empty: no item is open
-        self._grown = ""  # text or arguments of the open item
+        self._buffer = ""  # text or arguments of the open item
         self._reason: Any = None
         self._usage: Any = None
 
@@ -192,62 +192,62 @@ class ResponsesOfChat:
         if error := event.get("error"):
             message = str(error.get("message") if isinstance(error, dict) else error)
             return [self._event("error", code="server_error", message=message, param=None)]
-        told: list[dict[str, Any]] = []
-        if not self._said:
-            self._said = {"created": event.get("created") or int(time.time()), "model": event.get("model")}
-            begun = _response(self._id, self._said, [], None, None, "in_progress")
-            told += [self._event(f"response.{kind}", response=begun) for kind in ("created", "in_progress")]
+        payload: list[dict[str, Any]] = []
+        if not self._metadata:
+            self._metadata = {"created": event.get("created") or int(time.time()), "model": event.get("model")}
+            begun = _response(self._id, self._metadata, [], None, None, "in_progress")
+            payload += [self._event(f"response.{kind}", response=begun) for kind in ("created", "in_progress")]
         self._usage = event.get("usage") or self._usage
         for choice in event.get("choices") or ():
             delta = choice.get("delta") or {}
             if text := delta.get("content"):
-                told += self._begin("text", _message(_identity("msg"), "", "in_progress"))
-                told.append(self._grow("response.output_text.delta", text, content_index=0, logprobs=[]))
+                payload += self._begin("text", _message(_identity("msg"), "", "in_progress"))
+                payload.append(self._grow("response.output_text.delta", text, content_index=0, logprobs=[]))
             for call in delta.get("tool_calls") or ():
                 function = call.get("function") or {}
                 item = _call(_identity("fc"), call.get("id"), function.get("name"), "", "in_progress")
-                told += self._begin(f"tool {call.get('index', 0)}", item)
+                payload += self._begin(f"tool {call.get('index', 0)}", item)
                 if arguments := function.get("arguments"):
-                    told.append(self._grow("response.function_call_arguments.delta", arguments))
+                    payload.append(self._grow("response.function_call_arguments.delta", arguments))
             self._reason = choice.get("finish_reason") or self._reason
-        return told
+        return payload
 
     def end(self) -> list[dict[str, Any]]:
         """Return the events that complete the open item and the response."""
-        told = self._finish()
-        whole = _response(self._id, self._said, self._output, self._reason, self._usage)
-        return [*told, self._event(f"response.{whole['status']}", response=whole)]
+        payload = self._finish()
+        whole = _response(self._id, self._metadata, self._output, self._reason, self._usage)
+        return [*payload, self._event(f"response.{whole['status']}", response=whole)]
 
     def _begin(self, kind: str, item: dict[str, Any]) -> list[dict[str, Any]]:
         if kind == self._open:
             return []
-        told = self._finish()
-        self._open, self._grown = kind, ""
+        payload = self._finish()
+        self._open, self._buffer = kind, ""
         self._output.append(item)
-        told.append(self._event("response.output_item.added", output_index=self._at, item=item))
+        payload.append(self._event("response.output_item.added", output_index=self._at, item=item))
         if kind == "text":
-            told.append(self._within("response.content_part.added", content_index=0, part=_text("")))
-        return told
+            payload.append(self._within("response.content_part.added", content_index=0, part=_text("")))
+        return payload
 
     def _grow(self, kind: str, delta: str, **fields: Any) -> dict[str, Any]:
-        self._grown += delta
+        self._buffer += delta
         return self._within(kind, delta=delta, **fields)
 
     def _finish(self) -> list[dict[str, Any]]:
         if not self._open:
             return []
-        item, text = self._output[-1], self._grown
+        item, text = self._output[-1], self._buffer
         if self._open == "text":
             done = _message(item["id"], text)
-            told = [
+            payload = [
                 self._within("response.output_text.done", content_index=0, text=text, logprobs=[]),
                 self._within("response.content_part.done", content_index=0, part=_text(text)),
             ]
         else:
             done = _call(item["id"], item["call_id"], item["name"], text)
-            told = [self._within("response.function_call_arguments.done", name=item["name"], arguments=text)]
+            payload = [self._within("response.function_call_arguments.done", name=item["name"], arguments=text)]
         self._output[-1], self._open = done, ""
-        return [*told, self._event("response.output_item.done", output_index=self._at, item=done)]
+        return [*payload, self._event("response.output_item.done", output_index=self._at, item=done)]
 
     @property
     def _at(self) -> int:

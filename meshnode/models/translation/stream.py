@@ -8,7 +8,7 @@ from typing import Any, Protocol
 import msgspec
 
 from meshnode.core.decode_errors import UNDECODABLE
-from meshnode.core.sse import DONE, Events, data_of
+from meshnode.core.sse import DONE, SseParser, data_of
 from meshnode.errors import RemoteError
 from meshnode.models.json_bodies import encode
 from meshnode.models.request_types import Pieces, Usage
@@ -26,13 +26,13 @@ class Translator(Protocol):
         ...
 
 
-class Translated:
+class TranslatedStream:
     """A stream whose events pass through a translator. last: an optional terminator to append."""
 
     def __init__(self, source: Pieces, translator: Translator, *, last: bytes = b"") -> None:
         self._source = source
         self._translator = translator
-        self._events = Events()
+        self._events = SseParser()
         self._last = last
         self._ended = False
 
@@ -57,26 +57,26 @@ class Translated:
                 if not piece:
                     raise
                 return piece
-            if told := b"".join([self._told(event) for event in self._events.feed(piece)]):
-                return told
+            if translated := b"".join([self._translate(event) for event in self._events.feed(piece)]):
+                return translated
 
     async def aclose(self) -> None:
         """Close the source."""
         await self._source.aclose()
 
-    def _told(self, event: bytes) -> bytes:
+    def _translate(self, event: bytes) -> bytes:
         data = data_of(event)
         if not data or data == DONE:
             return b""
         try:
-            said = msgspec.json.decode(data)
+            payload = msgspec.json.decode(data)
         except UNDECODABLE:
             raise RemoteError("the model server streamed invalid JSON", code="bad_answer") from None
-        return b"".join(map(event_of, self._translator.take(said))) if isinstance(said, dict) else b""
+        return b"".join(map(event_of, self._translator.take(payload))) if isinstance(payload, dict) else b""
 
 
-def event_of(said: Mapping[str, Any]) -> bytes:
+def event_of(payload: Mapping[str, Any]) -> bytes:
     """Encode a server-sent event, named after its `type` field if it has one."""
-    name = said.get("type")
+    name = payload.get("type")
     head = f"event: {name}\n".encode() if name is not None else b""
-    return head + b"data: " + encode(said) + b"\n\n"
+    return head + b"data: " + encode(payload) + b"\n\n"

@@ -12,11 +12,11 @@ LOST = "cache.lost"
 GROW_S = 600.0  # window for measuring misses
 SHRINK_S = 6 * 3600.0  # how long the cache must stay half empty
 GROWTH = 1.5
-WORTH = 0.05  # minimum fraction lost to evictions before growing
-LEAST_S = 10.0  # minimum model time lost per window before growing
+MIN_LOST_FRACTION = 0.05  # minimum fraction lost to evictions before growing
+MIN_LOST_S = 10.0  # minimum model time lost per window before growing
 
 
-class Cache:
+class CacheSizeController:
     """The cache size controller.
 
     Facts: cumulative model seconds `SAVED` and `MISSED`, bytes `HELD`, and the recent fraction `LOST` to evictions.
@@ -43,7 +43,7 @@ class Cache:
                 figure=LOST,
                 was=facts.get(LOST, 0.0),
                 expected=0.0,
-                worst=WORTH,
+                worst=MIN_LOST_FRACTION,
                 measure_s=GROW_S,
             )
         if self._began is None or not 0 <= now_s - self._began[0] <= 2 * GROW_S or saved < self._began[1]:
@@ -52,7 +52,7 @@ class Cache:
             return None
         more, lost = saved - self._began[1], missed - self._began[2]
         self._began = (now_s, saved, missed)
-        if lost < LEAST_S or lost < WORTH * (more + lost):
+        if lost < MIN_LOST_S or lost < MIN_LOST_FRACTION * (more + lost):
             return None
         share = lost / (more + lost)
         return Proposal(

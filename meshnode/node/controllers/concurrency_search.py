@@ -24,9 +24,9 @@ from meshnode.errors import ConfigError
 
 STEP = 1.25  # from level to level
 THROUGHPUT = 3.0  # exponent of throughput relative to latency
-CALLS = 10  # minimum sample count
-SURE = 0.04  # maximum relative standard error
-PLENTY = 500.0  # sample count that always suffices
+MIN_SAMPLES = 10  # minimum sample count
+MAX_RELATIVE_ERROR = 0.04  # maximum relative standard error
+ENOUGH_SAMPLES = 500.0  # sample count that always suffices
 GAIN = 0.03  # minimum improvement for a step
 CHANGED = 0.25
 HALF_LIFE_S = 600.0
@@ -81,7 +81,11 @@ class _Pace:
 
     @property
     def is_known(self) -> bool:
-        return self.calls >= CALLS and self.took > 0 and (self.calls >= PLENTY or self.error <= SURE)
+        return (
+            self.calls >= MIN_SAMPLES
+            and self.took > 0
+            and (self.calls >= ENOUGH_SAMPLES or self.error <= MAX_RELATIVE_ERROR)
+        )
 
 
 @dataclass
@@ -104,7 +108,7 @@ class _Level:
         return float(0.5 ** (max(now_s - self.seen_s, 0.0) / HALF_LIFE_S))
 
 
-class Concurrency:
+class ConcurrencySearch:
     """Searches concurrency between `least` and `most`. Raises ConfigError for invalid bounds."""
 
     def __init__(self, *, least: int = 1, most: int = 1024) -> None:
@@ -115,13 +119,13 @@ class Concurrency:
         self._levels: dict[int, _Level] = {}
         self._stepped_s = -math.inf
 
-    def answered(self, at_once: float, took_s: float, size: float, now_s: float) -> None:
+    def answered(self, concurrent: float, took_s: float, size: float, now_s: float) -> None:
         """Record a completed call with its concurrency (including itself) and size (tokens, or 1 if unknown)."""
-        if not (at_once >= 1 and took_s > 0 and size > 0 and math.isfinite(took_s + size)):
+        if not (concurrent >= 1 and took_s > 0 and size > 0 and math.isfinite(took_s + size)):
             return
         if now_s - took_s < self._stepped_s:
             return  # the limit changed while it ran
-        level = self._levels.setdefault(_level_of(at_once), _Level(seen_s=now_s))
+        level = self._levels.setdefault(_level_of(concurrent), _Level(seen_s=now_s))
         if now_s - level.seen_s > HALF_LIFE_S / 10:
             level.settle(now_s)
         level.seen_s = max(now_s, level.seen_s)
@@ -149,7 +153,7 @@ class Concurrency:
                 known[near] = pace
         best = max(known, key=lambda level: _power(known, level))
         if best != at and _power(known, best) > _power(known, at) + GAIN and self._is_allowed(best):
-            return Step(allowed, _calls_of(best), _told(known, at, best))
+            return Step(allowed, _calls_of(best), _explain(known, at, best))
         if waiting and at - 1 not in known and self._is_allowed(at - 1):
             return Step(
                 allowed, _calls_of(at - 1), "lower concurrency may reduce latency at the same throughput", is_trial=True
@@ -164,10 +168,10 @@ class Concurrency:
         return level >= 0 and self.least <= _calls_of(level) <= self.most
 
 
-def _level_of(at_once: float) -> int:
+def _level_of(concurrent: float) -> int:
     """Return the level nearest to a concurrency."""
-    above = bisect_left(_CALLS_OF, at_once)
-    return min((above - 1, above), key=lambda level: (abs(_calls_of(level) - at_once), level))
+    above = bisect_left(_CALLS_OF, concurrent)
+    return min((above - 1, above), key=lambda level: (abs(_calls_of(level) - concurrent), level))
 
 
 def _calls_of(level: int) -> int:
@@ -189,7 +193,7 @@ def _power(known: dict[int, _Pace], level: int) -> float:
     return THROUGHPUT * math.log(_calls_of(level)) - (THROUGHPUT + 1) * math.log(known[level].mean)
 
 
-def _told(known: dict[int, _Pace], before: int, after: int) -> str:
+def _explain(known: dict[int, _Pace], before: int, after: int) -> str:
     times = known[after].mean / known[before].mean
     through = _calls_of(after) / _calls_of(before) / times
     return (

@@ -22,8 +22,8 @@ from meshnode.core.host.private_files import private_opener
 from meshnode.node.controllers.proposals import Value
 
 FILE = "decisions.jsonl"
-KEPT = 500
-LINES = 4 * KEPT  # compaction threshold
+MAX_DECISIONS = 500
+MAX_LINES = 4 * MAX_DECISIONS  # compaction threshold
 
 #: advised: not applied. measured: applied and being measured. kept: confirmed. undone: reverted. past: expired advice.
 State: TypeAlias = Literal["advised", "measured", "kept", "undone", "past"]
@@ -64,14 +64,14 @@ _encode = msgspec.json.Encoder().encode
 _decode = msgspec.json.Decoder(Decision).decode
 
 
-class Book:
+class DecisionLog:
     """The decision log, stored in `folder`, or in memory if that is None or unwritable.
 
     The optional callback receives each new or updated decision.
     """
 
-    def __init__(self, folder: Path | None, tell: Callable[[Decision], None] | None = None) -> None:
-        self._tell = tell
+    def __init__(self, folder: Path | None, on_change: Callable[[Decision], None] | None = None) -> None:
+        self._on_change = on_change
         self._path = None if folder is None else folder / FILE
         self._decisions: dict[int, Decision] = {}
         self._failed_writes = failed_writes.current()
@@ -97,11 +97,11 @@ class Book:
 
     def write(self, decision: Decision) -> None:
         """Store a new or updated decision."""
-        if self._tell is not None:
-            self._tell(decision)
+        if self._on_change is not None:
+            self._on_change(decision)
         self.counts[decision.kind, decision.state] += 1
         self._decisions[decision.number] = decision
-        while len(self._decisions) > KEPT:
+        while len(self._decisions) > MAX_DECISIONS:
             del self._decisions[next(iter(self._decisions))]
         self._save(decision)
 
@@ -110,8 +110,8 @@ class Book:
         if self._path is None:
             return
         try:
-            if decision is None or self._lines >= LINES or self._unwritten:
-                self._write_anew(self._path)
+            if decision is None or self._lines >= MAX_LINES or self._unwritten:
+                self._rewrite(self._path)
             else:
                 with open(self._path, "ab", opener=private_opener) as file:
                     file.write(_encode(decision) + b"\n")
@@ -138,10 +138,10 @@ class Book:
                 continue
             self._decisions[decision.number] = decision
         self._lines = len(lines)
-        for number in sorted(self._decisions)[:-KEPT]:
+        for number in sorted(self._decisions)[:-MAX_DECISIONS]:
             del self._decisions[number]
         self._decisions = dict(sorted(self._decisions.items()))
 
-    def _write_anew(self, path: Path) -> None:
+    def _rewrite(self, path: Path) -> None:
         write_atomic(path, b"".join(_encode(one) + b"\n" for one in self._decisions.values()), durable=False)
         self._lines = len(self._decisions)

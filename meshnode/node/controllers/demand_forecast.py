@@ -15,16 +15,16 @@ import msgspec
 BIN_S = 900
 DAY = 86_400 // BIN_S
 WEEK = 7 * DAY
-NEW = 0.4  # weight of the latest day or week in a pattern
-OFF = 0.3  # weight of the latest bin in a pattern's offset
-LASTS = 0.97  # offset decay per bin
-FADES = 0.5  # decay of the last value's weight per bin ahead
-JUDGED = 0.01  # error smoothing, over about a day
-PROVED = 20  # bins that a forecast must be scored on before it is used
+PATTERN_WEIGHT = 0.4  # weight of the latest day or week in a pattern
+OFFSET_WEIGHT = 0.3  # weight of the latest bin in a pattern's offset
+OFFSET_DECAY = 0.97  # offset decay per bin
+LAST_VALUE_DECAY = 0.5  # decay of the last value's weight per bin ahead
+ERROR_WEIGHT = 0.01  # error smoothing, over about a day
+MIN_SCORED_BINS = 20  # bins that a forecast must be scored on before it is used
 UNKNOWN = -1.0
 
 
-class Learned(msgspec.Struct):
+class ForecastState(msgspec.Struct):
     """The persisted state of the forecast. Values are logarithms.
 
     day, week: the patterns. off: their recent offsets. errors, tried: per forecast. last, at: the latest bin's value
@@ -47,12 +47,12 @@ class Learned(msgspec.Struct):
         return lengths == (DAY, WEEK, 2, 3, 3)
 
 
-class Demand:
+class DemandForecast:
     """Forecasts the number of concurrent tasks."""
 
-    def __init__(self, learned: Learned | None = None) -> None:
+    def __init__(self, learned: ForecastState | None = None) -> None:
         fits = learned is not None and learned.fits
-        self.learned = learned if fits and learned else _nothing()
+        self.learned = learned if fits and learned else _initial_state()
         self._bin = -1
         self._sum = self._highest = 0.0
         self._count = 0
@@ -61,7 +61,7 @@ class Demand:
     def is_trusted(self) -> bool:
         """Whether a pattern has predicted better than the last value."""
         simply, *patterns = zip(self.learned.errors, self.learned.tried, strict=True)
-        return any(tried >= PROVED and error < simply[0] for error, tried in patterns)
+        return any(tried >= MIN_SCORED_BINS and error < simply[0] for error, tried in patterns)
 
     def observe(self, tasks: float, now_s: float) -> None:
         """Record the current task count. A backward clock jump restarts the bin."""
@@ -80,7 +80,7 @@ class Demand:
         for which, forecast in enumerate(self._forecasts(number)):
             if forecast is not None:
                 known.tried[which] += 1
-                weight = max(JUDGED, 1 / known.tried[which])
+                weight = max(ERROR_WEIGHT, 1 / known.tried[which])
                 known.errors[which] += weight * (abs(value - forecast) - known.errors[which])
         passed = max(1, number - known.at)
         for which, pattern in enumerate((known.day, known.week)):
@@ -89,10 +89,10 @@ class Demand:
                 pattern[at] = value
                 continue
             off = value - pattern[at]
-            known.off[which] = OFF * off + (1 - OFF) * known.off[which] * LASTS**passed
-            pattern[at] += NEW * off
+            known.off[which] = OFFSET_WEIGHT * off + (1 - OFFSET_WEIGHT) * known.off[which] * OFFSET_DECAY**passed
+            pattern[at] += PATTERN_WEIGHT * off
         if mean > 0:
-            known.spread += JUDGED * (highest / mean - known.spread)
+            known.spread += ERROR_WEIGHT * (highest / mean - known.spread)
         known.last, known.at = value, number
 
     def ahead(self, at_s: float) -> float:
@@ -100,11 +100,11 @@ class Demand:
         known, number = self.learned, int(at_s // BIN_S)
         total = weights = 0.0
         for which, forecast in enumerate(self._forecasts(number)):
-            if forecast is None or known.tried[which] < PROVED:
+            if forecast is None or known.tried[which] < MIN_SCORED_BINS:
                 continue
             weight = 1 / (known.errors[which] + 1e-3) ** 2
             if which == 0:
-                weight *= FADES ** max(0, number - known.at - 1)
+                weight *= LAST_VALUE_DECAY ** max(0, number - known.at - 1)
             total, weights = total + weight * forecast, weights + weight
         return math.expm1(total / weights if weights else max(0.0, known.last))
 
@@ -115,7 +115,7 @@ class Demand:
     def _forecasts(self, number: int) -> tuple[float | None, float | None, float | None]:
         """Return the last-value, daily and weekly forecasts; None where unknown."""
         known = self.learned
-        left = LASTS ** min(10_000, max(1, number - known.at))
+        left = OFFSET_DECAY ** min(10_000, max(1, number - known.at))
         day, week = known.day[number % DAY], known.week[number % WEEK]
         return (
             None if known.last == UNKNOWN else known.last,
@@ -124,5 +124,5 @@ class Demand:
         )
 
 
-def _nothing() -> Learned:
-    return Learned([UNKNOWN] * DAY, [UNKNOWN] * WEEK, [0.0, 0.0], [0.0, 0.0, 0.0], [0, 0, 0])
+def _initial_state() -> ForecastState:
+    return ForecastState([UNKNOWN] * DAY, [UNKNOWN] * WEEK, [0.0, 0.0], [0.0, 0.0, 0.0], [0, 0, 0])

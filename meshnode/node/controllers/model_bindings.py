@@ -9,12 +9,12 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from meshnode.core.runtime.task_supervisor import Supervisor
-from meshnode.models.model_groups import FIRST, Chooser
-from meshnode.node.controllers.concurrency_limit import Limits
+from meshnode.models.model_groups import MIN_SAMPLES, ModelGroup
+from meshnode.node.controllers.concurrency_limit import ConcurrencyController
 from meshnode.node.controllers.concurrency_limit import fact as of_endpoint
-from meshnode.node.controllers.model_choice import Choice, fact, spent
-from meshnode.node.controllers.model_quality import Quality
-from meshnode.node.controllers.parameters import Knob
+from meshnode.node.controllers.model_choice import ModelChoiceController, fact, spent
+from meshnode.node.controllers.model_quality import QualityMonitor
+from meshnode.node.controllers.parameters import TunableParameter
 from meshnode.node.controllers.proposals import Value
 from meshnode.node.controllers.service import Controllers
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from meshnode.models.service import Models
 
 
-class Offered:
+class ModelBindings:
     """Keeps model parameters in sync with reloads and supplies their statistics."""
 
     def __init__(
@@ -34,9 +34,9 @@ class Offered:
         self._models = models
         self._metrics = metrics
         self._supervisor = supervisor
-        self._known: dict[str, Endpoint | Chooser] = {}
+        self._known: dict[str, Endpoint | ModelGroup] = {}
         self._answered: dict[str, tuple[float, int]] = {}
-        self._quality: dict[str, tuple[Quality, asyncio.Task[None]]] = {}
+        self._quality: dict[str, tuple[QualityMonitor, asyncio.Task[None]]] = {}
 
     def __call__(self) -> Mapping[str, float]:
         """Return the current statistics."""
@@ -48,17 +48,17 @@ class Offered:
             if name not in self._known:
                 self._known[name] = endpoint
                 self._attach(name, endpoint)
-            if isinstance(endpoint, Chooser):
+            if isinstance(endpoint, ModelGroup):
                 facts |= self._of_chooser(endpoint)
             else:
                 facts |= self._of_endpoint(name, endpoint)
         return facts
 
-    def _attach(self, name: str, endpoint: Endpoint | Chooser) -> None:
-        if isinstance(endpoint, Chooser):
+    def _attach(self, name: str, endpoint: Endpoint | ModelGroup) -> None:
+        if isinstance(endpoint, ModelGroup):
             self._attach_chooser(name, endpoint)
             return
-        limits = Limits(name)
+        limits = ConcurrencyController(name)
         endpoint.on_answered = lambda at_once, took_s, size: limits.answered(at_once, took_s, size, time.time())
 
         def write(value: Value) -> None:
@@ -67,33 +67,38 @@ class Offered:
 
         fixed = endpoint.settings.parallel
         read = partial(getattr, endpoint, "parallel")
-        knob = Knob(name=f"limits {name}", kind="limits", fixed=fixed, read=read, write=write, most=4 * fixed)
-        self._controllers.engine.attach(knob, limits)
+        parameter = TunableParameter(
+            name=f"limits {name}", kind="limits", fixed=fixed, read=read, write=write, most=4 * fixed
+        )
+        self._controllers.engine.attach(parameter, limits)
 
-    def _attach_chooser(self, name: str, chooser: Chooser) -> None:
+    def _attach_chooser(self, name: str, chooser: ModelGroup) -> None:
         settings, engine = chooser.settings, self._controllers.engine
-        knob_name = f"models {name}"
+        parameter_name = f"models {name}"
 
         def write(value: Value) -> None:
             assert isinstance(value, str)
             chooser.preferred = value
 
-        def look() -> None:
+        def evaluate() -> None:
             """Evaluate on each call, so that a slow model loses traffic before the next periodic step."""
-            engine.look(knob_name, self._of_chooser(chooser), time.time())
+            engine.evaluate(parameter_name, self._of_chooser(chooser), time.time())
 
-        knob = Knob(
-            name=knob_name,
+        parameter = TunableParameter(
+            name=parameter_name,
             kind="models",
             fixed=settings.any_of[0],
             read=partial(getattr, chooser, "preferred"),
             write=write,
             choices=settings.any_of,
         )
-        engine.attach(knob, Choice(name, settings.any_of, floor=settings.floor, second_usd=settings.second_usd))
-        chooser.on_call = look
+        engine.attach(
+            parameter,
+            ModelChoiceController(name, settings.any_of, floor=settings.floor, second_usd=settings.second_usd),
+        )
+        chooser.on_call = evaluate
 
-    def _of_chooser(self, chooser: Chooser) -> dict[str, float]:
+    def _of_chooser(self, chooser: ModelGroup) -> dict[str, float]:
         mode = self._controllers.engine.mode_of("models").mode
         chooser.tries = mode == "act"
         name, now = chooser.name, time.monotonic()
@@ -102,7 +107,7 @@ class Offered:
         quality = self._quality.get(name)
         facts = {}
         for model, seen in chooser.seen.items():
-            if seen.calls >= FIRST or model == chooser.preferred:
+            if seen.calls >= MIN_SAMPLES or model == chooser.preferred:
                 facts[fact(name, model, "took")] = seen.took(now)
                 facts[fact(name, model, "usd")] = seen.usd
                 facts[fact(name, model, "failed")] = seen.failed
@@ -112,11 +117,11 @@ class Offered:
         facts[spent(name)] = preferred.usd + preferred.took(now) * chooser.settings.second_usd
         return facts
 
-    def _examine(self, chooser: Chooser, wanted: bool) -> None:
+    def _examine(self, chooser: ModelGroup, wanted: bool) -> None:
         """Start or stop quality checks, which cost money."""
         if wanted:
-            quality = Quality(chooser, self._metrics)
-            keeping = self._supervisor.start(f"examples of {chooser.name}", quality.keep)
+            quality = QualityMonitor(chooser, self._metrics)
+            keeping = self._supervisor.start(f"examples of {chooser.name}", quality.run)
             self._quality[chooser.name] = quality, keeping
         else:
             self._quality.pop(chooser.name)[1].cancel()
@@ -132,6 +137,6 @@ class Offered:
     def _forget(self, name: str) -> None:
         endpoint = self._known.pop(name)
         self._answered.pop(name, None)
-        self._controllers.engine.detach(f"{'models' if isinstance(endpoint, Chooser) else 'limits'} {name}")
+        self._controllers.engine.detach(f"{'models' if isinstance(endpoint, ModelGroup) else 'limits'} {name}")
         if (quality := self._quality.pop(name, None)) is not None:
             quality[1].cancel()

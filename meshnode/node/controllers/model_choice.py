@@ -13,7 +13,7 @@ from meshnode.core.text.money import dollars
 from meshnode.node.controllers.proposals import Facts, Hold, Proposal, Value
 
 GAIN = 0.15  # minimum improvement for a switch
-MOSTLY = 0.6  # a higher failure rate makes a model unusable
+MAX_FAILURE_RATE = 0.6  # a higher failure rate makes a model unusable
 MEASURE_S = 5.0
 
 
@@ -30,7 +30,7 @@ def spent(name: str) -> str:
     return f"models.{name}.spent"
 
 
-class Choice:
+class ModelChoiceController:
     """The controller of one model group. floor: the minimum quality, if any. second_usd: the price of a second."""
 
     def __init__(self, name: str, models: Sequence[str], *, floor: float | None, second_usd: float) -> None:
@@ -43,23 +43,23 @@ class Choice:
         """See `Controller`."""
         del now_s
         known = {model: facts.get(fact(self._name, model, "quality")) for model in self._models}
-        able = [model for model in self._models if self._is_good(known[model])]
-        if not able:
-            told = ", ".join(f"{model} {'?' if share is None else f'{share:.2f}'}" for model, share in known.items())
-            return Hold(f"no model is known to reach the floor of {self._floor:g}: {told}")
-        prices = {model: price for model in able if (price := self._price(facts, model)) is not None}
+        eligible = [model for model in self._models if self._is_good(known[model])]
+        if not eligible:
+            scores = ", ".join(f"{model} {'?' if share is None else f'{share:.2f}'}" for model, share in known.items())
+            return Hold(f"no model is known to reach the floor of {self._floor:g}: {scores}")
+        prices = {model: price for model in eligible if (price := self._price(facts, model)) is not None}
         if not prices:
             return None  # no traffic
         best = min(prices, key=lambda model: prices[model])
         if prices[best] == math.inf:
             return None  # no change would help
-        if best == value or (value in able and (value not in prices or prices[best] > (1 - GAIN) * prices[value])):
+        if best == value or (value in eligible and (value not in prices or prices[best] > (1 - GAIN) * prices[value])):
             return None
         assert isinstance(value, str)
         was = self._price(facts, value)
         return Proposal(
             after=best,
-            reason=f"{self._told(facts, best)}; {self._told(facts, value)}",
+            reason=f"{self._summary(facts, best)}; {self._summary(facts, value)}",
             figure=spent(self._name),
             was=prices[best] if was in (None, math.inf) else was,
             expected=prices[best],
@@ -75,11 +75,11 @@ class Choice:
         if took_s is None:
             return None
         failed = facts.get(fact(self._name, model, "failed"), 0.0)
-        if failed > MOSTLY:
+        if failed > MAX_FAILURE_RATE:
             return math.inf
         return (facts.get(fact(self._name, model, "usd"), 0.0) + took_s * self._second_usd) / (1 - failed)
 
-    def _told(self, facts: Facts, model: str) -> str:
+    def _summary(self, facts: Facts, model: str) -> str:
         parts = []
         if (took_s := facts.get(fact(self._name, model, "took"))) is not None:
             parts.append(f"takes {took_s:.2g} s")

@@ -19,12 +19,12 @@ from meshnode.errors import MeshError
 from meshnode.evaluation.datasets import read_examples
 from meshnode.evaluation.metrics import Metric, find, score
 from meshnode.models import python_api
-from meshnode.models.model_groups import Chooser
+from meshnode.models.model_groups import ModelGroup
 from meshnode.models.request_types import Answer, Call, Origin
 
-ENOUGH = 20
-ASK_S = 600.0
-HURRY_S = 0.2  # between the first ones
+SAMPLE_SIZE = 20
+CHECK_INTERVAL_S = 600.0
+WARMUP_INTERVAL_S = 0.2  # between the first ones
 MOST_EXAMPLES = 1000  # of a file; the rest is not looked at
 #: Example fields that may hold the prompt, in order of preference.
 QUESTIONS = ("messages", "question", "prompt", "input", "text")
@@ -36,20 +36,20 @@ def _read(path: str) -> list[dict[str, Any]]:
     return list(islice(read_examples(path), MOST_EXAMPLES))
 
 
-class Quality:
+class QualityMonitor:
     """Scores the models of one group. own: the app's metrics."""
 
-    def __init__(self, chooser: Chooser, own: Mapping[str, Metric]) -> None:
+    def __init__(self, chooser: ModelGroup, own: Mapping[str, Metric]) -> None:
         self._chooser = chooser
         self._own = own
-        self._scores = {model: deque[float](maxlen=ENOUGH) for model in chooser.settings.any_of}
+        self._scores = {model: deque[float](maxlen=SAMPLE_SIZE) for model in chooser.settings.any_of}
 
     def of(self, model: str) -> float | None:
         """Return a model's mean recent score, or None if there are too few samples."""
         scores = self._scores[model]
-        return sum(scores) / len(scores) if len(scores) == ENOUGH else None
+        return sum(scores) / len(scores) if len(scores) == SAMPLE_SIZE else None
 
-    async def keep(self) -> None:
+    async def run(self) -> None:
         """Run quality checks until cancelled. Logs an error and returns if the examples are unusable."""
         settings = self._chooser.settings
         try:
@@ -62,23 +62,23 @@ class Quality:
                 error=str(error),
             )
             return
-        await asyncio.gather(*(self._keep(model, metric, cycle(examples)) for model in settings.any_of))
+        await asyncio.gather(*(self._check_model(model, metric, cycle(examples)) for model in settings.any_of))
 
-    async def _keep(self, model: str, metric: Metric, examples: Iterator[dict[str, Any]]) -> None:
+    async def _check_model(self, model: str, metric: Metric, examples: Iterator[dict[str, Any]]) -> None:
         for example in examples:
             try:
-                said = await python_api.chat(self._ask, model, _question(example), temperature=0.0, reuse=False)
-                answered = await asyncio.to_thread(score, metric, example, {"answer": said.text})
+                response = await python_api.chat(self._request, model, _question(example), temperature=0.0, reuse=False)
+                answered = await asyncio.to_thread(score, metric, example, {"answer": response.text})
             except MeshError:
-                await asyncio.sleep(HURRY_S * 10)  # an outage says nothing about quality
+                await asyncio.sleep(WARMUP_INTERVAL_S * 10)  # an outage says nothing about quality
                 continue
             except Exception as error:
                 log.warning("failed to score an example", model=self._chooser.name, error=repr(error))
                 answered = 0.0
             self._scores[model].append(answered)
-            await asyncio.sleep(HURRY_S if len(self._scores[model]) < ENOUGH else ASK_S)
+            await asyncio.sleep(WARMUP_INTERVAL_S if len(self._scores[model]) < SAMPLE_SIZE else CHECK_INTERVAL_S)
 
-    async def _ask(self, call: Call) -> Answer:
+    async def _request(self, call: Call) -> Answer:
         origin = Origin(program=f"examples of {self._chooser.name}")
         return await self._chooser.ask_one(call.model, msgspec.structs.replace(call, origin=origin))
 

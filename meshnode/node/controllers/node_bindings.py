@@ -8,13 +8,13 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING
 
 from meshnode.core.runtime.task_supervisor import Supervisor
-from meshnode.node.controllers.cache_size import HELD, LOST, MISSED, SAVED, Cache
-from meshnode.node.controllers.model_bindings import Offered
-from meshnode.node.controllers.parameters import Knob
+from meshnode.node.controllers.cache_size import HELD, LOST, MISSED, SAVED, CacheSizeController
+from meshnode.node.controllers.model_bindings import ModelBindings
+from meshnode.node.controllers.parameters import TunableParameter
 from meshnode.node.controllers.proposals import Value
 from meshnode.node.controllers.service import Controllers
-from meshnode.node.controllers.worker_count import BUSY, PACE, THREADS, WAITING, Workers
-from meshnode.node.task_service import Work
+from meshnode.node.controllers.worker_count import BUSY, PACE, THREADS, WAITING, WorkerCountController
+from meshnode.node.task_service import TaskService
 
 if TYPE_CHECKING:
     from meshnode.evaluation.metrics import Metric
@@ -23,12 +23,12 @@ if TYPE_CHECKING:
     from meshnode.models.service import Models
 
 
-def turn_workers(controllers: Controllers, work: Work, threads: int) -> None:
+def tune_workers(controllers: Controllers, work: TaskService, threads: int) -> None:
     """Tune the number of worker processes, up to one per core. threads: slots per worker."""
-    controllers.gather(_Worked(controllers, work, threads))
+    controllers.gather(_PoolStats(controllers, work, threads))
 
 
-def turn_cache(controllers: Controllers, cache: LmCache | None) -> None:
+def tune_cache(controllers: Controllers, cache: LmCache | None) -> None:
     """Tune the local cache size, from a quarter to four times the configured size."""
     store = None if cache is None else cache.store
     if store is None:
@@ -39,7 +39,7 @@ def turn_cache(controllers: Controllers, cache: LmCache | None) -> None:
         store.resize(value)
 
     fixed = store.max_bytes
-    knob = Knob(
+    parameter = TunableParameter(
         name="cache",
         kind="cache",
         fixed=fixed,
@@ -48,11 +48,11 @@ def turn_cache(controllers: Controllers, cache: LmCache | None) -> None:
         least=max(1, fixed // 4),
         most=4 * fixed,
     )
-    controllers.gather(_Cached(store))
-    controllers.engine.attach(knob, Cache())
+    controllers.gather(_CacheStats(store))
+    controllers.engine.attach(parameter, CacheSizeController())
 
 
-def turn_models(
+def tune_models(
     controllers: Controllers, models: Models, metrics: Mapping[str, Metric], supervisor: Supervisor
 ) -> None:
     """Tune each endpoint's concurrency and each group's preferred model.
@@ -61,19 +61,19 @@ def turn_models(
     """
     offered: Callable[[], Mapping[str, float]] | None = None
 
-    def look() -> Mapping[str, float]:
+    def collect() -> Mapping[str, float]:
         nonlocal offered
         if offered is None:
             if not models.own:
                 return {}  # most nodes offer none, now and later
-            offered = Offered(controllers, models, metrics, supervisor)
+            offered = ModelBindings(controllers, models, metrics, supervisor)
         return offered()
 
-    look()
-    controllers.gather(look)
+    collect()
+    controllers.gather(collect)
 
 
-class _Cached:
+class _CacheStats:
     """Supplies cache statistics, including the recent fraction lost to evictions."""
 
     def __init__(self, store: Store) -> None:
@@ -88,13 +88,13 @@ class _Cached:
         return {**facts, LOST: (missed - before[1]) / again} if again > 0 else facts
 
 
-class _Worked:
+class _PoolStats:
     """Supplies pool statistics, including throughput while saturated.
 
     The pool may start late, when the first app is pushed.
     """
 
-    def __init__(self, controllers: Controllers, work: Work, threads: int) -> None:
+    def __init__(self, controllers: Controllers, work: TaskService, threads: int) -> None:
         self._controllers = controllers
         self._work = work
         self._threads = threads
@@ -112,7 +112,7 @@ class _Worked:
             assert isinstance(value, int)
             work.resize(value)
 
-        knob = Knob(
+        parameter = TunableParameter(
             name="workers",
             kind="workers",
             fixed=work.workers,
@@ -120,7 +120,7 @@ class _Worked:
             write=write,
             most=max(work.workers, os.cpu_count() or 1),
         )
-        self._controllers.engine.attach(knob, Workers(self._controllers.demand))
+        self._controllers.engine.attach(parameter, WorkerCountController(self._controllers.demand))
         self._attached = True
 
     def __call__(self) -> Mapping[str, float]:

@@ -21,18 +21,18 @@ from meshnode.errors import InvalidInput, MeshError
 from meshnode.mesh import Member
 from meshnode.mesh import Request as Question
 from meshnode.node.controllers.engine import plain
-from meshnode.node.controllers.service import Advice, Advised, Allow, Turn
-from meshnode.server.node_protocol import Served
+from meshnode.node.controllers.service import Advice, Allow, GetAdvice, ResolveDecision
+from meshnode.server.node_protocol import ServedNode
 from meshnode.server.request_body import read_body
-from meshnode.server.responses import answer
+from meshnode.server.responses import json_response
 
 MAX_BODY_BYTES = 4096
-ASK_S = 5.0
+REQUEST_TIMEOUT_S = 5.0
 
 R = TypeVar("R")
 
 
-class Wanted(msgspec.Struct, forbid_unknown_fields=True):
+class AdviceAction(msgspec.Struct, forbid_unknown_fields=True):
     """The body of POST /advice: one of undo, take and allow."""
 
     undo: str | None = None
@@ -47,7 +47,7 @@ class Wanted(msgspec.Struct, forbid_unknown_fields=True):
 class AdviceRoutes:
     """The endpoints of one node."""
 
-    def __init__(self, node: Served) -> None:
+    def __init__(self, node: ServedNode) -> None:
         self._node = node
 
     def routes(self) -> list[Route]:
@@ -56,30 +56,30 @@ class AdviceRoutes:
 
     async def listed(self, _: Request) -> Response:
         """List the advice of all live nodes that have controllers."""
-        return answer([_described(member, advice) for member, advice in await self._advised()])
+        return json_response([_described(member, advice) for member, advice in await self._advised()])
 
     async def change(self, request: Request) -> Response:
         """Apply an action, and respond with the updated decision or the nodes that were configured."""
         try:
-            wanted = msgspec.json.decode(await read_body(request, MAX_BODY_BYTES), type=Wanted)
+            wanted = msgspec.json.decode(await read_body(request, MAX_BODY_BYTES), type=AdviceAction)
         except UNDECODABLE as error:
             raise InvalidInput(f"body: {error}") from None
         if wanted.allow is not None:
-            return answer({"nodes": await self._allow(wanted.allow, wanted)})
+            return json_response({"nodes": await self._allow(wanted.allow, wanted)})
         if (decision := wanted.undo or wanted.take) is None:
             raise InvalidInput("say what to do: undo, take or allow")
         member, number = await self._found(decision)
-        turn = Turn("undo" if wanted.undo is not None else "take", number)
-        done = await self._node.mesh.request(member.node_id, turn, timeout_s=ASK_S)
-        return answer({"node": member.name, **plain([done])[0]})
+        turn = ResolveDecision("undo" if wanted.undo is not None else "take", number)
+        done = await self._node.mesh.request(member.node_id, turn, timeout_s=REQUEST_TIMEOUT_S)
+        return json_response({"node": member.name, **plain([done])[0]})
 
-    async def _allow(self, kind: str, wanted: Wanted) -> list[str]:
+    async def _allow(self, kind: str, wanted: AdviceAction) -> list[str]:
         given = {name: getattr(wanted, name) for name in ("mode", "min", "max")}
         values = {name: value for name, value in given.items() if value is not msgspec.UNSET}
         members = [member for member in self._living() if wanted.node in (None, member.name, member.node_id)]
         if not members:
             raise InvalidInput(f"no living node is called {wanted.node!r}")
-        done = await self._asked(members, Allow(kind, values))
+        done = await self._fan_out(members, Allow(kind, values))
         if not done:
             raise InvalidInput("none of these nodes has controllers: they are clients, or of an older release")
         return [member.name for member, _ in done]
@@ -97,20 +97,22 @@ class AdviceRoutes:
         if not found:
             raise InvalidInput(f"there is no decision {decision}; see `meshnode advice`")
         if len(found) > 1:
-            told = ", ".join(f"{member.name if not name else member.node_id}:{number}" for member in found)
-            raise InvalidInput(f"{len(found)} nodes have a decision {decision}; write which: {told}")
+            candidates = ", ".join(f"{member.name if not name else member.node_id}:{number}" for member in found)
+            raise InvalidInput(f"{len(found)} nodes have a decision {decision}; write which: {candidates}")
         return found[0], number
 
     async def _advised(self) -> list[tuple[Member, Advice]]:
-        return await self._asked(self._living(), Advised())
+        return await self._fan_out(self._living(), GetAdvice())
 
     def _living(self) -> list[Member]:
         return [member for member in self._node.members() if member.state == "alive" and member.role == "node"]
 
-    async def _asked(self, members: list[Member], question: Question[R]) -> list[tuple[Member, R]]:
+    async def _fan_out(self, members: list[Member], question: Question[R]) -> list[tuple[Member, R]]:
         """Send a request to members and return the successful responses. Re-raises InvalidInput."""
-        asked = (self._node.mesh.request(member.node_id, question, timeout_s=ASK_S) for member in members)
-        answers = await asyncio.gather(*asked, return_exceptions=True)
+        requests = (
+            self._node.mesh.request(member.node_id, question, timeout_s=REQUEST_TIMEOUT_S) for member in members
+        )
+        answers = await asyncio.gather(*requests, return_exceptions=True)
         for one in answers:
             if isinstance(one, InvalidInput) or (isinstance(one, BaseException) and not isinstance(one, MeshError)):
                 raise one

@@ -12,19 +12,19 @@ import msgspec
 import structlog
 
 from channels.transport import ChannelName
-from meshnode.core.config.controllers import checked, kind_of, read
+from meshnode.core.config.controllers import kind_of, parse_controller_section, read
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.host import failed_writes
 from meshnode.core.host.atomic_files import write_atomic
 from meshnode.errors import ConfigError, InvalidInput
 from meshnode.mesh import Caller, Mesh, Request
-from meshnode.node.controllers.decision_log import Book, Decision
-from meshnode.node.controllers.demand_forecast import Demand, Learned
-from meshnode.node.controllers.engine import Engine
+from meshnode.node.controllers.decision_log import Decision, DecisionLog
+from meshnode.node.controllers.demand_forecast import DemandForecast, ForecastState
+from meshnode.node.controllers.engine import TuningEngine
 
-LOOK_S = 5.0
-KEEP_S = 900.0
-TOLD = 50  # decisions included in a report
+STEP_INTERVAL_S = 5.0
+SAVE_INTERVAL_S = 900.0
+REPORTED_DECISIONS = 50  # decisions included in a report
 DEMAND_FILE = "demand.json"
 
 log = structlog.get_logger("meshnode.controllers")
@@ -37,7 +37,7 @@ class Advice(msgspec.Struct, frozen=True):
     decisions: list[Decision]
 
 
-class Advised(Request[Advice], array_like=True, frozen=True):
+class GetAdvice(Request[Advice], array_like=True, frozen=True):
     """Request for a node's advice and decisions."""
 
     command: ClassVar[str] = "mesh.controllers.advised"
@@ -45,7 +45,7 @@ class Advised(Request[Advice], array_like=True, frozen=True):
     reply: ClassVar[Any] = Advice
 
 
-class Turn(Request[Decision], array_like=True, frozen=True):
+class ResolveDecision(Request[Decision], array_like=True, frozen=True):
     """Request to undo a decision or apply advice. Fails with InvalidInput."""
 
     command: ClassVar[str] = "mesh.controllers.turn"
@@ -77,12 +77,12 @@ class Controllers:
         self._folder = folder
         self._failed_writes = failed_writes.current()
         self._sources: list[Callable[[], Mapping[str, float]]] = []
-        self._kept_at = time.monotonic()
-        self.book = Book(folder, _log)
-        self.engine = Engine(self.book, read(settings))
-        self.demand = Demand(self._learned())
-        mesh.serve(Advised, lambda _, __: self.advice())
-        mesh.serve(Turn, self._turn)
+        self._saved_at = time.monotonic()
+        self.decisions = DecisionLog(folder, _log)
+        self.engine = TuningEngine(self.decisions, read(settings))
+        self.demand = DemandForecast(self._learned())
+        mesh.serve(GetAdvice, lambda _, __: self.advice())
+        mesh.serve(ResolveDecision, self._turn)
         mesh.serve(Allow, self._allow)
 
     def gather(self, source: Callable[[], Mapping[str, float]]) -> None:
@@ -96,56 +96,56 @@ class Controllers:
     async def run(self) -> None:
         """Step the engine periodically until cancelled."""
         while True:
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(STEP_INTERVAL_S)
             self.engine.step(self.facts(), time.time())
-            if time.monotonic() - self._kept_at > KEEP_S:
-                self.keep()
+            if time.monotonic() - self._saved_at > SAVE_INTERVAL_S:
+                self.save()
 
     def advice(self) -> Advice:
         """Return this node's parameters and recent decisions."""
-        return Advice(self.engine.describe(), list(self.book)[:TOLD])
+        return Advice(self.engine.describe(), list(self.decisions)[:REPORTED_DECISIONS])
 
     def health(self) -> dict[str, Any]:
         """Return decision counts since startup, by kind and state."""
         decisions: dict[str, dict[str, int]] = {}
-        for (kind, state), count in self.book.counts.items():
+        for (kind, state), count in self.decisions.counts.items():
             decisions.setdefault(kind, {})[state] = count
         return {"status": "ok", "decisions": decisions}
 
-    def keep(self) -> None:
+    def save(self) -> None:
         """Persist the demand forecast."""
-        self._kept_at = time.monotonic()
+        self._saved_at = time.monotonic()
         if self._folder is None or not self.demand.learned.at:
             return
         try:
             write_atomic(self._folder / DEMAND_FILE, msgspec.json.encode(self.demand.learned), durable=False)
         except OSError as error:
-            self._failed_writes.report(self, "the demand pattern", error, self.keep)
+            self._failed_writes.report(self, "the demand pattern", error, self.save)
         else:
             self._failed_writes.clear(self)
 
-    def _learned(self) -> Learned | None:
+    def _learned(self) -> ForecastState | None:
         if self._folder is None:
             return None
         try:
-            return msgspec.json.decode((self._folder / DEMAND_FILE).read_bytes(), type=Learned)
+            return msgspec.json.decode((self._folder / DEMAND_FILE).read_bytes(), type=ForecastState)
         except FileNotFoundError:
             return None
         except (OSError, *UNDECODABLE) as error:
             log.warning("cannot read the demand forecast; starting over", file=DEMAND_FILE, error=str(error))
             return None
 
-    def _turn(self, asked: Turn, _: Caller) -> Decision:
+    def _turn(self, request: ResolveDecision, _: Caller) -> Decision:
         now_s = time.time()
-        if asked.what == "undo":
-            return self.engine.undo(asked.number, now_s)
-        return self.engine.take(asked.number, now_s)
+        if request.what == "undo":
+            return self.engine.undo(request.number, now_s)
+        return self.engine.take(request.number, now_s)
 
-    def _allow(self, asked: Allow, _: Caller) -> bool:
+    def _allow(self, request: Allow, _: Caller) -> bool:
         try:
-            kind = kind_of(asked.kind)
+            kind = kind_of(request.kind)
             before = msgspec.structs.asdict(self.engine.mode_of(kind))
-            self.engine.set(kind, checked(kind, {**before, **asked.values}), time.time())
+            self.engine.set(kind, parse_controller_section(kind, {**before, **request.values}), time.time())
         except ConfigError as error:
             raise InvalidInput(str(error)) from None
         return True

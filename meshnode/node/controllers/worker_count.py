@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 
-from meshnode.node.controllers.demand_forecast import BIN_S, Demand
+from meshnode.node.controllers.demand_forecast import BIN_S, DemandForecast
 from meshnode.node.controllers.proposals import Facts, Hold, Proposal, Value
 
 LEAD_S = BIN_S
@@ -20,15 +20,15 @@ USEFUL = 0.2  # fraction of the expected gain that a new worker must deliver
 THREADS, BUSY, WAITING, PACE = "workers.threads", "workers.busy", "workers.waiting", "workers.pace"
 
 
-class Workers:
+class WorkerCountController:
     """The worker count controller.
 
     Facts: slots per worker (`THREADS`), running plus queued tasks (`BUSY`), queued tasks (`WAITING`), and tasks per
     second while saturated (`PACE`).
     """
 
-    def __init__(self, demand: Demand | None = None) -> None:
-        self.demand = demand or Demand()
+    def __init__(self, demand: DemandForecast | None = None) -> None:
+        self.demand = demand or DemandForecast()
         self._most_needed: list[tuple[float, int]] = []  # of the last QUIET_S: (when, workers), falling
         self._since = 0.0
         self._full_since: float | None = None

@@ -25,7 +25,7 @@ from consensus.selection.scores import Reveal
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.host.atomic_files import sync_folder, write_atomic
 from meshnode.core.host.private_files import private_opener
-from meshnode.optimisation.demos.round_spec import Task
+from meshnode.optimisation.demos.round_spec import RoundSpec
 
 KEPT_ROUNDS = 32
 
@@ -41,12 +41,12 @@ class _Ballot(msgspec.Struct, array_like=True, frozen=True):
 
 
 class _Saved(msgspec.Struct, frozen=True):
-    task: Task
+    task: RoundSpec
     until_s: float  # Unix time
 
 
 @dataclass
-class Signed:
+class SignedMessages:
     """The signed messages recovered for a round."""
 
     ballots: list[Persist] = field(default_factory=list)
@@ -60,15 +60,15 @@ _submission_decoder = msgspec.json.Decoder(Submit)
 _reveal_decoder = msgspec.json.Decoder(Reveal)
 
 
-class Kept:
+class SignedMessageLog:
     """The write-ahead log of this node's signed messages in one round. Without a path, nothing is persisted."""
 
     def __init__(self, path: Path | None) -> None:
         self._path = path
 
-    def read(self) -> Signed:
+    def read(self) -> SignedMessages:
         """Read all records. A torn last line was never sent, so it is truncated."""
-        found = Signed()
+        found = SignedMessages()
         if self._path is None or not self._path.exists():
             return found
         data = self._path.read_bytes()
@@ -104,17 +104,17 @@ class Kept:
         _append(self._path, msgspec.json.encode(line) + b"\n")
 
 
-class Journal:
+class RoundJournal:
     """The rounds this node takes part in, on disk under `folder`; without one, nothing outlives the process."""
 
     def __init__(self, folder: Path | None) -> None:
         self._folder = folder
 
-    def kept(self, round_id: str) -> Kept:
+    def signed_log(self, round_id: str) -> SignedMessageLog:
         """Return a round's log of signed messages."""
-        return Kept(None if self._folder is None else self._folder / f"{round_id}.signed")
+        return SignedMessageLog(None if self._folder is None else self._folder / f"{round_id}.signed")
 
-    def begin(self, task: Task) -> None:
+    def begin(self, task: RoundSpec) -> None:
         """Record participation in a round and prune old rounds."""
         if self._folder is None:
             return
@@ -130,9 +130,9 @@ class Journal:
         if self._folder is not None:
             (self._folder / f"{round_id}.task").unlink(missing_ok=True)
 
-    def unfinished(self) -> list[Task]:
+    def unfinished(self) -> list[RoundSpec]:
         """The rounds that a restart interrupted, with the time they have left."""
-        found: list[Task] = []
+        found: list[RoundSpec] = []
         for path in sorted(self._folder.glob("*.task")) if self._folder is not None else ():
             # A torn file means that the round never started.
             with contextlib.suppress(OSError, *UNDECODABLE):

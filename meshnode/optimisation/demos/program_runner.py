@@ -21,25 +21,25 @@ from meshnode.core.text.json_text import to_common_json
 from meshnode.errors import MeshError, Overloaded
 from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
 from meshnode.mesh import Mesh
-from meshnode.optimisation.demos.provenance import true_to, written
-from meshnode.optimisation.demos.round_spec import BOOTSTRAP, BOOTSTRAPPED, TRACED, Task, split
+from meshnode.optimisation.demos.provenance import consistent_with, encode_demo
+from meshnode.optimisation.demos.round_spec import BOOTSTRAP, BOOTSTRAPPED, TRACED, RoundSpec, split
 from meshnode.optimisation.demos.scoring_contexts import contexts
 from meshnode.optimisation.demos.trace import LABELLED, trace_of
 
-AT_ONCE = 4  # concurrent tasks, unless the node has more slots
+MIN_CONCURRENCY = 4  # concurrent tasks, unless the node has more slots
 BUSY_S = 0.05
 
 
-class Bench:
+class CandidateRunner:
     """Runs the program for one round. `source` and `held_out` index the examples used for demos and for scoring.
 
     advanced: called with (done, total) after each scoring run.
     """
 
-    def __init__(self, mesh: Mesh, task: Task) -> None:
+    def __init__(self, mesh: Mesh, task: RoundSpec) -> None:
         self._mesh = mesh
         self._task = task
-        self._gate = asyncio.Semaphore(max(AT_ONCE, mesh.me.slots))
+        self._gate = asyncio.Semaphore(max(MIN_CONCURRENCY, mesh.me.slots))
         self._base: dict[str, Any] = msgspec.json.decode(task.state) if task.state else {}
         self.examples: list[Mapping[str, Any]] = unpack(task.train)
         self.source, self.held_out = split(self.examples, task.round_id)
@@ -48,17 +48,17 @@ class Bench:
     async def run(self, example: Mapping[str, Any], demos: Sequence[Any]) -> tuple[Mapping[str, Any] | None, float]:
         """The prediction and its score; None and 0.0 if it failed."""
         state = {**self._base, "demos": list(demos)} if demos else self._base
-        reply = await self._ask(example, state, self._task.metric)
+        reply = await self._run_task(example, state, self._task.metric)
         if reply is None or reply.score is None:
             return None, 0.0
         prediction = unpack(reply.prediction)
         return (prediction if isinstance(prediction, Mapping) else None), reply.score
 
-    async def demos(self, indices: Iterable[int], most: int, seed: str, until: float) -> list[tuple[bytes, bytes]]:
+    async def demos(self, indices: Iterable[int], limit: int, seed: str, until: float) -> list[tuple[bytes, bytes]]:
         """Return a limited number of (demo, trace) pairs: successful runs first, then bare examples."""
         order = sorted(indices)
         random.Random(seed).shuffle(order)
-        order = order[: 2 * most]
+        order = order[: 2 * limit]
         good: dict[int, tuple[bytes, bytes]] = {}
         run = self._attempts([self.examples[index] for index in order])
 
@@ -67,7 +67,7 @@ class Bench:
             made = await run(example)
             if made is not None:
                 demo, steps = made
-                good[index] = (written(demo), trace_of(steps))
+                good[index] = (encode_demo(demo), trace_of(steps))
 
         async def all_of_them() -> None:
             if order:
@@ -76,10 +76,10 @@ class Bench:
 
         await _all_until([all_of_them()], until)
         found = [
-            good.get(index) or (written(self.examples[index]), LABELLED)
+            good.get(index) or (encode_demo(self.examples[index]), LABELLED)
             for index in sorted(order, key=lambda i: i not in good)
         ]
-        return [pair for pair in dict.fromkeys(found) if demo_error(pair[0]) is None][:most]
+        return [pair for pair in dict.fromkeys(found) if demo_error(pair[0]) is None][:limit]
 
     async def scores(self, merged: Sequence[Merged], shown: int, until: float) -> tuple[int, ...]:
         """Return each candidate's mean score over the runs that included it, in random groups of `shown`.
@@ -87,25 +87,25 @@ class Bench:
         Failed runs score 0 and unfinished runs are ignored. A candidate scores 0 if it has no runs or contradicts the
         training set.
         """
-        is_true = true_to(self.examples)
-        true = [place for place, one in enumerate(merged) if is_true(one.demo)]
-        demos = {place: msgspec.json.decode(merged[place].demo) for place in true}
+        is_true = consistent_with(self.examples)
+        true = [position for position, one in enumerate(merged) if is_true(one.demo)]
+        demos = {position: msgspec.json.decode(merged[position].demo) for position in true}
         drawn = contexts(len(true), shown, self.held_out, self._task.runs, self._task.round_id)
         plan = [(index, [true[number] for number in numbers]) for index, numbers in drawn]
         sums, counts = [0.0] * len(merged), [0] * len(merged)
         done = 0
 
-        async def one(index: int, places: Sequence[int]) -> None:
+        async def one(index: int, positions: Sequence[int]) -> None:
             nonlocal done
-            _, score = await self.run(self.examples[index], [demos[place] for place in places])
-            for place in places:
-                sums[place] += score
-                counts[place] += 1
+            _, score = await self.run(self.examples[index], [demos[position] for position in positions])
+            for position in positions:
+                sums[position] += score
+                counts[position] += 1
             done += 1
             self.advanced(done, len(plan))
 
         # Block by block, so that a time-out leaves all candidates with about as many runs.
-        await _all_until([one(index, places) for index, places in plan], until)
+        await _all_until([one(index, positions) for index, positions in plan], until)
         return tuple(to_fixed(total / count) if count else 0 for total, count in zip(sums, counts, strict=True))
 
     def _attempts(self, share: Sequence[Mapping[str, Any]]) -> Callable[[Mapping[str, Any]], Any]:
@@ -117,7 +117,7 @@ class Bench:
         async def attempt(example: Mapping[str, Any]) -> tuple[Mapping[str, Any], Sequence[Mapping[str, Any]]] | None:
             nonlocal bootstraps
             if bootstraps is not False:
-                reply = await self._ask(example, {**self._base, BOOTSTRAP: wanted}, None)
+                reply = await self._run_task(example, {**self._base, BOOTSTRAP: wanted}, None)
                 answer = unpack(reply.prediction) if reply is not None else {}
                 if bootstraps is None:
                     bootstraps = isinstance(answer, Mapping) and BOOTSTRAPPED in answer
@@ -133,7 +133,9 @@ class Bench:
 
         return attempt
 
-    async def _ask(self, example: Mapping[str, Any], state: Mapping[str, Any], metric: str | None) -> TaskReply | None:
+    async def _run_task(
+        self, example: Mapping[str, Any], state: Mapping[str, Any], metric: str | None
+    ) -> TaskReply | None:
         """The reply of one of this node's workers; None if the run failed."""
         async with self._gate:  # before anything is encoded: thousands may wait here
             data = to_common_json(state, str) if state else None

@@ -45,7 +45,7 @@ class RoundProgress(Event, array_like=True, frozen=True, kw_only=True):
     reason: str = ""
 
 
-class Board:
+class RoundProgressBoard:
     """Stores and publishes the latest progress of this node's recent rounds."""
 
     def __init__(self, publish: Callable[[RoundProgress], None]) -> None:
@@ -53,17 +53,17 @@ class Board:
         self._rounds: dict[str, RoundProgress] = {}
         self._listeners: list[Callable[[RoundProgress], None]] = []
 
-    def tell(self, told: RoundProgress) -> None:
+    def report(self, progress: RoundProgress) -> None:
         """Publish a round's progress if it changed."""
-        if self._rounds.get(told.round_id) == told:
+        if self._rounds.get(progress.round_id) == progress:
             return
-        self._rounds.pop(told.round_id, None)
-        self._rounds[told.round_id] = told
+        self._rounds.pop(progress.round_id, None)
+        self._rounds[progress.round_id] = progress
         while len(self._rounds) > KEPT_ROUNDS:
             del self._rounds[next(iter(self._rounds))]
-        self._publish(told)
+        self._publish(progress)
         for listener in list(self._listeners):
-            listener(told)
+            listener(progress)
 
     def rounds(self) -> list[RoundProgress]:
         """Return the recent rounds, most recently updated last."""
@@ -75,28 +75,28 @@ class Board:
         return lambda: self._listeners.remove(listener)
 
 
-def describe(told: RoundProgress) -> str:
+def describe(progress: RoundProgress) -> str:
     """Format progress as one human-readable line."""
-    of = f"{told.spoken}/{told.validators}"
-    match told.phase:
+    of = f"{progress.spoken}/{progress.validators}"
+    match progress.phase:
         case "invited":
-            return f"asking for validators: {told.spoken} answered"
+            return f"asking for validators: {progress.spoken} answered"
         case "candidates":
-            return f"candidates: {told.candidates} from {of} validators"
+            return f"candidates: {progress.candidates} from {of} validators"
         case "commitments":
-            return f"scoring {told.candidates} candidates: {told.scored} scored here, {of} validators are done"
+            return f"scoring {progress.candidates} candidates: {progress.scored} scored here, {of} validators are done"
         case "reveals":
-            best = "" if told.best is None else f", best {told.best:.3f}"
+            best = "" if progress.best is None else f", best {progress.best:.3f}"
             return f"scores shown: {of} validators{best}"
         case "vote":
-            return f"voting, iteration {told.iteration}: {told.spoken} of {told.quorum} votes"
+            return f"voting, iteration {progress.iteration}: {progress.spoken} of {progress.quorum} votes"
         case "decided":
-            return f"decided by the mesh: {told.result[:16]}, certificate {told.certificate[:16]}"
+            return f"decided by the mesh: {progress.result[:16]}, certificate {progress.certificate[:16]}"
         case "local":
-            return f"choosing alone: {told.reason}"
-    return f"over: {told.reason}"
+            return f"choosing alone: {progress.reason}"
+    return f"over: {progress.reason}"
 
 
-def plain(told: RoundProgress) -> dict[str, object]:
+def plain(progress: RoundProgress) -> dict[str, object]:
     """Convert progress to a dict for JSON."""
-    return {field: getattr(told, field) for field in told.__struct_fields__}
+    return {field: getattr(progress, field) for field in progress.__struct_fields__}

@@ -15,14 +15,14 @@ import msgspec
 from meshnode.core.text.json_text import to_common_json
 
 
-def written(fields: Mapping[str, Any]) -> bytes:
+def encode_demo(fields: Mapping[str, Any]) -> bytes:
     """Encode demo fields as sorted JSON, converting unsupported types to strings."""
     return to_common_json(fields, str, order="sorted")
 
 
-def true_to(examples: Iterable[Mapping[str, Any]]) -> Callable[[bytes], bool]:
+def consistent_with(examples: Iterable[Mapping[str, Any]]) -> Callable[[bytes], bool]:
     """Return a predicate that checks whether a demo is consistent with these examples."""
-    known = {written(example) for example in examples}
+    known = {encode_demo(example) for example in examples}
     names = {tuple(sorted(msgspec.json.decode(example))) for example in known}
 
     def is_true(demo: bytes) -> bool:
@@ -30,6 +30,6 @@ def true_to(examples: Iterable[Mapping[str, Any]]) -> Callable[[bytes], bool]:
         if all(isinstance(part, dict) for part in fields.values()):
             return True
         found = (wanted for wanted in names if fields.keys() >= set(wanted))
-        return any(written({name: fields[name] for name in wanted}) in known for wanted in found)
+        return any(encode_demo({name: fields[name] for name in wanted}) in known for wanted in found)
 
     return is_true

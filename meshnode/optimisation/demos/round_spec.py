@@ -20,7 +20,7 @@ BOOTSTRAPPED = "mesh.bootstrapped"
 TRACED = "mesh.traced"
 
 
-class Task(msgspec.Struct, frozen=True):
+class RoundSpec(msgspec.Struct, frozen=True):
     """The specification of a round.
 
     train: a packed list of examples.

@@ -34,18 +34,18 @@ def contexts(
     if not candidates or not held_out:
         return
     size = min(shown, candidates)
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     examples = list(held_out)
-    chance.shuffle(examples)
-    places = list(range(candidates))
+    rng.shuffle(examples)
+    indices = list(range(candidates))
     parts = -(-candidates // size)
     most = MAX_SEEN if parts > 1 else 1  # with a single group, all candidates get the same score
     left = max(parts, min(runs, most * len(examples) * parts))
     start = 0
     while left >= parts:
         each = min(EXAMPLES_EACH, len(examples), left // parts)
-        chance.shuffle(places)
-        cut = [*places, *places[: parts * size - candidates]]
+        rng.shuffle(indices)
+        cut = [*indices, *indices[: parts * size - candidates]]
         for step in range(each):
             example = examples[(start + step) % len(examples)]
             yield from ((example, tuple(cut[first : first + size])) for first in range(0, len(cut), size))

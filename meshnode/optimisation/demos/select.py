@@ -30,24 +30,24 @@ from meshnode.evaluation.scheduler.eligible_nodes import can_run, why_none
 from meshnode.evaluation.state_loading import state_as_object
 from meshnode.mesh import Caller, ChannelName, Mesh, Request, State
 from meshnode.optimisation.demos import weights as weighing
-from meshnode.optimisation.demos.journal import Journal
-from meshnode.optimisation.demos.program_runner import Bench
-from meshnode.optimisation.demos.progress import Board, RoundProgress
+from meshnode.optimisation.demos.journal import RoundJournal
+from meshnode.optimisation.demos.program_runner import CandidateRunner
+from meshnode.optimisation.demos.progress import RoundProgress, RoundProgressBoard
 from meshnode.optimisation.demos.result import Selection, of_proof, selection_of
-from meshnode.optimisation.demos.round_spec import Task
+from meshnode.optimisation.demos.round_spec import RoundSpec
 from meshnode.optimisation.demos.scoring_contexts import RUNS
 from meshnode.optimisation.demos.validator import Validator
 from meshnode.optimisation.demos.vote_message import Said
 
 if TYPE_CHECKING:
     from meshnode.evaluation.dataset import Examples
-    from meshnode.optimisation.demos.journal import Kept
+    from meshnode.optimisation.demos.journal import SignedMessageLog
 
-LEAST_VALIDATORS = 4  # the minimum that tolerates one Byzantine validator
-AT_ONCE = 4  # per node
+MIN_VALIDATORS = 4  # the minimum that tolerates one Byzantine validator
+MAX_CONCURRENT_ROUNDS = 4  # per node
 REMEMBERED = 10_000  # rounds; the log has dropped older ones long since
 LOCAL_PART = 0.25  # fraction of the deadline reserved for local selection
-WAY_S = 1.0  # allowed for the round trip when delegating
+ROUND_TRIP_S = 1.0  # allowed for the round trip when delegating
 
 
 class Invited(msgspec.Struct, array_like=True, frozen=True):
@@ -72,7 +72,7 @@ class Begin(Request[bool], array_like=True, frozen=True):
     command: ClassVar[str] = "mesh.demos.begin"
     reply: ClassVar[Any] = bool
 
-    task: Task
+    task: RoundSpec
 
 
 class Told(msgspec.Struct, frozen=True):
@@ -135,20 +135,20 @@ class Demos:
         self._mesh_id = mesh_id
         self._folder = data_dir / "demos" if data_dir is not None else None
         self.make = make or _validator
-        self._board = Board(self._publish)
+        self._board = RoundProgressBoard(self._publish)
         self._validators: dict[str, Validator] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._begun: dict[str, None] = {}  # rounds this process took part in, the newest last
 
     @cached_property
-    def _journal(self) -> Journal:
-        return Journal(self._folder)
+    def _journal(self) -> RoundJournal:
+        return RoundJournal(self._folder)
 
     def serve(self) -> None:
         """Answer invitations and take part in rounds."""
         self._mesh.serve(Invite, self._answer_invite)
         self._mesh.serve(Begin, self._answer_begin)
-        self._mesh.serve(Said, self._hear)
+        self._mesh.serve(Said, self._on_vote)
         self._mesh.serve(Choose, self._answer_choose)
         self._mesh.serve(Recent, lambda _message, _caller: self.rounds())
 
@@ -202,7 +202,7 @@ class Demos:
             raise InvalidInput(wrong)
         if not examples:
             raise InvalidInput("the training set is empty; give at least one example")
-        task = Task(
+        task = RoundSpec(
             secrets.token_hex(16),
             program,
             metric,
@@ -213,44 +213,44 @@ class Demos:
             labelled=labelled,
             runs=runs,
         )
-        told = on_progress or (lambda _: None)
-        stop = self._board.listen(lambda one: told(one) if one.round_id == task.round_id else None)
+        report = on_progress or (lambda _: None)
+        stop = self._board.listen(lambda one: report(one) if one.round_id == task.round_id else None)
         end = asyncio.get_running_loop().time() + deadline_s
         try:
-            return await self._chosen(task, k, weights, end, told)
+            return await self._chosen(task, k, weights, end, report)
         finally:
             stop()
 
     async def _chosen(
-        self, task: Task, k: int, weights: Weights | None, end: float, told: Callable[[RoundProgress], None]
+        self, task: RoundSpec, k: int, weights: Weights | None, end: float, report: Callable[[RoundProgress], None]
     ) -> Selection:
         try:
             if not can_run(self._mesh.me, task.program, {}):
-                return await self._elsewhere(task, k, weights, end, told)
+                return await self._delegate(task, k, weights, end, report)
             async with asyncio.timeout_at(end - LOCAL_PART / (1 - LOCAL_PART) * task.deadline_s):
                 state = await self._decide(task, k, weights)
         except TimeoutError as error:
-            reason = str(error) or f"no decision within {task.deadline_s:.1f} s: {self._where(task)}"
+            reason = str(error) or f"no decision within {task.deadline_s:.1f} s: {self._describe_phase(task)}"
         except MeshError as error:
             reason = str(error)
         else:
             proof = state.proof()
             assert proof is not None, "a decided round has its proof"
             return of_proof(proof)
-        self._board.tell(RoundProgress(round_id=task.round_id, program=task.program, phase="local", reason=reason))
-        return await self._alone(
+        self._board.report(RoundProgress(round_id=task.round_id, program=task.program, phase="local", reason=reason))
+        return await self._select_locally(
             task, Rules(task.program, k, weights or weighing.known(self._weights_in())), end, reason
         )
 
-    async def _elsewhere(
-        self, task: Task, k: int, weights: Weights | None, end: float, told: Callable[[RoundProgress], None]
+    async def _delegate(
+        self, task: RoundSpec, k: int, weights: Weights | None, end: float, report: Callable[[RoundProgress], None]
     ) -> Selection:
         """Delegate to a node that can run the program, with failover. Raises MeshError if all fail."""
         loop = asyncio.get_running_loop()
-        able = [one for one in self._mesh.members() if can_run(one, task.program, {})]
+        eligible = [one for one in self._mesh.members() if can_run(one, task.program, {})]
         failed: MeshError = why_none(self._mesh.members(), task.program, {})
-        for member in sorted(able, key=lambda one: (one.busy - one.slots, one.name)):
-            left_s = end - loop.time() - WAY_S
+        for member in sorted(eligible, key=lambda one: (one.busy - one.slots, one.name)):
+            left_s = end - loop.time() - ROUND_TRIP_S
             if left_s <= 0:
                 break
             wanted = Choose(
@@ -266,9 +266,9 @@ class Demos:
                 task.runs,
             )
             try:
-                async for step in self._mesh.stream(member.node_id, wanted, timeout_s=left_s + WAY_S / 2):
+                async for step in self._mesh.stream(member.node_id, wanted, timeout_s=left_s + ROUND_TRIP_S / 2):
                     if step.progress is not None:
-                        told(step.progress)
+                        report(step.progress)
                     if step.chosen is not None:
                         return step.chosen
             except InvalidInput:
@@ -279,50 +279,50 @@ class Demos:
 
     # A round.
 
-    async def _decide(self, task: Task, k: int, weights: Weights | None) -> RoundState:
+    async def _decide(self, task: RoundSpec, k: int, weights: Weights | None) -> RoundState:
         self._mesh.state.follow()
         validators = await self._invite(task)
         rules = Rules(task.program, k, weights or await weighing.read(self._weights_in(), self._name, task.deadline_s))
         opened = OpenRound(task.round_id, self._mesh_id(), validators, rules)
         await self._mesh.state.propose(opened, timeout_s=task.deadline_s)
         me = self._mesh.me.node_id
-        asked = [
+        requests = [
             self._mesh.request(peer, Begin(task), timeout_s=max(1.0, task.deadline_s / 5))
             for peer in validators
             if peer != me
         ]
         validator, running = self._take_part(task)
-        await asyncio.gather(*asked, return_exceptions=True)
+        await asyncio.gather(*requests, return_exceptions=True)
         await asyncio.wait([running])
         state = validator.state
         if state is None or state.phase != "decided":
             raise TimeoutError
         return state
 
-    async def _invite(self, task: Task) -> dict[str, bytes]:
-        able = [one.node_id for one in self._mesh.members() if can_run(one, task.program, {})][:MAX_VALIDATORS]
-        patience = min(5.0, task.deadline_s / 5)
+    async def _invite(self, task: RoundSpec) -> dict[str, bytes]:
+        eligible = [one.node_id for one in self._mesh.members() if can_run(one, task.program, {})][:MAX_VALIDATORS]
+        timeout_s = min(5.0, task.deadline_s / 5)
         answers = await asyncio.gather(
-            *(self._mesh.request(peer, Invite(task.program), timeout_s=patience) for peer in able),
+            *(self._mesh.request(peer, Invite(task.program), timeout_s=timeout_s) for peer in eligible),
             return_exceptions=True,
         )
         found = {
             peer: answer.public_key
-            for peer, answer in zip(able, answers, strict=True)
+            for peer, answer in zip(eligible, answers, strict=True)
             if isinstance(answer, Invited) and node_id_of(answer.public_key) == peer
         }
-        self._board.tell(
+        self._board.report(
             RoundProgress(round_id=task.round_id, program=task.program, phase="invited", spoken=len(found))
         )
-        if len(found) < LEAST_VALIDATORS:
-            raise MeshError(f"{len(found)} validators answered, {LEAST_VALIDATORS} are needed to outvote a faulty one")
+        if len(found) < MIN_VALIDATORS:
+            raise MeshError(f"{len(found)} validators answered, {MIN_VALIDATORS} are needed to outvote a faulty one")
         return found
 
-    def _take_part(self, task: Task) -> tuple[Validator, asyncio.Task[None]]:
+    def _take_part(self, task: RoundSpec) -> tuple[Validator, asyncio.Task[None]]:
         with contextlib.suppress(OSError):  # only prevents resuming; signed messages are in another file
             self._journal.begin(task)
-        kept: Kept = self._journal.kept(task.round_id)
-        validator = self.make(self._mesh, task, self._sign, kept, tell=self._board.tell)
+        signed_log: SignedMessageLog = self._journal.signed_log(task.round_id)
+        validator = self.make(self._mesh, task, self._sign, signed_log, tell=self._board.report)
         self._validators[task.round_id] = validator
         self._begun[task.round_id] = None
         while len(self._begun) > REMEMBERED:
@@ -349,8 +349,8 @@ class Demos:
             return True
         if task.round_id in self._begun:
             return False  # never rejoin: without a data directory, the node could equivocate
-        if len(self._validators) >= AT_ONCE:
-            raise Overloaded(f"this node takes part in {AT_ONCE} rounds already; retry later")
+        if len(self._validators) >= MAX_CONCURRENT_ROUNDS:
+            raise Overloaded(f"this node takes part in {MAX_CONCURRENT_ROUNDS} rounds already; retry later")
         if not task.round_id.isalnum() or not 0 < task.deadline_s <= 24 * 3600:
             raise InvalidInput("a round needs an alphanumeric id and a deadline of at most a day")
         self._mesh.state.follow()
@@ -384,31 +384,31 @@ class Demos:
             choosing.cancel()
             await asyncio.gather(choosing, return_exceptions=True)
 
-    def _hear(self, message: Said, caller: Caller) -> None:
+    def _on_vote(self, message: Said, caller: Caller) -> None:
         validator = self._validators.get(message.round_id)
         if validator is not None:
-            validator.hear(caller.peer, message.raw)
+            validator.receive(caller.peer, message.raw)
 
     # Local fallback.
 
-    async def _alone(self, task: Task, rules: Rules, end: float, reason: str) -> Selection:
+    async def _select_locally(self, task: RoundSpec, rules: Rules, end: float, reason: str) -> Selection:
         loop = asyncio.get_running_loop()
-        bench = Bench(self._mesh, task)
+        bench = CandidateRunner(self._mesh, task)
         left = max(0.0, end - loop.time())
         found = await bench.demos(bench.source, 4 * rules.k, task.round_id, loop.time() + 0.4 * left)
         merged = merge(Candidate(demo, trace, self._mesh.me.node_id) for demo, trace in found)
         scores = await bench.scores(merged, rules.k, loop.time() + 0.5 * left)
         return selection_of(choose(merged, scores, rules.k, rules.weights), decided="local", reason=reason)
 
-    def _where(self, task: Task) -> str:
+    def _describe_phase(self, task: RoundSpec) -> str:
         state = self._mesh.state.machine.rounds.get(task.round_id)
         if state is None:
             return "the round never began"
         return f"{state.spoken} of {len(state.validators)} validators had responded in phase {state.phase}"
 
-    def _publish(self, told: RoundProgress) -> None:
+    def _publish(self, report: RoundProgress) -> None:
         with contextlib.suppress(MeshError):
-            self._mesh.publish(told)
+            self._mesh.publish(report)
 
     @property
     def _name(self) -> str:

@@ -45,20 +45,20 @@ from consensus.selection.scores import SALT_BYTES, SCALE, Commitment, Reveal, qu
 from meshnode.core.node_identity import verify
 from meshnode.errors import InvalidInput, MeshError
 from meshnode.mesh import Mesh
-from meshnode.optimisation.demos.journal import Kept, Signed
-from meshnode.optimisation.demos.program_runner import Bench
+from meshnode.optimisation.demos.journal import SignedMessageLog, SignedMessages
+from meshnode.optimisation.demos.program_runner import CandidateRunner
 from meshnode.optimisation.demos.progress import RoundPhase, RoundProgress
-from meshnode.optimisation.demos.round_spec import Task
+from meshnode.optimisation.demos.round_spec import RoundSpec
 from meshnode.optimisation.demos.vote_message import Said
 
 TICK_S = 0.05
 TIMING = Timing(timeout=20, growth=5, resend=6, deadline=1 << 30)  # the round's own deadline ends it
 PROPOSE_S = 5.0  # bounds the wait for a failed leader
-AGAIN_S = 0.25
-UNHEARD = 64  # messages in flight per peer; more are dropped
+RETRY_S = 0.25
+MAX_IN_FLIGHT = 64  # messages in flight per peer; more are dropped
 INBOX = 4096  # queued votes; more are dropped and later resent
 #: The fraction of the remaining time that each phase waits for unresponsive validators.
-PATIENCE: dict[Phase, float] = {"candidates": 0.4, "commitments": 0.6, "reveals": 0.3}
+PHASE_TIMEOUT_FRACTION: dict[Phase, float] = {"candidates": 0.4, "commitments": 0.6, "reveals": 0.3}
 
 log = structlog.get_logger("meshnode.demos")
 
@@ -75,35 +75,35 @@ class Validator:
     def __init__(
         self,
         mesh: Mesh,
-        task: Task,
+        task: RoundSpec,
         sign: Callable[[bytes], bytes],
-        kept: Kept,
+        signed_log: SignedMessageLog,
         *,
         tell: Callable[[RoundProgress], None] = lambda _: None,
-        bench: Bench | None = None,
+        bench: CandidateRunner | None = None,
     ) -> None:
         self.mesh = mesh
         self.task = task
-        self.bench = bench or Bench(mesh, task)
+        self.bench = bench or CandidateRunner(mesh, task)
         self.sign = sign
         self.me = mesh.me.node_id
         self.end = asyncio.get_running_loop().time() + task.deadline_s
-        self._kept = kept
-        self._tell = tell
+        self._signed_log = signed_log
+        self._on_progress = tell
         self._core: Simplex | None = None
         self._scored = 0.0  # fraction of local scoring completed
-        self._looked_at: tuple[RoundState, int, float | None] | None = None  # state, candidate count, best score
+        self._summary: tuple[RoundState, int, float | None] | None = None  # state, candidate count, best score
         self._inbox: asyncio.Queue[tuple[str, Message]] = asyncio.Queue(INBOX)
         self._changed = asyncio.Event()
-        self._saying: set[asyncio.Task[None]] = set()
-        self._unheard: Counter[str] = Counter()  # by peer
+        self._send_tasks: set[asyncio.Task[None]] = set()
+        self._in_flight: Counter[str] = Counter()  # by peer
 
     @property
     def state(self) -> RoundState | None:
         """The round's state in the local replica."""
         return self.mesh.state.machine.rounds.get(self.task.round_id)
 
-    def hear(self, peer: str, raw: bytes) -> None:
+    def receive(self, peer: str, raw: bytes) -> None:
         """Queue an incoming vote message."""
         with contextlib.suppress(*UNDECODABLE, asyncio.QueueFull):
             self._inbox.put_nowait((peer, _message_decoder.decode(raw)))
@@ -114,61 +114,63 @@ class Validator:
         self.bench.advanced = self._on_run
         try:
             async with asyncio.timeout_at(self.end):
-                signed = await asyncio.to_thread(self._kept.read)
+                signed = await asyncio.to_thread(self._signed_log.read)
                 await self._wait(lambda: self.state is not None, self.end)
                 await self._through_the_log(signed)
                 if not self._is_decided():
-                    await self._vote(self._now(), signed)
+                    await self._vote(self._current_state(), signed)
         except TimeoutError:
-            self._say_where("no decision in time")
+            self._report_progress("no decision in time")
         except (OSError, msgspec.MsgspecError, UnicodeDecodeError) as error:
             # Never send a message that cannot be persisted and recovered.
             log.error("leaving the round: cannot persist signed messages", error=str(error))
-            self._say_where("cannot persist signed messages")
+            self._report_progress("cannot persist signed messages")
         else:
-            self._say_where("")
+            self._report_progress("")
         finally:
             stop()
-            for saying in list(self._saying):
-                saying.cancel()
+            for send_task in list(self._send_tasks):
+                send_task.cancel()
 
     # Phases recorded in the log.
 
-    async def _through_the_log(self, signed: Signed) -> None:
-        state = self._now()
+    async def _through_the_log(self, signed: SignedMessages) -> None:
+        state = self._current_state()
         if state.phase == "candidates" and self.me not in state.submitted:
             await self._submit(state, signed)
         await self._pass("candidates")
-        state = self._now()
+        state = self._current_state()
         if state.phase == "commitments":
             await self._commit(state, signed)
         await self._pass("commitments")
-        if signed.reveal is not None and not self._has_shown(self._now()):
+        if signed.reveal is not None and not self._has_shown(self._current_state()):
             await self._propose(Show(self.task.round_id, signed.reveal), self._has_shown)
         await self._wait(
-            self._is_decided, self._by("reveals"), lambda: len(self._now().reveals) == len(self._now().commitments)
+            self._is_decided,
+            self._phase_deadline("reveals"),
+            lambda: len(self._current_state().reveals) == len(self._current_state().commitments),
         )
 
     def _has_shown(self, state: RoundState) -> bool:
         return state.phase == "decided" or any(one.node_id == self.me for one in state.reveals)
 
-    async def _submit(self, state: RoundState, signed: Signed) -> None:
+    async def _submit(self, state: RoundState, signed: SignedMessages) -> None:
         if signed.submission is None:
             signed.submission = await self._candidates(state)
-            await asyncio.to_thread(self._kept.add, signed.submission)
+            await asyncio.to_thread(self._signed_log.add, signed.submission)
         await self._propose(signed.submission, lambda now: self.me in now.submitted or now.phase != "candidates")
 
     async def _candidates(self, state: RoundState) -> Submit:
         the_round, order = state.round, sorted(state.validators)
         mine = self.bench.source[order.index(self.me) :: len(order)] or self.bench.source
-        until = self._by("candidates")
+        until = self._phase_deadline("candidates")
         found = await self.bench.demos(mine, candidates_each(len(order)), f"{self.task.round_id}/{self.me}", until)
         bare = _within([Candidate(demo, trace, self.me) for demo, trace in found])
         own = tuple(msgspec.structs.replace(one, signature=self.sign(one.signed_bytes(the_round))) for one in bare)
         whole = Submit(self.task.round_id, self.me, own)
         return msgspec.structs.replace(whole, signature=self.sign(whole.signed_bytes(the_round)))
 
-    async def _commit(self, state: RoundState, signed: Signed) -> None:
+    async def _commit(self, state: RoundState, signed: SignedMessages) -> None:
         """Commit to the scores. The reveal is persisted first, because it cannot be reproduced."""
         the_round = state.round
         if signed.reveal is None:
@@ -176,7 +178,7 @@ class Validator:
             scores = await self.score(merged, state.rules.k)
             reveal = Reveal(self.me, set_digest(merged), scores, secrets.token_bytes(SALT_BYTES))
             signed.reveal = msgspec.structs.replace(reveal, signature=self.sign(reveal.signed_bytes(the_round)))
-            await asyncio.to_thread(self._kept.add, signed.reveal)
+            await asyncio.to_thread(self._signed_log.add, signed.reveal)
         promised = Commitment(self.me, signed.reveal.commitment_hash(the_round))
         promised = msgspec.structs.replace(promised, signature=self.sign(promised.signed_bytes(the_round)))
         await self._propose(
@@ -186,19 +188,19 @@ class Validator:
 
     async def score(self, merged: Sequence[Merged], k: int) -> tuple[int, ...]:
         """Score each candidate as one of k demos, from 0 to SCALE."""
-        return await self.bench.scores(merged, k, self._by("commitments"))
+        return await self.bench.scores(merged, k, self._phase_deadline("commitments"))
 
     async def _pass(self, phase: Phase) -> None:
         """Wait for a phase to end. After its timeout, keep proposing to proceed."""
-        until = self._by(phase)
-        while self._now().phase == phase:
-            await self._wait(lambda: self._now().phase != phase, until)
-            if self._now().phase == phase:
+        until = self._phase_deadline(phase)
+        while self._current_state().phase == phase:
+            await self._wait(lambda: self._current_state().phase != phase, until)
+            if self._current_state().phase == phase:
                 await self._propose(Proceed(self.task.round_id, phase))
-                until = self._loop_time() + AGAIN_S
-                await self._wait(lambda: self._now().phase != phase, until)
+                until = self._loop_time() + RETRY_S
+                await self._wait(lambda: self._current_state().phase != phase, until)
 
-    async def _propose(self, command: Command, is_said: Callable[[RoundState], bool] = lambda _: True) -> None:
+    async def _propose(self, command: Command, is_applied: Callable[[RoundState], bool] = lambda _: True) -> None:
         """Propose a command, retrying until it succeeds or `is_applied` finds it in the log."""
         while True:
             try:
@@ -206,15 +208,15 @@ class Validator:
             except InvalidInput:
                 return  # late or duplicate; n - f suffice
             except MeshError:  # no leader; the next one may or may not have the command
-                if is_said(self._now()):
+                if is_applied(self._current_state()):
                     return
-                await self._wait(lambda: is_said(self._now()), self._loop_time() + AGAIN_S)
+                await self._wait(lambda: is_applied(self._current_state()), self._loop_time() + RETRY_S)
             else:
                 return
 
     # The vote.
 
-    async def _vote(self, state: RoundState, signed: Signed) -> None:
+    async def _vote(self, state: RoundState, signed: SignedMessages) -> None:
         the_round = state.round
         value = _value_of(state)
         core = self._core = Simplex(
@@ -223,7 +225,7 @@ class Validator:
             value,
             sign=self.sign,
             verify=verify,
-            validate=lambda given: self._now().value_error(given, verify) is None,
+            validate=lambda given: self._current_state().value_error(given, verify) is None,
             timing=TIMING,
             signed=signed.ballots,
         )
@@ -238,58 +240,60 @@ class Validator:
                 await self._perform(the_round, core.tick())
             else:
                 await self._perform(the_round, core.step(sender, message))
-            if value is None and (value := _value_of(self._now())) is not None:
+            if value is None and (value := _value_of(self._current_state())) is not None:
                 await self._perform(the_round, core.offer(value))
-            self._say_where()
+            self._report_progress()
         while core.decision is not None and not self._is_decided():
             await self._propose(Settle(self.task.round_id, core.decision.value, core.decision.certificate))
-            await self._wait(self._is_decided, self._loop_time() + AGAIN_S)
+            await self._wait(self._is_decided, self._loop_time() + RETRY_S)
 
     async def _perform(self, the_round: Round, effects: Iterable[Effect]) -> None:
         for effect in effects:
             match effect:
                 case Persist():
-                    await asyncio.to_thread(self._kept.add, effect)
+                    await asyncio.to_thread(self._signed_log.add, effect)
                 case Send():
                     for peer in [effect.to] if effect.to else [name for name in the_round.order if name != self.me]:
-                        await self.say(peer, effect.message)
+                        await self.send(peer, effect.message)
 
-    async def say(self, peer: str, message: Message) -> None:
+    async def send(self, peer: str, message: Message) -> None:
         """Send a vote message without waiting for an acknowledgement. Simplex resends lost ones."""
-        if self._unheard[peer] >= UNHEARD:
+        if self._in_flight[peer] >= MAX_IN_FLIGHT:
             return
-        self._unheard[peer] += 1
-        saying = asyncio.get_running_loop().create_task(self._cast(peer, msgspec.msgpack.encode(message)))
-        self._saying.add(saying)
-        saying.add_done_callback(self._saying.discard)
+        self._in_flight[peer] += 1
+        send_task = asyncio.get_running_loop().create_task(self._cast(peer, msgspec.msgpack.encode(message)))
+        self._send_tasks.add(send_task)
+        send_task.add_done_callback(self._send_tasks.discard)
 
     async def _cast(self, peer: str, raw: bytes) -> None:
         try:
             with contextlib.suppress(MeshError):
                 await self.mesh.cast(peer, Said(self.task.round_id, raw))
         finally:
-            self._unheard[peer] -= 1
+            self._in_flight[peer] -= 1
 
     # Progress reporting.
 
     def _on_change(self, changes: Sequence[Any]) -> None:
         if not changes or any(isinstance(one, RoundChange) and one.id == self.task.round_id for one in changes):
             self._changed.set()
-            self._say_where()
+            self._report_progress()
 
     def _on_run(self, done: int, of: int) -> None:
         self._scored = done / of
-        self._say_where()
+        self._report_progress()
 
-    def _say_where(self, over: str | None = None) -> None:
+    def _report_progress(self, over: str | None = None) -> None:
         """Report progress. `over` is set when this validator stops: the reason, or "" after a decision."""
         state = self.state
-        told = RoundProgress(round_id=self.task.round_id, program=self.task.program, phase="ended", reason=over or "")
+        progress = RoundProgress(
+            round_id=self.task.round_id, program=self.task.program, phase="ended", reason=over or ""
+        )
         if state is None:
             if over is not None:
-                self._tell(told)
+                self._on_progress(progress)
             return
-        candidates, best = self._look(state)
+        candidates, best = self._summarize(state)
         phase: RoundPhase = "ended" if over else state.phase
         spoken, iteration = state.spoken, 0
         result, certificate = "", ""
@@ -298,10 +302,10 @@ class Validator:
             result, certificate = read(state.value).result_digest.hex(), digest_of_certificate(state.certificate)
         elif self._core is not None and not over:
             phase = "vote"
-            iteration, spoken = self._core.heard()
-        self._tell(
+            iteration, spoken = self._core.vote_progress()
+        self._on_progress(
             msgspec.structs.replace(
-                told,
+                progress,
                 phase=phase,
                 spoken=spoken,
                 validators=state.round.n,
@@ -312,35 +316,35 @@ class Validator:
                 best=best,
                 result=result,
                 certificate=certificate,
-                reason="" if certificate else told.reason,
+                reason="" if certificate else progress.reason,
             )
         )
 
-    def _look(self, state: RoundState) -> tuple[int, float | None]:
+    def _summarize(self, state: RoundState) -> tuple[int, float | None]:
         """Return the candidate count and the best score revealed so far."""
-        if self._looked_at is None or self._looked_at[0] is not state:
+        if self._summary is None or self._summary[0] is not state:
             vectors = {reveal.node_id: reveal.scores for reveal in state.reveals}
             quality = qualities(vectors, state.round.f) if len(vectors) > 2 * state.round.f else ()
-            self._looked_at = state, len(state.merged), max(quality) / SCALE if quality else None
-        return self._looked_at[1:]
+            self._summary = state, len(state.merged), max(quality) / SCALE if quality else None
+        return self._summary[1:]
 
     # Time.
 
-    def _now(self) -> RoundState:
+    def _current_state(self) -> RoundState:
         state = self.state
         if state is None:
             raise TimeoutError  # the round was evicted by newer ones
         return state
 
     def _is_decided(self) -> bool:
-        return self._now().phase == "decided"
+        return self._current_state().phase == "decided"
 
     def _loop_time(self) -> float:
         return asyncio.get_running_loop().time()
 
-    def _by(self, phase: Phase) -> float:
+    def _phase_deadline(self, phase: Phase) -> float:
         now = self._loop_time()
-        return now + max(0.0, self.end - now) * PATIENCE[phase]
+        return now + max(0.0, self.end - now) * PHASE_TIMEOUT_FRACTION[phase]
 
     async def _wait(
         self, condition: Callable[[], bool], until: float, other: Callable[[], bool] = lambda: False

@@ -37,14 +37,14 @@ class Shape(enum.IntEnum):
 _COMPARED = (Shape.FLAT, Shape.PLAIN)
 
 
-class Records:
+class ShapeCache:
     """Caches the shapes of one program's values.
 
     is_record: whether a class's state is only its `__dict__`. shared: the cache of a program that shares values with
     this one.
     """
 
-    def __init__(self, is_record: Callable[[type], bool], shared: Records | None = None) -> None:
+    def __init__(self, is_record: Callable[[type], bool], shared: ShapeCache | None = None) -> None:
         self._is_record = is_record
         self._shared = shared
         self._shapes: dict[int, Shape] = {}  # by the values' ids: they live as long as the program
@@ -52,29 +52,29 @@ class Records:
     def shape(self, value: Any) -> Shape:
         """Return a value's shape. It must belong to the program, because results are cached by id."""
         known = self._known(id(value))
-        return self._look(value) if known is None else known
+        return self._classify(value) if known is None else known
 
     def _known(self, number: int) -> Shape | None:
         known = self._shapes.get(number)
         return self._shared._known(number) if known is None and self._shared is not None else known
 
-    def _look(self, value: Any) -> Shape:
+    def _classify(self, value: Any) -> Shape:
         kind = type(value)
         if kind in (tuple, frozenset) and ATOMIC.issuperset(map(type, value)):
             return Shape.PLAIN
         self._shapes[id(value)] = Shape.OTHER  # it may hold itself
         if kind is list:
-            shape = self._look_at_items(value)
+            shape = self._classify_items(value)
         elif kind is dict:
-            shape = self._look_at_items(value.values()) if ATOMIC.issuperset(map(type, value)) else Shape.OTHER
+            shape = self._classify_items(value.values()) if ATOMIC.issuperset(map(type, value)) else Shape.OTHER
         elif self._is_record(kind):
-            shape = Shape.RECORD if self._look_at_items(vars(value).values()) in _COMPARED else Shape.OTHER
+            shape = Shape.RECORD if self._classify_items(vars(value).values()) in _COMPARED else Shape.OTHER
         else:
             shape = Shape.OTHER
         self._shapes[id(value)] = shape
         return shape
 
-    def _look_at_items(self, items: Any) -> Shape:
+    def _classify_items(self, items: Any) -> Shape:
         found = Shape.FLAT
         for item in items:
             if type(item) in ATOMIC:

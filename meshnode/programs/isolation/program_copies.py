@@ -4,7 +4,7 @@ Mutable data is copied: containers, the program's own objects, closures and nump
 library objects (connections, locks, language models) are shared. Arrays of at least `LARGE` bytes are mapped
 copy-on-write.
 
-    built = BuiltProgram(program, home="app")
+    built = Built(program, home="app")
     built.fresh()              a copy for one call
     built.variant(change)      a modified program that shares everything `change` leaves alone
 
@@ -29,7 +29,7 @@ from operator import is_
 from typing import Any
 
 from meshnode.core import user_types
-from meshnode.programs.isolation.bulk_data import ATOMIC, Records, Shape, copied
+from meshnode.programs.isolation.bulk_data import ATOMIC, Shape, ShapeCache, copied
 from meshnode.programs.isolation.copy_on_write_arrays import SharedArray, share
 
 LARGE = 1024 * 1024  # minimum size in bytes for copy-on-write mapping
@@ -43,7 +43,7 @@ _copied_also: set[type] = {types.SimpleNamespace}
 def copied_also(*kinds: type) -> None:
     """Register library classes whose instances are copied instead of shared."""
     _copied_also.update(kinds)
-    _way.cache_clear()
+    _copier_for.cache_clear()
 
 
 class Built:
@@ -57,21 +57,21 @@ class Built:
     def __init__(self, made: Any, *, home: str = "") -> None:
         self.home = home.partition(".")[0]
         self.arrays: dict[int, tuple[Any, SharedArray]] = {}  # by its id, the array that stands for it in the program
-        self.records: Records | None = None  # none yet: what is known of `made` is of no use once it is gone
-        self.program = _Copying(self, maps=True).copy(made)
+        self.records: ShapeCache | None = None  # none yet: what is known of `made` is of no use once it is gone
+        self.program = _Copier(self, maps=True).copy(made)
         self._look_for_records(None)
-        self.is_changeless = _Copying(self).copy(self.program) is self.program
+        self.is_changeless = _Copier(self).copy(self.program) is self.program
 
     def fresh(self) -> Any:
         """A copy for one call."""
-        return self.program if self.is_changeless else _Copying(self).copy(self.program)
+        return self.program if self.is_changeless else _Copier(self).copy(self.program)
 
     def variant(self, change: Callable[[Any], None], *parts: type) -> Built:
         """Return a variant modified by `change`, which may only set attributes on instances of `parts`.
 
         Everything that does not refer to such an instance stays shared.
         """
-        program = _Copying(self, only=parts).copy(self.program)
+        program = _Copier(self, only=parts).copy(self.program)
         change(program)
         return self.around(program)
 
@@ -84,14 +84,14 @@ class Built:
         made._look_for_records(self.records)
         return made
 
-    def _look_for_records(self, shared: Records | None) -> None:
+    def _look_for_records(self, shared: ShapeCache | None) -> None:
         def is_record(kind: Any) -> bool:
-            return _way(kind, self.home) is _Copying.copy_object and not slots_of(kind)
+            return _copier_for(kind, self.home) is _Copier.copy_object and not slots_of(kind)
 
-        self.records = Records(is_record, shared)
+        self.records = ShapeCache(is_record, shared)
 
 
-class _Copying:
+class _Copier:
     """One deep copy operation, which preserves aliasing.
 
     maps: move large arrays to shared storage. only: copy just instances of these classes and their referrers.
@@ -111,7 +111,7 @@ class _Copying:
             return value
         if id(value) in self._memo:
             return self._memo[id(value)]
-        how = _way(kind, self._built.home)
+        how = _copier_for(kind, self._built.home)
         if how is None:
             return value
         if self._records is not None and how in _OF_RECORDS:
@@ -208,7 +208,7 @@ class _Copying:
                 slot.__set__(made, copied_held)
         return value if self._only and is_same and not isinstance(value, self._only) else made
 
-    def copy_by_its_own_way(self, value: Any) -> Any:
+    def copy_by_deepcopy(self, value: Any) -> Any:
         return value if self._only else copy.deepcopy(value, self._memo)
 
     def copy_count(self, value: Any) -> Any:
@@ -243,43 +243,43 @@ class _Copying:
         return made
 
 
-_OF_RECORDS = (_Copying.copy_list, _Copying.copy_dict, _Copying.copy_object)
-_BY_TYPE: dict[type, Callable[[_Copying, Any], Any]] = {
-    list: _Copying.copy_list,
-    dict: _Copying.copy_dict,
-    set: _Copying.copy_set,
-    frozenset: _Copying.copy_set,
-    tuple: _Copying.copy_tuple,
-    types.FunctionType: _Copying.copy_function,
-    types.MethodType: _Copying.copy_method,
-    functools.partial: _Copying.copy_partial,
-    itertools.count: _Copying.copy_count,
+_OF_RECORDS = (_Copier.copy_list, _Copier.copy_dict, _Copier.copy_object)
+_BY_TYPE: dict[type, Callable[[_Copier, Any], Any]] = {
+    list: _Copier.copy_list,
+    dict: _Copier.copy_dict,
+    set: _Copier.copy_set,
+    frozenset: _Copier.copy_set,
+    tuple: _Copier.copy_tuple,
+    types.FunctionType: _Copier.copy_function,
+    types.MethodType: _Copier.copy_method,
+    functools.partial: _Copier.copy_partial,
+    itertools.count: _Copier.copy_count,
     **dict.fromkeys(
         (OrderedDict, defaultdict, Counter, deque, random.Random, bytearray, io.StringIO, io.BytesIO),
-        _Copying.copy_by_reduction,
+        _Copier.copy_by_reduction,
     ),
 }
 
 
 @functools.lru_cache(maxsize=10_000)
-def _way(kind: Any, home: str) -> Callable[[_Copying, Any], Any] | None:
+def _copier_for(kind: Any, home: str) -> Callable[[_Copier, Any], Any] | None:
     """Return the copy function for a class, or None if its instances are shared."""
     if kind in _BY_TYPE:
         return _BY_TYPE[kind]
     if kind.__module__ == "numpy" and kind.__name__ == "ndarray":
-        return _Copying.copy_array
+        return _Copier.copy_array
     if kind.__module__.startswith("numpy.random") and kind.__name__ == "Generator":
-        return _Copying.copy_by_its_own_way
+        return _Copier.copy_by_deepcopy
     if issubclass(kind, type | BaseException) or hasattr(kind, "__del__"):
         return None
     is_data = issubclass(kind, tuple(_copied_also)) or user_types.is_data(kind)
     if issubclass(kind, enum.Enum) or not (is_data or _is_own(kind.__module__, home)):
         return None
     if not all(base.__flags__ & _HEAP_TYPE for base in kind.__mro__[:-1]):
-        return _Copying.copy_by_reduction
+        return _Copier.copy_by_reduction
     if hasattr(kind, "__deepcopy__") and not is_data:
-        return _Copying.copy_by_its_own_way
-    return _Copying.copy_object
+        return _Copier.copy_by_deepcopy
+    return _Copier.copy_object
 
 
 @functools.cache

@@ -25,17 +25,17 @@ from operator import is_
 from typing import Any, TypeAlias
 
 from meshnode.errors import InvalidInput
-from meshnode.programs.isolation.bulk_data import ATOMIC, Records, Shape, are_equal
+from meshnode.programs.isolation.bulk_data import ATOMIC, Shape, ShapeCache, are_equal
 from meshnode.programs.isolation.copy_on_write_arrays import untouched
 from meshnode.programs.isolation.program_copies import Built, slots_of
 
 Step: TypeAlias = tuple[str, Any]
-Way: TypeAlias = tuple[Step, ...]
+ObjectPath: TypeAlias = tuple[Step, ...]
 #: (old object, new object) -> attribute names to ignore
 Hidden: TypeAlias = Callable[[Any, Any], frozenset[str]]
 
 GONE = object()
-_LOOKED_INTO: Mapping[type, Callable[[Any], Any]] = {
+_STATE_GETTERS: Mapping[type, Callable[[Any], Any]] = {
     random.Random: random.Random.getstate,
     io.StringIO: io.StringIO.getvalue,
     io.BytesIO: io.BytesIO.getvalue,
@@ -43,18 +43,18 @@ _LOOKED_INTO: Mapping[type, Callable[[Any], Any]] = {
 }
 
 
-def differences(before: Any, now: Any, hidden: Hidden) -> Iterator[tuple[Way, Any, Any]]:
+def differences(before: Any, now: Any, hidden: Hidden) -> Iterator[tuple[ObjectPath, Any, Any]]:
     """Yield (path, old value, new value) for each difference; `GONE` marks a missing value.
 
-    The two programs may have different classes. Passing a `BuiltProgram` as `before` is faster for bulk data.
+    The two programs may have different classes. Passing a `Built` as `before` is faster for bulk data.
     """
     if isinstance(before, Built):
-        yield from _Comparing(hidden, before.records).within(before.program, now, ())
+        yield from _Differ(hidden, before.records).within(before.program, now, ())
     else:
-        yield from _Comparing(hidden).within(before, now, ())
+        yield from _Differ(hidden).within(before, now, ())
 
 
-def told(was: Any, now: Any) -> list[Any]:
+def operation_for(was: Any, now: Any) -> list[Any]:
     """Return the operation that turns `was` into `now`, with unencoded values."""
     if now is GONE:
         return ["gone"]
@@ -68,10 +68,10 @@ def told(was: Any, now: Any) -> list[Any]:
     return ["is", now]
 
 
-def put(program: Any, way: Any, end: Any) -> None:
+def put(program: Any, path: Any, end: Any) -> None:
     """Apply one difference to a program. Raises InvalidInput if it does not fit."""
     try:
-        *before, last = [(str(kind), step) for kind, step in way]
+        *before, last = [(str(kind), step) for kind, step in path]
         at = program
         for step in before:
             at = _children(at)[step]
@@ -80,10 +80,10 @@ def put(program: Any, way: Any, end: Any) -> None:
         raise InvalidInput(f"cannot apply the change to this program: {type(error).__name__}: {error}") from None
 
 
-def name_of(way: Way) -> str:
+def name_of(path: ObjectPath) -> str:
     """Format a path as Python: `agent.tools['search'].func`."""
     names = {"attribute": ".{}", "item": "[{!r}]", "cell": ".{}", "owner": ""}
-    return "".join(names[kind].format(step) for kind, step in way).lstrip(".")
+    return "".join(names[kind].format(step) for kind, step in path).lstrip(".")
 
 
 def _put(at: Any, last: Step, verb: str, *values: Any) -> None:
@@ -130,14 +130,14 @@ def _cell(function: Any, name: str) -> types.CellType:
     return cell
 
 
-class _Comparing:
-    def __init__(self, hidden: Hidden, records: Records | None = None) -> None:
+class _Differ:
+    def __init__(self, hidden: Hidden, records: ShapeCache | None = None) -> None:
         self._records = records
         self._hidden = hidden
         self._seen: set[tuple[int, int]] = set()
         self._alive: list[Any] = []  # keeps temporaries alive, so their ids are not reused
 
-    def find(self, before: Any, now: Any, way: Way) -> Iterator[tuple[Way, Any, Any]]:
+    def find(self, before: Any, now: Any, path: ObjectPath) -> Iterator[tuple[ObjectPath, Any, Any]]:
         kind = type(before)
         if before is now or (id(before), id(now)) in self._seen:
             return
@@ -150,19 +150,19 @@ class _Comparing:
         if kind is not type(now) or not self._is_alike(before, now):
             if kind is type(now) and kind in (list, dict):
                 self._seen.add((id(before), id(now)))  # updated in place, which covers aliases
-            yield way, before, now  # other values are replaced at every path
+            yield path, before, now  # other values are replaced at every path
         elif kind is tuple:
-            found = list(self.within(before, now, way))
-            if any(len(inner) == len(way) + 1 for inner, _, _ in found):  # an item itself: no tuple can be changed
-                yield way, before, now
+            found = list(self.within(before, now, path))
+            if any(len(inner) == len(path) + 1 for inner, _, _ in found):  # an item itself: no tuple can be changed
+                yield path, before, now
             else:
                 self._seen.add((id(before), id(now)))
                 yield from found
         elif kind not in ATOMIC:
             self._seen.add((id(before), id(now)))
-            yield from self.within(before, now, way)
+            yield from self.within(before, now, path)
 
-    def within(self, before: Any, now: Any, way: Way) -> Iterator[tuple[Way, Any, Any]]:
+    def within(self, before: Any, now: Any, path: ObjectPath) -> Iterator[tuple[ObjectPath, Any, Any]]:
         """Yield the differences between the children of two values."""
         was, is_now = _children(before), _children(now)
         if not was and not is_now:
@@ -177,7 +177,7 @@ class _Comparing:
                 if cells in self._seen:
                     continue
                 self._seen.add(cells)
-            yield from self.find(was.get(step, GONE), is_now.get(step, GONE), (*way, step))
+            yield from self.find(was.get(step, GONE), is_now.get(step, GONE), (*path, step))
 
     def _is_alike(self, before: Any, now: Any) -> bool:
         """Whether two values of one type are equal, ignoring their children."""
@@ -198,8 +198,8 @@ class _Comparing:
             return _is_same_array(before, now)
         if kind.__module__.startswith("numpy.random") and kind.__name__ == "Generator":
             return repr(before.bit_generator.state) == repr(now.bit_generator.state)
-        if kind in _LOOKED_INTO:
-            return bool(_LOOKED_INTO[kind](before) == _LOOKED_INTO[kind](now))
+        if kind in _STATE_GETTERS:
+            return bool(_STATE_GETTERS[kind](before) == _STATE_GETTERS[kind](now))
         if _children(before) or kind.__eq__ is object.__eq__:
             return True
         return _equals(before, now)
@@ -243,7 +243,7 @@ def _hold_the_same(before: Any, now: Any) -> bool:
 
 
 def _are_same(before: Any, now: Any) -> bool:
-    return next(_Comparing(lambda *_: frozenset()).find(before, now, ()), None) is None
+    return next(_Differ(lambda *_: frozenset()).find(before, now, ()), None) is None
 
 
 def _is_same_class(before: Any, now: Any) -> bool:

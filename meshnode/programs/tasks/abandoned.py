@@ -16,46 +16,46 @@ from meshnode.usage import TASK_CANCELLED
 T = TypeVar("T")
 
 
-class Unwanted:
+class AbandonedRuns:
     """Tracks abandoned runs and the in-flight model requests of active ones."""
 
     def __init__(self) -> None:
         self._marks: set[str] = set()
-        self._asking: dict[str, set[asyncio.Timeout]] = {}
+        self._in_flight: dict[str, set[asyncio.Timeout]] = {}
 
     def add(self, mark: str) -> None:
         """Mark a run as abandoned and cancel its requests."""
         self._marks.add(mark)
-        for scope in self._asking.pop(mark, ()):
+        for scope in self._in_flight.pop(mark, ()):
             scope.reschedule(0.0)
 
     def discard(self, mark: str) -> None:
         """Forget a run that has ended."""
         self._marks.discard(mark)
 
-    async def ask(self, mark: str, ask: Callable[[], Awaitable[T]]) -> T:
+    async def guard(self, mark: str, ask: Callable[[], Awaitable[T]]) -> T:
         """Await a request for a run. Raises InvalidInput as soon as the run is abandoned."""
         if mark in self._marks:
-            raise self._refusal()
+            raise self._error()
         try:
             async with asyncio.timeout(None) as scope:
-                self._asking.setdefault(mark, set()).add(scope)
+                self._in_flight.setdefault(mark, set()).add(scope)
                 try:
                     return await ask()
                 finally:
-                    if (scopes := self._asking.get(mark)) is not None:
+                    if (scopes := self._in_flight.get(mark)) is not None:
                         scopes.discard(scope)
                         if not scopes:
-                            del self._asking[mark]
+                            del self._in_flight[mark]
         except TimeoutError:
             if scope.expired():
-                raise self._refusal() from None
+                raise self._error() from None
             raise
 
     @staticmethod
-    def _refusal() -> InvalidInput:
+    def _error() -> InvalidInput:
         # Clients do not retry InvalidInput, unlike Closed.
         return InvalidInput(f"{TASK_CANCELLED}: its model requests are cancelled")
 
 
-unwanted = Unwanted()
+abandoned_runs = AbandonedRuns()

@@ -14,7 +14,7 @@ from typing import Any, ClassVar, Protocol, TypeAlias, TypeVar
 import msgspec
 
 from meshnode.core.serialization import pack, unpack
-from meshnode.core.task_context import one_deeper, tool_depth
+from meshnode.core.task_context import next_tool_depth, tool_depth
 from meshnode.errors import InvalidInput, Unreachable
 from meshnode.mesh import Caller, Mesh, Request
 
@@ -23,8 +23,8 @@ CallOwn: TypeAlias = Callable[..., Awaitable[Any]]
 
 T = TypeVar("T")
 
-INTRODUCED_S = 10.0  # how long to wait for gossip to announce an unknown caller
-ANSWER_S = 2.0  # round-trip allowance on top of the tool's timeout
+DISCOVERY_TIMEOUT_S = 10.0  # how long to wait for gossip to announce an unknown caller
+ROUND_TRIP_S = 2.0  # round-trip allowance on top of the tool's timeout
 
 
 class ToolReply(msgspec.Struct, array_like=True, frozen=True):
@@ -50,27 +50,27 @@ class CallTool(Request[ToolReply], array_like=True, frozen=True):
 
 async def call_tool(mesh: Mesh, peer: str, name: str, args: Mapping[str, Any], *, timeout_s: float) -> Any:
     """Call a tool on a peer, given by name or id. See `CallTool` for errors."""
-    message = CallTool(name, pack(dict(args), name=f"{name}'s arguments"), timeout_s, one_deeper(name))
-    reply = await mesh.request(peer, message, timeout_s=timeout_s + ANSWER_S)
+    message = CallTool(name, pack(dict(args), name=f"{name}'s arguments"), timeout_s, next_tool_depth(name))
+    reply = await mesh.request(peer, message, timeout_s=timeout_s + ROUND_TRIP_S)
     return unpack(reply.value)
 
 
-async def once_known(mesh: Mesh, node_id: str, ask: Callable[[], Awaitable[T]]) -> T:
+async def once_known(mesh: Mesh, node_id: str, send: Callable[[], Awaitable[T]]) -> T:
     """Call back a node, retrying once if it joined so recently that gossip had not announced it."""
     try:
-        return await ask()
+        return await send()
     except Unreachable:
-        if not await _gets_known(mesh, node_id):
+        if not await _wait_for_member(mesh, node_id):
             raise
-    return await ask()
+    return await send()
 
 
-async def _gets_known(mesh: Mesh, node_id: str) -> bool:
+async def _wait_for_member(mesh: Mesh, node_id: str) -> bool:
     changes = mesh.watch()  # subscribe first, so no change is missed
     if any(member.node_id == node_id for member in mesh.members()):
         return False
     try:
-        async with asyncio.timeout(INTRODUCED_S):
+        async with asyncio.timeout(DISCOVERY_TIMEOUT_S):
             while (await anext(changes)).member.node_id != node_id:
                 pass
     except TimeoutError:

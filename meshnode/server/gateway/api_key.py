@@ -18,7 +18,7 @@ from meshnode.errors import ConfigError
 
 log = structlog.get_logger("meshnode.door")
 
-_CALLED = "model key file"
+_FILE_LABEL = "model key file"
 
 
 def model_key(path: Path | None) -> str:
@@ -27,14 +27,14 @@ def model_key(path: Path | None) -> str:
     Raises ConfigError if the given file is unreadable or its key is weak.
     """
     if path is not None:
-        return node_token(path, _CALLED)
+        return node_token(path, _FILE_LABEL)
     # The prefix lets `meshnode.core.text.redaction` recognize and redact the key.
     key = f"sk-mesh-{secrets.token_urlsafe(32)}"
     try:
         own = state_dir() / "model.key"
         if not own.exists():
             _make(own, key)
-        return node_token(own, _CALLED)
+        return node_token(own, _FILE_LABEL)
     except (OSError, ConfigError) as error:
         # The user did not configure this file, so it must not prevent startup.
         log.warning("cannot use the model key file; using a temporary key until this node stops", why=str(error))

@@ -24,7 +24,7 @@ from meshnode.errors import Closed, InvalidInput, MeshError, RemoteError, TooLar
 from meshnode.models.advertisements import no_such_model
 from meshnode.models.request_types import PATHS, Answer, Call, Form, Origin
 from meshnode.server.gateway.error_formats import Refused, Vendor, as_events, error_body, error_event, status_of
-from meshnode.server.http_protocol import client_waits
+from meshnode.server.http_protocol import connection_tasks
 
 PREFIX = "/v1/"
 MAX_BODY = 32 * 1024 * 1024
@@ -42,7 +42,7 @@ _PASSED_BACK = (
 _PLAIN = (b"cache-control", b"no-store"), (b"x-content-type-options", b"nosniff")
 _JSON = (b"content-type", b"application/json")
 #: The mesh has already retried, and client retries would multiply the attempts.
-_TRIED = (b"x-should-retry", b"false")
+_NO_RETRY = (b"x-should-retry", b"false")
 _EVENTS = (b"content-type", b"text/event-stream; charset=utf-8")
 
 log = structlog.get_logger("meshnode.door")
@@ -69,19 +69,19 @@ class Models(Protocol):
         ...
 
 
-class _Asked(msgspec.Struct):
+class _RoutingFields(msgspec.Struct):
     """The request fields that the gateway reads."""
 
     model: str | None = None
     stream: bool | None = None
 
 
-_asked = msgspec.json.Decoder(_Asked).decode
-_NOBODY = Origin()
-_WHOSE = frozenset({"user", "program", "run", "mark"})
+_decode_routing_fields = msgspec.json.Decoder(_RoutingFields).decode
+_ANONYMOUS = Origin()
+_ORIGIN_FIELDS = frozenset({"user", "program", "run", "mark"})
 
 
-class Door:
+class ModelGateway:
     """The model gateway. Clients send `key` as `Authorization: Bearer` or `x-api-key`.
 
     is_open: whether the node has joined its mesh, and so knows the available models.
@@ -100,26 +100,26 @@ class Door:
         self._models = models
         self._is_open = is_open
         self._key = key.encode()
-        self._born = int(time.time())
+        self._created_at = int(time.time())
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle one request."""
         headers = dict(scope["headers"])
         task = asyncio.current_task()
         assert task is not None
-        waits = client_waits(scope)
+        waits = connection_tasks(scope)
         waits.add(task)
-        talk = _Talk(send, _FORMS.get(scope["path"]), headers)
+        writer = _ResponseWriter(send, _FORMS.get(scope["path"]), headers)
         try:
-            await self._answer(scope, headers, receive, talk)
+            await self._handle(scope, headers, receive, writer)
         except MeshError as error:
-            await talk.fail(error)
+            await writer.fail(error)
         except asyncio.CancelledError:
             # Either the server is shutting down, or the client disconnected and will not see this.
-            await talk.fail(Closed("this node is stopping; retry on another node"))
+            await writer.fail(Closed("this node is stopping; retry on another node"))
         except Exception as error:
             log.error("model request failed", path=scope["path"], error=repr(error), exc_info=error)
-            await talk.fail(MeshError(f"{type(error).__name__} while handling the request; see the node's log"))
+            await writer.fail(MeshError(f"{type(error).__name__} while handling the request; see the node's log"))
         finally:
             waits.discard(task)
 
@@ -130,39 +130,41 @@ class Door:
 
     async def refuse(self, scope: Scope, send: Send, code: str, message: str) -> None:
         """Send an access control error in the client's API format."""
-        await _Talk(send, _FORMS.get(scope["path"]), dict(scope["headers"])).fail(Refused(code, message))
+        await _ResponseWriter(send, _FORMS.get(scope["path"]), dict(scope["headers"])).fail(Refused(code, message))
 
-    async def _answer(self, scope: Scope, headers: Mapping[bytes, bytes], receive: Receive, talk: _Talk) -> None:
+    async def _handle(
+        self, scope: Scope, headers: Mapping[bytes, bytes], receive: Receive, writer: _ResponseWriter
+    ) -> None:
         origin = self._check_key(headers)
         if not self._is_open():
             raise Closed("this node is joining its mesh; retry shortly", retry_after_s=1.0)
         if not self._admits(origin):
             raise Closed("this node is leaving the mesh; retry on another node", retry_after_s=1.0)
         path, method = scope["path"], scope["method"]
-        form = talk.form
+        form = writer.form
         if form is not None and method == "POST":
             call = _call(form, await _read(receive), headers, origin)
-            await talk.pass_on(await self._models.ask(call), call)
+            await writer.relay(await self._models.ask(call), call)
         elif path == "/v1/models" and method in ("GET", "HEAD"):
-            await talk.send_whole(200, msgspec.json.encode(self._list()))
+            await writer.send_json(200, msgspec.json.encode(self._list()))
         elif path.startswith("/v1/models/") and method in ("GET", "HEAD"):
-            await talk.send_whole(200, msgspec.json.encode(self._one(unquote(path.removeprefix("/v1/models/")))))
+            await writer.send_json(200, msgspec.json.encode(self._one(unquote(path.removeprefix("/v1/models/")))))
         elif form is not None or path == "/v1/models":
             raise Refused("wrong_method", f"{path} requires {'GET' if form is None else 'POST'}, not {method}")
         else:
-            there = ", ".join([PREFIX + "models", *_FORMS])
-            raise Refused("unknown_command", f"{path} is not supported; available: {there}")
+            available = ", ".join([PREFIX + "models", *_FORMS])
+            raise Refused("unknown_command", f"{path} is not supported; available: {available}")
 
     def _check_key(self, headers: Mapping[bytes, bytes]) -> Origin:
         """Check the API key and return the attribution in its suffix ("KEY/user=alice"). Raises Refused."""
         scheme, _, bearer = headers.get(b"authorization", b"").partition(b" ")
-        told = [headers.get(b"x-api-key", b""), bearer.strip() if scheme.lower() == b"bearer" else b""]
-        given = [key.partition(b"/")[0] for key in told]
+        values = [headers.get(b"x-api-key", b""), bearer.strip() if scheme.lower() == b"bearer" else b""]
+        given = [key.partition(b"/")[0] for key in values]
         # Compare in constant time to prevent timing attacks.
         if not (hmac.compare_digest(given[0], self._key) | hmac.compare_digest(given[1], self._key)):
             why = "this is not the node's model key" if any(given) else "the API key is missing"
             raise Refused("unauthorized", f"{why}; `meshnode models env` on the node's machine prints it")
-        return _origin(told[0].partition(b"/")[2] or told[1].partition(b"/")[2])
+        return _origin(values[0].partition(b"/")[2] or values[1].partition(b"/")[2])
 
     def _list(self) -> dict[str, Any]:
         """List models with both OpenAI's and Anthropic's fields; each SDK ignores the other's."""
@@ -180,12 +182,12 @@ class Door:
         return sorted({offer.model for _, offer in self._models.offers()})
 
     def _described(self, name: str) -> dict[str, Any]:
-        born = datetime.fromtimestamp(self._born, UTC).isoformat()
-        told = {"id": name, "object": "model", "created": self._born, "owned_by": "meshnode"}
-        return {**told, "type": "model", "display_name": name, "created_at": born}
+        created_at = datetime.fromtimestamp(self._created_at, UTC).isoformat()
+        values = {"id": name, "object": "model", "created": self._created_at, "owned_by": "meshnode"}
+        return {**values, "type": "model", "display_name": name, "created_at": created_at}
 
 
-class _Talk:
+class _ResponseWriter:
     """Writes the response to one request in the client's API format."""
 
     def __init__(self, send: Send, form: Form | None, headers: Mapping[bytes, bytes]) -> None:
@@ -194,7 +196,7 @@ class _Talk:
         self._vendor: Vendor = "anthropic" if form == "messages" or b"anthropic-version" in headers else "openai"
         self._has_begun = False
 
-    async def pass_on(self, answer: Answer, call: Call) -> None:
+    async def relay(self, answer: Answer, call: Call) -> None:
         """Relay the upstream response."""
         headers = [
             (name.encode(), value.encode()) for name, value in answer.headers.items() if name.startswith(_PASSED_BACK)
@@ -209,12 +211,12 @@ class _Talk:
                 "`meshnode doctor` says what to correct"
             )
         if answer.status >= 500 and "x-should-retry" not in answer.headers:
-            headers.append(_TRIED)
+            headers.append(_NO_RETRY)
         if answer.body is not None:
             if call.stream and answer.status == 200:
                 await self._send_body(200, as_events(call.form, answer.body), [_EVENTS, *_PLAIN, *headers])
             else:
-                await self.send_whole(answer.status, answer.body, headers)
+                await self.send_json(answer.status, answer.body, headers)
             return
         chunks = answer.chunks
         try:
@@ -225,7 +227,7 @@ class _Talk:
         finally:
             await chunks.aclose()
 
-    async def send_whole(self, status: int, body: bytes, headers: Iterable[tuple[bytes, bytes]] = ()) -> None:
+    async def send_json(self, status: int, body: bytes, headers: Iterable[tuple[bytes, bytes]] = ()) -> None:
         """Send a complete JSON response."""
         await self._send_body(status, body, [_JSON, *_PLAIN, *headers])
 
@@ -239,10 +241,10 @@ class _Talk:
         if error.retry_after_s > 0:
             headers += [(b"retry-after", b"%d" % max(1, round(error.retry_after_s)))]
         elif status in (502, 504):
-            headers.append(_TRIED)
+            headers.append(_NO_RETRY)
         if status == 401:
             headers += [(b"www-authenticate", b'Bearer realm="models"')]
-        await self.send_whole(status, error_body(error, self._vendor), headers)
+        await self.send_json(status, error_body(error, self._vendor), headers)
 
     async def _send_body(self, status: int, body: bytes, headers: list[tuple[bytes, bytes]]) -> None:
         await self._begin(status, [(b"content-length", b"%d" % len(body)), *headers])
@@ -253,14 +255,14 @@ class _Talk:
         await self._send({"type": "http.response.start", "status": status, "headers": headers})
 
 
-def _origin(said: bytes) -> Origin:
+def _origin(suffix: bytes) -> Origin:
     """Parse the key's attribution suffix. Raises Refused, because a typo would otherwise bypass limits."""
-    if not said:
-        return _NOBODY
+    if not suffix:
+        return _ANONYMOUS
     with suppress(ValueError):  # too many fields
-        told = dict(parse_qsl(said.decode("latin-1"), keep_blank_values=True, max_num_fields=8))
-        if told.keys() <= _WHOSE:
-            return Origin(**{name: value[:100] for name, value in told.items()})
+        values = dict(parse_qsl(suffix.decode("latin-1"), keep_blank_values=True, max_num_fields=8))
+        if values.keys() <= _ORIGIN_FIELDS:
+            return Origin(**{name: value[:100] for name, value in values.items()})
     raise Refused(
         "unauthorized", "invalid suffix after the API key; allowed are /user=NAME, &program=NAME and &run=NAME"
     )
@@ -270,13 +272,13 @@ def _call(form: Form, body: bytes, headers: Mapping[bytes, bytes], origin: Origi
     if headers.get(b"content-encoding", b"identity").lower() != b"identity":
         raise InvalidInput("compressed bodies are not supported; send the body uncompressed")
     try:
-        asked = _asked(body)
+        fields = _decode_routing_fields(body)
     except UNDECODABLE as error:
         raise InvalidInput(f"the body is not a valid JSON model request: {error}") from None
-    if not asked.model:
+    if not fields.model:
         raise InvalidInput("`model` is missing; GET /v1/models lists the available models")
     passed_on = {name.decode(): headers[name].decode("latin-1") for name in _PASSED_ON if name in headers}
-    return Call(asked.model, form, body, bool(asked.stream), passed_on, origin)
+    return Call(fields.model, form, body, bool(fields.stream), passed_on, origin)
 
 
 async def _read(receive: Receive) -> bytes:

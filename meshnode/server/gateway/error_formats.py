@@ -19,7 +19,7 @@ from meshnode.models.request_types import Form
 Vendor: TypeAlias = Literal["openai", "anthropic"]
 
 #: HTTP status for each gateway-specific error code.
-_REFUSALS: Mapping[str, int] = {
+_STATUSES: Mapping[str, int] = {
     "unauthorized": 401,
     "cross_origin": 403,
     "cross_site": 403,
@@ -42,7 +42,7 @@ _KINDS: Mapping[int, tuple[str, str]] = {
     503: ("server_error", "overloaded_error"),
     504: ("server_error", "timeout_error"),
 }
-_A_SERVERS_FAULT = ("server_error", "api_error")
+_SERVER_ERROR = ("server_error", "api_error")
 #: Our error codes that have an OpenAI equivalent.
 _OPENAI_CODES = {"unauthorized": "invalid_api_key", "unknown_command": "model_not_found"}
 
@@ -56,12 +56,12 @@ class Refused(RemoteError):
 
 def status_of(error: MeshError) -> int:
     """Return the HTTP status for an error."""
-    return _REFUSALS.get(error.code) or recovery.status_of(error.code)
+    return _STATUSES.get(error.code) or recovery.status_of(error.code)
 
 
 def error_body(error: MeshError, vendor: Vendor) -> bytes:
     """Encode an error body in the vendor's format."""
-    openai, anthropic = _KINDS.get(status_of(error), _A_SERVERS_FAULT)
+    openai, anthropic = _KINDS.get(status_of(error), _SERVER_ERROR)
     if vendor == "anthropic":
         return msgspec.json.encode({"type": "error", "error": {"type": anthropic, "message": str(error)}})
     code = _OPENAI_CODES.get(error.code, error.code)
@@ -73,8 +73,8 @@ def error_event(error: MeshError, form: Form) -> bytes:
     if form == "messages":
         return b"\n\nevent: error\ndata: " + error_body(error, "anthropic") + b"\n\n"
     if form == "responses":
-        told = {"type": "error", "code": error.code, "message": str(error), "param": None, "sequence_number": 0}
-        return b"\n\nevent: error\ndata: " + msgspec.json.encode(told) + b"\n\n"
+        event = {"type": "error", "code": error.code, "message": str(error), "param": None, "sequence_number": 0}
+        return b"\n\nevent: error\ndata: " + msgspec.json.encode(event) + b"\n\n"
     return b"\n\ndata: " + error_body(error, "openai") + b"\n\n"
 
 

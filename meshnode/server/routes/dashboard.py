@@ -12,8 +12,8 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from meshnode.server.node_protocol import Served
-from meshnode.server.routes.runs import KeptRoutes
+from meshnode.server.node_protocol import ServedNode
+from meshnode.server.routes.runs import RunRoutes
 
 #: Content security policy: same-origin resources only, no inline scripts or styles, no framing.
 POLICY = (
@@ -48,14 +48,14 @@ _FILES = {
 }
 
 
-def routes(node: Served | None = None) -> list[Route]:
+def routes(node: ServedNode | None = None) -> list[Route]:
     """Return the static file routes and, given a node, the run data routes."""
     files = [Route(path, _sender(name, media_type)) for path, (name, media_type) in _FILES.items()]
     if node is None:
         return files
-    kept = KeptRoutes(node)
-    kept.serve()
-    return [*kept.routes(), *files]
+    run_routes = RunRoutes(node)
+    run_routes.serve()
+    return [*run_routes.routes(), *files]
 
 
 def _sender(name: str, media_type: str) -> Callable[[Request], Awaitable[Response]]:

@@ -20,16 +20,16 @@ from meshnode.errors import InvalidInput, MeshError
 from meshnode.optimisation.demos import Choose, Told
 from meshnode.optimisation.demos.progress import plain
 from meshnode.optimisation.demos.select import Recent
-from meshnode.server.node_protocol import Served
+from meshnode.server.node_protocol import ServedNode
 from meshnode.server.request_body import read_body
-from meshnode.server.responses import answer, to_json
+from meshnode.server.responses import json_response, to_json
 
 MAX_BODY_BYTES = 16 * 1024 * 1024
-WAY_S = 5.0
+REQUEST_TIMEOUT_S = 5.0
 LINES = "application/x-ndjson"
 
 
-class Wanted(msgspec.Struct, forbid_unknown_fields=True):
+class SelectDemosBody(msgspec.Struct, forbid_unknown_fields=True):
     """Body of POST /demos."""
 
     program: str
@@ -42,7 +42,7 @@ class Wanted(msgspec.Struct, forbid_unknown_fields=True):
 class DemoRoutes:
     """Handlers for /demos."""
 
-    def __init__(self, node: Served) -> None:
+    def __init__(self, node: ServedNode) -> None:
         self._node = node
 
     def routes(self) -> list[Route]:
@@ -52,26 +52,28 @@ class DemoRoutes:
     async def recent(self, _request: Request) -> Response:
         """List recent selection rounds."""
         mesh = self._node.mesh
-        return answer([plain(told) for told in await mesh.request(mesh.me.node_id, Recent(), timeout_s=WAY_S)])
+        return json_response(
+            [plain(progress) for progress in await mesh.request(mesh.me.node_id, Recent(), timeout_s=REQUEST_TIMEOUT_S)]
+        )
 
     async def select(self, request: Request) -> Response:
         """Select demos by a consensus round or locally, within the deadline."""
         try:
-            wanted = msgspec.json.decode(await read_body(request, MAX_BODY_BYTES), type=Wanted)
+            body = msgspec.json.decode(await read_body(request, MAX_BODY_BYTES), type=SelectDemosBody)
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
             raise InvalidInput(f"invalid body for POST /demos: {error}") from None
-        steps = self._steps(wanted)
+        steps = self._steps(body)
         if LINES in request.headers.get("accept", ""):
             return StreamingResponse(_lines(steps), media_type=LINES)
         async for step in steps:
             if step.chosen is not None:
-                return answer(msgspec.to_builtins(step.chosen))
+                return json_response(msgspec.to_builtins(step.chosen))
         raise MeshError("the node stopped before demo selection finished")
 
-    def _steps(self, wanted: Wanted) -> AsyncIterator[Told]:
+    def _steps(self, body: SelectDemosBody) -> AsyncIterator[Told]:
         mesh = self._node.mesh
-        choose = Choose(wanted.program, pack(wanted.train), wanted.k, wanted.metric, wanted.deadline_s)
-        return mesh.stream(mesh.me.node_id, choose, timeout_s=wanted.deadline_s + WAY_S)
+        choose = Choose(body.program, pack(body.train), body.k, body.metric, body.deadline_s)
+        return mesh.stream(mesh.me.node_id, choose, timeout_s=body.deadline_s + REQUEST_TIMEOUT_S)
 
 
 async def _lines(steps: AsyncIterator[Told]) -> AsyncIterator[bytes]:

@@ -21,11 +21,11 @@ from starlette.routing import Route
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.errors import InvalidInput
 from meshnode.mesh import Mesh
-from meshnode.server.node_protocol import Served
+from meshnode.server.node_protocol import ServedNode
 from meshnode.server.request_body import read_body
-from meshnode.server.responses import answer
+from meshnode.server.responses import json_response
 from meshnode.workers.deploy.bundle import MAX_BYTES, MAX_FILES, file_of
-from meshnode.workers.deploy.sender import Told, go_back, held_by_all, push
+from meshnode.workers.deploy.sender import HostResult, deploy_statuses, push, roll_back
 
 MAX_BODY_BYTES = MAX_BYTES * 4 // 3 + MAX_FILES * 1_200  # as base64, with the paths
 
@@ -38,14 +38,14 @@ class SentFile(msgspec.Struct, forbid_unknown_fields=True):
     executable: bool = False
 
 
-class Chosen(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
+class HostSelection(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     """The target hosts. Empty means all hosts that accept apps."""
 
     to: list[str] = []
     tags: dict[str, str] = {}
 
 
-class Pushed(Chosen, forbid_unknown_fields=True, kw_only=True):
+class PushBody(HostSelection, forbid_unknown_fields=True, kw_only=True):
     """Body of POST /app/push."""
 
     files: list[SentFile]
@@ -54,7 +54,7 @@ class Pushed(Chosen, forbid_unknown_fields=True, kw_only=True):
 class AppRoutes:
     """Handlers for /app."""
 
-    def __init__(self, node: Served) -> None:
+    def __init__(self, node: ServedNode) -> None:
         self._node = node
 
     def routes(self) -> list[Route]:
@@ -67,19 +67,19 @@ class AppRoutes:
 
     async def listed(self, _: Request) -> Response:
         """List the hosts that accept apps."""
-        return answer(await held_by_all(self._node.mesh, self._node.members()))
+        return json_response(await deploy_statuses(self._node.mesh, self._node.members()))
 
     async def push(self, request: Request) -> Response:
         """Deploy an app to the selected hosts."""
         content = await read_body(request, MAX_BODY_BYTES)
-        body = await asyncio.to_thread(_decoded, content, Pushed)  # large, so decode off the event loop
+        body = await asyncio.to_thread(_decoded, content, PushBody)  # large, so decode off the event loop
         files = [file_of(one.path, one.data, executable=one.executable) for one in body.files]
-        return answer(_with_others(self._node.mesh, await push(self._node.mesh, files, body.to, body.tags)))
+        return json_response(_with_others(self._node.mesh, await push(self._node.mesh, files, body.to, body.tags)))
 
     async def rollback(self, request: Request) -> Response:
         """Roll the selected hosts back to their previous app."""
-        body = _decoded(await read_body(request, MAX_BODY_BYTES) or b"{}", Chosen)
-        return answer(_with_others(self._node.mesh, await go_back(self._node.mesh, body.to, body.tags)))
+        body = _decoded(await read_body(request, MAX_BODY_BYTES) or b"{}", HostSelection)
+        return json_response(_with_others(self._node.mesh, await roll_back(self._node.mesh, body.to, body.tags)))
 
 
 def _decoded(content: bytes, kind: Any) -> Any:
@@ -89,14 +89,14 @@ def _decoded(content: bytes, kind: Any) -> Any:
         raise InvalidInput(f"body: {error}") from None
 
 
-def _with_others(mesh: Mesh, hosts: list[Told]) -> dict[str, Any]:
+def _with_others(mesh: Mesh, hosts: list[HostResult]) -> dict[str, Any]:
     """Build the response, adding hosts that run the same programs from another app version."""
     versions = {one["version"] for one in hosts if "error" not in one}
     programs = {name for one in hosts for name in one.get("programs", ())}
-    told = {one["host"] for one in hosts}
+    targets = {one["host"] for one in hosts}
     others: dict[str, list[str]] = {}
     for member in mesh.members():
-        concerned = member.state == "alive" and member.name not in told and programs & member.programs
+        concerned = member.state == "alive" and member.name not in targets and programs & member.programs
         if concerned and member.app not in versions:
             others.setdefault(member.app, []).append(member.name)
     return {"hosts": hosts, "others": others}

@@ -13,9 +13,9 @@ from starlette.routing import Route
 
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.errors import InvalidInput
-from meshnode.server.node_protocol import Served
+from meshnode.server.node_protocol import ServedNode
 from meshnode.server.request_body import read_body
-from meshnode.server.responses import answer
+from meshnode.server.responses import json_response
 
 MAX_BODY_BYTES = 4096
 
@@ -30,7 +30,7 @@ class RestartBody(msgspec.Struct, forbid_unknown_fields=True):
 class EcosystemRoutes:
     """Handlers for /ecosystems."""
 
-    def __init__(self, node: Served) -> None:
+    def __init__(self, node: ServedNode) -> None:
         self._node = node
 
     def routes(self) -> list[Route]:
@@ -42,7 +42,7 @@ class EcosystemRoutes:
 
     async def listed(self, _: Request) -> Response:
         """List the roles on all live nodes."""
-        return answer(await self._node.ecosystems.look())
+        return json_response(await self._node.ecosystems.look())
 
     async def restart(self, request: Request) -> Response:
         """Restart roles and return {node: [role, …]}."""
@@ -50,4 +50,4 @@ class EcosystemRoutes:
             body = msgspec.json.decode(await read_body(request, MAX_BODY_BYTES), type=RestartBody)
         except UNDECODABLE as error:
             raise InvalidInput(f'body: {error}; send {{"role": "NAME.ROLE"}}') from None
-        return answer(await self._node.ecosystems.restart(body.role, node=body.node))
+        return json_response(await self._node.ecosystems.restart(body.role, node=body.node))

@@ -26,14 +26,14 @@ from meshnode.errors import InvalidInput, MeshError, TooLarge, Unreachable
 from meshnode.evaluation.options import EvaluationOptions
 from meshnode.evaluation.results import Row, row_with_its_run
 from meshnode.evaluation.store import default_url
-from meshnode.server.node_protocol import Served
+from meshnode.server.node_protocol import ServedNode
 from meshnode.server.responses import status_of, to_json
 
 MAX_LINE_BYTES = 16 * 1024 * 1024
 QUEUED_CHUNKS = 4
 PROGRESS_EVERY_S = 0.1
 HEARTBEAT_S = 2.0
-LAST_WORD_S = 1.0
+FINAL_WRITE_TIMEOUT_S = 1.0
 BEHIND_BYTES = 1024 * 1024  # unsent row data above which reading examples pauses
 
 log = structlog.get_logger("meshnode.http")
@@ -55,7 +55,7 @@ class Options(EvaluationOptions, frozen=True, kw_only=True, forbid_unknown_field
 class EvaluateEndpoint:
     """The route's ASGI app."""
 
-    def __init__(self, node: Served) -> None:
+    def __init__(self, node: ServedNode) -> None:
         self._node = node
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -68,13 +68,13 @@ class EvaluateEndpoint:
         work = loop.create_task(self._evaluate(body, reply, preferences), name="evaluate")
         progress = loop.create_task(reply.report(), name="evaluate-progress")
         tasks = [reading, work, progress]
-        is_cut = False
+        is_shutdown = False
         try:
             await asyncio.wait([reading, work], return_when=asyncio.FIRST_COMPLETED)
             if not work.done():
                 log.info("evaluation cancelled: the client disconnected")
         except asyncio.CancelledError:  # the server is shutting down
-            is_cut = True
+            is_shutdown = True
         finally:
             # Stop all three tasks even on cancellation, so that none outlives the request.
             for task in (progress, reading) if work.done() else tasks:
@@ -82,10 +82,10 @@ class EvaluateEndpoint:
             await asyncio.wait(tasks)
         if not work.cancelled():
             await reply.finish(*await work)
-        elif is_cut:
+        elif is_shutdown:
             error = Unreachable(f"{self._node.ready['name']} was stopped before the evaluation ended")
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(LAST_WORD_S):  # a stalled client must not delay shutdown
+                async with asyncio.timeout(FINAL_WRITE_TIMEOUT_S):  # a stalled client must not delay shutdown
                     await reply.finish(status_of(error), {"error": {"code": error.code, "message": str(error)}})
 
     async def _evaluate(self, body: _Body, reply: _Reply, preferences: frozenset[str]) -> tuple[int, dict[str, Any]]:
@@ -115,10 +115,10 @@ class EvaluateEndpoint:
             log.error("evaluation failed", error=repr(error), exc_info=error)
             message = f"{type(error).__name__} in the evaluation; see the node's log"
             return 500, {"error": {"code": "internal", "message": message}}
-        told = result.to_json() if hasattr(result, "to_json") else result
+        payload = result.to_json() if hasattr(result, "to_json") else result
         if streamed:
-            told.pop("results", None)
-        return 200, {"result": told}
+            payload.pop("results", None)
+        return 200, {"result": payload}
 
 
 class _Body:
@@ -170,7 +170,7 @@ class _Reply:
     def __init__(self, send: Send) -> None:
         self._send = send
         self._started = False
-        self._one_at_a_time = asyncio.Lock()
+        self._lock = asyncio.Lock()
         self._latest: Any = None
         self._noted = asyncio.Event()
         self._rows = bytearray()
@@ -211,7 +211,7 @@ class _Reply:
         await self._line(status, last, more=False)
 
     async def _line(self, status: int, value: dict[str, Any], *, more: bool = True) -> None:
-        async with self._one_at_a_time:
+        async with self._lock:
             if not self._started:
                 self._started = True
                 content_type = b"application/x-ndjson" if status == 200 else b"application/json"

@@ -13,9 +13,9 @@ from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.text.json_text import from_json
 from meshnode.errors import InvalidInput
 from meshnode.mesh import Member
-from meshnode.server.node_protocol import Served
+from meshnode.server.node_protocol import ServedNode
 from meshnode.server.request_body import read_body
-from meshnode.server.responses import answer
+from meshnode.server.responses import json_response
 
 MAX_BYTES = 16 * 1024  # gossip enforces and reports its own lower limit
 MAX_QUERY_S = 300.0
@@ -37,7 +37,7 @@ class QueryBody(EventBody):
 class GossipRoutes:
     """Handlers for /members, /event and /query."""
 
-    def __init__(self, node: Served) -> None:
+    def __init__(self, node: ServedNode) -> None:
         self._node = node
 
     def routes(self) -> list[Route]:
@@ -51,10 +51,10 @@ class GossipRoutes:
     async def members(self, request: Request) -> Response:
         """List members as `meshnode members --json` does. `?releases` adds their versions."""
         round_trips = self._node.round_trips()
-        tell = describe_release if "releases" in request.query_params else lambda _: {}
-        return answer(
+        extra_fields = describe_release if "releases" in request.query_params else lambda _: {}
+        return json_response(
             [
-                describe_member(member, round_trips.get(member.node_id)) | tell(member)
+                describe_member(member, round_trips.get(member.node_id)) | extra_fields(member)
                 for member in self._node.members()
             ],
         )
@@ -63,7 +63,7 @@ class GossipRoutes:
         """Broadcast an event to every node."""
         body = await _decoded(request, EventBody, "{name, payload}")
         self._node.events.send(body.name, body.payload)
-        return answer({"sent": body.name})
+        return json_response({"sent": body.name})
 
     async def query(self, request: Request) -> Response:
         """Query every node. Return the responses sorted by node name, and the number of nodes queried."""
@@ -73,8 +73,10 @@ class GossipRoutes:
         living = {one.node_id for one in self._node.members() if one.state in ("alive", "suspect")}
         found = await self._node.events.query(body.name, body.payload, timeout_s=body.timeout_s)
         names = {one.node_id: one.name for one in self._node.members()}
-        answers = [{"name": names.get(node, ""), "node_id": node, "answer": said} for node, said in found.items()]
-        return answer({"asked": len(living | set(found)), "answers": sorted(answers, key=_by_name)})
+        answers = [
+            {"name": names.get(node, ""), "node_id": node, "answer": response} for node, response in found.items()
+        ]
+        return json_response({"asked": len(living | set(found)), "answers": sorted(answers, key=_by_name)})
 
 
 def describe_member(member: Member, round_trip_s: float | None = None) -> dict[str, Any]:

@@ -27,16 +27,16 @@ from meshnode.models.advertisements import Offer
 from meshnode.models.limits.accounts import fields_of, read_rules
 from meshnode.models.limits.remove_limit import end
 from meshnode.models.limits.service import Waiting
-from meshnode.models.limits.set_limit import agree
+from meshnode.models.limits.set_limit import commit_limit
 from meshnode.models.limits.spend_database import SCOPES
 from meshnode.models.limits.spend_records import By as SumsBy
-from meshnode.models.limits.spend_records import Spent, Sum
-from meshnode.server.node_protocol import Served
+from meshnode.models.limits.spend_records import SpendTotal, Spent
+from meshnode.server.node_protocol import ServedNode
 from meshnode.server.request_body import read_body
-from meshnode.server.responses import answer
+from meshnode.server.responses import json_response
 
 MAX_BODY_BYTES = 64 * 1024
-ASK_S = 5.0
+REQUEST_TIMEOUT_S = 5.0
 
 R = TypeVar("R")
 
@@ -44,7 +44,7 @@ R = TypeVar("R")
 class LimitRoutes:
     """Handlers for /models/limits and /models/spent."""
 
-    def __init__(self, node: Served) -> None:
+    def __init__(self, node: ServedNode) -> None:
         self._node = node
 
     def routes(self) -> list[Route]:
@@ -61,7 +61,7 @@ class LimitRoutes:
         state = self._node.mesh.state
         await state.freshness.require_known()
         waiting: Counter[str] = Counter()
-        for one in await self._asked_all(Waiting()):
+        for one in await self._query_all(Waiting()):
             waiting.update(one)
         period = self._node.models.limits.period
         limits = [
@@ -70,9 +70,11 @@ class LimitRoutes:
             if model is None or account == f"model {model}"
         ]
         if model is None:
-            return answer({"limits": limits, "waiting": dict(waiting)})
-        its_own = {why: calls for why, calls in waiting.items() if limits and why.startswith(f"the limit of {model}: ")}
-        return answer({"limits": limits, "waiting": its_own, "refused": self._node.models.waits(model)})
+            return json_response({"limits": limits, "waiting": dict(waiting)})
+        model_waiting = {
+            why: calls for why, calls in waiting.items() if limits and why.startswith(f"the limit of {model}: ")
+        }
+        return json_response({"limits": limits, "waiting": model_waiting, "refused": self._node.models.waits(model)})
 
     async def set(self, request: Request) -> Response:
         """Set or remove a limit."""
@@ -87,16 +89,16 @@ class LimitRoutes:
         account = f"{scopes[0]} {given[scopes[0]]}"
         state = self._node.mesh.state
         if given.get("end"):
-            return answer(_rules(await end(self._node.mesh, account)))
+            return json_response(_rules(await end(self._node.mesh, account)))
         rules = read_rules(given)
         if rules == NONE:
             raise InvalidInput("specify a limit: requests or tokens per minute, parallel calls, or a budget")
         if scopes[0] == "model":
-            refuse_choice(given["model"], (offer for _, offer in self._node.models.offers()))
+            reject_model_group(given["model"], (offer for _, offer in self._node.models.offers()))
         await state.synced()
         known = state.machine.ledger.get(account)
-        limited = await agree(state, Limit(account, rules if known is None else rules.over(known.ordered)))
-        return answer(_rules(limited.rules))
+        limited = await commit_limit(state, Limit(account, rules if known is None else rules.over(known.ordered)))
+        return json_response(_rules(limited.rules))
 
     async def spent(self, request: Request) -> Response:
         """Return the total spend of all live nodes. `?by=run&only=RUN` selects one run."""
@@ -107,15 +109,15 @@ class LimitRoutes:
             since = float(request.query_params.get("since", "0"))
         except ValueError:
             raise InvalidInput("since: must be a Unix time in seconds") from None
-        sums: dict[str, Sum] = {}
-        for one in await self._asked_all(Spent(by, since, only)):  # type: ignore[arg-type]  # validated above
+        sums: dict[str, SpendTotal] = {}
+        for one in await self._query_all(Spent(by, since, only)):  # type: ignore[arg-type]  # validated above
             for part in one:
                 if only and part.name != only:
                     continue  # older releases ignore the filter
                 sums[part.name] = sums[part.name].plus(part) if part.name in sums else part
         names = {member.node_id: member.name for member in self._node.members()} if by == "node" else {}
         ordered = sorted(sums.values(), key=lambda one: (-one.money, -one.calls, one.name))
-        return answer(
+        return json_response(
             [
                 {
                     by: names.get(one.name, one.name),
@@ -130,11 +132,11 @@ class LimitRoutes:
             ]
         )
 
-    async def _asked_all(self, question: Question[R]) -> list[R]:
+    async def _query_all(self, message: Question[R]) -> list[R]:
         """Send a request to all live nodes and return the successful responses."""
         living = [member.node_id for member in self._node.members() if member.state == "alive"]
-        asked = (self._node.mesh.request(node, question, timeout_s=ASK_S) for node in living)
-        answers = await asyncio.gather(*asked, return_exceptions=True)
+        requests = (self._node.mesh.request(node, message, timeout_s=REQUEST_TIMEOUT_S) for node in living)
+        answers = await asyncio.gather(*requests, return_exceptions=True)
         for one in answers:
             if isinstance(one, BaseException) and not isinstance(one, MeshError):
                 raise one
@@ -143,7 +145,7 @@ class LimitRoutes:
         return [one for one in answers if not isinstance(one, BaseException)]
 
 
-def refuse_choice(model: str, offers: Iterable[Offer]) -> None:
+def reject_model_group(model: str, offers: Iterable[Offer]) -> None:
     """Raise InvalidInput if the model is a group, because requests are charged to its members."""
     if any(offer.model == model and offer.chooses for offer in offers):
         raise InvalidInput(f"{model} is a model group, and calls are charged to its members; limit those instead")

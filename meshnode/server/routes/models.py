@@ -21,11 +21,11 @@ from starlette.routing import Route
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.errors import InvalidInput, MeshError
 from meshnode.models.advertisements import Offer
-from meshnode.models.remote_endpoints import AskModel, Part, by_name
+from meshnode.models.remote_endpoints import AskModel, ResponsePart, use_node_name
 from meshnode.models.request_types import Call
-from meshnode.server.node_protocol import Served
+from meshnode.server.node_protocol import ServedNode
 from meshnode.server.request_body import read_body
-from meshnode.server.responses import answer
+from meshnode.server.responses import json_response
 from meshnode.server.routes.limits import LimitRoutes
 
 MAX_BODY_BYTES = 1024 * 1024
@@ -41,7 +41,7 @@ _PROBES: tuple[tuple[str, dict[str, Any]], ...] = (
 class ModelRoutes:
     """Handlers for /models."""
 
-    def __init__(self, node: Served) -> None:
+    def __init__(self, node: ServedNode) -> None:
         self._node = node
 
     def routes(self) -> list[Route]:
@@ -55,50 +55,50 @@ class ModelRoutes:
 
     async def listed(self, _: Request) -> Response:
         """List every advertised endpoint in the mesh."""
-        return answer([self._described(node_id, offer) for node_id, offer in self._node.models.offers()])
+        return json_response([self._described(node_id, offer) for node_id, offer in self._node.models.offers()])
 
     async def reload(self, _: Request) -> Response:
         """Reload the model configuration and return the "added", "changed" and "removed" names.
 
         Also clears cooldowns, listing the affected models as "retried". In-flight requests are unaffected.
         """
-        return answer(await self._node.models.reload())
+        return json_response(await self._node.models.reload())
 
     async def check(self, request: Request) -> Response:
         """Probe the given endpoints concurrently."""
         try:
-            asked = msgspec.json.decode(await read_body(request, MAX_BODY_BYTES), type=set[tuple[str, str]])
+            requested = msgspec.json.decode(await read_body(request, MAX_BODY_BYTES), type=set[tuple[str, str]])
         except UNDECODABLE as error:
             raise InvalidInput(f"body: {error}; send [[node id, model], …]") from None
-        offers = [one for one in self._node.models.offers() if (one[0], one[1].model) in asked]
-        return answer(await asyncio.gather(*(self._checked(node_id, offer) for node_id, offer in offers)))
+        offers = [one for one in self._node.models.offers() if (one[0], one[1].model) in requested]
+        return json_response(await asyncio.gather(*(self._checked(node_id, offer) for node_id, offer in offers)))
 
     def _described(self, node_id: str, offer: Offer) -> dict[str, Any]:
         names = {member.node_id: member.name for member in self._node.members()}
-        told = msgspec.structs.asdict(offer)
-        del told["version"]
+        fields = msgspec.structs.asdict(offer)
+        del fields["version"]
         if offer.state == "ok" and offer.failed and not offer.answered:
-            told["state"] = "failing"  # display only: requests are still routed there
-        return {"model": told.pop("model"), "node": names.get(node_id, node_id), "node_id": node_id, **told}
+            fields["state"] = "failing"  # display only: requests are still routed there
+        return {"model": fields.pop("model"), "node": names.get(node_id, node_id), "node_id": node_id, **fields}
 
     async def _checked(self, node_id: str, offer: Offer) -> dict[str, Any]:
         described = self._described(node_id, offer)
         began = time.monotonic()
         status, error = 0, ""
-        refusals: list[tuple[int, str]] = []
+        errors: list[tuple[int, str]] = []
         try:
             for form, body in _PROBES:
                 call = Call(offer.model, form, msgspec.json.encode({"model": offer.model, **body}))  # type: ignore[arg-type]
                 part = await self._node.mesh.request(node_id, AskModel(call), timeout_s=CHECK_TIMEOUT_S)
-                status, error = part.status, "" if part.status < 400 else _said(part)
+                status, error = part.status, "" if part.status < 400 else _error_message(part)
                 if status not in (400, 404, 422):
                     break  # otherwise the next probe may succeed
-                refusals.append((status, error))
+                errors.append((status, error))
             else:
                 # Report the most useful error: a chat error that is not about the token limit's name.
-                status, error = next((one for one in refusals[:-1] if "max_" not in one[1]), refusals[0])
+                status, error = next((one for one in errors[:-1] if "max_" not in one[1]), errors[0])
         except MeshError as failure:
-            by_name(failure, node_id, described["node"])
+            use_node_name(failure, node_id, described["node"])
             status, error = 0, str(failure)
         took_s = round(time.monotonic() - began, 3)
         return {
@@ -110,13 +110,13 @@ class ModelRoutes:
         }
 
 
-def _said(part: Part) -> str:
+def _error_message(part: ResponsePart) -> str:
     """Extract the message from an error response in any format."""
     if part.status in (401, 403):
         return "the model server refuses the node's key"  # the upstream message may quote the key
     try:
-        told = msgspec.json.decode(part.body)
-        error = told.get("error", told)
+        fields = msgspec.json.decode(part.body)
+        error = fields.get("error", fields)
         return str(error.get("message", error) if isinstance(error, dict) else error)[:300]
     except (*UNDECODABLE, AttributeError):
         return part.body[:100].decode(errors="replace")

@@ -12,17 +12,17 @@ from starlette.routing import Route
 from meshnode.errors import MeshError
 from meshnode.evaluation.scheduler.eligible_nodes import versions_of
 from meshnode.mesh import Member
-from meshnode.server.node_protocol import Served
-from meshnode.server.responses import answer
+from meshnode.server.node_protocol import ServedNode
+from meshnode.server.responses import json_response
 from meshnode.server.status.node_status import Look
 
-LOOK_TIMEOUT_S = 2.0
+STATUS_TIMEOUT_S = 2.0
 
 
 class ProgramRoutes:
     """Handler for /programs."""
 
-    def __init__(self, node: Served) -> None:
+    def __init__(self, node: ServedNode) -> None:
         self._node = node
 
     def routes(self) -> list[Route]:
@@ -32,27 +32,27 @@ class ProgramRoutes:
     async def programs(self, _: Request) -> Response:
         """List each program's "name", "nodes", "unable" ({node: error}) and, if they differ, "versions"."""
         members = [one for one in self._node.members() if one.state in ("alive", "suspect") and one.programs]
-        unbuilt = dict(zip((one.node_id for one in members), await self._unbuilt(members), strict=True))
+        unbuilt = dict(zip((one.node_id for one in members), await self._build_errors(members), strict=True))
         found: list[dict[str, Any]] = []
         for name in sorted({program for one in members for program in one.programs}):
             having = [one for one in members if name in one.programs]
             unable = {one.name: why for one in having if (why := unbuilt[one.node_id].get(name))}
             able = sorted(one.name for one in having if name not in unbuilt[one.node_id])
-            told: dict[str, Any] = {"name": name, "nodes": able}
+            entry: dict[str, Any] = {"name": name, "nodes": able}
             if unable:
-                told["unable"] = unable
+                entry["unable"] = unable
             if len(versions := versions_of(members, name)) > 1:
-                told["versions"] = versions
-            found.append(told)
-        return answer(found)
+                entry["versions"] = versions
+            found.append(entry)
+        return json_response(found)
 
-    async def _unbuilt(self, members: list[Member]) -> list[dict[str, str]]:
+    async def _build_errors(self, members: list[Member]) -> list[dict[str, str]]:
         """Return each member's latest program build errors; empty for members that do not respond."""
 
-        async def ask(member: Member) -> dict[str, str]:
+        async def fetch(member: Member) -> dict[str, str]:
             try:
-                return (await self._node.mesh.request(member.node_id, Look(), timeout_s=LOOK_TIMEOUT_S)).unbuilt
+                return (await self._node.mesh.request(member.node_id, Look(), timeout_s=STATUS_TIMEOUT_S)).unbuilt
             except MeshError:
                 return {}
 
-        return await asyncio.gather(*(ask(member) for member in members))
+        return await asyncio.gather(*(fetch(member) for member in members))

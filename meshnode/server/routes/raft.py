@@ -16,15 +16,15 @@ from starlette.routing import Route
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.errors import InvalidInput, NoLeader
 from meshnode.mesh import Member
-from meshnode.server.node_protocol import Served
+from meshnode.server.node_protocol import ServedNode
 from meshnode.server.request_body import read_body
-from meshnode.server.responses import answer
+from meshnode.server.responses import json_response
 from meshnode.state.replication.messages import Steer
 
 MAX_BODY_BYTES = 4096
 
 
-class Change(msgspec.Struct, forbid_unknown_fields=True):
+class RaftChangeBody(msgspec.Struct, forbid_unknown_fields=True):
     """Body of POST /raft. `node` is a name or an id."""
 
     op: Literal["transfer", "add", "remove"]
@@ -34,7 +34,7 @@ class Change(msgspec.Struct, forbid_unknown_fields=True):
 class RaftRoutes:
     """Handler for /raft."""
 
-    def __init__(self, node: Served) -> None:
+    def __init__(self, node: ServedNode) -> None:
         self._node = node
 
     def routes(self) -> list[Route]:
@@ -44,33 +44,33 @@ class RaftRoutes:
     async def change(self, request: Request) -> Response:
         """Apply the change and return the resulting Raft configuration."""
         try:
-            body = msgspec.json.decode(await read_body(request, MAX_BODY_BYTES), type=Change)
+            body = msgspec.json.decode(await read_body(request, MAX_BODY_BYTES), type=RaftChangeBody)
         except UNDECODABLE as error:
             raise InvalidInput(f"body: {error}") from None
         status = self._node.status()
-        target = one_meant(body, self._node.members(), (*(status["voters"] or ()), *(status["learners"] or ())))
+        target = resolve_target(body, self._node.members(), (*(status["voters"] or ()), *(status["learners"] or ())))
         leader = status["leader"]
         if leader is None:
             raise NoLeader("no leader is known; retry", retry_after_s=1.0)
         await self._node.mesh.request(leader, Steer(body.op, target), timeout_s=10.0)
         status = self._node.status()
-        return answer({key: status[key] for key in ("leader", "term", "voters", "learners")} | {"node": target})
+        return json_response({key: status[key] for key in ("leader", "term", "voters", "learners")} | {"node": target})
 
 
-def one_meant(change: Change, members: Iterable[Member], deciding: Collection[str]) -> str:
+def resolve_target(change: RaftChangeBody, members: Iterable[Member], raft_ids: Collection[str]) -> str:
     """Resolve a change's target to a node id, given the known voter and learner ids.
 
     If names collide, removal prefers the dead node and other operations the live one. Raises InvalidInput.
     """
     known = list(members)
-    fitting = [one for one in known if change.node in (one.name, one.node_id)]
-    if not fitting and change.node not in deciding:
+    matches = [one for one in known if change.node in (one.name, one.node_id)]
+    if not matches and change.node not in raft_ids:
         names = ", ".join(sorted({one.name for one in known if one.role == "node"}))
         raise InvalidInput(f"no node is called {change.node!r}, so nothing was changed; known nodes: {names}")
-    wanted = [one for one in fitting if (one.state == "alive") == (change.op != "remove")]
-    ids = [one.node_id for one in wanted or fitting] or [change.node]
-    if change.op == "remove" and deciding:
-        ids = [one for one in ids if one in deciding]
+    wanted = [one for one in matches if (one.state == "alive") == (change.op != "remove")]
+    ids = [one.node_id for one in wanted or matches] or [change.node]
+    if change.op == "remove" and raft_ids:
+        ids = [one for one in ids if one in raft_ids]
         if not ids:
             raise InvalidInput(f"{change.node} is neither a voter nor a learner, so nothing was changed")
     if len(ids) > 1:

@@ -9,9 +9,9 @@ from starlette.routing import Route
 
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.errors import InvalidInput
-from meshnode.server.node_protocol import Served
+from meshnode.server.node_protocol import ServedNode
 from meshnode.server.request_body import read_body
-from meshnode.server.responses import answer
+from meshnode.server.responses import json_response
 from meshnode.workers.deploy.reload import reload, reload_all
 
 MAX_BODY_BYTES = 4096
@@ -26,7 +26,7 @@ class ReloadBody(msgspec.Struct, forbid_unknown_fields=True):
 class ReloadEndpoint:
     """Handler for /reload."""
 
-    def __init__(self, node: Served) -> None:
+    def __init__(self, node: ServedNode) -> None:
         self._node = node
 
     def routes(self) -> list[Route]:
@@ -44,4 +44,4 @@ class ReloadEndpoint:
         except UNDECODABLE as error:
             raise InvalidInput(f'body: {error}; send {{"all": true}} or nothing') from None
         mesh = self._node.mesh
-        return answer({"reloaded": await reload_all(mesh) if body.all else [await reload(mesh)]})
+        return json_response({"reloaded": await reload_all(mesh) if body.all else [await reload(mesh)]})

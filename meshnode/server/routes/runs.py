@@ -23,12 +23,12 @@ from starlette.routing import Route
 
 from meshnode.errors import InvalidInput, MeshError
 from meshnode.mesh import Member, Request
-from meshnode.server.node_protocol import Served
-from meshnode.server.responses import answer, to_json
+from meshnode.server.node_protocol import ServedNode
+from meshnode.server.responses import json_response, to_json
 
-ASK_S = 30.0
+QUERY_TIMEOUT_S = 30.0
 LIST_S = 2.0  # a node that takes longer is left out of the list
-MOST_NODES = 64
+MAX_NODES = 64
 
 Read = Callable[[Mapping[str, str]], Any]
 
@@ -43,7 +43,7 @@ class AskRuns(Request[bytes], array_like=True, frozen=True):
     given: dict[str, str]
 
 
-def _questions() -> Mapping[str, Read]:
+def _queries() -> Mapping[str, Read]:
     """Return the query functions by name, imported lazily because most nodes never need them."""
     from meshnode.server import run_queries as answers
 
@@ -57,15 +57,15 @@ def _questions() -> Mapping[str, Read]:
     }
 
 
-class KeptRoutes:
+class RunRoutes:
     """Handlers for /data/runs."""
 
-    def __init__(self, node: Served) -> None:
+    def __init__(self, node: ServedNode) -> None:
         self._node = node
 
     def serve(self) -> None:
         """Register the handler for peers' queries."""
-        self._node.mesh.serve(AskRuns, lambda asked, _caller: _read(asked.question, asked.given))
+        self._node.mesh.serve(AskRuns, lambda message, _caller: _read(message.question, message.given))
 
     def routes(self) -> list[Route]:
         """Return the routes to mount."""
@@ -78,49 +78,49 @@ class KeptRoutes:
 
     async def newest(self, request: HttpRequest) -> Response:
         """List the newest runs of all responsive nodes, deduplicated because nodes on one machine share a store."""
-        given = dict(request.query_params)
+        params = dict(request.query_params)
         mine = self._node.mesh.me
         others = [one for one in self._node.members() if one.state == "alive" and one.node_id != mine.node_id]
-        found = await asyncio.gather(*(self._list(member, given) for member in [mine, *others[:MOST_NODES]]))
+        found = await asyncio.gather(*(self._list(member, params) for member in [mine, *others[:MAX_NODES]]))
         runs: dict[str, dict[str, Any]] = {}
-        for member, told in zip([mine, *others], found, strict=False):
-            for run in told:
+        for member, result in zip([mine, *others], found, strict=False):
+            for run in result:
                 runs.setdefault(run["run_id"], {**run, "node": member.node_id, "node_name": member.name})
         from meshnode.server.run_queries import limit_of  # already imported by the local query's thread
 
         newest = sorted(runs.values(), key=lambda run: (run["created"], run["run_id"]), reverse=True)
-        return answer(newest[: limit_of(given)])
+        return json_response(newest[: limit_of(params)])
 
-    async def _list(self, member: Member, given: dict[str, str]) -> list[dict[str, Any]]:
+    async def _list(self, member: Member, params: dict[str, str]) -> list[dict[str, Any]]:
         if member.node_id == self._node.mesh.me.node_id:
-            told = await _read("list", given)
+            result = await _read("list", params)
         else:
             try:
-                told = await self._node.mesh.request(member.node_id, AskRuns("list", given), timeout_s=LIST_S)
+                result = await self._node.mesh.request(member.node_id, AskRuns("list", params), timeout_s=LIST_S)
             except MeshError:
                 return []  # skip nodes that are down, busy or too old
-        found: list[dict[str, Any]] = msgspec.json.decode(told)
+        found: list[dict[str, Any]] = msgspec.json.decode(result)
         return found
 
-    def _one(self, question: str) -> Callable[[HttpRequest], Any]:
-        async def ask(request: HttpRequest) -> Response:
-            given = {**request.query_params, **request.path_params}
-            node = given.pop("node", "")
+    def _one(self, query: str) -> Callable[[HttpRequest], Any]:
+        async def handle(request: HttpRequest) -> Response:
+            params = {**request.query_params, **request.path_params}
+            node = params.pop("node", "")
             if node in ("", self._node.mesh.me.node_id):
-                told = await _read(question, given)
+                result = await _read(query, params)
             else:
-                told = await self._node.mesh.request(node, AskRuns(question, given), timeout_s=ASK_S)
-            return Response(told, media_type="application/json")
+                result = await self._node.mesh.request(node, AskRuns(query, params), timeout_s=QUERY_TIMEOUT_S)
+            return Response(result, media_type="application/json")
 
-        return ask
+        return handle
 
 
-async def _read(question: str, given: Mapping[str, str]) -> bytes:
+async def _read(query: str, params: Mapping[str, str]) -> bytes:
     def read() -> bytes:
-        answer_of = _questions().get(question)
-        if answer_of is None:
-            raise InvalidInput(f"this node's version does not support the run query {question!r}")
-        return to_json(answer_of(given))
+        run_query = _queries().get(query)
+        if run_query is None:
+            raise InvalidInput(f"this node's version does not support the run query {query!r}")
+        return to_json(run_query(params))
 
     # Reading and encoding a large run would block the event loop.
     return await asyncio.to_thread(read)

@@ -11,9 +11,9 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from meshnode.errors import InvalidInput
-from meshnode.server.node_protocol import Served
+from meshnode.server.node_protocol import ServedNode
 from meshnode.server.request_body import read_body
-from meshnode.server.responses import answer
+from meshnode.server.responses import json_response
 
 MAX_BODY_BYTES = 4096
 
@@ -27,7 +27,7 @@ class Revocation(msgspec.Struct, forbid_unknown_fields=True):
 class SecurityRoutes:
     """Handlers for /security."""
 
-    def __init__(self, node: Served) -> None:
+    def __init__(self, node: ServedNode) -> None:
         self._node = node
 
     def routes(self) -> list[Route]:
@@ -40,11 +40,11 @@ class SecurityRoutes:
 
     async def show(self, _: Request) -> Response:
         """Return the encryption status and key ids."""
-        return answer(self._node.security())
+        return json_response(self._node.security())
 
     async def reload(self, _: Request) -> Response:
         """Read the mesh key file again."""
-        return answer(self._node.reload_keys())
+        return json_response(self._node.reload_keys())
 
     async def revoke(self, request: Request) -> Response:
         """Broadcast a revocation signed by the certificate authority."""
@@ -53,4 +53,4 @@ class SecurityRoutes:
             statement = bytes.fromhex(body.statement)
         except (msgspec.MsgspecError, ValueError) as error:
             raise InvalidInput(f"body: {error}") from None
-        return answer(self._node.revoke(statement))
+        return json_response(self._node.revoke(statement))

@@ -11,7 +11,7 @@ import asyncio
 
 from starlette.types import Receive, Scope, Send
 
-from meshnode.server.status.mesh_status import Picture
+from meshnode.server.status.mesh_status import LiveMeshStatus
 
 PAUSE_S = 0.1
 BEAT_S = 10.0
@@ -21,19 +21,19 @@ RETRY_MS = 1000
 class EventsEndpoint:
     """The route's ASGI app."""
 
-    def __init__(self, picture: Picture) -> None:
-        self._picture = picture
+    def __init__(self, mesh_status: LiveMeshStatus) -> None:
+        self._mesh_status = mesh_status
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Stream changes until the client disconnects."""
         headers = [(b"content-type", b"text/event-stream"), (b"x-accel-buffering", b"no")]
-        viewer = self._picture.join() if scope["method"] == "GET" else None
+        viewer = self._mesh_status.join() if scope["method"] == "GET" else None
         if viewer is None:
             await send({"type": "http.response.start", "status": 200, "headers": headers})
             await send({"type": "http.response.body", "body": b""})
             return
 
-        async def tell() -> None:
+        async def stream() -> None:
             await send({"type": "http.response.start", "status": 200, "headers": headers})
             await _write(send, b"retry: %d\n\n" % RETRY_MS)
             while True:
@@ -43,19 +43,19 @@ class EventsEndpoint:
                 else:
                     await _write(send, b":\n\n")
 
-        async def gone() -> None:
+        async def disconnected() -> None:
             while (await receive())["type"] != "http.disconnect":
                 pass
 
         loop = asyncio.get_running_loop()
-        tasks = [loop.create_task(tell(), name="events"), loop.create_task(gone(), name="events-gone")]
+        tasks = [loop.create_task(stream(), name="events"), loop.create_task(disconnected(), name="events-gone")]
         try:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         finally:
             for task in tasks:
                 task.cancel()
             await asyncio.wait(tasks)
-            await self._picture.leave(viewer)
+            await self._mesh_status.leave(viewer)
 
 
 async def _write(send: Send, body: bytes) -> None:

@@ -22,9 +22,9 @@ from starlette.routing import Route
 
 from meshnode.core.tracing import Span
 from meshnode.errors import MeshError
-from meshnode.server.node_protocol import Served
+from meshnode.server.node_protocol import ServedNode
 from meshnode.server.responses import to_json
-from meshnode.server.status.peer_handlers import WAITING, Batch, Tap, matcher, own_spans
+from meshnode.server.status.peer_handlers import MAX_BUFFERED_SPANS, SpanBatch, Tap, matcher, own_spans
 
 AGAIN_S = 1.0
 STREAM_S = 3600.0
@@ -33,7 +33,7 @@ STREAM_S = 3600.0
 class TapRoutes:
     """Handler for /tap."""
 
-    def __init__(self, node: Served) -> None:
+    def __init__(self, node: ServedNode) -> None:
         self._node = node
 
     def routes(self) -> list[Route]:
@@ -49,7 +49,7 @@ class TapRoutes:
         return StreamingResponse(self._merged(wanted, fits), media_type="application/x-ndjson")
 
     async def _merged(self, wanted: str, fits: Callable[[Span], bool]) -> AsyncIterator[bytes]:
-        lines: asyncio.Queue[bytes] = asyncio.Queue(WAITING)
+        lines: asyncio.Queue[bytes] = asyncio.Queue(MAX_BUFFERED_SPANS)
         loop = asyncio.get_running_loop()
         own = str(self._node.ready["node_id"])
         tasks = [
@@ -81,7 +81,7 @@ class TapRoutes:
             await self._put_spans(lines, self._node.mesh.stream(node_id, Tap(wanted), timeout_s=STREAM_S), name)
         await asyncio.sleep(AGAIN_S)
 
-    async def _put_spans(self, lines: asyncio.Queue[bytes], batches: AsyncIterator[Batch], name: str) -> None:
+    async def _put_spans(self, lines: asyncio.Queue[bytes], batches: AsyncIterator[SpanBatch], name: str) -> None:
         async for batch in batches:
             for span in batch.spans:
                 await lines.put(_line("span", {field: getattr(span, field) for field in span.__struct_fields__}))

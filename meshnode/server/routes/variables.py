@@ -16,18 +16,18 @@ from starlette.routing import Route
 
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.text.json_text import from_json
-from meshnode.core.text.parse_values import typed
+from meshnode.core.text.parse_values import parse_typed
 from meshnode.errors import InvalidInput
 from meshnode.mesh import Consistency
-from meshnode.server.node_protocol import Served
+from meshnode.server.node_protocol import ServedNode
 from meshnode.server.request_body import read_body
-from meshnode.server.responses import answer, error_answer, to_json
+from meshnode.server.responses import error_response, json_response, to_json
 
 MAX_BODY_BYTES = 1024 * 1024  # fits two maximum-length strings, fully escaped
 BEAT_S = 5.0
 
 
-class Write(msgspec.Struct, forbid_unknown_fields=True):
+class VariableWriteBody(msgspec.Struct, forbid_unknown_fields=True):
     """Body of POST /variables/NAME. `kind` and the bounds apply only to `register`."""
 
     op: Literal["set", "cas", "register", "unregister"]
@@ -45,7 +45,7 @@ class Write(msgspec.Struct, forbid_unknown_fields=True):
 class VariableRoutes:
     """Handlers for /variables."""
 
-    def __init__(self, node: Served) -> None:
+    def __init__(self, node: ServedNode) -> None:
         self._node = node
 
     def routes(self) -> list[Route]:
@@ -61,7 +61,7 @@ class VariableRoutes:
     async def all(self, _: Request) -> Response:
         """List each variable's declaration, value and version."""
         await self._node.variables.state.freshness.require_known()
-        return answer(self._node.variables.describe())
+        return json_response(self._node.variables.describe())
 
     async def one(self, request: Request) -> Response:
         """Read a value at the level given by `?consistency=`."""
@@ -71,11 +71,11 @@ class VariableRoutes:
         value = await self._node.variables.get(name, consistency=cast("Consistency", consistency))
         known = next((each for each in self._node.variables.describe() if each["name"] == name), None)
         stale = {} if self._node.variables.freshness == "current" else {"stale": True}
-        return answer({"name": name, "value": value, "version": known["version"] if known else 0, **stale})
+        return json_response({"name": name, "value": value, "version": known["version"] if known else 0, **stale})
 
     async def history(self, request: Request) -> Response:
         """Return a variable's retained changes, oldest first."""
-        return answer(await self._node.variables.history(request.path_params["name"]))
+        return json_response(await self._node.variables.history(request.path_params["name"]))
 
     async def watch(self, request: Request) -> Response:
         """Stream changes as JSON lines, starting from `?after=VERSION`. Empty lines are keepalives.
@@ -91,17 +91,17 @@ class VariableRoutes:
         watch = self._node.variables.watch(name, after=None if after is None else int(after))
 
         async def lines() -> AsyncIterator[bytes]:
-            coming = asyncio.ensure_future(anext(watch))
+            next_change = asyncio.ensure_future(anext(watch))
             try:
                 while True:
-                    done, _ = await asyncio.wait([coming], timeout=BEAT_S)
+                    done, _ = await asyncio.wait([next_change], timeout=BEAT_S)
                     if not done:
                         yield b"\n"
                         continue
-                    yield to_json(coming.result()) + b"\n"
-                    coming = asyncio.ensure_future(anext(watch))
+                    yield to_json(next_change.result()) + b"\n"
+                    next_change = asyncio.ensure_future(anext(watch))
             finally:
-                coming.cancel()
+                next_change.cancel()
                 watch.close()
 
         return StreamingResponse(lines(), media_type="application/x-ndjson")
@@ -109,11 +109,11 @@ class VariableRoutes:
     async def write(self, request: Request) -> Response:
         """Set, compare-and-set, register or unregister a variable. Browser requests require `page_edits`."""
         if "origin" in request.headers and not self._node.config.page_edits:
-            return error_answer(
+            return error_response(
                 "edits_off", "the dashboard is read-only; start the node with --page-edits to edit", 403
             )
         try:
-            body: Write = from_json(await read_body(request, MAX_BODY_BYTES), Write)
+            body: VariableWriteBody = from_json(await read_body(request, MAX_BODY_BYTES), VariableWriteBody)
         except UNDECODABLE as error:
             raise InvalidInput(f"body: {error}") from None
         name, variables = request.path_params["name"], self._node.variables
@@ -121,11 +121,11 @@ class VariableRoutes:
             case "set":
                 value = await self._value(name, body.value)
                 version = await variables.set(name, value, metadata=body.metadata, timeout_s=body.timeout_s)
-                return answer({"name": name, "value": value, "version": version})
+                return json_response({"name": name, "value": value, "version": version})
             case "cas":
                 expected, value = await self._value(name, body.expected), await self._value(name, body.value)
                 swapped = await variables.cas(name, expected, value, metadata=body.metadata, timeout_s=body.timeout_s)
-                return answer({"name": name, "swapped": swapped})
+                return json_response({"name": name, "swapped": swapped})
             case "register":
                 await variables.register(
                     name,
@@ -137,10 +137,10 @@ class VariableRoutes:
                     description=body.description,
                     timeout_s=body.timeout_s,
                 )
-                return answer({"name": name, "registered": True})
+                return json_response({"name": name, "registered": True})
             case "unregister":
                 await variables.unregister(name, timeout_s=body.timeout_s)
-                return answer({"name": name, "registered": False})
+                return json_response({"name": name, "registered": False})
 
     async def _value(self, name: str, text: str) -> Any:
         await self._node.variables.get(name)  # raises if the variable is unknown
@@ -150,12 +150,12 @@ class VariableRoutes:
 
 def _read(name: str, text: str, kind: str, choices: list[str]) -> Any:
     try:
-        return typed(text, kind, choices)
+        return parse_typed(text, kind, choices)
     except InvalidInput as error:
         raise InvalidInput(f"variable {name!r}: {error}") from None
 
 
-def _choices(body: Write) -> Any:
+def _choices(body: VariableWriteBody) -> Any:
     if not body.choices:
         return None
     # A module variable maps names to builders. Apps define the builders, so only the names matter here.

@@ -13,18 +13,18 @@ from typing import Any
 
 from meshnode.mesh import Member, MemberState
 
-KEPT = 50
+MAX_CHANGES = 50
 
 
-class Moves:
+class MemberHistory:
     """A bounded history of member state changes."""
 
     def __init__(self) -> None:
         self._states: dict[str, MemberState] = {}
-        self._kept: deque[dict[str, Any]] = deque(maxlen=KEPT)
+        self._changes: deque[dict[str, Any]] = deque(maxlen=MAX_CHANGES)
         self._begun = False
 
-    def see(self, members: Iterable[Member], *, late: bool = False) -> None:
+    def observe(self, members: Iterable[Member], *, late: bool = False) -> None:
         """Record changes since the last call. late: no viewer was connected in between."""
         states = {one.node_id: one.state for one in members}
         if states == self._states:
@@ -34,10 +34,10 @@ class Moves:
             # On the first observation, record only unhealthy members.
             is_news = before != one.state if self._begun else one.state in ("dead", "suspect")
             if is_news and (before is not None or one.state != "left"):
-                told = {"node_id": one.node_id, "name": one.name, "state": one.state, "before": before}
-                self._kept.append({**told, "wall_ms": int(time.time() * 1000), "late": late})
+                change = {"node_id": one.node_id, "name": one.name, "state": one.state, "before": before}
+                self._changes.append({**change, "wall_ms": int(time.time() * 1000), "late": late})
         self._states, self._begun = states, True
 
     def describe(self) -> list[dict[str, Any]]:
         """Return the recorded changes, oldest first."""
-        return list(self._kept)
+        return list(self._changes)

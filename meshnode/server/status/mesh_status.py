@@ -36,21 +36,21 @@ from meshnode.mesh import Member
 from meshnode.models.advertisements import Offer
 from meshnode.optimisation.demos import RoundProgress
 from meshnode.optimisation.demos.select import Recent
-from meshnode.server.node_protocol import Served
+from meshnode.server.node_protocol import ServedNode
 from meshnode.server.responses import to_json
-from meshnode.server.status.member_history import Moves
-from meshnode.server.status.node_status import Look, glancer
-from meshnode.server.status.sessions_and_rounds import Rounds, describe_sessions
+from meshnode.server.status.member_history import MemberHistory
+from meshnode.server.status.node_status import Look, status_reporter
+from meshnode.server.status.sessions_and_rounds import RoundReports, describe_sessions
 from meshnode.state.variables import Watch
 
-LOOK_EVERY_S = 1.0
-LOOK_TIMEOUT_S = 2.0
-SILENT = 2  # consecutive missed polls before a node is dropped; telemetry is lossy
-LOOKS_AT_ONCE = 32
-MOST_LOOKS = 100  # per poll interval
+POLL_INTERVAL_S = 1.0
+POLL_TIMEOUT_S = 2.0
+MAX_MISSED_POLLS = 2  # consecutive missed polls before a node is dropped; telemetry is lossy
+MAX_CONCURRENT_POLLS = 32
+MAX_POLLS = 100  # per poll interval
 COALESCE_S = 0.05  # members and variables often change in bursts
-MEMBERS_A_S = 1_000  # members encoded per second; any change re-encodes all of them
-KEPT_CHANGES = 50
+MEMBERS_PER_S = 1_000  # members encoded per second; any change re-encodes all of them
+MAX_CHANGES = 50
 MAX_VARIABLES = 500
 MAX_ENDPOINTS = 500
 MAX_VIEWERS = 64
@@ -61,9 +61,9 @@ log = structlog.get_logger("meshnode.picture")
 class Viewer:
     """A subscriber to the mesh status. `take` returns everything at first, then only changes."""
 
-    def __init__(self, picture: Picture) -> None:
-        self._picture = picture
-        self._stale: dict[str, None] = dict.fromkeys(picture.sections)  # ordered set
+    def __init__(self, mesh_status: LiveMeshStatus) -> None:
+        self._mesh_status = mesh_status
+        self._stale: dict[str, None] = dict.fromkeys(mesh_status.sections)  # ordered set
         self._wake = asyncio.Event()
         self._wake.set()
 
@@ -83,25 +83,25 @@ class Viewer:
         """Return the changed sections' current values as one JSON object."""
         stale, self._stale = self._stale, {}
         self._wake.clear()
-        sections = self._picture.sections
+        sections = self._mesh_status.sections
         return b"{" + b",".join(to_json(name) + b":" + sections.get(name, b"null") for name in stale) + b"}"
 
 
-class Picture:
+class LiveMeshStatus:
     """One node's view of the mesh. Updates start with the first viewer and stop with the last."""
 
-    def __init__(self, node: Served) -> None:
+    def __init__(self, node: ServedNode) -> None:
         self._node = node
-        self._glance = glancer(node)
+        self._local_status = status_reporter(node)
         self._viewers: set[Viewer] = set()
         self._tasks: list[asyncio.Task[None]] = []
-        self._looks: dict[str, asyncio.Task[None]] = {}
+        self._polls: dict[str, asyncio.Task[None]] = {}
         self._due: deque[str] = deque()  # nodes still to poll in this interval
-        self._looked: dict[str, float] = {}  # each node's last poll, in loop time
+        self._polled_at: dict[str, float] = {}  # each node's last poll, in loop time
         self._missed: dict[str, int] = {}  # consecutive missed polls per node
-        self._changes: deque[Any] = deque(maxlen=KEPT_CHANGES)
-        self._rounds = Rounds()
-        self._moves = Moves()  # persists while there are no viewers
+        self._changes: deque[Any] = deque(maxlen=MAX_CHANGES)
+        self._rounds = RoundReports()
+        self._history = MemberHistory()  # persists while there are no viewers
         self._stale = asyncio.Event()
         self._stop_listening: list[Callable[[], None]] = []
         self.sections: dict[str, bytes] = {}
@@ -123,9 +123,9 @@ class Picture:
             for stop in self._stop_listening:
                 stop()
             self._stop_listening.clear()
-            tasks = [*self._tasks, *self._looks.values()]
+            tasks = [*self._tasks, *self._polls.values()]
             self._tasks.clear()
-            self._looks.clear()
+            self._polls.clear()
             self._due.clear()
             for task in tasks:
                 task.cancel()
@@ -144,21 +144,21 @@ class Picture:
         self._put_shared()
         self._put_models()
         self._stale.set()
-        self._put(f"node:{self._node.ready['node_id']}", self._glance())
+        self._put(f"node:{self._node.ready['node_id']}", self._local_status())
         mesh = self._node.mesh
-        kept_in = {id(state): state for state in (mesh.state, self._node.variables.state)}
-        listening = [state.listen(self._note) for state in kept_in.values()]
-        self._stop_listening = [*listening, mesh.subscribe(RoundProgress, self._hear)]
+        states = {id(state): state for state in (mesh.state, self._node.variables.state)}
+        listening = [state.listen(self._on_state_change) for state in states.values()]
+        self._stop_listening = [*listening, mesh.subscribe(RoundProgress, self._on_round_progress)]
         loop = asyncio.get_running_loop()
         works: list[Coroutine[Any, Any, None]] = [
-            self._look(),
+            self._poll_loop(),
             self._follow_members(),
             self._follow_variables(watch),
             self._follow_shared(),
         ]
         self._tasks = [loop.create_task(work, name="picture") for work in works]
         for task in self._tasks:
-            task.add_done_callback(_tell_failure)
+            task.add_done_callback(_log_failure)
 
     def _hello(self) -> dict[str, Any]:
         ready = self._node.ready
@@ -169,21 +169,21 @@ class Picture:
         encoded = to_json(value)
         if self.sections.get(section) != encoded:
             self.sections[section] = encoded
-            self._tell(section)
+            self._notify(section)
 
     def _drop(self, section: str) -> None:
         if self.sections.pop(section, None) is not None:
-            self._tell(section)
+            self._notify(section)
 
-    def _tell(self, section: str) -> None:
+    def _notify(self, section: str) -> None:
         for viewer in self._viewers:
             viewer.note(section)
 
     def _put_members(self, *, late: bool = False) -> list[Member]:
         members = self._node.members()
-        self._moves.see(members, late=late)
+        self._history.observe(members, late=late)
         self._put("members", [_describe(member) for member in members])
-        self._put("moves", self._moves.describe())
+        self._put("moves", self._history.describe())
         return members
 
     def _put_variables(self) -> None:
@@ -201,12 +201,12 @@ class Picture:
 
     # Update sources.
 
-    def _note(self, changes: list[Any]) -> None:
+    def _on_state_change(self, changes: list[Any]) -> None:
         if not changes or any(isinstance(change, SessionChange | RoundChange) for change in changes):
             self._stale.set()
 
-    def _hear(self, peer: str, told: RoundProgress) -> None:
-        self._rounds.hear(peer, told)
+    def _on_round_progress(self, peer: str, report: RoundProgress) -> None:
+        self._rounds.record(peer, report)
         self._stale.set()
 
     async def _follow_shared(self) -> None:
@@ -216,8 +216,8 @@ class Picture:
             self._stale.clear()
             own = self._node.mesh.me.node_id
             with contextlib.suppress(MeshError):  # a node does not receive its own broadcasts
-                for told in await self._node.mesh.request(own, Recent(), timeout_s=LOOK_TIMEOUT_S):
-                    self._rounds.hear(own, told)
+                for report in await self._node.mesh.request(own, Recent(), timeout_s=POLL_TIMEOUT_S):
+                    self._rounds.record(own, report)
             self._put_shared()
 
     async def _follow_members(self) -> None:
@@ -225,7 +225,7 @@ class Picture:
             watch = self._node.mesh.watch()  # a fresh watch, since the snapshot below covers earlier changes
             members = self._put_members()
             await anext(watch)
-            await asyncio.sleep(max(COALESCE_S, len(members) / MEMBERS_A_S))
+            await asyncio.sleep(max(COALESCE_S, len(members) / MEMBERS_PER_S))
 
     async def _follow_variables(self, watch: Watch) -> None:
         try:
@@ -237,46 +237,46 @@ class Picture:
         finally:
             watch.close()
 
-    async def _look(self) -> None:
+    async def _poll_loop(self) -> None:
         while True:
             members = self._put_members()
             own = self._node.ready["node_id"]
-            there = {one.node_id for one in members if one.state in ("alive", "suspect")} - {own}
-            known = {f"node:{node_id}" for node_id in (own, *there)}
+            live = {one.node_id for one in members if one.state in ("alive", "suspect")} - {own}
+            known = {f"node:{node_id}" for node_id in (own, *live)}
             for section in [name for name in self.sections if name.startswith("node:") and name not in known]:
                 self._drop(section)
-            self._put(f"node:{own}", self._glance())
+            self._put(f"node:{own}", self._local_status())
             self._put_shared()
             self._put_models()
-            self._missed = {node_id: count for node_id, count in self._missed.items() if node_id in there}
-            self._looked = {node_id: self._looked.get(node_id, 0.0) for node_id in there}
-            self._due = deque(sorted(there - self._looks.keys(), key=self._looked.__getitem__)[:MOST_LOOKS])
-            self._start_looks()
-            await asyncio.sleep(LOOK_EVERY_S)
+            self._missed = {node_id: count for node_id, count in self._missed.items() if node_id in live}
+            self._polled_at = {node_id: self._polled_at.get(node_id, 0.0) for node_id in live}
+            self._due = deque(sorted(live - self._polls.keys(), key=self._polled_at.__getitem__)[:MAX_POLLS])
+            self._start_polls()
+            await asyncio.sleep(POLL_INTERVAL_S)
 
-    def _start_looks(self) -> None:
-        while self._due and len(self._looks) < LOOKS_AT_ONCE:
+    def _start_polls(self) -> None:
+        while self._due and len(self._polls) < MAX_CONCURRENT_POLLS:
             node_id = self._due.popleft()
             loop = asyncio.get_running_loop()
-            self._looked[node_id] = loop.time()
-            task = loop.create_task(self._look_at(node_id), name="look")
-            self._looks[node_id] = task
-            task.add_done_callback(partial(self._looked_at, node_id))
+            self._polled_at[node_id] = loop.time()
+            task = loop.create_task(self._poll(node_id), name="look")
+            self._polls[node_id] = task
+            task.add_done_callback(partial(self._on_polled, node_id))
 
-    def _looked_at(self, node_id: str, _: asyncio.Task[None]) -> None:
-        self._looks.pop(node_id, None)
-        self._start_looks()
+    def _on_polled(self, node_id: str, _: asyncio.Task[None]) -> None:
+        self._polls.pop(node_id, None)
+        self._start_polls()
 
-    async def _look_at(self, node_id: str) -> None:
+    async def _poll(self, node_id: str) -> None:
         try:
-            glance = await self._node.mesh.request(node_id, Look(), timeout_s=LOOK_TIMEOUT_S)
+            status = await self._node.mesh.request(node_id, Look(), timeout_s=POLL_TIMEOUT_S)
         except MeshError:
             self._missed[node_id] = missed = self._missed.get(node_id, 0) + 1
-            if missed >= SILENT:
+            if missed >= MAX_MISSED_POLLS:
                 self._drop(f"node:{node_id}")
         else:
             self._missed.pop(node_id, None)
-            self._put(f"node:{node_id}", glance)
+            self._put(f"node:{node_id}", status)
 
 
 def _describe(member: Member) -> dict[str, Any]:
@@ -296,11 +296,11 @@ def _describe(member: Member) -> dict[str, Any]:
 
 
 def _offered(node_id: str, offer: Offer) -> dict[str, Any]:
-    told = msgspec.structs.asdict(offer)
-    del told["version"], told["hedge"]
-    return {"node_id": node_id, **told}
+    report = msgspec.structs.asdict(offer)
+    del report["version"], report["hedge"]
+    return {"node_id": node_id, **report}
 
 
-def _tell_failure(task: asyncio.Task[None]) -> None:
+def _log_failure(task: asyncio.Task[None]) -> None:
     if not task.cancelled() and (error := task.exception()) is not None:
         log.error("mesh status updates failed", error=repr(error), exc_info=error)

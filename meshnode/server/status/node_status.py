@@ -17,7 +17,7 @@ from typing import Any, ClassVar
 import msgspec
 
 from meshnode.mesh import ChannelName, Request
-from meshnode.server.node_protocol import Served
+from meshnode.server.node_protocol import ServedNode
 
 FRESH_S = 0.4
 MAX_LINKS = 256  # the busiest links; more could not be displayed
@@ -51,7 +51,7 @@ class Link(msgspec.Struct, frozen=True, array_like=True):
     rtt_s: float
 
 
-class Glance(msgspec.Struct, frozen=True, kw_only=True):
+class NodeStatusReport(msgspec.Struct, frozen=True, kw_only=True):
     """A snapshot of one node. at_s: its monotonic clock, for rates. health: status by component.
 
     asked_by: in-flight model requests by calling node id. roles: ecosystem role status (see
@@ -81,33 +81,33 @@ class Glance(msgspec.Struct, frozen=True, kw_only=True):
     unbuilt: dict[str, str] = {}
 
 
-class Look(Request[Glance], array_like=True, frozen=True):
+class Look(Request[NodeStatusReport], array_like=True, frozen=True):
     """Request for a node's status report."""
 
     command: ClassVar[str] = "mesh.observe.look"
     channel: ClassVar[ChannelName] = "telemetry"
-    reply: ClassVar[Any] = Glance
+    reply: ClassVar[Any] = NodeStatusReport
 
 
-def glancer(node: Served) -> Callable[[], Glance]:
+def status_reporter(node: ServedNode) -> Callable[[], NodeStatusReport]:
     """Return a function that reports the node's status, cached for FRESH_S."""
-    last: Glance | None = None
+    last: NodeStatusReport | None = None
 
-    def glance() -> Glance:
+    def report() -> NodeStatusReport:
         nonlocal last
         if last is None or time.monotonic() - last.at_s > FRESH_S:
-            last = _glance(node)
+            last = _build_report(node)
         return last
 
-    return glance
+    return report
 
 
-def _glance(node: Served) -> Glance:
+def _build_report(node: ServedNode) -> NodeStatusReport:
     status = node.status()
     channels: dict[str, Any] = status.get("channels") or {}
     health = node.health()
     workers = health.get("workers") or {}  # fresher than the gossiped load
-    return Glance(
+    return NodeStatusReport(
         name=str(node.ready["name"]),
         node_id=status["node_id"],
         at_s=time.monotonic(),

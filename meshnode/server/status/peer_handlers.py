@@ -16,28 +16,28 @@ import msgspec
 from meshnode.core.tracing import Span
 from meshnode.errors import InvalidInput
 from meshnode.mesh import ChannelName, Request
-from meshnode.server.node_protocol import Served
-from meshnode.server.status.node_status import Look, glancer
+from meshnode.server.node_protocol import ServedNode
+from meshnode.server.status.node_status import Look, status_reporter
 
-WAITING = 1000  # spans buffered for a slow reader
+MAX_BUFFERED_SPANS = 1000  # spans buffered for a slow reader
 BATCH_S = 0.1
 BEAT_S = 5.0
 MAX_FILTER = 256
 
 
-class Batch(msgspec.Struct, frozen=True):
+class SpanBatch(msgspec.Struct, frozen=True):
     """Recently finished spans, and the number dropped."""
 
     spans: list[Span]
     dropped: int = 0
 
 
-class Tap(Request[Batch], array_like=True, frozen=True):
+class Tap(Request[SpanBatch], array_like=True, frozen=True):
     """Request to stream the spans that match a filter."""
 
     command: ClassVar[str] = "mesh.observe.tap"
     channel: ClassVar[ChannelName] = "telemetry"
-    reply: ClassVar[Any] = Batch
+    reply: ClassVar[Any] = SpanBatch
 
     filter: str = ""
 
@@ -61,49 +61,49 @@ def matcher(text: str) -> Callable[[Span], bool]:
         else:
             words.append(word)
 
-    def fits(span: Span) -> bool:
+    def matches(span: Span) -> bool:
         if span.seconds < slow or (failed and not span.error):
             return False
-        said = " ".join(
+        haystack = " ".join(
             (span.name, span.node, span.trace, span.error, *(f"{k}={v}" for k, v in span.attributes.items()))
         )
-        return all(word in said.lower() for word in words)
+        return all(word in haystack.lower() for word in words)
 
-    return fits
+    return matches
 
 
-def answer_viewers(node: Served) -> None:
+def register_status_handlers(node: ServedNode) -> None:
     """Register the handlers for peers' status and span requests."""
-    glance = glancer(node)
-    node.mesh.serve(Look, lambda _message, _caller: glance())
+    report = status_reporter(node)
+    node.mesh.serve(Look, lambda _message, _caller: report())
     node.mesh.serve(Tap, lambda message, _caller: own_spans(node, matcher(message.filter)))
 
 
-async def own_spans(node: Served, fits: Callable[[Span], bool]) -> AsyncGenerator[Batch, None]:
+async def own_spans(node: ServedNode, matches: Callable[[Span], bool]) -> AsyncGenerator[SpanBatch, None]:
     """Yield batches of this node's new matching spans indefinitely."""
     waiting: deque[Span] = deque()
     dropped = 0
-    came = asyncio.Event()
+    arrived = asyncio.Event()
 
     def take(span: Span) -> None:
         nonlocal dropped
-        if fits(span):
-            if len(waiting) < WAITING:
+        if matches(span):
+            if len(waiting) < MAX_BUFFERED_SPANS:
                 waiting.append(span)
             else:
                 dropped += 1
-            came.set()
+            arrived.set()
 
     stop = node.spans.listen(take) if node.spans is not None else lambda: None
     try:
         while True:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(BEAT_S):
-                    await came.wait()
-            came.clear()
+                    await arrived.wait()
+            arrived.clear()
             batch, dropped_now, dropped = list(waiting), dropped, 0
             waiting.clear()
-            yield Batch(batch, dropped_now)  # empty batches act as heartbeats that detect a lost reader
+            yield SpanBatch(batch, dropped_now)  # empty batches act as heartbeats that detect a lost reader
             await asyncio.sleep(BATCH_S)
     finally:
         stop()

@@ -42,33 +42,33 @@ def describe_sessions(machine: Machine) -> list[dict[str, Any]]:
     ]
 
 
-class Rounds:
+class RoundReports:
     """The latest progress reports of recent rounds, by round and validator."""
 
     def __init__(self) -> None:
-        self._told: dict[str, dict[str, RoundProgress]] = {}
+        self._reports: dict[str, dict[str, RoundProgress]] = {}
 
-    def hear(self, peer: str, told: RoundProgress) -> None:
+    def record(self, peer: str, reported: RoundProgress) -> None:
         """Record a progress report from a validator or the round's initiator."""
-        self._told.setdefault(told.round_id, {})[peer] = told
-        while len(self._told) > MAX_ROUNDS:
-            del self._told[next(iter(self._told))]
+        self._reports.setdefault(reported.round_id, {})[peer] = reported
+        while len(self._reports) > MAX_ROUNDS:
+            del self._reports[next(iter(self._reports))]
 
     def describe(self, machine: Machine) -> list[dict[str, Any]]:
         """Return recent rounds, newest first, merging the reports with the log."""
-        kept = {one.id: one for one in machine.rounds}
-        ids = [*kept, *(one for one in self._told if one not in kept)]
-        return [_describe(one, kept.get(one), self._told.get(one, {})) for one in ids[: -MAX_ROUNDS - 1 : -1]]
+        logged = {one.id: one for one in machine.rounds}
+        ids = [*logged, *(one for one in self._reports if one not in logged)]
+        return [_describe(one, logged.get(one), self._reports.get(one, {})) for one in ids[: -MAX_ROUNDS - 1 : -1]]
 
 
-def _describe(round_id: str, state: RoundState | None, told: Mapping[str, RoundProgress]) -> dict[str, Any]:
+def _describe(round_id: str, state: RoundState | None, reported: Mapping[str, RoundProgress]) -> dict[str, Any]:
     # The most advanced report represents the round.
-    furthest = max(told.values(), key=_progress, default=None)
-    spoken = _spoken(state)
+    furthest = max(reported.values(), key=_progress, default=None)
+    participants = _participants(state)
     phase: str = "invited" if state is None else state.phase
     if furthest is not None and phase != "decided" and (state is None or furthest.phase in ("vote", "local", "ended")):
         phase = furthest.phase
-    validators = list(state.validators) if state is not None else sorted(told)
+    validators = list(state.validators) if state is not None else sorted(reported)
     certificate = state.certificate if state is not None else None
     return {
         "id": round_id,
@@ -77,17 +77,19 @@ def _describe(round_id: str, state: RoundState | None, told: Mapping[str, RoundP
         "validators": [
             {
                 "id": one,
-                "said": [step for step in STEPS if one in spoken.get(step, ())],
-                "votes": said.spoken if (said := told.get(one)) is not None and said.phase == "vote" else None,
+                "said": [step for step in STEPS if one in participants.get(step, ())],
+                "votes": report.spoken
+                if (report := reported.get(one)) is not None and report.phase == "vote"
+                else None,
             }
             for one in validators
         ],
         "quorum": state.round.quorum if state is not None else furthest.quorum if furthest else 0,
-        "votes": max((one.spoken for one in told.values() if one.phase == "vote"), default=0),
-        "iteration": max((one.iteration for one in told.values()), default=0),
+        "votes": max((one.spoken for one in reported.values() if one.phase == "vote"), default=0),
+        "iteration": max((one.iteration for one in reported.values()), default=0),
         "candidates": len(state.merged) if state is not None else 0,
-        "best": max((one.best for one in told.values() if one.best is not None), default=None),
-        "reason": next((one.reason for one in told.values() if one.reason), "") if phase != "decided" else "",
+        "best": max((one.best for one in reported.values() if one.best is not None), default=None),
+        "reason": next((one.reason for one in reported.values() if one.reason), "") if phase != "decided" else "",
         "result": read(state.value).result_digest.hex() if state is not None and certificate is not None else "",
         "certificate": None
         if certificate is None
@@ -95,7 +97,7 @@ def _describe(round_id: str, state: RoundState | None, told: Mapping[str, RoundP
     }
 
 
-def _spoken(state: RoundState | None) -> dict[str, set[str]]:
+def _participants(state: RoundState | None) -> dict[str, set[str]]:
     if state is None:
         return {}
     return {
@@ -106,5 +108,5 @@ def _spoken(state: RoundState | None) -> dict[str, set[str]]:
     }
 
 
-def _progress(told: RoundProgress) -> int:
-    return STEPS.index(told.phase) if told.phase in STEPS else -1 if told.phase == "invited" else len(STEPS)
+def _progress(reported: RoundProgress) -> int:
+    return STEPS.index(reported.phase) if reported.phase in STEPS else -1 if reported.phase == "invited" else len(STEPS)

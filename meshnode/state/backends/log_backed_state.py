@@ -33,30 +33,30 @@ from consensus.machines.variables import Change as VariableChange
 from meshnode.core.backoff import backoff_delay
 from meshnode.core.runtime.task_supervisor import Supervisor
 from meshnode.core.state_freshness import Freshness
-from meshnode.core.tracing import Spans, within
+from meshnode.core.tracing import SpanRecorder, within
 from meshnode.errors import Closed, ConfigError, InvalidInput, MeshError, NoLeader, OutcomeUnknown
 from meshnode.mesh import Consistency, Member, Mesh
 from meshnode.state.backends.log_protocol import Entry, Log, Page, Parted, Place, Trouble, Whole, mark_after
-from meshnode.state.replication.commands import OwnCommands
-from meshnode.state.replication.listeners import Listener, Listeners
+from meshnode.state.replication.commands import MachineCommandCodec
+from meshnode.state.replication.listeners import ChangeListeners, Listener
 from meshnode.state.replication.messages import Outcome, Proposed
-from meshnode.state.replication.proposal_outcomes import told
-from meshnode.state.replication.write_submission import Submission
+from meshnode.state.replication.proposal_outcomes import to_outcome
+from meshnode.state.replication.write_submission import WriteSubmitter
 
 log = structlog.get_logger("meshnode.homes")
 
 
-KEEP_EVERY = 5_000  # take a snapshot after this many entries
-KEEP_BYTES = 8 << 20  # or after this many bytes, but at least the size of the last snapshot
-KEEP_AGAIN_S = 30.0
-PAST = 20_000  # positions remembered, to detect a backend that lost its newest entries
-PAUSE_S, PAUSE_MAX_S = 0.05, 3.0
+SNAPSHOT_EVERY = 5_000  # take a snapshot after this many entries
+SNAPSHOT_BYTES = 8 << 20  # or after this many bytes, but at least the size of the last snapshot
+SNAPSHOT_RETRY_S = 30.0
+POSITION_HISTORY = 20_000  # positions remembered, to detect a backend that lost its newest entries
+BACKOFF_S, BACKOFF_MAX_S = 0.05, 3.0
 TIME_EVERY_S = 1.0  # log clock interval while a session is active
 OWN_S = 0.005  # delay before listening again after a local write, whose response has all new entries
 _HERE = "here"
 
 
-class _Alone:
+class _SingleNodeMesh:
     """A stand-in mesh for a `WriteSubmitter` that is its own leader."""
 
     me = Member(name=_HERE, node_id=_HERE, state="alive", address="")
@@ -69,26 +69,26 @@ class _Outdated(Exception):
 class LogState:
     """Shared state backed by a log. `home` is the log's id, empty until connected; `trouble` is the current error."""
 
-    def __init__(self, kept_in: Log) -> None:
+    def __init__(self, backend: Log) -> None:
         self.machine = Machine()
         self.written_index = self.written_version = 0
         self.home = ""
         self.trouble: MeshError | None = None
-        self.spans: Spans | None = None
+        self.spans: SpanRecorder | None = None
         self.freshness = Freshness(self.follow, lambda: None if self.trouble is None else str(self.trouble))
-        self._log = kept_in
+        self._log = backend
         self._at = Place(0, "")
-        self._past: deque[Place] = deque(maxlen=PAST)
+        self._past: deque[Place] = deque(maxlen=POSITION_HISTORY)
         self._bytes = self._snapshot_bytes = 0
-        self._listeners = Listeners(self.machine)
-        self._own = OwnCommands(self._on_wrote)
-        self._life = 0  # incremented when the history diverges
+        self._listeners = ChangeListeners(self.machine)
+        self._own = MachineCommandCodec(self._on_wrote)
+        self._epoch = 0  # incremented when the history diverges
         self._submission = self._begin_submission()
-        self._turn = asyncio.Lock()
+        self._request_lock = asyncio.Lock()
         self._reading: asyncio.Task[bool] | None = None  # not sent yet, so others may join it
         self._reads: set[asyncio.Task[bool]] = set()
-        self._keeping: asyncio.Task[None] | None = None
-        self._pause_s = self._not_before = 0.0
+        self._snapshot_task: asyncio.Task[None] | None = None
+        self._backoff_s = self._not_before = 0.0
         self._clock: tuple[int, float] | None = None  # log time, and local time when it was seen
         self._supervisor = Supervisor(lambda name, error: log.error("task failed", task=name, error=repr(error)))
         self._is_following = self._is_closed = False
@@ -187,7 +187,7 @@ class LogState:
             task.exception()  # mark as retrieved, as there may be no waiter
 
     async def _read(self) -> bool:
-        async with self._turn:
+        async with self._request_lock:
             self._reading = None  # later readers need a new request
             try:
                 await self._exchange(())
@@ -195,52 +195,56 @@ class LogState:
                 return False
             return True
 
-    async def _propose(self, life: int, entries: list[bytes]) -> Proposed:
+    async def _propose(self, epoch: int, entries: list[bytes]) -> Proposed:
         """Append and apply entries and return their outcomes, as a leader would."""
         if self.trouble is not None and monotonic() < self._not_before:
             return Proposed([], _HERE)  # not attempted, so a timeout can report that nothing was written
-        async with self._turn:
+        async with self._request_lock:
             try:
-                page, outcomes = await self._exchange(entries, life)
+                page, outcomes = await self._exchange(entries, epoch)
             except Trouble as error:
                 if error.is_sure:
                     return Proposed([], _HERE)
                 raise MeshError(str(error)) from None
             except (ConfigError, _Outdated):
                 return Proposed([], _HERE)
-            is_long = self._at.index - page.kept >= KEEP_EVERY or self._bytes > max(KEEP_BYTES, self._snapshot_bytes)
-            if is_long and (self._keeping is None or self._keeping.done()):
-                self._keeping = self._supervisor.start("state backend snapshot", self._keep)
-            return Proposed([outcomes[page.first_own + place] for place in range(len(entries))], _HERE, page.first_own)
+            is_long = self._at.index - page.kept >= SNAPSHOT_EVERY or self._bytes > max(
+                SNAPSHOT_BYTES, self._snapshot_bytes
+            )
+            if is_long and (self._snapshot_task is None or self._snapshot_task.done()):
+                self._snapshot_task = self._supervisor.start("state backend snapshot", self._save_snapshot)
+            return Proposed(
+                [outcomes[page.first_own + offset] for offset in range(len(entries))], _HERE, page.first_own
+            )
 
-    async def _exchange(self, entries: Sequence[bytes], life: int | None = None) -> tuple[Page, dict[int, Outcome]]:
+    async def _exchange(self, entries: Sequence[bytes], epoch: int | None = None) -> tuple[Page, dict[int, Outcome]]:
         """Append entries and apply all new ones. Raises Trouble or MeshError, after which requests back off."""
         if self.trouble is not None:
             await asyncio.sleep(self._not_before - monotonic())
         is_sure = True
         try:
             while True:
-                if life not in (None, self._life):
+                if epoch not in (None, self._epoch):
                     raise _Outdated
                 try:
                     page = await self._log.exchange(self._at, entries)
                     break
                 except Parted:
-                    await self._meet()
+                    await self._reconcile()
             is_sure = not entries
             outcomes = self._take(page.entries)
             while self._at.index < page.newest:
                 outcomes |= self._take((await self._more()).entries)
         except Parted:
-            raise self._troubled(Trouble("its history has diverged", is_sure=is_sure)) from None
+            raise self._record_failure(Trouble("its history has diverged", is_sure=is_sure)) from None
         except Trouble as error:
-            raise self._troubled(Trouble(str(error), is_sure=is_sure and error.is_sure)) from None
+            raise self._record_failure(Trouble(str(error), is_sure=is_sure and error.is_sure)) from None
         except MeshError as error:
-            self._troubled(error)
+            self._record_failure(error)
             raise
         if self.trouble is not None:
             log.info("state backend is reachable again", home=self.name)
-            self.trouble, self._pause_s, self._clock = None, 0.0, None
+            self.trouble, self._backoff_s, self._clock = None, 0.0, None
         self.freshness.mark_synced()
         self._note_time()
         return page, outcomes
@@ -248,21 +252,21 @@ class LogState:
     async def _more(self) -> Page:
         page = await self._log.exchange(self._at, ())
         if not page.entries and page.newest > self._at.index:
-            raise self._lacking()
+            raise self._missing_entries_error()
         return page
 
-    def _lacking(self) -> ConfigError:
+    def _missing_entries_error(self) -> ConfigError:
         return ConfigError(
             f"{self.name} is missing part of the variables' log; disable eviction (maxmemory-policy noeviction)"
         )
 
-    def _troubled(self, error: Trouble | MeshError) -> Trouble | MeshError:
+    def _record_failure(self, error: Trouble | MeshError) -> Trouble | MeshError:
         before = self.trouble
         self.trouble = error if isinstance(error, MeshError) else NoLeader(f"{self.name}: {error}")
         if before is None:
             log.warning("state backend is unreachable; retrying", error=str(self.trouble))
-        self._pause_s = backoff_delay(self._pause_s, PAUSE_MAX_S, minimum=PAUSE_S)
-        self._not_before = monotonic() + self._pause_s * chance.uniform(0.5, 1.0)
+        self._backoff_s = backoff_delay(self._backoff_s, BACKOFF_MAX_S, minimum=BACKOFF_S)
+        self._not_before = monotonic() + self._backoff_s * chance.uniform(0.5, 1.0)
         return error
 
     def reason(self, then: str) -> MeshError:
@@ -278,21 +282,21 @@ class LogState:
         """Apply entries, notify listeners and return the outcomes by index."""
         outcomes, changes = self._apply(entries)
         if changes:
-            self._listeners.tell(changes)
+            self._listeners.notify(changes)
         return outcomes
 
     def _apply(self, entries: Sequence[Entry]) -> tuple[dict[int, Outcome], list[Change]]:
         mark, outcomes, every = self._at.mark, dict[int, Outcome](), list[Change]()
-        for stretch in _stretches(entries):
+        for stretch in _consecutive_runs(entries):
             for entry in stretch:
                 mark = mark_after(mark, entry.data)
                 if mark != entry.at.mark:
-                    raise self._lacking()
+                    raise self._missing_entries_error()
                 self._bytes += len(entry.data)
             answers, changes = self.machine.apply_all(stretch[0].at.index, [entry.data for entry in stretch])
             every += changes
             for entry, answer in zip(stretch, answers, strict=True):
-                outcomes[entry.at.index] = told(answer)
+                outcomes[entry.at.index] = to_outcome(answer)
                 self._past.append(entry.at)
             self._at = self._past[-1]
         return outcomes, every
@@ -303,31 +307,31 @@ class LogState:
 
     # Reconciling when the backend does not recognize this copy's position.
 
-    async def _meet(self) -> None:
-        whole, mine = await self._log.load(), self._at
-        if whole is None and not self.home:
+    async def _reconcile(self) -> None:
+        stored, mine = await self._log.load(), self._at
+        if stored is None and not self.home:
             home = secrets.token_hex(6)
             begun = Whole(home, Place(0, home), Place(0, home), b"".join(self.machine.snapshot()))
             await self._log.begin(None, begun)  # the next request detects a lost race
-        elif not self.home or (whole is not None and whole.home == self.home and whole.at.index > mine.index):
-            assert whole is not None, "an empty backend is initialized above"
-            self._jump(whole)
-            self._listeners.tell([])
-        elif whole is None or whole.newest in self._past or await self._knows_all(whole):
-            lost = "all variables" if whole is None or whole.home != self.home else "its newest changes"
+        elif not self.home or (stored is not None and stored.home == self.home and stored.at.index > mine.index):
+            assert stored is not None, "an empty backend is initialized above"
+            self._restore(stored)
+            self._listeners.notify([])
+        elif stored is None or stored.newest in self._past or await self._is_reinitialized(stored):
+            lost = "all variables" if stored is None or stored.home != self.home else "its newest changes"
             own = Whole(self.home, mine, mine, b"".join(self.machine.snapshot()))
-            if await self._log.begin(None if whole is None else whole.newest, own):
+            if await self._log.begin(None if stored is None else stored.newest, own):
                 log.warning(f"state backend had lost {lost}; restored from the local copy", home=self.name)
         else:
-            await self._follow_another(whole)
+            await self._adopt_history(stored)
 
-    async def _knows_all(self, whole: Whole) -> bool:
+    async def _is_reinitialized(self, stored: Whole) -> bool:
         """Return whether the backend was only reinitialized, with the same declarations and no writes."""
-        if whole.at.index > 0:
+        if stored.at.index > 0:
             return False
         there = LogState(self._log)
-        there._jump(whole)
-        while there._at.index < whole.newest.index:
+        there._restore(stored)
+        while there._at.index < stored.newest.index:
             there._apply((await there._more()).entries)
         known = self.machine.variables
         return all(
@@ -335,20 +339,20 @@ class LogState:
             for one in there.machine.variables
         )
 
-    def _jump(self, whole: Whole) -> None:
+    def _restore(self, stored: Whole) -> None:
         try:
-            self.machine.restore([whole.snapshot])
+            self.machine.restore([stored.snapshot])
         except ConsensusError as error:
             raise ConfigError(f"{self.name}: {error}") from None
-        self.home, self._at = whole.home, whole.at
-        self._bytes, self._snapshot_bytes = 0, len(whole.snapshot)
-        self._past.append(whole.at)
+        self.home, self._at = stored.home, stored.at
+        self._bytes, self._snapshot_bytes = 0, len(stored.snapshot)
+        self._past.append(stored.at)
 
-    async def _follow_another(self, whole: Whole) -> None:
+    async def _adopt_history(self, stored: Whole) -> None:
         """Adopt a diverged history that lacks changes this copy has seen."""
         before, seen = _values(self.machine), max(self.machine.version, self.written_version)
-        self._jump(whole)
-        newest = whole.newest.index
+        self._restore(stored)
+        newest = stored.newest.index
         while self._at.index < newest:
             page = await self._more()
             self._apply(page.entries)
@@ -357,7 +361,7 @@ class LogState:
         # Future versions must exceed all those already reported here.
         page = await self._log.exchange(self._at, [encode_advance(self.machine.log_ms)], above=seen + len(changes))
         self._apply(page.entries)
-        self._life += 1
+        self._epoch += 1
         former, self._submission = self._submission, self._begin_submission()
         self._supervisor.start("former writes", former.close)
         self.written_index = 0
@@ -366,16 +370,16 @@ class LogState:
             home=self.name,
             variables=sorted({change.name for change in changes}),
         )
-        self._listeners.tell(list[Change](changes))
+        self._listeners.notify(list[Change](changes))
 
-    def _begin_submission(self) -> Submission[Command, Result]:
-        return Submission(
-            cast("Mesh", _Alone()),
+    def _begin_submission(self) -> WriteSubmitter[Command, Result]:
+        return WriteSubmitter(
+            cast("Mesh", _SingleNodeMesh()),
             self._own,
             leader=lambda: _HERE,
             look=_nothing,
             heard=lambda _: None,
-            propose=partial(self._propose, self._life),
+            propose=partial(self._propose, self._epoch),
             tell=lambda *_: False,
             applied=lambda _, __: None,
         )
@@ -388,24 +392,24 @@ class LogState:
             try:
                 seen = await self._log.wait(self._at.index) if self.home and self.trouble is None else 0
             except (Trouble, MeshError) as error:
-                self._troubled(error)
+                self._record_failure(error)
             if 0 < seen <= self._at.index:
                 await asyncio.sleep(OWN_S)  # a local write, whose response had all new entries
             else:
                 with contextlib.suppress(MeshError):  # recorded in `trouble`; the next request backs off
                     await asyncio.shield(self._next_read())
 
-    async def _keep(self) -> None:
+    async def _save_snapshot(self) -> None:
         """Save a snapshot that replaces the entries applied so far."""
         at, chunks = self._at, self.machine.snapshot()
         snapshot = await asyncio.to_thread(b"".join, chunks)
         self._bytes, self._snapshot_bytes = 0, len(snapshot)
         try:
-            async with self._turn:
+            async with self._request_lock:
                 await self._log.keep(at, snapshot)
         except (Trouble, MeshError) as error:
             log.warning("cannot save a snapshot to the state backend; will retry", home=self.name, error=str(error))
-            await asyncio.sleep(KEEP_AGAIN_S)  # blocks further attempts meanwhile
+            await asyncio.sleep(SNAPSHOT_RETRY_S)  # blocks further attempts meanwhile
 
     def _note_time(self) -> None:
         """Track the log clock, which advances only while a session is active and the backend is reachable."""
@@ -419,10 +423,10 @@ class LogState:
             await asyncio.sleep(TIME_EVERY_S * chance.uniform(0.2, 0.7))
             if self._clock is None or self.trouble is not None or monotonic() - self._clock[1] < TIME_EVERY_S:
                 continue
-            log_ms, heard = self._clock
+            log_ms, seen_at = self._clock
             try:
-                async with self._turn:
-                    await self._exchange([encode_advance(log_ms + int((monotonic() - heard) * 1000))])
+                async with self._request_lock:
+                    await self._exchange([encode_advance(log_ms + int((monotonic() - seen_at) * 1000))])
             except (Trouble, MeshError):
                 self._clock = None
 
@@ -431,7 +435,7 @@ async def _nothing() -> None:
     pass
 
 
-def _stretches(entries: Iterable[Entry]) -> list[list[Entry]]:
+def _consecutive_runs(entries: Iterable[Entry]) -> list[list[Entry]]:
     """Group entries into runs of consecutive indexes."""
     found: list[list[Entry]] = []
     for entry in entries:

@@ -32,16 +32,16 @@ class MemoryLog:
     async def exchange(self, at: Place, entries: Sequence[bytes], *, above: int = 0) -> Page:
         """Append entries and return those after `at`."""
         with self._lock:
-            whole = self._whole
-            if whole is None or not self._knows(at):
+            stored = self._whole
+            if stored is None or not self._knows(at):
                 raise Parted
-            first = max(self._newest(whole).index, above) + 1
+            first = max(self._newest(stored).index, above) + 1
             for data in entries:
-                newest = self._newest(whole)
-                place = Place(max(newest.index, above) + 1, mark_after(newest.mark, data))
-                self._entries.append(Entry(place, data))
+                newest = self._newest(stored)
+                position = Place(max(newest.index, above) + 1, mark_after(newest.mark, data))
+                self._entries.append(Entry(position, data))
             begin = bisect_right(self._entries, at.index, key=_index)
-            page = Page(self._entries[begin : begin + PAGE], self._newest(whole).index, first, whole.at.index)
+            page = Page(self._entries[begin : begin + PAGE], self._newest(stored).index, first, stored.at.index)
             woken, self._waiting = (self._waiting, []) if entries else ([], self._waiting)
         for loop, event in woken:
             if not loop.is_closed():
@@ -56,18 +56,18 @@ class MemoryLog:
     async def keep(self, at: Place, snapshot: bytes) -> None:
         """Replace the entries up to `at` with a snapshot."""
         with self._lock:
-            whole = self._whole
-            if whole is not None and at.index > whole.at.index and self._knows(at):
-                self._whole = whole._replace(at=at, snapshot=snapshot)
+            stored = self._whole
+            if stored is not None and at.index > stored.at.index and self._knows(at):
+                self._whole = stored._replace(at=at, snapshot=snapshot)
                 self._entries = [entry for entry in self._entries if entry.at.index > at.index]
 
-    async def begin(self, instead_of: Place | None, whole: Whole) -> bool:
+    async def begin(self, instead_of: Place | None, stored: Whole) -> bool:
         """Initialize or replace the log if it ends at `instead_of`."""
         with self._lock:
             newest = None if self._whole is None else self._newest(self._whole)
             if newest != instead_of:
                 return False
-            self._whole, self._entries = whole, []
+            self._whole, self._entries = stored, []
             return True
 
     async def wait(self, index: int) -> int:
@@ -94,8 +94,8 @@ class MemoryLog:
             if not self._users and self._key:
                 del _named[self._key]
 
-    def _newest(self, whole: Whole) -> Place:
-        return self._entries[-1].at if self._entries else whole.at
+    def _newest(self, stored: Whole) -> Place:
+        return self._entries[-1].at if self._entries else stored.at
 
     def _knows(self, at: Place) -> bool:
         if self._whole is not None and at == self._whole.at:

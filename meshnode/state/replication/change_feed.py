@@ -16,14 +16,14 @@ import msgspec
 
 from consensus.machines.composite import Machine
 from meshnode.core.decode_errors import UNDECODABLE
-from meshnode.state.replication.messages import Part, Reached, Stretch
+from meshnode.state.replication.messages import CommandRun, FeedPart, Reached
 
 KEPT = 20_000  # entries
 KEPT_BYTES = 8 << 20
 #: Commands are buffered in groups of this size, because per-group overhead exceeds a small command.
 GROUPED = 64
 GROUPED_BYTES = 16 << 10
-COMMANDS_A_PART = 1024
+COMMANDS_PER_PART = 1024
 PART_BYTES = 256 << 10
 SNAPSHOT_PART_BYTES = 64 << 10
 BEAT_S = 1.0
@@ -43,7 +43,7 @@ class _Follower:
         self.told_at = -math.inf
 
 
-class Feed:
+class ChangeFeed:
     """A buffer of recently applied commands, streamed to followers. `leader()` returns the current leader."""
 
     def __init__(
@@ -54,16 +54,16 @@ class Feed:
         self._leader = leader
         #: False on clients, which have no followers and so buffer nothing.
         self.is_followed = True
-        self._recent: deque[Stretch] = deque()
-        self._kept = self._kept_bytes = self._newest_bytes = 0  # last: size of the newest group
+        self._recent: deque[CommandRun] = deque()
+        self._buffered = self._buffered_bytes = self._newest_bytes = 0  # last: size of the newest group
         # Commands after this index are all in `_recent`.
         self._complete_after = machine.index
         self.applied_index = machine.index
-        self._news: set[asyncio.Event] = set()
+        self._wakeups: set[asyncio.Event] = set()
         self._pausing: set[asyncio.Event] = set()
         self._followers: dict[tuple[str, int], _Follower] = {}
 
-    def add(self, applied_index: int, stretches: list[Stretch]) -> None:
+    def add(self, applied_index: int, stretches: list[CommandRun]) -> None:
         """Buffer newly applied commands and wake the streams."""
         self.applied_index = max(self.applied_index, applied_index)
         if not self.is_followed:
@@ -71,45 +71,45 @@ class Feed:
             return
         for first_index, commands in stretches:
             size = sum(map(len, commands))
-            self._kept += len(commands)
-            self._kept_bytes += size
-            if self._goes_on(first_index, len(commands), size):
+            self._buffered += len(commands)
+            self._buffered_bytes += size
+            if self._extends_last_group(first_index, len(commands), size):
                 self._recent[-1][1].extend(commands)
                 self._newest_bytes += size
             else:
                 self._recent.append((first_index, list(commands)))  # copied, as it will be extended
                 self._newest_bytes = size
-            while self._kept - len(self._recent[0][1]) >= KEPT or (
-                self._kept_bytes > KEPT_BYTES and len(self._recent) > 1
+            while self._buffered - len(self._recent[0][1]) >= KEPT or (
+                self._buffered_bytes > KEPT_BYTES and len(self._recent) > 1
             ):
                 first, oldest = self._recent.popleft()
-                self._kept -= len(oldest)
-                self._kept_bytes -= sum(map(len, oldest))
+                self._buffered -= len(oldest)
+                self._buffered_bytes -= sum(map(len, oldest))
                 self._complete_after = first + len(oldest) - 1
-        if self._news:
+        if self._wakeups:
             self.wake()
 
-    def _goes_on(self, first_index: int, count: int, size: int) -> bool:
+    def _extends_last_group(self, first_index: int, count: int, size: int) -> bool:
         """Return whether these commands directly follow the newest group and fit into it."""
         if not self._recent or self._newest_bytes + size > GROUPED_BYTES:
             return False
         first, commands = self._recent[-1]
         return first + len(commands) == first_index and len(commands) + count <= GROUPED
 
-    def jumped(self) -> None:
+    def reset(self) -> None:
         """Discard the buffer after the machine was restored from a snapshot."""
         self._recent.clear()
-        self._kept = self._kept_bytes = 0
+        self._buffered = self._buffered_bytes = 0
         self._complete_after = self._machine.index
         self.applied_index = max(self.applied_index, self._machine.index)
         self.wake()
 
     def wake(self) -> None:
         """Wake all idle streams."""
-        for event in self._news:
+        for event in self._wakeups:
             event.set()
 
-    def hurry(self) -> None:
+    def flush(self) -> None:
         """Cut the batching delay short, because a reader is waiting."""
         for event in self._pausing:
             event.set()
@@ -135,61 +135,61 @@ class Feed:
 
     async def stream(
         self, index: int, follower: tuple[str, int] = ("", 0), reads: int | None = None
-    ) -> AsyncIterator[Part]:
+    ) -> AsyncIterator[FeedPart]:
         """Stream everything after `index` to a follower, identified by (node id, stream number).
 
         Entries that it reports having are skipped, and the rest is sent less often while reports keep arriving. `reads`
         is the newest state format it supports.
         """
-        news = asyncio.Event()
-        self._news.add(news)
-        itself = self._followers[follower] = _Follower()
-        told_leader: str | None = None
-        clock, told_at = asyncio.get_running_loop().time, -math.inf
+        wakeup = asyncio.Event()
+        self._wakeups.add(wakeup)
+        progress = self._followers[follower] = _Follower()
+        sent_leader: str | None = None
+        clock, sent_at = asyncio.get_running_loop().time, -math.inf
         try:
             while True:
-                news.clear()
+                wakeup.clear()
                 leader = self._leader()
-                index = max(index, min(itself.index, self.applied_index))
+                index = max(index, min(progress.index, self.applied_index))
                 if index < self._complete_after:
-                    index, told_leader = self.applied_index, leader
+                    index, sent_leader = self.applied_index, leader
                     for part in _parts(self._machine.snapshot(reads=reads), index, leader):
                         yield part
-                elif self.applied_index > index or leader != told_leader:
-                    is_ahead = clock() - itself.told_at < 2 * OWN_PAUSE_S
-                    pause = told_at + (OWN_PAUSE_S if is_ahead else PAUSE_S) - clock()
-                    if pause > 0 and self.applied_index - index < COMMANDS_A_PART:
+                elif self.applied_index > index or leader != sent_leader:
+                    is_ahead = clock() - progress.told_at < 2 * OWN_PAUSE_S
+                    pause = sent_at + (OWN_PAUSE_S if is_ahead else PAUSE_S) - clock()
+                    if pause > 0 and self.applied_index - index < COMMANDS_PER_PART:
                         await self._pause(pause)
-                        index = max(index, min(itself.index, self.applied_index))
+                        index = max(index, min(progress.index, self.applied_index))
                         if index < self._complete_after:
                             continue
-                    told_at = clock()
+                    sent_at = clock()
                     stretches, end = self._after(index)
-                    index, told_leader = end, leader
-                    yield Part(index, leader, stretches=stretches, is_complete=self._is_complete(index))
+                    index, sent_leader = end, leader
+                    yield FeedPart(index, leader, stretches=stretches, is_complete=self._is_complete(index))
                 else:
                     try:
                         async with asyncio.timeout(BEAT_S):
-                            await news.wait()
+                            await wakeup.wait()
                     except TimeoutError:
-                        yield Part(index, leader, is_complete=self._is_complete(index))
+                        yield FeedPart(index, leader, is_complete=self._is_complete(index))
         finally:
-            self._news.discard(news)
-            if self._followers.get(follower) is itself:
+            self._wakeups.discard(wakeup)
+            if self._followers.get(follower) is progress:
                 del self._followers[follower]
 
     def _is_complete(self, index: int) -> bool:
         return index >= self.applied_index and self._is_known()
 
-    def _after(self, index: int) -> tuple[list[Stretch], int]:
+    def _after(self, index: int) -> tuple[list[CommandRun], int]:
         """Return the commands for the next part and the last index it covers."""
         groups = []
         for group in reversed(self._recent):
             if group[0] + len(group[1]) - 1 <= index:
                 break
             groups.append(group)
-        found: list[Stretch] = []
-        room, room_bytes = COMMANDS_A_PART, PART_BYTES
+        found: list[CommandRun] = []
+        room, room_bytes = COMMANDS_PER_PART, PART_BYTES
         for first, commands in reversed(groups):
             begin = max(0, index + 1 - first)
             end = min(len(commands), begin + room)
@@ -206,11 +206,11 @@ class Feed:
         return found, self.applied_index
 
 
-def _parts(chunks: Iterable[bytes], index: int, leader: str | None) -> Iterator[Part]:
+def _parts(chunks: Iterable[bytes], index: int, leader: str | None) -> Iterator[FeedPart]:
     waiting = bytearray()
     for chunk in chunks:
         waiting += chunk
         while len(waiting) >= SNAPSHOT_PART_BYTES:
-            yield Part(index, leader, bytes(waiting[:SNAPSHOT_PART_BYTES]))
+            yield FeedPart(index, leader, bytes(waiting[:SNAPSHOT_PART_BYTES]))
             del waiting[:SNAPSHOT_PART_BYTES]
-    yield Part(index, leader, bytes(waiting), done=True)
+    yield FeedPart(index, leader, bytes(waiting), done=True)

@@ -24,7 +24,7 @@ _PLAIN_BYTES = 48  # size of a Set without its string value
 _LARGEST = 1 << 63
 
 
-class OwnCommands:
+class MachineCommandCodec:
     """Implements `pending_writes.CommandCodec`. `committed` counts the commands that the machine processed.
 
     `wrote(index, version)` is called with the log index and version of each successful write.

@@ -9,13 +9,13 @@ from typing import Generic, Protocol, TypeVar
 SWEEP_S = 0.025
 
 
-class Waits(Protocol):
+class HasDeadline(Protocol):
     """An item with a deadline on the event loop's clock, compared by identity."""
 
     deadline: float
 
 
-W = TypeVar("W", bound=Waits)
+W = TypeVar("W", bound=HasDeadline)
 
 
 class Deadlines(Generic[W]):

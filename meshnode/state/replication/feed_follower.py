@@ -23,14 +23,14 @@ from meshnode.core.backoff import backoff_delay
 from meshnode.errors import MeshError, Unreachable
 from meshnode.mesh import Mesh
 from meshnode.state.replication.change_feed import BEAT_S, OWN_PAUSE_S
-from meshnode.state.replication.messages import Follow, Part, Reached, Stretch
+from meshnode.state.replication.messages import CommandRun, FeedPart, Follow, Reached
 
 log = structlog.get_logger("meshnode.following")
 
-KEPT_OWN = 2_000  # local entries buffered until their predecessors arrive
-KEPT_OWN_BYTES = 8 << 20  # size limit of that buffer; an entry may hold many writes
+MAX_LOCAL_ENTRIES = 2_000  # local entries buffered until their predecessors arrive
+MAX_LOCAL_BYTES = 8 << 20  # size limit of that buffer; an entry may hold many writes
 SILENCE_S = 3.0  # silence before another source is tried
-ASKED = 3  # concurrent streams; beyond this the oldest is dropped
+MAX_STREAMS = 3  # concurrent streams; beyond this the oldest is dropped
 AGAIN_S = 0.02  # initial backoff between attempts
 AGAIN_MAX_S = 10.0
 HURRY_S = 2.0  # maximum backoff while a reader is waiting
@@ -54,7 +54,7 @@ class _Stream:
         self.task: asyncio.Task[None]
 
 
-class Following:
+class FeedFollower:
     """Keeps a state machine up to date from any replica's feed.
 
     sources(): candidate nodes, best first. is_needed(): False while this node is a replica. applied, restored: as for
@@ -69,7 +69,7 @@ class Following:
         *,
         sources: Callable[[], Awaitable[list[str]]],
         is_needed: Callable[[], bool],
-        applied: Callable[[int, list[Stretch], list[Change]], None],
+        applied: Callable[[int, list[CommandRun], list[Change]], None],
         restored: Callable[[int], None],
         heard: Callable[[str], None],
         lost: Callable[[str], None],
@@ -84,19 +84,19 @@ class Following:
         self._is_needed = is_needed
         self._applied = applied
         self._restored = restored
-        self._heard = heard
-        self._tell = tell
-        self._news = asyncio.Event()
+        self._on_leader = heard
+        self._send = tell
+        self._wakeup = asyncio.Event()
         self._streams: list[_Stream] = []  # oldest first
         self._tries = 0  # attempts since the last working source
-        self._asked_at = -math.inf
-        self._again_at = -math.inf  # earliest time of the next attempt
+        self._attempted_at = -math.inf
+        self._retry_at = -math.inf  # earliest time of the next attempt
         self._quiet_since = -math.inf  # time of the last message or attempt
         self._late_s = 0.0  # how far a source exceeded the silence timeout before recovering
         self._late_at = -math.inf
         self._source = ""
         self._number = 0
-        self._told_at = -math.inf
+        self._reported_at = -math.inf
         # Committed local entries by index, waiting for earlier entries to arrive.
         self._own: dict[int, list[bytes]] = {}
         self._own_kept = self._own_bytes = 0
@@ -110,21 +110,21 @@ class Following:
 
     def wrote(self, first_index: int, entries: list[bytes]) -> None:
         """Apply this node's committed writes without waiting for the feed to deliver them."""
-        has_room = self._own_kept < KEPT_OWN and self._own_bytes < KEPT_OWN_BYTES
+        has_room = self._own_kept < MAX_LOCAL_ENTRIES and self._own_bytes < MAX_LOCAL_BYTES
         if first_index > self._machine.index and first_index not in self._own and has_room:
             self._own[first_index] = entries
             self._own_kept += len(entries)
             self._own_bytes += sum(map(len, entries))
         if self._apply_own() and self._source:
             now = asyncio.get_running_loop().time()
-            if now >= self._told_at + OWN_PAUSE_S / 2:
-                self._told_at = now
-                self._tell(self._source, _encode(Reached(self._number, self._machine.index)))
+            if now >= self._reported_at + OWN_PAUSE_S / 2:
+                self._reported_at = now
+                self._send(self._source, _encode(Reached(self._number, self._machine.index)))
 
     @property
     def source(self) -> str | None:
         """The current source if it is throttling its feed after our recent progress report, otherwise None."""
-        is_ahead = asyncio.get_running_loop().time() < self._told_at + 2 * OWN_PAUSE_S
+        is_ahead = asyncio.get_running_loop().time() < self._reported_at + 2 * OWN_PAUSE_S
         return self._source if self._source and is_ahead else None
 
     def _apply_own(self) -> bool:
@@ -149,33 +149,33 @@ class Following:
         self._led_at = clock()
         try:
             while True:
-                self._news.clear()
+                self._wakeup.clear()
                 if ended := [stream for stream in self._streams if stream.task.done()]:
-                    self._let_go(ended)
+                    self._close_streams(ended)
                     self._quiet_since = -math.inf
                 silent_at = self._quiet_since + self._silence_s() if self._streams else -math.inf
                 if not self._is_needed():
-                    self._let_go(self._streams)
+                    self._close_streams(self._streams)
                     self._led_at = clock()
                     await asyncio.sleep(BEAT_S)
-                elif (left_s := max(silent_at, self._again_at) - clock()) > 0:
+                elif (left_s := max(silent_at, self._retry_at) - clock()) > 0:
                     await self._wait(left_s)
                 else:
                     sources = await self._sources()
-                    asked = {stream.source for stream in self._streams}
-                    if nearest := next((source for source in sources if source not in asked), None):
-                        self._ask(nearest)
+                    connected = {stream.source for stream in self._streams}
+                    if nearest := next((source for source in sources if source not in connected), None):
+                        self._open_stream(nearest)
                     else:
-                        self._pause(BEAT_S)  # checking for new sources is cheap
+                        self._back_off(BEAT_S)  # checking for new sources is cheap
         finally:
-            self._let_go(self._streams)
+            self._close_streams(self._streams)
 
     async def _wait(self, seconds: float) -> None:
         """Wait until a stream ends or the timeout expires."""
         # Not wait_for: up to Python 3.11 it loses a cancellation that comes together with a result.
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
-                await self._news.wait()
+                await self._wakeup.wait()
 
     def _silence_s(self) -> float:
         """Return the current silence timeout, after which another source is tried."""
@@ -184,29 +184,29 @@ class Following:
 
     def hurry(self) -> None:
         """Shorten the reconnect backoff, because a reader is waiting."""
-        if not self._source and self._again_at > (soon := self._asked_at + HURRY_S):
-            self._again_at = soon
-            self._news.set()
+        if not self._source and self._retry_at > (soon := self._attempted_at + HURRY_S):
+            self._retry_at = soon
+            self._wakeup.set()
 
-    def _pause(self, longest_s: float) -> None:
+    def _back_off(self, longest_s: float) -> None:
         """Schedule the next attempt with exponential backoff."""
-        self._asked_at = asyncio.get_running_loop().time()
+        self._attempted_at = asyncio.get_running_loop().time()
         self._tries += 1
         pause_s = backoff_delay(AGAIN_S, longest_s, doublings=self._tries)
-        self._again_at = self._asked_at + chance.uniform(0.5, 1) * pause_s
+        self._retry_at = self._attempted_at + chance.uniform(0.5, 1) * pause_s
 
-    def _ask(self, source: str) -> None:
-        self._pause(AGAIN_MAX_S)
-        if len(self._streams) >= ASKED:
+    def _open_stream(self, source: str) -> None:
+        self._back_off(AGAIN_MAX_S)
+        if len(self._streams) >= MAX_STREAMS:
             self._lost(self._streams[0].source)
-            self._let_go(self._streams[:1])
+            self._close_streams(self._streams[:1])
         self._quiet_since = asyncio.get_running_loop().time()
         stream = _Stream(source, self._quiet_since)
         stream.task = asyncio.ensure_future(self._follow(stream))
-        stream.task.add_done_callback(lambda _: self._news.set())
+        stream.task.add_done_callback(lambda _: self._wakeup.set())
         self._streams.append(stream)
 
-    def _let_go(self, streams: list[_Stream]) -> None:
+    def _close_streams(self, streams: list[_Stream]) -> None:
         """Close these streams, re-raising any local error that ended one."""
         self._streams = [stream for stream in self._streams if stream not in streams]
         for stream in streams:
@@ -228,10 +228,10 @@ class Following:
             async for part in parts:
                 if not self._is_needed():
                     return
-                self._hear(stream, clock())
+                self._record_activity(stream, clock())
                 if part.leader is not None:
                     led_at = self._led_at = stream.heard_at
-                    self._heard(part.leader)
+                    self._on_leader(part.leader)
                 elif stream.heard_at - led_at > LEADERLESS_S:
                     raise Unreachable(f"{stream.source} has no leader")
                 if part.snapshot or part.done:
@@ -249,7 +249,7 @@ class Following:
             if close is not None:
                 await close()
 
-    def _hear(self, stream: _Stream, now: float) -> None:
+    def _record_activity(self, stream: _Stream, now: float) -> None:
         """Record activity on a stream and make it the current source."""
         late_s = min(now - stream.heard_at - SILENCE_S, LATE_S)
         if late_s > 0 and late_s >= self._silence_s() - SILENCE_S:
@@ -257,7 +257,7 @@ class Following:
         stream.heard_at = self._quiet_since = now
         if stream.number != self._number or not self._source:
             self._source, self._number = stream.source, stream.number
-            self._let_go([other for other in self._streams if other is not stream])
+            self._close_streams([other for other in self._streams if other is not stream])
         else:
             self._tries = 0  # reset only on a second message, in case the source is flapping
 
@@ -266,10 +266,10 @@ class Following:
             self._machine.restore(chunks)
             self._restored(index)
 
-    def _apply(self, part: Part) -> None:
+    def _apply(self, part: FeedPart) -> None:
         machine = self._machine
         changes: list[Change] = []
-        fresh: list[Stretch] = []
+        fresh: list[CommandRun] = []
         for first, commands in part.stretches:
             known = max(0, machine.index + 1 - first)  # the local replica may have been ahead
             if known < len(commands):

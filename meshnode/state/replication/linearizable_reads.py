@@ -36,32 +36,32 @@ Read: TypeAlias = tuple[float, asyncio.Future[None]]
 _encode = msgspec.msgpack.Encoder().encode
 
 
-class Questions:
+class ReadIndexRequests:
     """Requests read indexes over the write path. The callback sends (peer, command, body) and returns success."""
 
-    def __init__(self, tell: Callable[[str, str, bytes], bool]) -> None:
-        self._tell = tell
+    def __init__(self, send: Callable[[str, str, bytes], bool]) -> None:
+        self._send = send
         self._number = 0  # reads count down, writes count up
         self._waiting: dict[int, tuple[str, asyncio.Future[int]]] = {}
-        self._unable: dict[str, float] = {}  # peer -> end of its cooldown
+        self._cooldowns: dict[str, float] = {}  # peer -> end of its cooldown
 
-    def ask(self, peer: str) -> asyncio.Future[int] | None:
+    def request(self, peer: str) -> asyncio.Future[int] | None:
         """Request a read index, or return None if the peer is in cooldown.
 
         The future resolves to the index, or to 0 if the peer has none. Cancel it on timeout.
         """
         loop = asyncio.get_running_loop()
-        if self._unable and self._unable.get(peer, 0.0) > loop.time():
+        if self._cooldowns and self._cooldowns.get(peer, 0.0) > loop.time():
             return None
         self._number = number = self._number - 1
         future: asyncio.Future[int] = loop.create_future()
         future.add_done_callback(partial(self._forget, number))
         self._waiting[number] = (peer, future)
-        if not self._tell(peer, SUBMIT, _encode(Submit(number, []))):
+        if not self._send(peer, SUBMIT, _encode(Submit(number, []))):
             future.set_result(0)
         return future
 
-    def answered(self, source: str, answer: Submitted) -> None:
+    def on_response(self, source: str, answer: Submitted) -> None:
         """Handle the response to a read index request."""
         peer, future = self._waiting.get(answer.number, ("", None))
         if future is not None and peer == source and not future.done():
@@ -69,24 +69,24 @@ class Questions:
 
     def lost(self, peer: str) -> None:
         """Resolve a peer's pending requests to 0 after a lost connection."""
-        for asked, future in self._waiting.values():
-            if asked == peer and not future.done():
+        for requested, future in self._waiting.values():
+            if requested == peer and not future.done():
                 future.set_result(0)
 
     def _forget(self, number: int, future: asyncio.Future[int]) -> None:
         peer, _ = self._waiting.pop(number)
         if future.cancelled() or not future.result():
             now = asyncio.get_running_loop().time()
-            self._unable = {each: end for each, end in self._unable.items() if end > now} | {peer: now + AGAIN_S}
+            self._cooldowns = {each: end for each, end in self._cooldowns.items() if end > now} | {peer: now + AGAIN_S}
 
 
-class Barriers:
+class ReadBarriers:
     """Batches read barriers. `ask()` fetches a read index or None; `applied()` returns the local applied index."""
 
     def __init__(self, *, ask: Callable[[], Awaitable[int | None]], applied: Callable[[], int]) -> None:
-        self._ask = ask
+        self._read_index = ask
         self._applied = applied
-        self._coming: list[Read] = []
+        self._queued: list[Read] = []
         self._rounds: dict[asyncio.Task[None], list[Read]] = {}  # in flight
         self._is_due = False  # a round is scheduled for this loop iteration
         self._part = FEW  # queued reads needed to start a concurrent round
@@ -104,8 +104,8 @@ class Barriers:
         if self._is_closed:
             future.set_exception(Closed("the node is stopping"))
             return future
-        self._coming.append((loop.time() + timeout_s, future))
-        if len(self._coming) >= self._part:
+        self._queued.append((loop.time() + timeout_s, future))
+        if len(self._queued) >= self._part:
             if len(self._rounds) < ROUNDS:
                 self._begin()
         elif not self._rounds and not self._is_due:
@@ -127,7 +127,7 @@ class Barriers:
             self._sweeping = loop.call_later(SWEEP_S, self._sweep)
         return future
 
-    def moved(self) -> None:
+    def on_applied(self) -> None:
         """Resolve the reads whose index has been applied."""
         if not self._reached:
             return
@@ -149,7 +149,7 @@ class Barriers:
             await asyncio.wait(list(self._rounds))
 
     def _waiting(self) -> Iterable[Read]:
-        yield from self._coming
+        yield from self._queued
         for reads in self._rounds.values():
             yield from reads
         for _, reads in self._reached:
@@ -157,43 +157,43 @@ class Barriers:
 
     def _begin_due(self) -> None:
         self._is_due = False
-        if self._coming and not self._rounds and not self._is_closed:
+        if self._queued and not self._rounds and not self._is_closed:
             self._begin()
 
     def _begin(self) -> None:
-        reads, self._coming = self._coming, []
-        request = self._ask()
+        reads, self._queued = self._queued, []
+        request = self._read_index()
         task = asyncio.get_running_loop().create_task(self._run(reads, request))
         if asyncio.iscoroutine(request):  # a task that is cancelled before its first step never awaits it
             task.add_done_callback(lambda _: request.close())
         self._rounds[task] = reads
         task.add_done_callback(self._ended)
 
-    async def _run(self, reads: list[Read], asked: Awaitable[int | None]) -> None:
-        while (index := await _answer(asked)) is None:
+    async def _run(self, reads: list[Read], requested: Awaitable[int | None]) -> None:
+        while (index := await _answer(requested)) is None:
             reads[:] = [read for read in reads if not read[1].done()]
             if not reads:
                 return
             await asyncio.sleep(PAUSE_S)
-            asked = self._ask()
+            requested = self._read_index()
         self._learned(index, reads)
 
     def _ended(self, task: asyncio.Task[None]) -> None:
-        crowd = sum(map(len, self._rounds.values())) + len(self._coming)
+        total = sum(map(len, self._rounds.values())) + len(self._queued)
         reads = self._rounds.pop(task)
-        self._part = max(FEW, -(-crowd // ROUNDS))
+        self._part = max(FEW, -(-total // ROUNDS))
         if self._is_closed:
             return
         if task.cancelled() or task.exception() is not None:
             why = "cancelled" if task.cancelled() else repr(task.exception())
             log.error("read index request failed; retrying", error=why)
             # Requeue the reads, or they would never complete.
-            self._coming = reads + self._coming
+            self._queued = reads + self._queued
             if not self._is_due:
                 self._is_due = True
                 task.get_loop().call_later(PAUSE_S, self._begin_due)
             return
-        if self._coming and (not self._rounds or len(self._coming) >= self._part):
+        if self._queued and (not self._rounds or len(self._queued) >= self._part):
             self._begin()
 
     def _learned(self, index: int, reads: list[Read]) -> None:
@@ -202,7 +202,7 @@ class Barriers:
         else:
             index = max(index, self._reached[-1][0]) if self._reached else index
             self._reached.append((index, reads))
-            self.moved()
+            self.on_applied()
 
     def _sweep(self) -> None:
         """Fail the reads whose deadline has passed."""
@@ -220,9 +220,9 @@ class Barriers:
         self._sweeping = loop.call_later(SWEEP_S, self._sweep) if is_waiting else None
 
 
-async def _answer(asked: Awaitable[int | None]) -> int | None:
+async def _answer(requested: Awaitable[int | None]) -> int | None:
     try:
-        return await asked
+        return await requested
     except (MeshError, TimeoutError):
         return None
 

@@ -10,7 +10,7 @@ from consensus.machines.composite import Change, Machine
 Listener: TypeAlias = Callable[[list[Change]], None]
 
 
-class Listeners:
+class ChangeListeners:
     """The listeners of one state machine."""
 
     def __init__(self, machine: Machine) -> None:
@@ -29,7 +29,7 @@ class Listeners:
 
         return stop
 
-    def tell(self, changes: list[Change]) -> None:
+    def notify(self, changes: list[Change]) -> None:
         """Notify all listeners. An empty list means that a snapshot was restored."""
         for listener in list(self._all):
             listener(changes)

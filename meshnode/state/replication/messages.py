@@ -20,9 +20,9 @@ REACHED = "mesh.replication.reached"
 SUBMIT, SUBMITTED = "mesh.replication.submit", "mesh.replication.submitted"
 
 #: The outcome of one command: an encoded result, a new client session id, or one of the codes below.
-Single: TypeAlias = bytes | int
+CommandOutcome: TypeAlias = bytes | int
 #: The outcome of one entry. A packed entry has one outcome for all its commands, or a list.
-Outcome: TypeAlias = bytes | int | list[Single]
+Outcome: TypeAlias = bytes | int | list[CommandOutcome]
 DONE, EXPIRED, STALE, UNACKNOWLEDGED, MALFORMED = 0, -1, -2, -3, -4
 #: Proposal outcomes: LOST will never be applied; UNKNOWN may have been.
 LOST, UNKNOWN = -5, -6
@@ -70,7 +70,7 @@ class Submitted(msgspec.Struct, array_like=True, frozen=True):
     fault: Fault | None = None
 
 
-class Located(msgspec.Struct, array_like=True, frozen=True):
+class RaftView(msgspec.Struct, array_like=True, frozen=True):
     """A node's view of Raft: the leader, term, progress, voters and learners."""
 
     leader: str | None
@@ -81,12 +81,12 @@ class Located(msgspec.Struct, array_like=True, frozen=True):
     learners: tuple[str, ...] = ()
 
 
-class Locate(Request[Located], array_like=True, frozen=True):
+class Locate(Request[RaftView], array_like=True, frozen=True):
     """A request for the current leader and replicas."""
 
     command: ClassVar[str] = "mesh.replication.locate"
     channel: ClassVar[ChannelName] = "coordination"
-    reply: ClassVar[Any] = Located
+    reply: ClassVar[Any] = RaftView
 
 
 class Barrier(Request[int], array_like=True, frozen=True):
@@ -98,10 +98,10 @@ class Barrier(Request[int], array_like=True, frozen=True):
 
 
 #: (first index, commands): a non-empty run of consecutive log commands.
-Stretch: TypeAlias = tuple[int, list[bytes]]
+CommandRun: TypeAlias = tuple[int, list[bytes]]
 
 
-class Part(msgspec.Struct, array_like=True, frozen=True):
+class FeedPart(msgspec.Struct, array_like=True, frozen=True):
     """One message of the change feed: commands, or a snapshot chunk (the last has `done` set).
 
     Every part has the replica's applied index and leader; an empty part is a heartbeat. is_complete: the replica's
@@ -112,11 +112,11 @@ class Part(msgspec.Struct, array_like=True, frozen=True):
     leader: str | None = None
     snapshot: bytes = b""
     done: bool = False
-    stretches: list[Stretch] = []
+    stretches: list[CommandRun] = []
     is_complete: bool = False
 
 
-class Follow(Request[Part], array_like=True, frozen=True):
+class Follow(Request[FeedPart], array_like=True, frozen=True):
     """A request to stream the commits after `index`.
 
     `number` identifies the stream in `Reached`. `reads` is the newest state format that the sender supports.
@@ -124,7 +124,7 @@ class Follow(Request[Part], array_like=True, frozen=True):
 
     command: ClassVar[str] = "mesh.replication.follow"
     channel: ClassVar[ChannelName] = "inference"
-    reply: ClassVar[Any] = Part
+    reply: ClassVar[Any] = FeedPart
 
     index: int
     number: int = 0

@@ -10,7 +10,7 @@ from typing import Any, Protocol, TypeVar
 import msgspec
 
 from consensus.raft import client_sessions as clients
-from meshnode.state.replication.messages import UNKNOWN, Proposed, Single
+from meshnode.state.replication.messages import UNKNOWN, CommandOutcome, Proposed
 
 PACK_BYTES = 256 << 10  # approximate size limit of a packed entry
 
@@ -18,7 +18,7 @@ C = TypeVar("C", contravariant=True)
 T = TypeVar("T")
 
 
-class Commands(Protocol[C, T]):
+class CommandCodec(Protocol[C, T]):
     """Encodes commands, singly or packed, and decodes their results."""
 
     def size(self, command: C) -> int | None:
@@ -50,7 +50,7 @@ class Commands(Protocol[C, T]):
         ...
 
 
-class Client:
+class WriteSession:
     """This node's client session and its outstanding sequence numbers, in order."""
 
     def __init__(self, session: int) -> None:
@@ -63,13 +63,13 @@ class Client:
         """The sequence number up to which all writes are resolved or abandoned."""
         return next(iter(self.outstanding), self.sequence + 1) - 1
 
-    def take(self, write: Write) -> None:
+    def assign_sequence(self, write: PendingWrite) -> None:
         """Assign the next sequence number to a write."""
         self.sequence += 1
         write.client, write.sequence, write.entry = self, self.sequence, b""
         self.outstanding[self.sequence] = None
 
-    def take_packable(self, queue: deque[Write], limit: int) -> list[Write]:
+    def take_packable(self, queue: deque[PendingWrite], limit: int) -> list[PendingWrite]:
         """Dequeue and number up to `limit` leading writes that can share one entry.
 
         A retried write never shares one, because others of its first batch may have been applied.
@@ -88,7 +88,7 @@ class Client:
         return writes
 
 
-class Write(msgspec.Struct, eq=False):
+class PendingWrite(msgspec.Struct, eq=False):
     """A pending command. `raw` and `entry` cache the encoded command and entry when it is not packed.
 
     `in_doubt`: an earlier attempt got no response. `is_flying`: an attempt is in flight.
@@ -100,57 +100,57 @@ class Write(msgspec.Struct, eq=False):
     size: int
     raw: bytes = b""
     entry: bytes = b""
-    client: Client | None = None
+    client: WriteSession | None = None
     sequence: int = 0
     in_doubt: bool = False
     is_flying: bool = False
 
 
-class Parcel(msgspec.Struct, eq=False):
+class PendingEntry(msgspec.Struct, eq=False):
     """One log entry and its writes, which have consecutive sequence numbers in one session."""
 
     entry: bytes
-    writes: Sequence[Write]
+    writes: Sequence[PendingWrite]
 
 
-class Flight(msgspec.Struct, eq=False):
+class InFlightBatch(msgspec.Struct, eq=False):
     """A batch of entries sent to a leader, with its response deadline. `task` is None on the one-way path."""
 
     leader: str
-    parcels: Sequence[Parcel]
+    parcels: Sequence[PendingEntry]
     deadline: float
     task: asyncio.Future[Proposed] | None = None
 
-    def __iter__(self) -> Iterator[Write]:
+    def __iter__(self) -> Iterator[PendingWrite]:
         """Iterate over the writes in order."""
         return (write for parcel in self.parcels for write in parcel.writes)
 
 
-def alone(commands: Commands[C, T], write: Write, acknowledged: int) -> Parcel:
+def single_entry(commands: CommandCodec[C, T], write: PendingWrite, acknowledged: int) -> PendingEntry:
     """Encode a numbered write as its own entry, acknowledging the session's responses up to `acknowledged`."""
     if not write.entry:
         assert write.client is not None, "the write must have a sequence number"
         raw = write.raw or commands.encode(write.command)
         write.entry = clients.encode(clients.Run(write.client.session, write.sequence, acknowledged, raw))
-    return Parcel(write.entry, (write,))
+    return PendingEntry(write.entry, (write,))
 
 
-def packed(commands: Commands[C, T], writes: Sequence[Write], acknowledged: int) -> Parcel:
-    """Encode the writes that `Client.take_packable` returned as one entry."""
+def packed_entry(commands: CommandCodec[C, T], writes: Sequence[PendingWrite], acknowledged: int) -> PendingEntry:
+    """Encode the writes that `WriteSession.take_packable` returned as one entry."""
     first = writes[0]
     if len(writes) == 1:
-        return alone(commands, first, acknowledged)
+        return single_entry(commands, first, acknowledged)
     assert first.client is not None, "the write must have a sequence number"
     encoded = commands.encode_all([write.command for write in writes])
     runs = clients.Runs(first.client.session, first.sequence, acknowledged, len(writes), encoded)
-    return Parcel(clients.encode(runs), writes)
+    return PendingEntry(clients.encode(runs), writes)
 
 
-def outcomes_of(commands: Commands[C, T], parcel: Parcel, outcome: Any) -> Sequence[Single]:
+def outcomes_of(commands: CommandCodec[C, T], parcel: PendingEntry, outcome: Any) -> Sequence[CommandOutcome]:
     """Split an entry's outcome into one outcome per write. Propagates decoding errors."""
     count = len(parcel.writes)
     if isinstance(outcome, list):
-        outcomes: Sequence[Single] = outcome
+        outcomes: Sequence[CommandOutcome] = outcome
     elif count == 1 or isinstance(outcome, int):
         outcomes = [outcome] * count
     else:

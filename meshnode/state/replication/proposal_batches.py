@@ -19,7 +19,7 @@ from consensus.raft.messages import Snapshot
 from meshnode.state.replication.messages import LOST, UNKNOWN, Outcome
 
 
-class Asker(Protocol):
+class OutcomeReceiver(Protocol):
     """The receiver of a batch's outcomes: a future, or an object that forwards them to a peer."""
 
     def done(self) -> bool:
@@ -35,12 +35,12 @@ class Asker(Protocol):
         ...
 
 
-class Batch:
+class ProposalBatch:
     """Entries proposed together. `future`, if any, receives their outcomes in order."""
 
     __slots__ = ("entries", "first_index", "future", "missing", "next_index", "outcomes", "term")
 
-    def __init__(self, entries: Sequence[bytes], future: Asker | None) -> None:
+    def __init__(self, entries: Sequence[bytes], future: OutcomeReceiver | None) -> None:
         self.entries = entries
         self.future = future
         self.missing = len(entries)
@@ -60,11 +60,11 @@ class Batch:
             self.future.set_exception(error)
 
 
-class Batches:
+class PendingProposals:
     """The unresolved batches, in log order."""
 
     def __init__(self) -> None:
-        self._batches: deque[Batch] = deque()
+        self._batches: deque[ProposalBatch] = deque()
 
     def __len__(self) -> int:
         return sum(batch.missing for batch in self._batches)
@@ -74,7 +74,7 @@ class Batches:
         """Whether any batch is unresolved."""
         return bool(self._batches)
 
-    def accepted(self, effect: Accepted, batches: Sequence[Batch]) -> None:
+    def accepted(self, effect: Accepted, batches: Sequence[ProposalBatch]) -> None:
         """Assign log positions to batches that the core accepted."""
         index = effect.first_index
         for batch in batches:
@@ -123,7 +123,7 @@ class Batches:
             self._batches.popleft()
             batch.settle(LOST)
 
-    def adopt(self, batches: Sequence[Batch]) -> None:
+    def adopt(self, batches: Sequence[ProposalBatch]) -> None:
         """Track accepted batches whose positions are unknown at shutdown."""
         self._batches.extend(batches)
 

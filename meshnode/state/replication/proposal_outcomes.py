@@ -18,7 +18,7 @@ _CODES: dict[type, int] = {
 }
 
 
-def told(answer: bytes | clients.Outcome | Advanced) -> Outcome:
+def to_outcome(answer: bytes | clients.Outcome | Advanced) -> Outcome:
     """Convert a state machine result to its wire outcome."""
     if isinstance(answer, bytes):
         return answer
@@ -27,7 +27,7 @@ def told(answer: bytes | clients.Outcome | Advanced) -> Outcome:
     return answer.session if type(answer) is clients.Opened else _CODES[type(answer)]
 
 
-def refused_as(error: Exception) -> MeshError | None:
+def rejection_error(error: Exception) -> MeshError | None:
     """Convert a Raft rejection to a MeshError. Return None if leadership was lost or is being transferred."""
     if isinstance(error, EntryTooLarge):
         return TooLarge(str(error))

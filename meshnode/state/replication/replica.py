@@ -44,9 +44,9 @@ from consensus.raft.node import Raft
 from consensus.raft.settings import Settings
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.runtime.driver import Driver
-from meshnode.state.replication.messages import DONE, LOST, RAFT, SUBMITTED, UNKNOWN, Outcome, Stretch
-from meshnode.state.replication.proposal_batches import Asker, Batch, Batches
-from meshnode.state.replication.proposal_outcomes import told
+from meshnode.state.replication.messages import DONE, LOST, RAFT, SUBMITTED, UNKNOWN, CommandRun, Outcome
+from meshnode.state.replication.proposal_batches import OutcomeReceiver, PendingProposals, ProposalBatch
+from meshnode.state.replication.proposal_outcomes import to_outcome
 from meshnode.state.replication.store import Store
 
 log = structlog.get_logger("meshnode.raft")
@@ -68,7 +68,7 @@ _kind, _data = attrgetter("kind"), attrgetter("data")  # COMMAND is 0
 _ANSWERS = frozenset({bytes})
 
 
-class Answer(msgspec.Struct, frozen=True):
+class SendResponse(msgspec.Struct, frozen=True):
     """An effect that sends a response, ordered with the core's effects."""
 
     to: str
@@ -91,7 +91,7 @@ class Replica:
         rng: Any,
         *,
         send: Callable[[str, str, bytes], object],
-        applied: Callable[[int, list[Stretch], list[Change]], None],
+        applied: Callable[[int, list[CommandRun], list[Change]], None],
         restored: Callable[[], None],
         changed: Callable[[], None],
         failed: Callable[[Exception], None],
@@ -111,15 +111,15 @@ class Replica:
         self._failed = failed
         self._settings = settings or Settings(reserve_ticks=1)
         self.core = Raft(node_id, self._settings, rng, store.stored)  # read-only for other classes
-        self._driver: Driver[Effect | Answer] = Driver(
+        self._driver: Driver[Effect | SendResponse] = Driver(
             self, self._perform, tick_s=TICK_S, failed=failed, rest=self.core.rest
         )
-        self._run: Callable[[Iterable[Effect | Answer]], None] = self._driver.run
-        self._batches = Batches()
-        self._accepting: deque[Sequence[Batch]] = deque()  # handed to the core, `Accepted` not performed yet
-        self._waiting: list[Batch] = []
+        self._run: Callable[[Iterable[Effect | SendResponse]], None] = self._driver.run
+        self._batches = PendingProposals()
+        self._accepting: deque[Sequence[ProposalBatch]] = deque()  # handed to the core, `Accepted` not performed yet
+        self._waiting: list[ProposalBatch] = []
         self._flushing = False
-        self._is_crowded = False  # the last active tick had several proposals
+        self._is_batching = False  # the last active tick had several proposals
         self._announcing: asyncio.TimerHandle | None = None
         self._spreading: asyncio.TimerHandle | None = None
         self._unapplied: list[Apply] = []  # deferred by a follower; flushed before the lag is observable
@@ -166,7 +166,7 @@ class Replica:
     def _has_forgotten(self) -> bool:
         """Whether this voter has lost its log and cannot vote until it is readmitted."""
         me, life = self.core.state.id, self.core.state.life
-        return self.core.configuration.life_of.get(me, life) != life
+        return self.core.configuration.epoch_of.get(me, life) != life
 
     async def start(self) -> None:
         """Start ticking the core."""
@@ -205,18 +205,18 @@ class Replica:
         batch = self.submit(entries, future)
         return await future, batch.first_index
 
-    def submit(self, entries: list[bytes], asker: Asker) -> Batch:
+    def submit(self, entries: list[bytes], receiver: OutcomeReceiver) -> ProposalBatch:
         """Append entries and report their outcomes to the receiver. Raises EntryTooLarge or EntryTooDeep."""
         largest = max(map(len, entries))
         if largest > self._settings.max_entry_bytes:  # check now, so it cannot fail a shared batch
             raise EntryTooLarge(largest, self._settings.max_entry_bytes)
         if largest > MAX_NESTING and any(map(nests_too_deep, entries)):
             raise EntryTooDeep(MAX_NESTING)
-        batch = Batch(entries, asker)
+        batch = ProposalBatch(entries, receiver)
         self._waiting.append(batch)
         if not self._flushing:
             self._flushing = True
-            if self._is_crowded:
+            if self._is_batching:
                 asyncio.get_running_loop().call_soon(self._flush)
             else:  # under light load, batching would only add latency
                 asyncio.get_running_loop().call_soon(self._unflush)
@@ -229,9 +229,9 @@ class Replica:
         if leadership is None or peer not in leadership.progress:  # not a Raft follower
             self._send(peer, SUBMITTED, raw)
             return
-        self._run((*self.core.announce(self.core.commit_index, peer), Answer(peer, raw)))
+        self._run((*self.core.announce(self.core.commit_index, peer), SendResponse(peer, raw)))
 
-    def tell_commit(self, peer: str) -> None:
+    def send_commit_index(self, peer: str) -> None:
         """Send the commit index to a follower ahead of a response, so that it can read its own write."""
         self._run(self.core.announce(self.core.commit_index, peer))
 
@@ -274,7 +274,7 @@ class Replica:
 
     def change(self, configuration: Configuration) -> None:
         """Start a configuration change. Ignored while another is in progress."""
-        self._ask(lambda: self.core.change_configuration(configuration.voters, configuration.learners))
+        self._append_untracked(lambda: self.core.change_configuration(configuration.voters, configuration.learners))
 
     def transfer(self, target: str) -> None:
         """Hand leadership to a voter. Raises Refused."""
@@ -297,30 +297,30 @@ class Replica:
     def advance(self) -> None:
         """On the leader, advance the log clock while sessions are active or a format upgrade is due."""
         if self.leads and (len(self.machine.sessions) or self.understood() > self.machine.format):
-            self._waiting.append(Batch(self._of_leader(), None))
+            self._waiting.append(ProposalBatch(self._leader_entries(), None))
             self._propose_waiting()
 
     # Effects.
 
-    def _ask(self, act: Callable[[], Iterable[Effect]]) -> None:
+    def _append_untracked(self, act: Callable[[], Iterable[Effect]]) -> None:
         """Have the core append one entry that nobody waits for."""
         try:
             effects = act()
         except Refused as error:
             log.debug("refused", error=str(error))
             return
-        self._accepting.append((Batch((b"",), None),))
+        self._accepting.append((ProposalBatch((b"",), None),))
         self._run(effects)
         self._spread_soon()
 
     def _flush(self) -> None:
         self._flushing = False
-        self._is_crowded = len(self._waiting) > 1
+        self._is_batching = len(self._waiting) > 1
         self._propose_waiting()
 
     def _unflush(self) -> None:
         self._flushing = False
-        self._is_crowded = bool(self._waiting)
+        self._is_batching = bool(self._waiting)
         if self._waiting:
             self._propose_waiting()
 
@@ -329,7 +329,7 @@ class Replica:
         if not batches:
             return
         if _clock() - self._advanced_at >= ADVANCE_EVERY_S and self.leads:
-            batches.insert(0, Batch(self._of_leader(), None))
+            batches.insert(0, ProposalBatch(self._leader_entries(), None))
         commands = [entry for batch in batches for entry in batch.entries] if len(batches) > 1 else batches[0].entries
         try:
             effects = self.core.propose(commands)
@@ -342,7 +342,7 @@ class Replica:
         if self._spreading is None:
             self._spread_soon()
 
-    def _of_leader(self) -> tuple[bytes, ...]:
+    def _leader_entries(self) -> tuple[bytes, ...]:
         """Build the leader's periodic entries: the log time, and a format upgrade once all replicas support it."""
         self._advanced_at = _clock()
         base_ms, began = self._term_began
@@ -350,7 +350,7 @@ class Replica:
         understood = self.understood()
         return (advance, formats.encode_rise(understood)) if understood > self.machine.format else (advance,)
 
-    def _perform(self, effect: Effect | Answer) -> None:
+    def _perform(self, effect: Effect | SendResponse) -> None:
         match effect:
             case Persist():
                 self._store.write(effect, partial(self._persisted, effect.number))
@@ -370,7 +370,7 @@ class Replica:
                     self._unapplied.append(effect)
                     if self._applying is None:
                         self._applying = asyncio.get_running_loop().call_later(APPLY_S, self.catch_up)
-            case Answer():
+            case SendResponse():
                 self._send(effect.to, SUBMITTED, effect.raw)
             case Accepted():
                 self._batches.accepted(effect, self._accepting.popleft())
@@ -424,8 +424,8 @@ class Replica:
             data = list(map(_data, entries))
             answers, changes = machine.apply_all(first, data)
             # Fast path: every result is already encoded.
-            outcomes: Any = answers if _ANSWERS.issuperset(map(type, answers)) else list(map(told, answers))
-            stretches: list[Stretch] = [(first, data)]
+            outcomes: Any = answers if _ANSWERS.issuperset(map(type, answers)) else list(map(to_outcome, answers))
+            stretches: list[CommandRun] = [(first, data)]
         else:
             outcomes, stretches, changes = self._apply_mixed(first, entries)
         if machine.format > formats.NEWEST:  # after a downgrade this replica would diverge
@@ -453,10 +453,12 @@ class Replica:
             self._announcing = asyncio.get_running_loop().call_later(ANNOUNCE_S, self._announce, applied_index)
         self._run(self.core.announce(index))
 
-    def _apply_mixed(self, first: int, entries: Sequence[Entry]) -> tuple[list[Outcome], list[Stretch], list[Change]]:
+    def _apply_mixed(
+        self, first: int, entries: Sequence[Entry]
+    ) -> tuple[list[Outcome], list[CommandRun], list[Change]]:
         machine, known = self.machine, self.machine.index
         outcomes: list[Outcome] = []
-        stretches: list[Stretch] = []
+        stretches: list[CommandRun] = []
         changes: list[Change] = []
         for index, entry in enumerate(entries, first):
             if entry.kind != COMMAND:
@@ -467,7 +469,7 @@ class Replica:
                 (answer,), changed = machine.apply_all(index, [entry.data])
                 stretches.append((index, [entry.data]))
                 changes += changed
-                outcomes.append(told(answer))
+                outcomes.append(to_outcome(answer))
         return outcomes, stretches, changes
 
     def _read_ready(self, effect: ReadReady) -> None:

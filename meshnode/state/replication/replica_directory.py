@@ -12,19 +12,19 @@ from collections.abc import Callable
 from channels.rng import chance
 from meshnode.errors import MeshError
 from meshnode.mesh import Mesh
-from meshnode.state.replication.messages import Locate, Located
+from meshnode.state.replication.messages import Locate, RaftView
 
 AVOID_S = 10.0
-ASKED = 4  # peers queried per lookup, one at a time
-ASK_S = 1.0
+MAX_LOOKUPS = 4  # peers queried per lookup, one at a time
+LOOKUP_TIMEOUT_S = 1.0
 
 
-class Keepers:
+class ReplicaDirectory:
     """The known replicas. `heard(leader)` reports a leader hint; `is_linked(peer)` checks for an open connection."""
 
     def __init__(self, mesh: Mesh, *, heard: Callable[[str | None], None], is_linked: Callable[[str], bool]) -> None:
         self._mesh = mesh
-        self._heard = heard
+        self._on_leader = heard
         self._is_linked = is_linked
         self._avoided: dict[str, float] = {}  # node id -> end of its cooldown
         self.known: frozenset[str] = frozenset()
@@ -65,9 +65,9 @@ class Keepers:
         self.known = frozenset()
         now = asyncio.get_running_loop().time()
         nearest = sorted(self.others(), key=lambda node: (self._avoided_until(node, now), not self._is_linked(node)))
-        for node in nearest[:ASKED]:
+        for node in nearest[:MAX_LOOKUPS]:
             try:
-                located = await self._mesh.request(node, Locate(), timeout_s=ASK_S)
+                located = await self._mesh.request(node, Locate(), timeout_s=LOOKUP_TIMEOUT_S)
             except MeshError:
                 self.avoid(node)
                 continue
@@ -75,12 +75,12 @@ class Keepers:
             if located.leader is not None:
                 return
 
-    def learn(self, located: Located) -> None:
+    def learn(self, located: RaftView) -> None:
         """Record the replicas and leader that a peer reported."""
         if located.voters:
             self.known = frozenset(located.voters + located.learners)
         if located.leader is not None:
-            self._heard(located.leader)
+            self._on_leader(located.leader)
 
     def _avoided_until(self, node: str, now: float) -> float:
         until = self._avoided.get(node, 0.0)

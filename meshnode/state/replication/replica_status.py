@@ -14,17 +14,17 @@ import structlog
 
 from meshnode.errors import MeshError
 from meshnode.mesh import Mesh
-from meshnode.state.replication.messages import Locate, Located
+from meshnode.state.replication.messages import Locate, RaftView
 from meshnode.state.replication.replica import Replica
 
 log = structlog.get_logger("meshnode.replication")
 
 ASK_AFTER_S = 1.0  # time without a leader; most elections finish sooner
 ASK_AGAIN_S = 5.0
-MOST_ASKED = 8
+MAX_QUERIED = 8
 
 
-class Standing:
+class ReplacementDetector:
     """Polls the peers in `others()`. Calls `found(located)` if this node was replaced, and `back()` if that ends."""
 
     def __init__(
@@ -33,7 +33,7 @@ class Standing:
         replica: Replica,
         *,
         others: Callable[[], Iterable[str]],
-        found: Callable[[Located], None],
+        found: Callable[[RaftView], None],
         back: Callable[[], None],
     ) -> None:
         self._mesh = mesh
@@ -41,24 +41,24 @@ class Standing:
         self._others = others
         self._found = found
         self._back = back
-        self._news = asyncio.Event()
+        self._wakeup = asyncio.Event()
         self.is_replaced = False
 
     def changed(self) -> None:
         """Handle a possible change of leader or configuration."""
-        self._news.set()
+        self._wakeup.set()
         if self.is_replaced and not self._is_lost:
             self._set(is_replaced=False)
 
     async def run(self) -> None:
         """Poll peers whenever this replica has no leader, until cancelled."""
         while True:
-            self._news.clear()
+            self._wakeup.clear()
             if not self._is_lost:
-                await self._news.wait()
+                await self._wakeup.wait()
                 continue
             await asyncio.sleep(ASK_AGAIN_S if self.is_replaced else ASK_AFTER_S)
-            located = await self._ask() if self._is_lost else None
+            located = await self._query_peers() if self._is_lost else None
             if self._is_lost:
                 self._set(is_replaced=located is not None)
             if located is not None and self.is_replaced:
@@ -79,21 +79,21 @@ class Standing:
         else:
             self._back()
 
-    async def _ask(self) -> Located | None:
+    async def _query_peers(self) -> RaftView | None:
         """Return the view of an up-to-date replica with a leader, if its configuration excludes this node."""
-        me, waiting, asked = self._mesh.me.node_id, list(self._others()), set[str]()
-        while waiting and len(asked) < MOST_ASKED:
+        me, waiting, queried = self._mesh.me.node_id, list(self._others()), set[str]()
+        while waiting and len(queried) < MAX_QUERIED:
             source = waiting.pop(0)
-            if source in asked:
+            if source in queried:
                 continue
-            asked.add(source)
+            queried.add(source)
             try:
                 located = await self._mesh.request(source, Locate(), timeout_s=1.0)
             except MeshError:
                 continue
-            keepers = {*located.voters, *located.learners} - {me}
-            if source not in keepers:
-                waiting = [*sorted(keepers), *waiting]  # not a replica, so not authoritative
+            replicas = {*located.voters, *located.learners} - {me}
+            if source not in replicas:
+                waiting = [*sorted(replicas), *waiting]  # not a replica, so not authoritative
             elif located.leader is not None and located.commit_index >= self._replica.core.state.history.index:
                 return None if me in (*located.voters, *located.learners) else located
         return None

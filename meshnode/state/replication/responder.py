@@ -6,8 +6,8 @@ import msgspec
 
 from meshnode.errors import to_fault
 from meshnode.state.replication.messages import Outcome, Submitted
-from meshnode.state.replication.proposal_batches import Batch
-from meshnode.state.replication.proposal_outcomes import refused_as
+from meshnode.state.replication.proposal_batches import ProposalBatch
+from meshnode.state.replication.proposal_outcomes import rejection_error
 from meshnode.state.replication.replica import Replica
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -22,7 +22,7 @@ class SubmitResponder:
         self._replica = replica
         self._peer = peer
         self._number = number
-        self.batch: Batch | None = None  # None if rejected immediately
+        self.batch: ProposalBatch | None = None  # None if rejected immediately
 
     def done(self) -> bool:
         """Return False, since the peer may still be waiting."""
@@ -36,7 +36,7 @@ class SubmitResponder:
 
     def set_exception(self, error: Exception) -> None:
         """Send a rejection of the whole batch to the peer."""
-        refused = refused_as(error)
+        refused = rejection_error(error)
         fault = None if refused is None else to_fault(refused)
         answer = Submitted(self._number, [], self._replica.core.leader, fault=fault)
         self._replica.answer(self._peer, _encode(answer))

@@ -27,39 +27,39 @@ from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.node_identity import verify
 from meshnode.core.runtime.task_supervisor import Supervisor
 from meshnode.core.state_freshness import Freshness
-from meshnode.core.tracing import Spans, await_within
+from meshnode.core.tracing import SpanRecorder, await_within
 from meshnode.errors import InvalidInput, MeshError, NoLeader, Unreachable
 from meshnode.mesh import Caller, Consistency, Mesh
-from meshnode.state.replication.change_feed import Feed
-from meshnode.state.replication.commands import OwnCommands
-from meshnode.state.replication.feed_follower import Following
-from meshnode.state.replication.linearizable_reads import Barriers, Questions
-from meshnode.state.replication.listeners import Listener, Listeners
+from meshnode.state.replication.change_feed import ChangeFeed
+from meshnode.state.replication.commands import MachineCommandCodec
+from meshnode.state.replication.feed_follower import FeedFollower
+from meshnode.state.replication.linearizable_reads import ReadBarriers, ReadIndexRequests
+from meshnode.state.replication.listeners import ChangeListeners, Listener
 from meshnode.state.replication.messages import (
     REACHED,
     SUBMITTED,
     Barrier,
+    CommandRun,
+    FeedPart,
     Follow,
     Locate,
-    Located,
-    Part,
     Propose,
     Proposed,
+    RaftView,
     Retire,
     Steer,
-    Stretch,
     Submit,
     Submitted,
 )
-from meshnode.state.replication.proposal_outcomes import refused_as
+from meshnode.state.replication.proposal_outcomes import rejection_error
 from meshnode.state.replication.replica import Replica
-from meshnode.state.replication.replica_directory import Keepers
-from meshnode.state.replication.replica_status import Standing
+from meshnode.state.replication.replica_directory import ReplicaDirectory
+from meshnode.state.replication.replica_status import ReplacementDetector
 from meshnode.state.replication.responder import SubmitResponder
 from meshnode.state.replication.restart import HintWriter, replay_committed, sync_when_led
 from meshnode.state.replication.store import MemoryStore, Store, open_disk_store
-from meshnode.state.replication.voter_manager import PLACE_EVERY_S, Placing
-from meshnode.state.replication.write_submission import Submission
+from meshnode.state.replication.voter_manager import RECONCILE_INTERVAL_S, VoterManager
+from meshnode.state.replication.write_submission import WriteSubmitter
 
 log = structlog.get_logger("meshnode.replication")
 
@@ -71,7 +71,7 @@ RETIRE_S = 2.0
 READ_TRY_S = 2.0
 
 
-async def _at_once() -> None:
+async def _no_wait() -> None:
     """Complete immediately."""
 
 
@@ -95,7 +95,7 @@ class Replication:
     ) -> None:
         self.machine = Machine(verify=verify)
         self.written_index = self.written_version = 0
-        self._own = OwnCommands(self._on_wrote)
+        self._own = MachineCommandCodec(self._on_wrote)
         self._mesh = mesh
         self._send = send
         self._is_linked = is_linked
@@ -103,30 +103,30 @@ class Replication:
         self._data_dir = data_dir
         self._target = voters
         self._replica: Replica | None = None
-        self._placing: Placing | None = None
-        self._standing: Standing | None = None
+        self._voter_manager: VoterManager | None = None
+        self._replacement: ReplacementDetector | None = None
         self._leader_hint: str | None = None
-        self._keepers = Keepers(mesh, heard=self._on_heard, is_linked=is_linked)
-        self._following: Following | None = None
-        self._feed = Feed(self.machine, lambda: self.leader, lambda: self.freshness.is_known)
-        self._listeners = Listeners(self.machine)
+        self._directory = ReplicaDirectory(mesh, heard=self._on_leader_hint, is_linked=is_linked)
+        self._follower: FeedFollower | None = None
+        self._feed = ChangeFeed(self.machine, lambda: self.leader, lambda: self.freshness.is_known)
+        self._listeners = ChangeListeners(self.machine)
         self._supervisor = Supervisor(lambda name, error: fail(RuntimeError(f"{name}: {error!r}")))
-        self._submission: Submission[Command, Result] = Submission(
+        self._submission: WriteSubmitter[Command, Result] = WriteSubmitter(
             mesh,
             self._own,
-            leader=self._who_leads,
-            look=self._look,
-            heard=self._on_heard,
+            leader=self._current_leader,
+            look=self._find_leader,
+            heard=self._on_leader_hint,
             propose=self._propose_here,
             tell=send,
             applied=self._on_own_applied,
         )
-        self._questions = Questions(send)
-        self._barriers = Barriers(ask=self._read_index, applied=lambda: self._feed.applied_index)
+        self._read_requests = ReadIndexRequests(send)
+        self._barriers = ReadBarriers(ask=self._read_index, applied=lambda: self._feed.applied_index)
         self.freshness = Freshness(self.follow, self._outage)
         self._hints: HintWriter | None = None
         self._leader_changed = asyncio.Event()
-        self.spans: Spans | None = None
+        self.spans: SpanRecorder | None = None
 
     # Lifecycle.
 
@@ -169,51 +169,53 @@ class Replication:
         if self._data_dir is not None:
             self._hints = HintWriter(self._replica, store, self.freshness)
             self._supervisor.start("commit hint", self._hints.run)
-        self._feed.jumped()
+        self._feed.reset()
         await self._replica.start()
-        self._placing = Placing(self._mesh, self._replica, self._target)
-        self._supervisor.start("placing", self._placing.run)
-        self._standing = Standing(
-            self._mesh, self._replica, others=self._keepers.others, found=self._on_replaced, back=self._on_changed
+        self._voter_manager = VoterManager(self._mesh, self._replica, self._target)
+        self._supervisor.start("placing", self._voter_manager.run)
+        self._replacement = ReplacementDetector(
+            self._mesh, self._replica, others=self._directory.others, found=self._on_replaced, back=self._on_changed
         )
-        self._supervisor.start("standing", self._standing.run)
+        self._supervisor.start("standing", self._replacement.run)
         self.follow()
 
     def follow(self) -> None:
         """Keep the machine up to date from now on; cheap to repeat."""
-        if self._following is None:
-            self._following = Following(
+        if self._follower is None:
+            self._follower = FeedFollower(
                 self._mesh,
                 self.machine,
-                sources=self._keepers.find,
+                sources=self._directory.find,
                 is_needed=lambda: not self._is_member,
                 applied=self._on_applied,
                 restored=self._on_stream_restored,
-                heard=self._on_heard,
-                lost=self._keepers.avoid,
+                heard=self._on_leader_hint,
+                lost=self._directory.avoid,
                 tell=lambda source, raw: self._send(source, REACHED, raw),
                 caught_up=self.freshness.mark_known,
             )
-            self._supervisor.start("following", self._following.run)
+            self._supervisor.start("following", self._follower.run)
             self.freshness.start_grace_period()
-            self._supervisor.start("sync", partial(sync_when_led, self.synced, self._who_leads, self._leader_changed))
+            self._supervisor.start(
+                "sync", partial(sync_when_led, self.synced, self._current_leader, self._leader_changed)
+            )
 
     async def retire(self) -> None:
         """Hand over leadership and leave the Raft configuration before shutdown, if other nodes are available."""
-        replica, placing, me = self._replica, self._placing, self._mesh.me.node_id
+        replica, manager, me = self._replica, self._voter_manager, self._mesh.me.node_id
         others = any(m.state == "alive" and m.role == "node" and m.node_id != me for m in self._mesh.members())
-        if replica is None or placing is None or me not in replica.configuration.members or not others:
+        if replica is None or manager is None or me not in replica.configuration.members or not others:
             return
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(RETIRE_S):
                 while me in replica.configuration.members:
                     if replica.leads:
-                        await placing.let_go(me)
+                        await manager.remove_node(me)
                     elif self.leader is not None:
                         with contextlib.suppress(MeshError):
                             if await self._mesh.request(self.leader, Retire(), timeout_s=RETIRE_S):
                                 return
-                    await asyncio.sleep(PLACE_EVERY_S / 5)
+                    await asyncio.sleep(RECONCILE_INTERVAL_S / 5)
 
     async def close(self) -> None:
         """Stop everything and close the log."""
@@ -230,24 +232,24 @@ class Replication:
     @property
     def leader(self) -> str | None:
         """The leader's node id, if known."""
-        return self._who_leads()
+        return self._current_leader()
 
-    def _who_leads(self) -> str | None:
+    def _current_leader(self) -> str | None:
         # A replica trusts its own core, even if that has no leader; hints may be stale.
         return self._replica.core.leader if self._replica is not None and self._is_member else self._leader_hint
 
-    def status(self) -> Located:
+    def status(self) -> RaftView:
         """Return this node's view of the leader, replicas and log progress."""
         replica = self._replica
         if replica is None:
-            return Located(self.leader, 0, 0, self._feed.applied_index)
+            return RaftView(self.leader, 0, 0, self._feed.applied_index)
         now, core = replica.configuration, replica.core
         applied_index = self._feed.applied_index
         if not self._is_member:
             # The local log is outdated, so list the replicas that peers reported.
-            return Located(self.leader, core.term, applied_index, applied_index, tuple(sorted(self._keepers.known)))
+            return RaftView(self.leader, core.term, applied_index, applied_index, tuple(sorted(self._directory.known)))
         commit_index = max(core.commit_index, applied_index)  # the core does not know of replayed entries
-        return Located(self.leader, core.term, commit_index, applied_index, now.voters, now.learners)
+        return RaftView(self.leader, core.term, commit_index, applied_index, now.voters, now.learners)
 
     def statistics(self) -> dict[str, Any]:
         """This node's proposals, and the log's counters if it runs a core."""
@@ -266,8 +268,8 @@ class Replication:
             replica = self._replica
             has_lease = consistency == "lease" and replica is not None and replica.leads and replica.holds_lease()
             if has_lease or consistency in ("cached", "stale"):
-                return _at_once()
-        if self._following is None:
+                return _no_wait()
+        if self._follower is None:
             self.follow()
         barrier = self._barriers.wait(timeout_s)
         if not self.freshness.is_synced:
@@ -294,7 +296,7 @@ class Replication:
         Raises InvalidInput (rejected by a rule), NoLeader (not applied) or OutcomeUnknown.
         """
         spans = self.spans
-        span = None if spans is None or spans.lets_by() else spans.begin("propose")
+        span = None if spans is None or spans.should_skip() else spans.begin("propose")
         work = self._submission.submit(command, timeout_s)
         return work if span is None else await_within(span, work)
 
@@ -321,27 +323,27 @@ class Replication:
             log.warning("malformed write request dropped", source=source, error=str(error))
             return
         if replica is not None and not message.entries and self._is_member:
-            replica.read().add_done_callback(partial(self._answer_question, source, message.number))
+            replica.read().add_done_callback(partial(self._send_read_index, source, message.number))
             return
         if replica is None or not replica.leads or not message.entries:
             self._send(source, SUBMITTED, _encode(Submitted(message.number, [], self.leader)))
             return
-        asker = SubmitResponder(replica, source, message.number)
+        responder = SubmitResponder(replica, source, message.number)
         try:
-            asker.batch = replica.submit(message.entries, asker)
+            responder.batch = replica.submit(message.entries, responder)
         except Refused as error:
-            asker.set_exception(error)
+            responder.set_exception(error)
 
-    def _answer_question(self, source: str, number: int, found: asyncio.Future[int]) -> None:
+    def _send_read_index(self, source: str, number: int, found: asyncio.Future[int]) -> None:
         index = 0 if found.cancelled() or found.exception() is not None else found.result()
         self._send(source, SUBMITTED, _encode(Submitted(number, [], self.leader, index)))
-        self._feed.hurry()  # the peer may be waiting for this index on the feed
+        self._feed.flush()  # the peer may be waiting for this index on the feed
 
     def receive_answer(self, source: str, raw: bytes) -> None:
         """Handle the response to a write or read index request."""
         answer = self._submission.answered(source, raw)
         if answer is not None:
-            self._questions.answered(source, answer)
+            self._read_requests.on_response(source, answer)
 
     def receive_reached(self, source: str, raw: bytes) -> None:
         """Handle a feed follower's progress report."""
@@ -350,7 +352,7 @@ class Replication:
     def lost(self, peer: str) -> None:
         """Handle a lost connection to a peer."""
         self._submission.lost(peer)
-        self._questions.lost(peer)
+        self._read_requests.lost(peer)
         if self._replica is not None and not self._is_linked(peer):  # ignore if a coordination link remains
             self._replica.lost(peer)
 
@@ -366,42 +368,42 @@ class Replication:
     async def _answer_propose(self, message: Propose, caller: Caller) -> Proposed:
         answer = await self._propose_here(message.entries)
         if self._replica is not None and self._replica.leads:
-            self._replica.tell_commit(caller.peer)
+            self._replica.send_commit_index(caller.peer)
         return answer
 
     async def _answer_barrier(self, _message: Barrier, caller: Caller) -> int:
         index = await self._own_read_index(caller.deadline - asyncio.get_running_loop().time())
         if index is None:
             raise NoLeader("this replica has no leader; try another", retry_after_s=0.1)
-        self._feed.hurry()  # the caller waits for this index on the feed
+        self._feed.flush()  # the caller waits for this index on the feed
         return index
 
-    def _answer_follow(self, message: Follow, caller: Caller) -> AsyncIterator[Part]:
+    def _answer_follow(self, message: Follow, caller: Caller) -> AsyncIterator[FeedPart]:
         if not self._is_member:
             raise Unreachable("this node is not a replica; try another")
         return self._feed.stream(message.index, (caller.peer, message.number), message.reads)
 
     async def _answer_retire(self, _message: Retire, caller: Caller) -> bool:
-        if self._replica is None or self._placing is None or not self._replica.leads:
+        if self._replica is None or self._voter_manager is None or not self._replica.leads:
             return False
-        return await self._placing.let_go(caller.peer)
+        return await self._voter_manager.remove_node(caller.peer)
 
     async def _answer_steer(self, message: Steer, _caller: Caller) -> bool:
-        if self._replica is None or self._placing is None or not self._replica.leads:
+        if self._replica is None or self._voter_manager is None or not self._replica.leads:
             raise NoLeader("this node is no longer the leader; retry", retry_after_s=0.2)
-        await self._placing.steer(message.op, message.node)
+        await self._voter_manager.steer(message.op, message.node)
         return True
 
     # Internals.
 
     @property
     def _is_member(self) -> bool:
-        if self._replica is None or (self._standing is not None and self._standing.is_replaced):
+        if self._replica is None or (self._replacement is not None and self._replacement.is_replaced):
             return False
         return self._mesh.me.node_id in self._replica.configuration.members
 
     def _outage(self) -> str | None:
-        is_cut_off = not self._is_member and self._following is not None and self._following.is_cut_off
+        is_cut_off = not self._is_member and self._follower is not None and self._follower.is_cut_off
         return "no leader is reachable" if self.leader is None or is_cut_off else None
 
     async def _propose_here(self, entries: list[bytes]) -> Proposed:
@@ -411,7 +413,7 @@ class Replication:
             outcomes, first_index = await self._replica.propose(entries)
             return Proposed(outcomes, self.leader, first_index)
         except Refused as error:
-            if (refused := refused_as(error)) is not None:
+            if (refused := rejection_error(error)) is not None:
                 raise refused from None
             return Proposed([], self.leader)
 
@@ -419,33 +421,35 @@ class Replication:
         if self._is_member:
             return self._own_read_index(READ_TRY_S)
         leader = self._leader_hint
-        asked = self._questions.ask(leader) if leader is not None and leader != self._mesh.me.node_id else None
-        return self._others_read_index(leader, asked)
+        pending = (
+            self._read_requests.request(leader) if leader is not None and leader != self._mesh.me.node_id else None
+        )
+        return self._others_read_index(leader, pending)
 
-    async def _others_read_index(self, leader: str | None, asked: asyncio.Future[int] | None) -> int | None:
+    async def _others_read_index(self, leader: str | None, pending: asyncio.Future[int] | None) -> int | None:
         source, index = None, 0
-        if self._following is not None:
-            self._following.hurry()
-            source = self._following.source
-        if asked is not None:
+        if self._follower is not None:
+            self._follower.hurry()
+            source = self._follower.source
+        if pending is not None:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(READ_TRY_S):
-                    index = await asked
+                    index = await pending
         if index:
             if source in (None, leader) or index <= self._feed.applied_index:
                 return index
             # Otherwise send a Barrier to the feed source, which makes it flush.
-        elif not self._keepers.known:
-            await self._keepers.locate()
-        sources = self._keepers.sources()[:3]
+        elif not self._directory.known:
+            await self._directory.locate()
+        sources = self._directory.sources()[:3]
         if source is not None:
             sources.insert(0, source)
         for source in sources:
             try:
                 return await self._mesh.request(source, Barrier(), timeout_s=READ_TRY_S)
             except MeshError:
-                self._keepers.avoid(source)
-        self._keepers.known = frozenset()  # the replicas may have changed
+                self._directory.avoid(source)
+        self._directory.known = frozenset()  # the replicas may have changed
         return None
 
     async def _own_read_index(self, left: float) -> int | None:
@@ -456,9 +460,9 @@ class Replication:
                 return await self._replica.read()
         return None
 
-    async def _look(self) -> None:
+    async def _find_leader(self) -> None:
         if not self._is_member:  # a replica learns the leader from its core
-            await self._keepers.locate()
+            await self._directory.locate()
 
     # Callbacks.
 
@@ -468,50 +472,50 @@ class Replication:
             self._on_progress()
 
     def _on_progress(self) -> None:
-        self._barriers.moved()
+        self._barriers.on_applied()
         if self._hints is not None:
             self._hints.changed.set()
 
-    def _on_applied(self, index: int, stretches: list[Stretch], changes: list[Change]) -> None:
+    def _on_applied(self, index: int, stretches: list[CommandRun], changes: list[Change]) -> None:
         self._feed.add(index, stretches)
         self._on_progress()
         if changes:
-            self._listeners.tell(changes)
+            self._listeners.notify(changes)
 
     def _on_wrote(self, index: int, version: int) -> None:
         self.written_index = max(self.written_index, index)
         self.written_version = max(self.written_version, version)
 
     def _on_own_applied(self, first_index: int, entries: list[bytes]) -> None:
-        if self._following is not None and not self._is_member:
-            self._following.wrote(first_index, entries)
+        if self._follower is not None and not self._is_member:
+            self._follower.wrote(first_index, entries)
 
     def _on_restored(self) -> None:
         self._on_stream_restored(self.machine.index)
 
     def _on_stream_restored(self, index: int) -> None:
-        self._feed.jumped()
+        self._feed.reset()
         self._feed.applied_index = max(self._feed.applied_index, index)
         self._on_progress()
-        self._listeners.tell([])
+        self._listeners.notify([])
 
-    def _on_replaced(self, located: Located) -> None:
-        self._keepers.learn(located)
-        self._on_heard(located.leader)
+    def _on_replaced(self, located: RaftView) -> None:
+        self._directory.learn(located)
+        self._on_leader_hint(located.leader)
 
     def _on_changed(self) -> None:
         replica = self._replica
-        if self._standing is not None:
-            self._standing.changed()
-        if self._placing is not None:
-            self._placing.changed()
+        if self._replacement is not None:
+            self._replacement.changed()
+        if self._voter_manager is not None:
+            self._voter_manager.changed()
         if replica is not None and replica.core.leader is not None:
             self._leader_hint = replica.core.leader
         self._submission.leader_changed()
         self._leader_changed.set()
         self._feed.wake()
 
-    def _on_heard(self, leader: str | None) -> None:
+    def _on_leader_hint(self, leader: str | None) -> None:
         if leader != self._leader_hint:
             self._leader_hint = leader
             self._leader_changed.set()

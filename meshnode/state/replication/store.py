@@ -20,7 +20,7 @@ from meshnode.state.replication.commit_hint import CommitHintFile
 from meshnode.state.wal import RaftStore, open_or_repair
 
 #: Called with None once a write is durable, or with the error if it failed.
-Told: TypeAlias = Callable[[Exception | None], None]
+PersistCallback: TypeAlias = Callable[[Exception | None], None]
 
 
 class Store(Protocol):
@@ -33,7 +33,7 @@ class Store(Protocol):
         """Store the hint, or remove it; not durably. Raises OSError."""
         ...
 
-    def write(self, persist: Persist, told: Told, /) -> None:
+    def write(self, persist: Persist, on_done: PersistCallback, /) -> None:
         """Persist the effect in order, then call back with None or an error."""
         ...
 
@@ -78,13 +78,13 @@ class MemoryStore:
     async def save_commit_hint(self, hint: CommitHint | None) -> None:
         """Do nothing: this store does not survive a restart."""
 
-    def write(self, persist: Persist, told: Told, /) -> None:
+    def write(self, persist: Persist, on_done: PersistCallback, /) -> None:
         """Complete the write on the next loop iteration, since the core is not reentrant."""
         if persist.snapshot is not None:
             assert self._incoming is not None
             assert self._incoming[0] == persist.snapshot
             self._snapshot, self._incoming = (persist.snapshot, bytes(self._incoming[1])), None
-        asyncio.get_running_loop().call_soon(told, None)
+        asyncio.get_running_loop().call_soon(on_done, None)
 
     def hurry(self) -> None:
         """Do nothing: writes are not batched."""
@@ -132,7 +132,7 @@ class DiskStore:
         self._store = store
         self._failed_writes = failed_writes.current()
         # Bound directly to save a call on every write.
-        self.write, self.hurry = store.persist_and_tell, store.log.hurry
+        self.write, self.hurry = store.persist_with_callback, store.log.hurry
 
     async def save_commit_hint(self, hint: CommitHint | None) -> None:
         """Write the hint in a thread."""

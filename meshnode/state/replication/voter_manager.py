@@ -15,19 +15,19 @@ from consensus.raft.configuration import Configuration
 from meshnode.errors import InvalidInput, NoLeader
 from meshnode.mesh import MemberChange, Mesh
 from meshnode.state.replication.replica import Replica
-from meshnode.state.replication.voter_policy import place
+from meshnode.state.replication.voter_policy import next_configuration
 
 log = structlog.get_logger("meshnode.placing")
 
-PLACE_EVERY_S = 0.25
+RECONCILE_INTERVAL_S = 0.25
 REST_S = 1.0  # idle interval, cut short by a membership change
 DEAD_AFTER_S = 10.0
 STEER_S = 3.0
 # Maximum lag, in entries, that counts as caught up: roughly the writes made during one replication delay.
-LEVEL_WITHIN = 512
+CAUGHT_UP_LAG = 512
 
 
-class Placing:
+class VoterManager:
     """Maintains `target` voters while this node is the leader. Otherwise it only tracks dead members."""
 
     def __init__(self, mesh: Mesh, replica: Replica, target: int) -> None:
@@ -37,12 +37,12 @@ class Placing:
         self._leaving: dict[str, int] = {}  # node id -> leaving incarnation; a later one has rejoined
         self._dead_since: dict[str, float] = {}
         self._agreed = formats.FIRST  # newest format that all replicas supported under this leader
-        self._news = asyncio.Event()  # a member or the leader changed
+        self._wakeup = asyncio.Event()  # a member or the leader changed
         replica.understood = self.understood
 
     def changed(self) -> None:
         """Handle a possible leader change."""
-        self._news.set()
+        self._wakeup.set()
 
     async def run(self) -> None:
         """Reconcile on membership and leader changes, and periodically while leading, until cancelled."""
@@ -52,20 +52,20 @@ class Placing:
                 if not self._is_busy():
                     with contextlib.suppress(TimeoutError):
                         async with asyncio.timeout(REST_S if self._replica.leads else None):
-                            await self._news.wait()
-                self._news.clear()
+                            await self._wakeup.wait()
+                self._wakeup.clear()
                 if change.done():
                     change.result()
                     change = self._next()
-                await asyncio.sleep(PLACE_EVERY_S)
-                self.look()
+                await asyncio.sleep(RECONCILE_INTERVAL_S)
+                self.reconcile()
         finally:
             change.cancel()
 
     def _next(self) -> asyncio.Future[None]:
         # Use a new watch each time, since earlier changes are already in the member list.
         change = asyncio.ensure_future(_change_of_state(self._mesh.watch()))
-        change.add_done_callback(lambda _: self._news.set())
+        change.add_done_callback(lambda _: self._wakeup.set())
         return change
 
     def _is_busy(self) -> bool:
@@ -80,16 +80,16 @@ class Placing:
             or self.understood() > replica.machine.format
         )
 
-    async def let_go(self, node: str) -> bool:
+    async def remove_node(self, node: str) -> bool:
         """Remove a node from the configuration. Return False if leadership is lost first."""
         replica = self._replica
         while True:
             # Refresh the incarnation, since a leaving node may still refute a suspicion.
             self._leaving[node] = max((m.incarnation for m in self._mesh.members() if m.node_id == node), default=0)
-            self.look()
+            self.reconcile()
             if not replica.leads or node not in replica.configuration.members:
                 break
-            await asyncio.sleep(PLACE_EVERY_S / 5)
+            await asyncio.sleep(RECONCILE_INTERVAL_S / 5)
         return node not in replica.configuration.members
 
     async def steer(self, op: Literal["transfer", "add", "remove"], node: str) -> None:
@@ -102,7 +102,7 @@ class Placing:
                     replica.transfer(node)
                     await self._until(lambda: not replica.leads or node == self._mesh.me.node_id)
                 case "add":
-                    if node not in self._able():
+                    if node not in self._eligible():
                         raise InvalidInput(f"{node} cannot vote: it is not a live node, or its release is too old")
                     if node not in now.members:
                         if len(now.members) >= self._target:
@@ -112,9 +112,9 @@ class Placing:
                         replica.change(Configuration(now.voters, (*now.learners, node)))
                         await self._until(lambda: node in replica.configuration.members)
                 case "remove":
-                    if node in self._living():
+                    if node in self._live_nodes():
                         raise InvalidInput(f"{node} is alive and would be added again; use `meshnode leave`")
-                    await self.let_go(node)
+                    await self.remove_node(node)
         except Refused as error:
             raise InvalidInput(str(error)) from None
 
@@ -136,15 +136,15 @@ class Placing:
             self._agreed = max(self._agreed, agreed)
         return self._agreed
 
-    def _living(self) -> set[str]:
+    def _live_nodes(self) -> set[str]:
         return {m.node_id for m in self._mesh.members() if m.state == "alive" and m.role == "node"}
 
-    def _able(self) -> set[str]:
+    def _eligible(self) -> set[str]:
         """Return the live nodes that support the current or pending state format."""
         needed = max(self._agreed, self._replica.machine.format)
-        return self._living() & {m.node_id for m in self._mesh.members() if m.format >= needed}
+        return self._live_nodes() & {m.node_id for m in self._mesh.members() if m.format >= needed}
 
-    def look(self) -> None:
+    def reconcile(self) -> None:
         """Start a configuration change if the policy calls for one."""
         self._note_deaths()
         replica = self._replica
@@ -162,17 +162,17 @@ class Placing:
         state = replica.core.state
         progress = state.leadership.progress if state.leadership is not None else {}
         last = state.log.last_index
-        me, living = self._mesh.me, self._able()
+        me, living = self._mesh.me, self._eligible()
         level = {
             node
             for node, peer in progress.items()
             # Require a response first, because a vote is tied to the node's log epoch.
-            if peer.life is not None and peer.match_index >= last - LEVEL_WITHIN
+            if peer.life is not None and peer.match_index >= last - CAUGHT_UP_LAG
         }
         leaving = self._leaving.keys() | {m.node_id for m in members if m.state == "left"}
         if me.role == "client" and living & level - leaving:
             leaving |= {me.node_id}  # a founding client leads only until a node can take over
-        wanted = place(
+        wanted = next_configuration(
             replica.configuration,
             me=me.node_id,
             living=living,

@@ -15,7 +15,7 @@ from collections.abc import Set
 from consensus.raft.configuration import Configuration
 
 
-def place(
+def next_configuration(
     now: Configuration,
     *,
     me: str,

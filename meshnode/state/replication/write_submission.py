@@ -23,7 +23,7 @@ import structlog
 from consensus.raft import client_sessions as clients
 from meshnode.core.backoff import backoff_delay
 from meshnode.core.decode_errors import UNDECODABLE
-from meshnode.core.tracing import opened_here
+from meshnode.core.tracing import last_opened_span
 from meshnode.errors import (
     Closed,
     InvalidInput,
@@ -45,23 +45,23 @@ from meshnode.state.replication.messages import (
     SUBMIT,
     UNACKNOWLEDGED,
     UNKNOWN,
+    CommandOutcome,
     Propose,
     Proposed,
-    Single,
     Submit,
     Submitted,
 )
 from meshnode.state.replication.pending_writes import (
     C,
-    Client,
-    Commands,
-    Flight,
-    Parcel,
+    CommandCodec,
+    InFlightBatch,
+    PendingEntry,
+    PendingWrite,
     T,
-    Write,
-    alone,
+    WriteSession,
     outcomes_of,
-    packed,
+    packed_entry,
+    single_entry,
 )
 
 log = structlog.get_logger("meshnode.submission")
@@ -74,24 +74,24 @@ PAUSE_MAX_S = 0.3
 BATCH = 192
 BATCH_BYTES = 1 << 20
 COMMAND_BYTES = 512 << 10
-FLIGHTS = 8  # requests in flight; further writes join the next batch
+MAX_IN_FLIGHT = 8  # requests in flight; further writes join the next batch
 # A request costs at least 0.6 ms of CPU overall, as much as 15 commands. So a few writes go in one batch, and many are
 # split into two pipelined halves.
-FEW = 16
+MIN_BATCH = 16
 PARTS = 2
-COMPANY = 0.75  # while a batch is in flight, send the next once it is this full
+MIN_BATCH_FILL = 0.75  # while a batch is in flight, send the next once it is this full
 WINDOW = 4000  # outstanding commands per session; the session table holds 4096
 WAITING = 100_000
 
 _ANSWERS = {bytes}
 
 #: (peer, command, body) -> whether the message was sent.
-Tell: TypeAlias = Callable[[str, str, bytes], bool]
+SendOneWay: TypeAlias = Callable[[str, str, bytes], bool]
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Submitted).decode
 
 
-class Submission(Generic[C, T]):
+class WriteSubmitter(Generic[C, T]):
     """Batches this node's writes and submits them to the leader.
 
     commands                       encodes commands and decodes results
@@ -107,37 +107,37 @@ class Submission(Generic[C, T]):
     def __init__(
         self,
         mesh: Mesh,
-        commands: Commands[C, T],
+        commands: CommandCodec[C, T],
         *,
         leader: Callable[[], str | None],
         look: Callable[[], Awaitable[None]],
         heard: Callable[[str | None], None],
         propose: Callable[[list[bytes]], Awaitable[Proposed]],
-        tell: Tell,
+        tell: SendOneWay,
         applied: Callable[[int, list[bytes]], None],
     ) -> None:
         self._mesh = mesh
         self._commands = commands
-        self._tell = tell
+        self._send = tell
         self._applied = applied
         self._loop: asyncio.AbstractEventLoop | None = None
         self._me = ""
         self.failed = 0  # writes that ended without a result
         self._leader = leader
-        self._look = look
-        self._heard = heard
+        self._find_leader = look
+        self._on_leader = heard
         self._propose = propose
-        self._client: Client | None = None
-        self._queue: deque[Write] = deque()
-        self._open: Deadlines[Write] = Deadlines(self._expire)
+        self._client: WriteSession | None = None
+        self._queue: deque[PendingWrite] = deque()
+        self._open: Deadlines[PendingWrite] = Deadlines(self._expire)
         self._number = 0
-        self._flights: dict[int, Flight] = {}
-        self._told: Deadlines[Flight] = Deadlines(self._unanswered)  # timeouts of one-way requests
+        self._flights: dict[int, InFlightBatch] = {}
+        self._timeouts: Deadlines[InFlightBatch] = Deadlines(self._unanswered)  # timeouts of one-way requests
         self._finding: asyncio.Task[None] | None = None
         self._is_due = False
-        self._is_crowded = False  # the last batch had several writes
-        self._crowd = 0  # pending writes at the time of the last response
-        self._pause_s = 0.0
+        self._is_batching = False  # the last batch had several writes
+        self._recent_pending = 0  # pending writes at the time of the last response
+        self._backoff_s = 0.0
         self._retry: asyncio.TimerHandle | None = None
         self._is_closed = False
 
@@ -162,11 +162,11 @@ class Submission(Generic[C, T]):
         elif self._is_closed:
             self._fail(future, Closed("the node is stopping"))
         else:
-            write = Write(command, loop.time() + timeout_s, future, size, raw)
+            write = PendingWrite(command, loop.time() + timeout_s, future, size, raw)
             self._open.add(write)
             self._queue.append(write)
             if not self._is_due and self._retry is None:
-                if self._flights or self._is_crowded:
+                if self._flights or self._is_batching:
                     self._is_due = True
                     loop.call_soon(self._flush)
                 else:  # under light load, batching would only add latency
@@ -184,18 +184,18 @@ class Submission(Generic[C, T]):
             if flight.task is not None:
                 flight.task.cancel()
             else:
-                self._land(number, None, None)
+                self._complete(number, None, None)
         if self._retry is not None:
             self._retry.cancel()
             self._retry = None
         if self._queue:
-            self._soon()
+            self._schedule_flush()
 
     def lost(self, peer: str) -> None:
         """Retry the one-way requests to a peer after its connection was lost."""
         for number, flight in list(self._flights.items()):
             if flight.leader == peer and flight.task is None:
-                self._land(number, None, Unreachable(f"the link to {peer} was lost"))
+                self._complete(number, None, Unreachable(f"the link to {peer} was lost"))
 
     def answered(self, source: str, raw: bytes) -> Submitted | None:
         """Handle a Submitted. Return it instead if it belongs to a read index request."""
@@ -209,7 +209,7 @@ class Submission(Generic[C, T]):
         flight = self._flights.get(answer.number)
         if flight is not None and flight.leader == source and flight.task is None:
             error = None if answer.fault is None else from_fault(answer.fault)
-            self._land(answer.number, answer if error is None else None, error)
+            self._complete(answer.number, answer if error is None else None, error)
         return None
 
     async def close(self) -> None:
@@ -220,7 +220,7 @@ class Submission(Generic[C, T]):
         self._queue.clear()
         if self._retry is not None:
             self._retry.cancel()
-        self._told.close()
+        self._timeouts.close()
         tasks: list[asyncio.Future[Any]] = [each.task for each in self._flights.values() if each.task is not None]
         if self._finding is not None:
             tasks.append(self._finding)
@@ -231,15 +231,15 @@ class Submission(Generic[C, T]):
 
     # Sending.
 
-    def _soon(self) -> None:
+    def _schedule_flush(self) -> None:
         if not self._is_due and self._retry is None:
             self._is_due = True
             asyncio.get_running_loop().call_soon(self._flush)
 
     def _flush(self) -> None:
         self._is_due = False
-        self._is_crowded = len(self._queue) > 1
-        while self._queue and not self._is_closed and (not self._flights or self._has_company()):
+        self._is_batching = len(self._queue) > 1
+        while self._queue and not self._is_closed and (not self._flights or self._is_batch_ready()):
             leader = self._leader()
             if leader is None or self._client is None:
                 self._find()
@@ -247,18 +247,18 @@ class Submission(Generic[C, T]):
             parcels = self._take(self._client)
             if not parcels:
                 return
-            self._launch(leader, parcels)
+            self._send_batch(leader, parcels)
 
-    def _has_company(self) -> bool:
+    def _is_batch_ready(self) -> bool:
         """Return whether enough writes are queued to send a batch while others are in flight."""
-        return len(self._flights) < FLIGHTS and len(self._queue) >= self._most * COMPANY
+        return len(self._flights) < MAX_IN_FLIGHT and len(self._queue) >= self._batch_size * MIN_BATCH_FILL
 
     @property
-    def _most(self) -> int:
+    def _batch_size(self) -> int:
         """The batch size: a share of all writers, including those just answered, who will probably write again."""
-        return min(BATCH, max(FEW, -(-max(len(self._open.items), self._crowd) // PARTS)))
+        return min(BATCH, max(MIN_BATCH, -(-max(len(self._open.items), self._recent_pending) // PARTS)))
 
-    def _take(self, client: Client) -> list[Parcel]:
+    def _take(self, client: WriteSession) -> list[PendingEntry]:
         """Dequeue the next batch and assign its sequence numbers."""
         queue, size, count = self._queue, 0, 0
         acknowledged = client.acknowledged
@@ -266,13 +266,13 @@ class Submission(Generic[C, T]):
             write = queue[0]
             if write.client is None and client.sequence - acknowledged < WINDOW and not write.future.done():
                 queue.clear()
-                client.take(write)
-                return [alone(self._commands, write, acknowledged)]
-        most = self._most
-        parcels: list[Parcel] = []
-        while queue and count < most and size < BATCH_BYTES:
-            if writes := client.take_packable(queue, min(most - count, WINDOW - client.sequence + acknowledged)):
-                parcels.append(packed(self._commands, writes, acknowledged))
+                client.assign_sequence(write)
+                return [single_entry(self._commands, write, acknowledged)]
+        limit = self._batch_size
+        parcels: list[PendingEntry] = []
+        while queue and count < limit and size < BATCH_BYTES:
+            if writes := client.take_packable(queue, min(limit - count, WINDOW - client.sequence + acknowledged)):
+                parcels.append(packed_entry(self._commands, writes, acknowledged))
                 count += len(writes)
                 size += len(parcels[-1].entry)
                 continue
@@ -287,61 +287,61 @@ class Submission(Generic[C, T]):
             if is_new:
                 if client.sequence - acknowledged >= WINDOW:
                     break
-                client.take(write)
+                client.assign_sequence(write)
             queue.popleft()
-            parcels.append(alone(self._commands, write, acknowledged))
+            parcels.append(single_entry(self._commands, write, acknowledged))
             count += 1
             size += write.size
         return parcels
 
-    def _launch(self, leader: str, parcels: Sequence[Parcel]) -> None:
+    def _send_batch(self, leader: str, parcels: Sequence[PendingEntry]) -> None:
         self._number = number = self._number + 1
-        flight = self._flights[number] = Flight(leader, parcels, asyncio.get_running_loop().time() + TRY_S)
+        flight = self._flights[number] = InFlightBatch(leader, parcels, asyncio.get_running_loop().time() + TRY_S)
         entries = []
         for parcel in parcels:
             entries.append(parcel.entry)
             for write in parcel.writes:
                 write.is_flying = True
-        around = opened_here()
+        around = last_opened_span()
         if (
             leader != self._me
             and (around is None or around.ended)
-            and self._tell(leader, SUBMIT, _encode(Submit(number, entries)))
+            and self._send(leader, SUBMIT, _encode(Submit(number, entries)))
         ):
-            self._told.add(flight)
+            self._timeouts.add(flight)
             return
-        flight.task = asyncio.ensure_future(self._ask(leader, entries))
-        flight.task.add_done_callback(lambda task: self._asked(number, task))
+        flight.task = asyncio.ensure_future(self._request(leader, entries))
+        flight.task.add_done_callback(lambda task: self._on_request_done(number, task))
 
-    async def _ask(self, leader: str, entries: list[bytes]) -> Proposed:
+    async def _request(self, leader: str, entries: list[bytes]) -> Proposed:
         if leader == self._me:
             return await self._propose(entries)
         return await self._mesh.request(leader, Propose(entries), timeout_s=TRY_S)
 
     # Responses.
 
-    def _asked(self, number: int, task: asyncio.Future[Proposed]) -> None:
+    def _on_request_done(self, number: int, task: asyncio.Future[Proposed]) -> None:
         if task.cancelled():
-            self._land(number, None, None)
+            self._complete(number, None, None)
         elif (error := task.exception()) is not None:
-            self._land(number, None, error)
+            self._complete(number, None, error)
         else:
-            self._land(number, task.result(), None)
+            self._complete(number, task.result(), None)
 
-    def _unanswered(self, flight: Flight) -> None:
+    def _unanswered(self, flight: InFlightBatch) -> None:
         for number, each in list(self._flights.items()):
             if each is flight:
-                self._land(number, None, MeshTimeout(f"no answer from {flight.leader}"))
+                self._complete(number, None, MeshTimeout(f"no answer from {flight.leader}"))
 
-    def _land(self, number: int, answer: Proposed | Submitted | None, error: BaseException | None) -> None:
+    def _complete(self, number: int, answer: Proposed | Submitted | None, error: BaseException | None) -> None:
         """Complete a request with a response, an error, or neither if it was cancelled."""
         flight = self._flights.pop(number)
-        self._told.items.pop(flight, None)
-        self._crowd = len(self._open.items)
+        self._timeouts.items.pop(flight, None)
+        self._recent_pending = len(self._open.items)
         if answer is not None and self._all_answered(flight, answer):
-            self._pause_s = 0.0
+            self._backoff_s = 0.0
             if self._queue:
-                self._soon()
+                self._schedule_flush()
             return
         for write in flight:
             write.is_flying = False
@@ -350,32 +350,34 @@ class Submission(Generic[C, T]):
             return
         if answer is None:
             log.debug("write request failed", leader=flight.leader, error=str(error))
-        again = [
+        retries = [
             write
             for write, index, outcome in self._outcomes(flight, answer)
-            if self._is_open_after(write, index, outcome)
+            if self._needs_retry(write, index, outcome)
         ]
-        if not again:
-            self._pause_s = 0.0
+        if not retries:
+            self._backoff_s = 0.0
             if self._queue:
-                self._soon()
+                self._schedule_flush()
             return
-        self._queue.extendleft(reversed(again))
+        self._queue.extendleft(reversed(retries))
         if answer is None and error is None:  # the leader changed, so skip the backoff
-            self._pause_s = 0.0
-            self._soon()
+            self._backoff_s = 0.0
+            self._schedule_flush()
         else:
-            self._later()
+            self._schedule_retry()
 
-    def _outcomes(self, flight: Flight, answer: Proposed | Submitted | None) -> list[tuple[Write, int, Single]]:
+    def _outcomes(
+        self, flight: InFlightBatch, answer: Proposed | Submitted | None
+    ) -> list[tuple[PendingWrite, int, CommandOutcome]]:
         """Return the log index and outcome of each write after an attempt."""
         if answer is None:
             return [(write, 0, UNKNOWN) for write in flight]
         if len(answer.outcomes) != len(flight.parcels):
             if answer.leader != flight.leader:
-                self._heard(answer.leader)
+                self._on_leader(answer.leader)
             return [(write, 0, LOST) for write in flight]
-        found: list[tuple[Write, int, Single]] = []
+        found: list[tuple[PendingWrite, int, CommandOutcome]] = []
         for index, (parcel, outcome) in enumerate(
             zip(flight.parcels, answer.outcomes, strict=True), answer.first_index
         ):
@@ -387,7 +389,7 @@ class Submission(Generic[C, T]):
             found += [(write, index, single) for write, single in zip(parcel.writes, outcomes, strict=True)]
         return found
 
-    def _all_answered(self, flight: Flight, answer: Proposed | Submitted) -> bool:
+    def _all_answered(self, flight: InFlightBatch, answer: Proposed | Submitted) -> bool:
         """Fast path: resolve the writes if all have results. Otherwise do nothing and return False."""
         outcomes, parcels = answer.outcomes, flight.parcels
         if len(outcomes) != len(parcels) or set(map(type, outcomes)) != _ANSWERS:
@@ -405,7 +407,7 @@ class Submission(Generic[C, T]):
         for number, (parcel, results) in enumerate(zip(parcels, every, strict=True)):
             if results is not None:
                 self._commands.settled(answer.first_index + number, results)
-            for place, write in enumerate(parcel.writes):
+            for position, write in enumerate(parcel.writes):
                 drop(write, None)
                 future, client = write.future, write.client
                 if client is not None:
@@ -413,23 +415,23 @@ class Submission(Generic[C, T]):
                 if future.done():  # cancelled or expired
                     self.failed += future.cancelled()
                 elif results is not None:
-                    future.set_result(results[place])
+                    future.set_result(results[position])
                 else:
                     self._commands.settle(future, answer.first_index + number, outcomes[number])  # type: ignore[arg-type]
-        if len(parcels) == 1 and len(parcels[0].writes) <= FEW:
+        if len(parcels) == 1 and len(parcels[0].writes) <= MIN_BATCH:
             # Resume callers first, so that their next writes overlap with the local apply.
-            asyncio.get_running_loop().call_soon(self._take_in, answer.first_index, [parcels[0].entry])
+            asyncio.get_running_loop().call_soon(self._apply_locally, answer.first_index, [parcels[0].entry])
         else:
             self._applied(answer.first_index, [parcel.entry for parcel in parcels])
         return True
 
-    def _take_in(self, first_index: int, entries: list[bytes]) -> None:
+    def _apply_locally(self, first_index: int, entries: list[bytes]) -> None:
         if self._is_due:  # let the scheduled flush run first
             asyncio.get_running_loop().call_soon(self._applied, first_index, entries)
         else:
             self._applied(first_index, entries)
 
-    def _is_open_after(self, write: Write, index: int, outcome: Single) -> bool:
+    def _needs_retry(self, write: PendingWrite, index: int, outcome: CommandOutcome) -> bool:
         """Process the outcome of one attempt and return whether to retry."""
         if write.future.done():
             self.failed += write.future.cancelled()
@@ -462,34 +464,34 @@ class Submission(Generic[C, T]):
             self._fail(write.future, OutcomeUnknown("the client session was dropped; read before writing again"))
         return False
 
-    def _refuse(self, writes: Iterable[Write], error: MeshError) -> None:
+    def _refuse(self, writes: Iterable[PendingWrite], error: MeshError) -> None:
         """Fail rejected writes, but retry those for which an earlier attempt may have succeeded."""
-        again = []
+        retries = []
         for write in writes:
             if write.in_doubt and not write.future.done():
-                again.append(write)
+                retries.append(write)
                 continue
             self._forget(write)
             if not write.future.done():
                 self._fail(write.future, type(error)(str(error), retry_after_s=error.retry_after_s))
-        self._queue.extendleft(reversed(again))
+        self._queue.extendleft(reversed(retries))
         if self._queue:
-            self._later()
+            self._schedule_retry()
 
-    def _later(self) -> None:
-        self._pause_s = backoff_delay(self._pause_s, PAUSE_MAX_S, minimum=PAUSE_S)
+    def _schedule_retry(self) -> None:
+        self._backoff_s = backoff_delay(self._backoff_s, PAUSE_MAX_S, minimum=PAUSE_S)
         if self._retry is None and not self._is_closed:
-            self._retry = asyncio.get_running_loop().call_later(self._pause_s, self._try_again)
+            self._retry = asyncio.get_running_loop().call_later(self._backoff_s, self._try_again)
 
     def _try_again(self) -> None:
         self._retry = None
         # An unresponsive leader may have been replaced.
         self._find()
 
-    def _expire(self, write: Write) -> None:
+    def _expire(self, write: PendingWrite) -> None:
         self._give_up(write, "no answer from a leader in time", NoLeader)
 
-    def _give_up(self, write: Write, why: str, sure: type[MeshError]) -> None:
+    def _give_up(self, write: PendingWrite, why: str, sure: type[MeshError]) -> None:
         self._forget(write)
         if write.future.done():
             return
@@ -502,7 +504,7 @@ class Submission(Generic[C, T]):
         self.failed += 1
         future.set_exception(error)
 
-    def _forget(self, write: Write) -> None:
+    def _forget(self, write: PendingWrite) -> None:
         self._open.drop(write)
         if write.client is not None:
             write.client.outstanding.pop(write.sequence, None)
@@ -519,32 +521,32 @@ class Submission(Generic[C, T]):
         if not task.cancelled():
             task.result()
             if self._queue and self._open.items:  # a queue of only expired writes would loop forever
-                self._soon()
+                self._schedule_flush()
 
     async def _prepare(self) -> None:
         """Wait until there is a leader and a client session, or no write is pending."""
         pause = PAUSE_S
-        await self._look()
+        await self._find_leader()
         while self._open.items:
             leader = self._leader()
             if leader is not None and (self._client is not None or await self._opened(leader)):
                 return
             await asyncio.sleep(pause)
             pause = backoff_delay(pause, PAUSE_MAX_S)
-            await self._look()
+            await self._find_leader()
 
     async def _opened(self, leader: str) -> bool:
         # Safe to retry: at worst it leaves an idle session behind.
         try:
             async with asyncio.timeout(TRY_S):
-                answer = await self._ask(leader, [clients.encode(clients.Open())])
+                answer = await self._request(leader, [clients.encode(clients.Open())])
         except (MeshError, TimeoutError):
             return False
         if not answer.outcomes:
-            self._heard(answer.leader)
+            self._on_leader(answer.leader)
             return False
         session = answer.outcomes[0]
         if not isinstance(session, int) or session <= 0:
             return False
-        self._client = Client(session)
+        self._client = WriteSession(session)
         return True

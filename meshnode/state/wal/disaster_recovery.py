@@ -22,21 +22,21 @@ from pathlib import Path
 from consensus.raft.configuration import Configuration
 from consensus.raft.messages import configuration_entry
 from consensus.raft.state import Stored
-from meshnode.core.node_identity import KEY_FILE, MESH_FILE, PEERS_FILE, keep_mesh_id, load_identity, load_mesh_id
+from meshnode.core.node_identity import KEY_FILE, MESH_FILE, PEERS_FILE, load_identity, load_mesh_id, save_mesh_id
 from meshnode.errors import ConfigError
 from meshnode.state.wal.directory_lock import DirectoryLock
 from meshnode.state.wal.errors import unusable
 from meshnode.state.wal.format import HardState
 from meshnode.state.wal.raft_store import LOG, SNAPSHOTS, open_raft_store
-from meshnode.state.wal.repair import configuration_in, new_life, repair, sync, write_log
-from meshnode.state.wal.repair import look as salvage
+from meshnode.state.wal.repair import configuration_in, new_log_epoch, repair, sync, write_log
+from meshnode.state.wal.repair import salvage_state as salvage
 from meshnode.state.wal.snapshots import Snapshots
 
 RAFT = "raft"
 
 
 @dataclass(frozen=True)
-class Standing:
+class StoredLogSummary:
     """A summary of a stopped node's log. The node with the greatest (last_term, last_index) is the most up to date."""
 
     node_id: str
@@ -47,15 +47,15 @@ class Standing:
 
 
 @dataclass(frozen=True)
-class Recovered:
+class RecoveryResult:
     """The result of a recovery. `aside` is the new location of the old state."""
 
-    before: Standing
+    before: StoredLogSummary
     mesh_id: str
     aside: Path | None
 
 
-def look(data_dir: Path) -> Standing:
+def summarize_log(data_dir: Path) -> StoredLogSummary:
     """Summarize a stopped node's log, truncating a torn tail as a restart would.
 
     Raises ConfigError if this is not a data directory, and StorageError if it is in use or damaged.
@@ -65,11 +65,11 @@ def look(data_dir: Path) -> Standing:
         raise ConfigError(f"{data_dir}: this node has no Raft state")
     store = open_raft_store(data_dir / RAFT, mesh_id, node_id, is_first=False)
     asyncio.run(store.close())
-    return _standing(node_id, mesh_id, store.stored)
+    return _summarize(node_id, mesh_id, store.stored)
 
 
 @dataclass(frozen=True)
-class Loss:
+class LogLoss:
     """The damage to a stopped node's log, which is intact up to `last_index`. `reason` is None if undamaged.
 
     `others` are the other voters, from which the node would recover the lost entries at its next start.
@@ -81,29 +81,29 @@ class Loss:
     others: tuple[str, ...]
 
 
-def look_for_loss(data_dir: Path) -> Loss:
+def check_for_loss(data_dir: Path) -> LogLoss:
     """Check a log for damage. Raises ConfigError if this is not a data directory, StorageError if it is in use."""
     node_id, mesh_id = _owner(data_dir)
-    remains = salvage(data_dir / RAFT, mesh_id, node_id)
-    standing = _standing(node_id, mesh_id, remains.stored)
-    reason = None if remains.damage is None else f"{remains.damage.file}: {remains.damage.what}"
-    others = tuple(voter for voter in standing.voters if voter != node_id)
-    return Loss(reason, standing.last_index, standing.last_term, others)
+    salvaged = salvage(data_dir / RAFT, mesh_id, node_id)
+    summary = _summarize(node_id, mesh_id, salvaged.stored)
+    reason = None if salvaged.damage is None else f"{salvaged.damage.file}: {salvaged.damage.what}"
+    others = tuple(voter for voter in summary.voters if voter != node_id)
+    return LogLoss(reason, summary.last_index, summary.last_term, others)
 
 
 def accept_loss(data_dir: Path) -> Path:
     """Truncate a stopped node's log to its intact prefix and return the path of the damaged original."""
     node_id, mesh_id = _owner(data_dir)
-    return repair(data_dir / RAFT, mesh_id, node_id, life=new_life() if look_for_loss(data_dir).others else None)
+    return repair(data_dir / RAFT, mesh_id, node_id, life=new_log_epoch() if check_for_loss(data_dir).others else None)
 
 
-def recover(data_dir: Path) -> Recovered:
+def recover(data_dir: Path) -> RecoveryResult:
     """Turn a stopped node's state into a new mesh with that node as its only voter.
 
     The new state is durable before the old one is moved, so an earlier crash changes nothing. Raises ConfigError or
     StorageError.
     """
-    before = look(data_dir)
+    before = summarize_log(data_dir)
     fresh = uuid.uuid4().hex
     building = data_dir / f"{RAFT}.recovering"
     shutil.rmtree(building, ignore_errors=True)
@@ -111,9 +111,9 @@ def recover(data_dir: Path) -> Recovered:
     aside = _move_aside(data_dir, before.mesh_id)
     building.rename(data_dir / RAFT)
     (data_dir / PEERS_FILE).unlink(missing_ok=True)  # peers of the old mesh would reject this node
-    keep_mesh_id(data_dir, fresh)
+    save_mesh_id(data_dir, fresh)
     sync(data_dir)
-    return Recovered(before, fresh, aside)
+    return RecoveryResult(before, fresh, aside)
 
 
 def forget(data_dir: Path) -> Path | None:
@@ -131,11 +131,11 @@ def forget(data_dir: Path) -> Path | None:
     return aside
 
 
-def _copy(old: Path, standing: Standing, new: Path, mesh_id: str) -> None:
-    node_id = standing.node_id
-    stored = salvage(old, standing.mesh_id, node_id).stored
+def _copy(old: Path, summary: StoredLogSummary, new: Path, mesh_id: str) -> None:
+    node_id = summary.node_id
+    stored = salvage(old, summary.mesh_id, node_id).stored
     if stored.snapshot.index:
-        held = Snapshots(old / SNAPSHOTS, standing.mesh_id, node_id)
+        held = Snapshots(old / SNAPSHOTS, summary.mesh_id, node_id)
         found = held.load()
         if found is None or found.description.index != stored.snapshot.index:
             raise AssertionError("the snapshot that was just read is not the newest")
@@ -143,15 +143,15 @@ def _copy(old: Path, standing: Standing, new: Path, mesh_id: str) -> None:
         copies.load()
         copies.save(found.description, found.chunks())
     # Use a higher term, so that any message from the lost voters is stale.
-    term = max(stored.hard_state.term, standing.last_term) + 1
+    term = max(stored.hard_state.term, summary.last_term) + 1
     entries = [*stored.entries, configuration_entry(term, Configuration(voters=(node_id,)))]
     write_log(new / LOG, (mesh_id, node_id), stored.snapshot.index, entries, HardState(term))
 
 
-def _standing(node_id: str, mesh_id: str, stored: Stored) -> Standing:
+def _summarize(node_id: str, mesh_id: str, stored: Stored) -> StoredLogSummary:
     last_term = stored.entries[-1].term if stored.entries else stored.snapshot.term
     last_index = stored.snapshot.index + len(stored.entries)
-    return Standing(node_id, mesh_id, last_index, last_term, tuple(sorted(configuration_in(stored).deciders)))
+    return StoredLogSummary(node_id, mesh_id, last_index, last_term, tuple(sorted(configuration_in(stored).deciders)))
 
 
 def _owner(data_dir: Path) -> tuple[str, str]:

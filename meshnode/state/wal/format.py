@@ -147,13 +147,13 @@ def read_frame(data: bytes, offset: int, sequence: int) -> Frame | None:
     if header is None:
         if not any(data[offset : offset + HEADER_BYTES]) and not data[offset:].strip(b"\0"):
             return None
-        raise _judge(data, offset, sequence, None)
+        raise _classify(data, offset, sequence, None)
     length, found, kind = header
     if found != sequence:
         raise Damage(f"found frame {found}, expected {sequence}")
     padded = _padded(length)
     if not _fits(data, offset, padded, sequence):
-        raise _judge(data, offset, sequence, padded)
+        raise _classify(data, offset, sequence, padded)
     start = offset + HEADER_BYTES
     return Frame(kind, found, data[start : start + length], start + padded + TRAILER_BYTES)
 
@@ -217,7 +217,7 @@ def _fits(data: bytes, offset: int, padded: int, sequence: int) -> bool:
     return bool(end == _END and crc == _extend(_value(_SEQUENCE.pack(sequence)), payload))
 
 
-def _judge(data: bytes, offset: int, sequence: int, padded: int | None) -> Torn | Damage:
+def _classify(data: bytes, offset: int, sequence: int, padded: int | None) -> Torn | Damage:
     """Classify an unreadable frame. `padded` is its payload length, or None if its header is invalid."""
     later = _find_later_frame(data, offset + 8, sequence)
     if later is not None:

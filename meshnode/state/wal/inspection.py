@@ -22,7 +22,7 @@ _clients_decoder = msgspec.msgpack.Decoder(clients.Open | clients.Close | client
 _advance_decoder = msgspec.msgpack.Decoder(composite.Advance)
 
 
-class Line(msgspec.Struct, frozen=True):
+class LogDumpLine(msgspec.Struct, frozen=True):
     """One line of a log dump. `what` is segment, begin, void, entry, hard_state, torn, damaged or end."""
 
     file: str
@@ -34,7 +34,7 @@ class Line(msgspec.Struct, frozen=True):
     bytes: int = 0
 
 
-def inspect(path: Path, *, disk: Disk | None = None) -> Iterator[Line]:
+def inspect(path: Path, *, disk: Disk | None = None) -> Iterator[LogDumpLine]:
     """Dump the log at `path`: a data directory, a log directory or one segment.
 
     Skips to the next segment after damage. Raises DirectoryUnusable.
@@ -64,14 +64,16 @@ def describe(entry: Entry) -> str:
 def _segments(path: Path, disk: Disk) -> list[Path]:
     if path.suffix == ".wal":
         return [path]
-    places = [place for place in (path, path / "log", path / "raft" / "log") if place.is_dir()]
-    found = [segment_path(place, number) for place in places for number in segment_numbers(disk, place)]
+    directories = [directory for directory in (path, path / "log", path / "raft" / "log") if directory.is_dir()]
+    found = [
+        segment_path(directory, number) for directory in directories for number in segment_numbers(disk, directory)
+    ]
     if not found:
         raise DirectoryUnusable(f"{path}: there is no log here; name a node's data directory, or one .wal file")
     return found
 
 
-def _segment(path: Path, data: bytes) -> Iterator[Line]:
+def _segment(path: Path, data: bytes) -> Iterator[LogDumpLine]:
     end = 0
     file = str(path)
     try:
@@ -80,15 +82,15 @@ def _segment(path: Path, data: bytes) -> Iterator[Line]:
             if isinstance(content, Batch):
                 yield from _batch(file, offset, stop - offset, content)
             else:
-                yield Line(file, offset, "segment", _header(content), content.first_index, bytes=stop - offset)
+                yield LogDumpLine(file, offset, "segment", _header(content), content.first_index, bytes=stop - offset)
     except Torn as error:
-        yield Line(file, end, "torn", f"{error}; it will be cut off", bytes=len(data) - end)
+        yield LogDumpLine(file, end, "torn", f"{error}; it will be cut off", bytes=len(data) - end)
     except Damage as error:
-        yield Line(file, end, "damaged", str(error), bytes=len(data) - end)
+        yield LogDumpLine(file, end, "damaged", str(error), bytes=len(data) - end)
     except ValueError:
-        yield Line(file, 0, "damaged", "the file name is not a segment number", bytes=len(data))
+        yield LogDumpLine(file, 0, "damaged", "the file name is not a segment number", bytes=len(data))
     else:
-        yield Line(file, end, "end", f"{len(data) - end} bytes preallocated", bytes=len(data) - end)
+        yield LogDumpLine(file, end, "end", f"{len(data) - end} bytes preallocated", bytes=len(data) - end)
 
 
 def _header(header: SegmentHeader) -> str:
@@ -98,16 +100,16 @@ def _header(header: SegmentHeader) -> str:
     )
 
 
-def _batch(file: str, offset: int, size: int, batch: Batch) -> Iterator[Line]:
+def _batch(file: str, offset: int, size: int, batch: Batch) -> Iterator[LogDumpLine]:
     if batch.begin_at is not None:
-        yield Line(file, offset, "begin", "a snapshot replaced all earlier entries", batch.begin_at)
+        yield LogDumpLine(file, offset, "begin", "a snapshot replaced all earlier entries", batch.begin_at)
     if batch.void_from is not None:
-        yield Line(file, offset, "void", "log truncated from this entry", batch.void_from)
+        yield LogDumpLine(file, offset, "void", "log truncated from this entry", batch.void_from)
     for entry in batch.entries:
-        yield Line(file, offset, "entry", describe(entry), entry[0], entry[1], len(entry[3]))
+        yield LogDumpLine(file, offset, "entry", describe(entry), entry[0], entry[1], len(entry[3]))
     if batch.hard_state is not None:
         vote = f"voted for {batch.hard_state.voted_for}" if batch.hard_state.voted_for else "no vote"
-        yield Line(file, offset, "hard_state", vote, term=batch.hard_state.term, bytes=size)
+        yield LogDumpLine(file, offset, "hard_state", vote, term=batch.hard_state.term, bytes=size)
 
 
 def _command(data: bytes) -> str:
@@ -117,15 +119,15 @@ def _command(data: bytes) -> str:
         return f"time {_advance_decoder.decode(data).log_ms} ms"
     if isinstance(run, (clients.Open, clients.Close)):
         return "open a client session" if isinstance(run, clients.Open) else f"close client session {run.session}"
-    who, held = f"client {run.session} #{run.sequence}", b""
+    label, encoded = f"client {run.session} #{run.sequence}", b""
     try:
         if isinstance(run, clients.Runs):
-            who, held = f"{who} to #{run.sequence + run.count - 1}", run.commands
-            return f"{who}: {_shortened(str(composite.decode_sets(held)))}"
-        held = run.command
-        return f"{who}: {_shortened(str(composite.decode_command(held)))}"
+            label, encoded = f"{label} to #{run.sequence + run.count - 1}", run.commands
+            return f"{label}: {_shortened(str(composite.decode_sets(encoded)))}"
+        encoded = run.command
+        return f"{label}: {_shortened(str(composite.decode_command(encoded)))}"
     except msgspec.DecodeError:
-        return f"{who}: {len(held)} bytes: {_shortened(held.hex())}"
+        return f"{label}: {len(encoded)} bytes: {_shortened(encoded.hex())}"
 
 
 def _shortened(text: str) -> str:

@@ -36,17 +36,17 @@ from typing import Any
 
 import structlog
 
-from channels.thread_priority import hurry
+from channels.thread_priority import set_time_slice
 from meshnode.errors import Closed
 from meshnode.state.wal.directory_lock import DirectoryLock
 from meshnode.state.wal.disk import Disk, OsDisk
 from meshnode.state.wal.errors import StorageError, failed, unusable
 from meshnode.state.wal.format import Batch, Entry, HardState
-from meshnode.state.wal.recovery import Recovered, missing, recover
+from meshnode.state.wal.recovery import RecoveredLog, missing, recover
 from meshnode.state.wal.segments import LogFiles
 from meshnode.state.wal.statistics import Durations
-from meshnode.state.wal.write_buffer import Buffer
-from meshnode.state.wal.write_ordering import Told
+from meshnode.state.wal.write_buffer import LogWriteBuffer
+from meshnode.state.wal.write_ordering import SyncCallback
 
 logger = structlog.get_logger("meshnode.wal")
 
@@ -66,7 +66,7 @@ def open_log(
     segment_bytes: int = SEGMENT_BYTES,
     disk: Disk | None = None,
     is_first: bool = True,
-) -> tuple[Log, Recovered]:
+) -> tuple[WriteAheadLog, RecoveredLog]:
     """Lock the directory, recover the log and truncate a torn tail. Blocks; call it before the node serves.
 
     Entries up to `snapshot_index` (0: no snapshot) are not returned, and a gap after it counts as damage. A log that
@@ -83,10 +83,10 @@ def open_log(
         try:
             files = LogFiles(disk, directory, (mesh_id, node_id), recovered, segment_bytes)
             # Do this after opening the files: a new segment's header must record where the stored log ended.
-            news = recovered.behind(snapshot_index, snapshot_term)
-            if news is not None:
-                files.write(news)
-                recovered.take(news)
+            catch_up = recovered.catch_up_batch(snapshot_index, snapshot_term)
+            if catch_up is not None:
+                files.write(catch_up)
+                recovered.replay(catch_up)
             recovered.forget_up_to(snapshot_index)
         except PermissionError as error:
             raise unusable(directory, error) from None
@@ -104,21 +104,21 @@ def open_log(
             bytes_cut=torn.bytes_cut,
             reason=torn.reason,
         )
-    return Log(files, lock, recovered), recovered
+    return WriteAheadLog(files, lock, recovered), recovered
 
 
-class Log:
+class WriteAheadLog:
     """An open write-ahead log, created by `open_log`. Use it from a single event loop."""
 
-    def __init__(self, files: LogFiles, lock: DirectoryLock, recovered: Recovered) -> None:
+    def __init__(self, files: LogFiles, lock: DirectoryLock, recovered: RecoveredLog) -> None:
         self._files = files
         self._lock = lock
         self._failure: StorageError | None = None
         self._closed = False
-        self._buffer = Buffer(recovered.next_index)
-        self._in_flight: list[Told] | None = None
-        self._waiting: list[Told] = []
-        self._is_lonely = False  # the last write had a single waiter
+        self._buffer = LogWriteBuffer(recovered.next_index)
+        self._in_flight: list[SyncCallback] | None = None
+        self._waiting: list[SyncCallback] = []
+        self._had_single_waiter = False  # the last write had a single waiter
         self._batch, self._size = Batch(None, None, [], None), 0  # the current or last write
         self._started = 0.0
         self._durations = Durations()
@@ -162,14 +162,14 @@ class Log:
         """Wait until all that was buffered before this call is on disk. Raises WriteFailed, StorageFull, Closed."""
         future = asyncio.get_running_loop().create_future()
 
-        def told(error: Exception | None) -> None:
+        def on_done(error: Exception | None) -> None:
             if not future.done():
                 future.set_result(None) if error is None else future.set_exception(error)
 
-        self.tell_when_synced(told)
+        self.call_when_synced(on_done)
         return future
 
-    def tell_when_synced(self, told: Told) -> None:
+    def call_when_synced(self, on_done: SyncCallback) -> None:
         """Call back with None once all buffered changes are durable, or with the error.
 
         The callback runs immediately if nothing is pending, and otherwise without a future's extra loop iteration.
@@ -177,18 +177,18 @@ class Log:
         if self._failure is not None or self._closed:
             self._check_open()
         if self._buffer.entries or self._buffer:
-            self._waiting.append(told)
+            self._waiting.append(on_done)
             if self._in_flight is None and len(self._waiting) == 1:
                 # Defer to the end of this tick, so that concurrent appends share one write.
                 asyncio.get_running_loop().call_soon(self._flush)
         elif self._in_flight is not None:
-            self._in_flight.append(told)
+            self._in_flight.append(on_done)
         else:
-            told(None)
+            on_done(None)
 
     def hurry(self) -> None:
         """Start a deferred write immediately if the last write had only one waiter."""
-        if self._is_lonely and self._waiting and self._in_flight is None:
+        if self._had_single_waiter and self._waiting and self._in_flight is None:
             self._flush()
 
     async def compact(self, index: int) -> int:
@@ -207,8 +207,8 @@ class Log:
         finally:
             self._closed = True
             waiting, self._waiting = self._waiting, []  # non-empty only after cancellation
-            for told in waiting:
-                told(Closed("the log is closed"))
+            for on_done in waiting:
+                on_done(Closed("the log is closed"))
             try:
                 await self._in_thread(self._finish)
             finally:
@@ -252,7 +252,7 @@ class Log:
     def _flush(self) -> None:
         if self._in_flight is not None or self._failure is not None or not self._waiting:
             return
-        self._is_lonely = len(self._waiting) == 1
+        self._had_single_waiter = len(self._waiting) == 1
         self._batch = batch = self._buffer.take()
         self._in_flight, self._waiting = self._waiting, []
         self._started = time.monotonic()
@@ -278,15 +278,15 @@ class Log:
         self._buffer.written()
         if self._waiting:  # keep the disk busy while the callbacks run
             self._flush()
-        for told in done:
-            told(None)
+        for on_done in done:
+            on_done(None)
         self._durations.add(took_s)
         self._frames += 1
         self._written_entries += len(batch.entries)
         self._written_bytes += size
         self._batch_max = max(self._batch_max, len(batch.entries))
 
-    def _fail(self, error: Exception, done: list[Told]) -> None:
+    def _fail(self, error: Exception, done: list[SyncCallback]) -> None:
         self._failure = failed(self._files.path, error) if isinstance(error, OSError) else StorageError(repr(error))
         logger.error(
             "the log failed",
@@ -297,8 +297,8 @@ class Log:
             exc_info=error,
         )
         waiting, self._waiting = self._waiting, []
-        for told in done + waiting:
-            told(self._failure)
+        for on_done in done + waiting:
+            on_done(self._failure)
 
     async def _in_thread(self, job: Callable[[], Any]) -> Any:
         loop = asyncio.get_running_loop()
@@ -323,7 +323,7 @@ class Log:
         return await future
 
     def _work(self) -> None:
-        hurry(0, SLICE_S)
+        set_time_slice(0, SLICE_S)
         while (job := self._jobs.get()) is not None:
             with contextlib.suppress(RuntimeError):  # the event loop is already closed
                 job()

@@ -28,11 +28,11 @@ from consensus.raft.state import Stored
 from meshnode.state.wal.directory_lock import DirectoryLock
 from meshnode.state.wal.disk import Disk
 from meshnode.state.wal.errors import SnapshotDamaged
-from meshnode.state.wal.log import Log, open_log
-from meshnode.state.wal.recovery import Recovered, TornTail
+from meshnode.state.wal.log import WriteAheadLog, open_log
+from meshnode.state.wal.recovery import RecoveredLog, TornTail
 from meshnode.state.wal.snapshots import Description, Snapshots
 from meshnode.state.wal.snapshots import Snapshot as Held
-from meshnode.state.wal.write_ordering import Order, Told
+from meshnode.state.wal.write_ordering import SyncCallback, WriteSequencer
 
 _encoder = msgspec.msgpack.Encoder()
 _configuration_decoder = msgspec.msgpack.Decoder(Configuration)
@@ -77,7 +77,7 @@ def finish_repair(directory: Path) -> None:
         (directory / REPAIRED).rename(directory / LOG)
 
 
-def stored_of(recovered: Recovered, snapshot: Snapshot) -> Stored:
+def stored_of(recovered: RecoveredLog, snapshot: Snapshot) -> Stored:
     """Convert a recovered log and its snapshot to the core's initial state."""
     now = recovered.hard_state
     entries = [Entry(term, data, kind) for _, term, kind, data in recovered.entries]
@@ -93,7 +93,7 @@ class RaftStore:
     repaired: str | None = None
 
     def __init__(
-        self, log: Log, snapshots: Snapshots, lock: DirectoryLock, stored: Stored, torn: TornTail | None
+        self, log: WriteAheadLog, snapshots: Snapshots, lock: DirectoryLock, stored: Stored, torn: TornTail | None
     ) -> None:
         self.stored = stored
         self.torn = torn
@@ -104,19 +104,19 @@ class RaftStore:
         self._thread = ThreadPoolExecutor(1, "meshnode-snapshots")
         self._lost_chunk: Exception | None = None
         self._adopting: asyncio.Task[None] | None = None
-        self._order = Order(log, self._receive_in_turn, self._adopt)
+        self._order = WriteSequencer(log, self._receive_in_turn, self._adopt)
         #: (effect, callback): persist the effect, then call back with None or an error.
-        self.persist_and_tell: Callable[[Persist, Told], None] = self._order.persist
+        self.persist_with_callback: Callable[[Persist, SyncCallback], None] = self._order.persist
 
     def persist(self, effect: Persist) -> asyncio.Future[None]:
         """Persist the effect and return a future that completes once it is durable."""
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
-        def told(error: Exception | None) -> None:
+        def on_done(error: Exception | None) -> None:
             if not done.done():
                 done.set_result(None) if error is None else done.set_exception(error)
 
-        self.persist_and_tell(effect, told)
+        self.persist_with_callback(effect, on_done)
         return done
 
     def store_chunk(self, effect: StoreChunk) -> None:
@@ -176,7 +176,7 @@ class RaftStore:
             raise self._lost_chunk
         self._snapshots.adopt(_description(snapshot))
 
-    def _adopt(self, snapshot: Snapshot, told: Told) -> None:
+    def _adopt(self, snapshot: Snapshot, on_done: SyncCallback) -> None:
         async def adopt() -> None:
             error: Exception | None = None
             try:
@@ -184,7 +184,7 @@ class RaftStore:
             except Exception as caught:
                 error = caught
             self._adopting = None
-            told(error)
+            on_done(error)
 
         self._adopting = asyncio.get_running_loop().create_task(adopt())
 

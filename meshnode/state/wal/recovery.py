@@ -47,7 +47,7 @@ class Segment(msgspec.Struct, frozen=True):
     header: SegmentHeader | None
 
 
-class Recovered(msgspec.Struct):
+class RecoveredLog(msgspec.Struct):
     """A recovered log: entries first_index … next_index - 1, and the hard state.
 
     `torn` is None if the log ended cleanly. `last_sequence` is the sequence of the last intact frame.
@@ -61,7 +61,7 @@ class Recovered(msgspec.Struct):
     last_sequence: int = 0
     torn: TornTail | None = None
 
-    def take(self, batch: Batch) -> None:
+    def replay(self, batch: Batch) -> None:
         """Replay one batch; raises Damage if it does not follow from what came before."""
         if batch.begin_at is not None:
             self.entries = []
@@ -84,7 +84,7 @@ class Recovered(msgspec.Struct):
             self.first_index = index + 1
             self.next_index = max(self.next_index, self.first_index)
 
-    def behind(self, index: int, term: int | None) -> Batch | None:
+    def catch_up_batch(self, index: int, term: int | None) -> Batch | None:
         """Return the batch that aligns this log with the newest snapshot after a crash, or None if it is aligned.
 
         A log that ends before the snapshot or conflicts with its term is reset. An older term is raised with no vote,
@@ -120,7 +120,7 @@ def segment_numbers(disk: Disk, directory: Path) -> list[int]:
     return sorted(int(stem) for stem in stems if stem.isdecimal())
 
 
-def recover(disk: Disk, directory: Path, owner: tuple[str, str]) -> Recovered:
+def recover(disk: Disk, directory: Path, owner: tuple[str, str]) -> RecoveredLog:
     """Read every segment; `owner` is (mesh id, node id).
 
     Raises LogDamaged, ForeignDirectory (its message says which mesh and node the log belongs to), DirectoryUnusable.
@@ -131,9 +131,9 @@ def recover(disk: Disk, directory: Path, owner: tuple[str, str]) -> Recovered:
     return recovered
 
 
-def salvage(disk: Disk, directory: Path, owner: tuple[str, str]) -> tuple[Recovered, LogDamaged | None]:
+def salvage(disk: Disk, directory: Path, owner: tuple[str, str]) -> tuple[RecoveredLog, LogDamaged | None]:
     """Return the log's intact prefix and the damage after it, if any. Other errors are raised as in `recover`."""
-    state = Recovered()
+    state = RecoveredLog()
     try:
         _read(disk, directory, owner, state)
     except LogDamaged as damage:
@@ -141,7 +141,9 @@ def salvage(disk: Disk, directory: Path, owner: tuple[str, str]) -> tuple[Recove
     return state, None
 
 
-def missing(recovered: Recovered, directory: Path, snapshot_index: int, *, is_first: bool = False) -> LogDamaged | None:
+def missing(
+    recovered: RecoveredLog, directory: Path, snapshot_index: int, *, is_first: bool = False
+) -> LogDamaged | None:
     """Check for a missing log or a gap after the newest snapshot (index 0: none).
 
     `is_first` allows an uninitialized log.
@@ -155,7 +157,7 @@ def missing(recovered: Recovered, directory: Path, snapshot_index: int, *, is_fi
     return None
 
 
-def _read(disk: Disk, directory: Path, owner: tuple[str, str], state: Recovered) -> None:
+def _read(disk: Disk, directory: Path, owner: tuple[str, str], state: RecoveredLog) -> None:
     numbers = segment_numbers(disk, directory)
     for number in numbers:
         path = segment_path(directory, number)
@@ -190,7 +192,9 @@ def frames(data: bytes, number: int) -> Iterator[tuple[int, int, SegmentHeader |
         sequence += 1
 
 
-def _read_segment(state: Recovered, path: Path, data: bytes, number: int, newest: bool, owner: tuple[str, str]) -> None:
+def _read_segment(
+    state: RecoveredLog, path: Path, data: bytes, number: int, newest: bool, owner: tuple[str, str]
+) -> None:
     """Replay one segment into `state`."""
     end = 0
     sequence = first_sequence(number) - 1
@@ -200,7 +204,7 @@ def _read_segment(state: Recovered, path: Path, data: bytes, number: int, newest
         for offset, stop, content in frames(data, number):
             end = offset
             if isinstance(content, Batch):
-                state.take(content)
+                state.replay(content)
             else:
                 _check_header(state, path, content, owner)
                 header, first_index = content, content.first_index
@@ -225,7 +229,7 @@ def _read_segment(state: Recovered, path: Path, data: bytes, number: int, newest
     state.segments.append(Segment(path, number, first_index, end, len(data), header))
 
 
-def _check_header(state: Recovered, path: Path, header: SegmentHeader, owner: tuple[str, str]) -> None:
+def _check_header(state: RecoveredLog, path: Path, header: SegmentHeader, owner: tuple[str, str]) -> None:
     if header.format_version != FORMAT_VERSION:
         raise DirectoryUnusable(
             f"{path}: written in format {header.format_version}, this version reads format {FORMAT_VERSION}"

@@ -35,14 +35,14 @@ from meshnode.state.wal.raft_store import (
     snapshot_of,
     stored_of,
 )
-from meshnode.state.wal.recovery import Recovered, missing, salvage
+from meshnode.state.wal.recovery import RecoveredLog, missing, salvage
 from meshnode.state.wal.segments import LogFiles
 from meshnode.state.wal.snapshots import Snapshots
 
 log = structlog.get_logger("meshnode.wal")
 
 
-class Remains(msgspec.Struct, frozen=True):
+class SalvagedState(msgspec.Struct, frozen=True):
     """The intact part of a node's state and the damage found after it."""
 
     stored: Stored
@@ -58,13 +58,13 @@ def open_or_repair(directory: Path, mesh_id: str, node_id: str, *, others: bool,
         store = open_raft_store(directory, mesh_id, node_id, is_first=is_first)
         if store.stored == Stored() and not is_first:
             # This may be a voter whose log was deleted. The new epoch is persisted with the first term.
-            store.stored = Stored(HardState(life=new_life()))
+            store.stored = Stored(HardState(life=new_log_epoch()))
         return store
     except LogDamaged as damage:
-        voters = configuration_in(look(directory, mesh_id, node_id).stored).deciders
+        voters = configuration_in(salvage_state(directory, mesh_id, node_id).stored).deciders
         if not (voters - {node_id} if voters else others):
             raise
-        aside = repair(directory, mesh_id, node_id, life=new_life())
+        aside = repair(directory, mesh_id, node_id, life=new_log_epoch())
         log.error(
             "the log was damaged; this node will not vote until it has caught up from the other voters",
             file=str(damage.file),
@@ -78,12 +78,12 @@ def open_or_repair(directory: Path, mesh_id: str, node_id: str, *, others: bool,
         return store
 
 
-def new_life() -> int:
+def new_log_epoch() -> int:
     """Generate a random, non-zero log epoch."""
     return 1 + chance.getrandbits(32)
 
 
-def look(directory: Path, mesh_id: str, node_id: str) -> Remains:
+def salvage_state(directory: Path, mesh_id: str, node_id: str) -> SalvagedState:
     """Read the intact part of the state. Raises StorageError for any failure other than log damage."""
     lock = DirectoryLock(directory)
     try:
@@ -94,13 +94,13 @@ def look(directory: Path, mesh_id: str, node_id: str) -> Remains:
     finally:
         lock.release()
     damage = damage or missing(recovered, directory / LOG, snapshot.index)
-    news = recovered.behind(snapshot.index, snapshot.term)
+    catch_up = recovered.catch_up_batch(snapshot.index, snapshot.term)
     if recovered.first_index > snapshot.index + 1:  # the snapshot that the log followed is damaged, too
-        news = Batch(None, snapshot.index + 1, [], frames.HardState(max(snapshot.term, recovered.hard_state.term)))
-    if news is not None:
-        recovered.take(news)
+        catch_up = Batch(None, snapshot.index + 1, [], frames.HardState(max(snapshot.term, recovered.hard_state.term)))
+    if catch_up is not None:
+        recovered.replay(catch_up)
     recovered.forget_up_to(snapshot.index)
-    return Remains(stored_of(recovered, snapshot), damage)
+    return SalvagedState(stored_of(recovered, snapshot), damage)
 
 
 def repair(directory: Path, mesh_id: str, node_id: str, *, life: int | None = None) -> Path:
@@ -108,7 +108,7 @@ def repair(directory: Path, mesh_id: str, node_id: str, *, life: int | None = No
 
     Pass a new epoch as `life` if there are other voters. None keeps the epoch, for a sole voter.
     """
-    stored = look(directory, mesh_id, node_id).stored
+    stored = salvage_state(directory, mesh_id, node_id).stored
     now = stored.hard_state
     lock = DirectoryLock(directory)
     try:
@@ -140,9 +140,9 @@ def write_log(
     """Write a complete log into a new directory, starting after `snapshot_index`. Raises OSError."""
     directory.mkdir(mode=0o700, parents=True)
     first = snapshot_index + 1
-    files = LogFiles(OsDisk(), directory, owner, Recovered(), SEGMENT_BYTES)
-    held = [(index, each.term, each.kind, each.data) for index, each in enumerate(entries, first)]
-    files.write(Batch(None, first, held, hard_state))
+    files = LogFiles(OsDisk(), directory, owner, RecoveredLog(), SEGMENT_BYTES)
+    numbered = [(index, each.term, each.kind, each.data) for index, each in enumerate(entries, first)]
+    files.write(Batch(None, first, numbered, hard_state))
     files.finish()
 
 

@@ -24,7 +24,7 @@ from meshnode.state.wal.format import (
     encode_segment_header,
     first_sequence,
 )
-from meshnode.state.wal.recovery import Recovered, Segment, segment_path
+from meshnode.state.wal.recovery import RecoveredLog, Segment, segment_path
 
 #: Preallocation step. Syncing an overwrite of zeros is a third cheaper than growing the file, because its size and
 #: extents do not change (see disk.py).
@@ -42,7 +42,7 @@ class LogFiles:
     """
 
     def __init__(
-        self, disk: Disk, directory: Path, owner: tuple[str, str], recovered: Recovered, segment_bytes: int
+        self, disk: Disk, directory: Path, owner: tuple[str, str], recovered: RecoveredLog, segment_bytes: int
     ) -> None:
         self._disk = disk
         self._directory = directory
@@ -80,12 +80,12 @@ class LogFiles:
             first = Batch(batch.void_from, batch.begin_at, batch.entries[:half], None)
             return self.write(first) + self.write(Batch(None, None, batch.entries[half:], batch.hard_state))
         if self._offset >= self._segment_bytes:
-            self._go_on()
+            self._rotate()
         written = self._put(KIND_BATCH, payload)
-        self._take_in(batch)
+        self._update_position(batch)
         return written
 
-    def _take_in(self, batch: Batch) -> None:
+    def _update_position(self, batch: Batch) -> None:
         if batch.begin_at is not None:
             self._next_index = batch.begin_at
         if batch.void_from is not None:
@@ -108,12 +108,12 @@ class LogFiles:
 
     def close(self) -> None:
         """Release preallocated space and close. All frames are already durable."""
-        _leave(self._file, self._offset)
+        _trim_and_close(self._file, self._offset)
 
     def finish(self) -> None:
         """Record the last sequence in the header, so that lost frames are detectable, and close. Raises OSError."""
         try:
-            _note(self._file, self._header, self._sequence)
+            _record_reached(self._file, self._header, self._sequence)
         finally:
             self.close()
 
@@ -137,18 +137,18 @@ class LogFiles:
             if before is not None:
                 file = self._disk.open(before.path)
                 try:
-                    _note(file, before.header, self._sequence)
+                    _record_reached(file, before.header, self._sequence)
                 finally:
                     file.close()
 
-    def _go_on(self) -> None:
+    def _rotate(self) -> None:
         """Start the next segment, and record it in the previous one only once its header is durable."""
         file, offset, header = self._file, self._offset, self._header
         try:
             self._begin(self._segments[-1][0] + 1)
-            _note(file, header, self._sequence)
+            _record_reached(file, header, self._sequence)
         finally:
-            _leave(file, offset)
+            _trim_and_close(file, offset)
 
     def _begin(self, number: int) -> None:
         self._file = self._disk.create(segment_path(self._directory, number))
@@ -187,7 +187,7 @@ class LogFiles:
             self._zeroed += len(zeros)
 
 
-def _note(file: File, header: SegmentHeader | None, sequence: int) -> None:
+def _record_reached(file: File, header: SegmentHeader | None, sequence: int) -> None:
     """Record the last written sequence in a segment's header."""
     if header is None or not header.reached:
         return  # headers from older versions have no room for it
@@ -197,7 +197,7 @@ def _note(file: File, header: SegmentHeader | None, sequence: int) -> None:
         file.write_durably(frame, 0)
 
 
-def _leave(file: File, offset: int) -> None:
+def _trim_and_close(file: File, offset: int) -> None:
     """Release preallocated space and close the file."""
     try:
         file.truncate(offset)

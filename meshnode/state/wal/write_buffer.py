@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from meshnode.state.wal.format import Batch, Entry, HardState
 
 
-class Buffer:
+class LogWriteBuffer:
     """Pending changes to a log whose next entry is `next_index`.
 
     Invariant: durable_index < next_index. Until `written`, the batch in flight ends where the buffer begins.

@@ -19,7 +19,7 @@ from consensus.raft.effects import Persist, StoreChunk
 from consensus.raft.messages import Snapshot
 from meshnode.state.wal.format import Entry
 
-Told: TypeAlias = Callable[[Exception | None], None]
+SyncCallback: TypeAlias = Callable[[Exception | None], None]
 
 _term, _kind, _data = attrgetter("term"), attrgetter("kind"), attrgetter("data")
 
@@ -39,70 +39,70 @@ class Journal(Protocol):
         """Buffer the term, vote and log epoch."""
         ...
 
-    def tell_when_synced(self, told: Told, /) -> None:
+    def call_when_synced(self, on_done: SyncCallback, /) -> None:
         """Call back with None once all buffered changes are durable, or with the error."""
         ...
 
 
-class Order:
+class WriteSequencer:
     """Performs Persist and StoreChunk effects in order.
 
     `receive(chunk)` stages a chunk. `adopt(snapshot, callback)` makes the staged snapshot durable.
     """
 
     def __init__(
-        self, journal: Journal, receive: Callable[[StoreChunk], None], adopt: Callable[[Snapshot, Told], None]
+        self, journal: Journal, receive: Callable[[StoreChunk], None], adopt: Callable[[Snapshot, SyncCallback], None]
     ) -> None:
         self._journal = journal
         self._receive = receive
         self._adopt = adopt
-        self._behind: deque[tuple[Persist | StoreChunk, Told]] = deque()
+        self._queued: deque[tuple[Persist | StoreChunk, SyncCallback]] = deque()
         self.is_adopting = False
 
-    def persist(self, effect: Persist, told: Told) -> None:
+    def persist(self, effect: Persist, on_done: SyncCallback) -> None:
         """Persist the effect after all earlier ones, then call back with None or an error."""
-        if effect.snapshot is not None or self._behind or self.is_adopting:
-            self._behind.append((effect, told))
+        if effect.snapshot is not None or self._queued or self.is_adopting:
+            self._queued.append((effect, on_done))
             if not self.is_adopting:
                 self._proceed()
         else:  # nearly always
-            self._write(effect, told)
+            self._write(effect, on_done)
 
     def store_chunk(self, effect: StoreChunk) -> None:
         """Stage a snapshot chunk, after any adoption in progress so that it is not overwritten."""
         if self.is_adopting:
-            self._behind.append((effect, lambda _: None))
+            self._queued.append((effect, lambda _: None))
         else:
             self._receive(effect)
 
     def _proceed(self) -> None:
-        while self._behind and not self.is_adopting:
-            effect, told = self._behind.popleft()
+        while self._queued and not self.is_adopting:
+            effect, on_done = self._queued.popleft()
             if isinstance(effect, StoreChunk):
                 self._receive(effect)
             elif effect.snapshot is None:
-                self._write(effect, told)
+                self._write(effect, on_done)
             else:
                 self.is_adopting = True
-                self._adopt(effect.snapshot, self._then(effect, effect.snapshot, told))
+                self._adopt(effect.snapshot, self._then(effect, effect.snapshot, on_done))
 
-    def _then(self, effect: Persist, snapshot: Snapshot, told: Told) -> Told:
+    def _then(self, effect: Persist, snapshot: Snapshot, on_done: SyncCallback) -> SyncCallback:
         def adopted(error: Exception | None) -> None:
             self.is_adopting = False
             if error is None:
                 self._journal.begin_at(snapshot.index + 1)
-                self._write(effect, told)
+                self._write(effect, on_done)
             else:
                 # Fail the queued writes too: they assume that the log was reset.
-                lost = [told, *(each for _, each in self._behind)]
-                self._behind.clear()
+                lost = [on_done, *(each for _, each in self._queued)]
+                self._queued.clear()
                 for each in lost:
                     each(error)
             self._proceed()
 
         return adopted
 
-    def _write(self, effect: Persist, told: Told) -> None:
+    def _write(self, effect: Persist, on_done: SyncCallback) -> None:
         try:
             if effect.entries:
                 entries = effect.entries
@@ -113,6 +113,6 @@ class Order:
             if effect.hard_state is not None:
                 now = effect.hard_state
                 self._journal.set_hard_state(now.term, now.vote, now.life)
-            self._journal.tell_when_synced(told)
+            self._journal.call_when_synced(on_done)
         except Exception as error:
-            told(error)
+            on_done(error)

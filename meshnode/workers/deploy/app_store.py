@@ -38,7 +38,7 @@ LOCK = "lock"
 _ENTRY = re.compile(r"([0-9]{6,})-([0-9a-f]{12})(\.json)?")
 
 
-class Changes(msgspec.Struct, array_like=True, frozen=True):
+class FileChanges(msgspec.Struct, array_like=True, frozen=True):
     """The paths that differ between two deployments."""
 
     added: list[str] = []
@@ -46,7 +46,7 @@ class Changes(msgspec.Struct, array_like=True, frozen=True):
     removed: list[str] = []
 
 
-class Arrived(msgspec.Struct, frozen=True):
+class Deployment(msgspec.Struct, frozen=True):
     """A received app. sender: a node name. at: Unix time."""
 
     folder: str
@@ -55,14 +55,14 @@ class Arrived(msgspec.Struct, frozen=True):
     at: float
 
 
-class State(msgspec.Struct, frozen=True):
+class AppStoreState(msgspec.Struct, frozen=True):
     """The current deployment and the rollback target."""
 
-    current: Arrived | None = None
-    previous: Arrived | None = None
+    current: Deployment | None = None
+    previous: Deployment | None = None
 
 
-class KeptApps:
+class AppStore:
     """The apps stored in one directory, created if missing. All methods block. Raises ConfigError."""
 
     def __init__(self, root: Path) -> None:
@@ -76,7 +76,7 @@ class KeptApps:
         except OSError as error:
             raise ConfigError(f"{root}: cannot store apps there: {error.strerror}") from None
 
-    def hold(self) -> None:
+    def lock(self) -> None:
         """Lock the directory and remove incomplete pushes. Raises ConfigError."""
         held = open(self.root / LOCK, "ab", opener=private_opener)  # noqa: SIM115 - held until `release`
         try:
@@ -85,7 +85,7 @@ class KeptApps:
             held.close()
             raise ConfigError(f"{self.root}: another node keeps its apps there; name another directory") from None
         self._held = held
-        self.tidy()
+        self.prune()
 
     def release(self) -> None:
         """Unlock the directory."""
@@ -109,18 +109,18 @@ class KeptApps:
                 found.append(one)
         return found
 
-    def write(self, files: Sequence[File], sender: str) -> tuple[Arrived, Changes]:
+    def write(self, files: Sequence[File], sender: str) -> tuple[Deployment, FileChanges]:
         """Write a new app folder without activating it.
 
         Raises InvalidInput or TooLarge for invalid files and MeshError on a disk error, leaving nothing behind.
         """
         check(files)
-        before = self._came(self.state.current)
-        arrived = Arrived(f"{self._next_number():06d}-{digest_of(files)}", digest_of(files), sender, time.time())
-        folder = self.root / arrived.folder
+        before = self._files_by_path(self.state.current)
+        deployment = Deployment(f"{self._next_number():06d}-{digest_of(files)}", digest_of(files), sender, time.time())
+        folder = self.root / deployment.folder
         try:
             listing = msgspec.json.encode([msgspec.structs.replace(one, data=None) for one in files])
-            write_atomic(self._listing_of(arrived.folder), listing)
+            write_atomic(self._listing_of(deployment.folder), listing)
             folder.mkdir(mode=0o700)
             for one in files:
                 self._write_file(folder, one, before.get(one.path))
@@ -128,30 +128,30 @@ class KeptApps:
             for place, _, _ in os.walk(folder):
                 sync_folder(Path(place))
         except BaseException as error:
-            self._remove(arrived.folder)
+            self._remove(deployment.folder)
             if isinstance(error, OSError):
                 raise MeshError(f"the app can't be written to {self.root}: {error.strerror}") from None
             raise
-        return arrived, _changes(before, {one.path: one for one in files})
+        return deployment, _changes(before, {one.path: one for one in files})
 
-    def changes_to(self, other: Arrived) -> Changes:
+    def changes_to(self, other: Deployment) -> FileChanges:
         """Compare the current app with another stored one."""
-        return _changes(self._came(self.state.current), self._came(other))
+        return _changes(self._files_by_path(self.state.current), self._files_by_path(other))
 
-    def switch(self, arrived: Arrived) -> None:
+    def switch(self, deployment: Deployment) -> None:
         """Make an app the current one, durably. Raises MeshError on a disk error.
 
         Pushing identical files leaves the rollback target unchanged.
         """
-        is_same = self.state.current is not None and self.state.current.digest == arrived.digest
-        state = State(arrived, self.state.previous if is_same else self.state.current)
+        is_same = self.state.current is not None and self.state.current.digest == deployment.digest
+        state = AppStoreState(deployment, self.state.previous if is_same else self.state.current)
         try:
             write_atomic(self.root / STATE, msgspec.json.encode(state))
         except OSError as error:
             raise MeshError(f"{self.root}: {error.strerror}") from None
         self.state = state
 
-    def tidy(self, in_use: Collection[Path] = ()) -> None:
+    def prune(self, in_use: Collection[Path] = ()) -> None:
         """Remove all pushed apps but the current one, the one before, and those in use."""
         known = {one.folder for one in (self.state.current, self.state.previous) if one is not None}
         known |= {path.name for path in in_use}
@@ -197,9 +197,9 @@ class KeptApps:
                 return data if hashlib.sha256(data).digest() == one.digest else None
         return None
 
-    def _came(self, arrived: Arrived | None) -> dict[str, File]:
+    def _files_by_path(self, deployment: Deployment | None) -> dict[str, File]:
         """Return a deployment's manifest entries by path."""
-        return {one.path: one for one in self._manifest(arrived.folder)} if arrived is not None else {}
+        return {one.path: one for one in self._manifest(deployment.folder)} if deployment is not None else {}
 
     def _manifest(self, folder: str) -> list[File]:
         try:
@@ -210,12 +210,12 @@ class KeptApps:
     def _listing_of(self, folder: str) -> Path:
         return self.root / f"{folder}.json"
 
-    def _read_state(self) -> State:
+    def _read_state(self) -> AppStoreState:
         path = self.root / STATE
         if not path.exists():
-            return State()
+            return AppStoreState()
         try:
-            state = msgspec.json.decode(path.read_bytes(), type=State)
+            state = msgspec.json.decode(path.read_bytes(), type=AppStoreState)
         except UNDECODABLE:
             raise ConfigError(f"{path} can't be read; remove it, and push the app again") from None
         if state.current is None:
@@ -223,7 +223,7 @@ class KeptApps:
         if not (self.root / state.current.folder).is_dir():
             raise ConfigError(f"{self.root / state.current.folder} is gone; remove {path}, and push the app again")
         if state.previous is not None and state.current.digest == state.previous.digest:
-            return State(state.current)  # older releases stored an identical app as the rollback target
+            return AppStoreState(state.current)  # older releases stored an identical app as the rollback target
         return state
 
     def _remove(self, folder: str) -> None:
@@ -231,8 +231,8 @@ class KeptApps:
         self._listing_of(folder).unlink(missing_ok=True)
 
 
-def _changes(before: dict[str, File], after: dict[str, File]) -> Changes:
-    return Changes(
+def _changes(before: dict[str, File], after: dict[str, File]) -> FileChanges:
+    return FileChanges(
         sorted(after.keys() - before.keys()),
         sorted(
             path

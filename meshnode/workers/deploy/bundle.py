@@ -61,15 +61,15 @@ def check(files: Sequence[File]) -> None:
 
 def check_path(path: str) -> None:
     """Raise InvalidInput unless the path stays in its folder, on any system."""
-    why = _refusal(path)
+    why = _path_error(path)
     if why:
         raise InvalidInput(f"cannot send the path {path[:200]!r}: {why}; rename it, or add it to .meshnodeignore")
 
 
 def digest_of(files: Iterable[File]) -> str:
     """Return a digest of a set of files, as 12 hex digits."""
-    told = sorted((one.path, one.digest.hex(), one.executable) for one in files)
-    return hashlib.sha256(msgspec.json.encode(told)).hexdigest()[:12]
+    entries = sorted((one.path, one.digest.hex(), one.executable) for one in files)
+    return hashlib.sha256(msgspec.json.encode(entries)).hexdigest()[:12]
 
 
 def _prefixes(path: str) -> list[str]:
@@ -78,7 +78,7 @@ def _prefixes(path: str) -> list[str]:
     return ["/".join(parts[:count]) for count in range(1, len(parts) + 1)]
 
 
-def _refusal(path: str) -> str:
+def _path_error(path: str) -> str:
     try:
         length = len(path.encode())
     except UnicodeEncodeError:

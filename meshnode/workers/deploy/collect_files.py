@@ -20,7 +20,7 @@ from meshnode.errors import InvalidInput, TooLarge
 from meshnode.workers.deploy.bundle import MAX_BYTES, MAX_FILES, File, check, file_of
 from meshnode.workers.deploy.secret_files import SecretDetector
 
-OWN_FILE = ".meshnodeignore"
+IGNORE_FILE = ".meshnodeignore"
 #: Conventional names of files with secrets.
 SENSITIVE_NAMES = """
 *.env
@@ -42,7 +42,7 @@ id_ecdsa*
 .aws
 """
 #: Excluded by default: secrets, tool state and generated files.
-AT_HOME = f"""{SENSITIVE_NAMES}
+DEFAULT_IGNORES = f"""{SENSITIVE_NAMES}
 .git
 .hg/
 .svn/
@@ -76,21 +76,23 @@ def gather(folder: Path, secrets: ConfiguredSecrets | None = None) -> tuple[list
     if not folder.is_dir():
         raise InvalidInput(f"{folder}: there is no such folder")
     root = folder.resolve()
-    rules = _Rules(root)
+    rules = _IgnoreRules(root)
     found: list[tuple[str, Path, os.stat_result]] = []
     size = 0
-    for path, real, about in _walk(root, "", rules):
-        found.append((path, real, about))
-        size += about.st_size
+    for path, real, status in _walk(root, "", rules):
+        found.append((path, real, status))
+        size += status.st_size
         if len(found) > MAX_FILES or size > MAX_BYTES:
             largest = max(found, key=lambda one: one[2].st_size)
             more = f"{MAX_FILES:,} files" if len(found) > MAX_FILES else f"{MAX_BYTES >> 20} MiB"
-            raise TooLarge(f"{folder} has more than {more}, the largest is {largest[0]!r}; exclude files in {OWN_FILE}")
+            raise TooLarge(
+                f"{folder} has more than {more}, the largest is {largest[0]!r}; exclude files in {IGNORE_FILE}"
+            )
     detector = _detector(root, [path for path, _, _ in found], rules.left_out, secrets or ConfiguredSecrets())
     files, withheld = [], []
-    for path, real, about in found:
-        file = _read(path, real, about)
-        if not rules.is_forced(path) and detector.is_secret(about, file.data or b""):
+    for path, real, status in found:
+        file = _read(path, real, status)
+        if not rules.is_forced(path) and detector.is_secret(status, file.data or b""):
             withheld.append(path)
         else:
             files.append(file)
@@ -110,18 +112,18 @@ def _detector(root: Path, included: list[str], excluded: list[str], secrets: Con
     return SecretDetector(secrets)
 
 
-class _Rules:
+class _IgnoreRules:
     """The ignore rules of an app folder."""
 
     def __init__(self, root: Path) -> None:
         self.left_out: list[str] = []
         self._root = root
-        self._own = _spec_of(root / OWN_FILE)
-        self._ours = GitIgnoreSpec.from_lines(AT_HOME.splitlines())
+        self._own = _spec_of(root / IGNORE_FILE)
+        self._ours = GitIgnoreSpec.from_lines(DEFAULT_IGNORES.splitlines())
         self._gits: dict[Path, GitIgnoreSpec | None] = {}
         self._top = next((above for above in (root, *root.parents) if (above / ".git").exists()), root)
 
-    def stays(self, path: str) -> bool:
+    def skips(self, path: str) -> bool:
         """Return whether a path is excluded, and record it if so. Folders end with "/"."""
         if excluded := self._excludes(path):
             self.left_out.append(path)
@@ -140,8 +142,8 @@ class _Rules:
     def _excludes(self, path: str) -> bool:
         if path.endswith("/") and any(os.path.exists(self._root / path / mark) for mark in _MARKS):
             return True
-        for spec, told in ((self._own, path), (self._ours, path), *self._git(path)):
-            if spec is not None and (ignored := spec.check_file(told).include) is not None:
+        for spec, relative in ((self._own, path), (self._ours, path), *self._git(path)):
+            if spec is not None and (ignored := spec.check_file(relative).include) is not None:
                 return ignored
         return False
 
@@ -163,35 +165,35 @@ def _spec_of(file: Path) -> GitIgnoreSpec | None:
         return None
 
 
-def _walk(root: Path, below: str, rules: _Rules) -> Iterator[tuple[str, Path, os.stat_result]]:
+def _walk(root: Path, below: str, rules: _IgnoreRules) -> Iterator[tuple[str, Path, os.stat_result]]:
     """Yield the relative path, real path and stat result of each included file, in order."""
     with os.scandir(root / below) as entries:
         for entry in sorted(entries, key=lambda one: one.name):
             path = below + entry.name
             if entry.is_dir(follow_symlinks=False):
                 path += "/"
-                if not rules.stays(path):
+                if not rules.skips(path):
                     yield from _walk(root, path, rules)
-            elif not rules.stays(path):
+            elif not rules.skips(path):
                 real = Path(entry.path)
                 if entry.is_symlink():
                     real = real.resolve()
                     if not real.is_relative_to(root) or not real.is_file():
                         raise InvalidInput(
                             f"{path!r} is a link to {str(real)!r}, which is not a file in this folder; "
-                            f"add it to {OWN_FILE}, or copy its target"
+                            f"add it to {IGNORE_FILE}, or copy its target"
                         )
                     if rules.excludes_target(real) and not rules.is_forced(path):
                         rules.left_out.append(path)
                         continue
-                about = real.stat()
-                if stat.S_ISREG(about.st_mode):  # a socket or a pipe has nothing to send
-                    yield path, real, about
+                status = real.stat()
+                if stat.S_ISREG(status.st_mode):  # a socket or a pipe has nothing to send
+                    yield path, real, status
 
 
-def _read(path: str, real: Path, about: os.stat_result) -> File:
+def _read(path: str, real: Path, status: os.stat_result) -> File:
     with real.open("rb") as file:
-        data = file.read(about.st_size + 1)
-    if len(data) > about.st_size:
-        raise InvalidInput(f"{path!r} grew while being read; add it to {OWN_FILE}, or stop the process writing it")
-    return file_of(path, data, executable=bool(about.st_mode & stat.S_IXUSR))
+        data = file.read(status.st_size + 1)
+    if len(data) > status.st_size:
+        raise InvalidInput(f"{path!r} grew while being read; add it to {IGNORE_FILE}, or stop the process writing it")
+    return file_of(path, data, executable=bool(status.st_mode & stat.S_IXUSR))

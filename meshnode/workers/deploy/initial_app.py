@@ -8,7 +8,7 @@ import structlog
 
 from meshnode.errors import AppError
 from meshnode.programs.app import App, load_app_aside
-from meshnode.workers.deploy.receiver import open_kept
+from meshnode.workers.deploy.receiver import open_app_store
 
 if TYPE_CHECKING:
     from meshnode.core.config.node import Config
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 log = structlog.get_logger("meshnode.shipping")
 
 
-class Awaited(App):
+class PendingApp(App):
     """Placeholder for an app that has not been pushed yet."""
 
     def __init__(self, location: str) -> None:
@@ -29,11 +29,11 @@ async def load_accepted(config: Config, location: str) -> App:
 
     Raises ConfigError or AppError. A node that accepts pushes gets a placeholder instead of AppError.
     """
-    kept = open_kept(config)
-    if kept is None:
+    store = open_app_store(config)
+    if store is None:
         return await load_app_aside(location)
     try:
-        return await load_app_aside(location, kept.folder)
+        return await load_app_aside(location, store.folder)
     except AppError as error:
         log.warning("this node waits for an app: `meshnode app push`", why=str(error))
-        return Awaited(location)
+        return PendingApp(location)

@@ -18,7 +18,7 @@ import structlog
 from channels.transport import ChannelName
 from meshnode.errors import ConfigError, InvalidInput, MeshError, Overloaded
 from meshnode.mesh import Caller, Mesh, Request
-from meshnode.workers.deploy.app_store import Arrived, Changes, KeptApps
+from meshnode.workers.deploy.app_store import AppStore, Deployment, FileChanges
 from meshnode.workers.deploy.bundle import File
 from meshnode.workers.deploy.reload import Reloaded
 
@@ -30,52 +30,52 @@ NOT_ACCEPTING = "this host accepts no apps; start it with --accept-apps DIR to a
 log = structlog.get_logger("meshnode.shipping")
 
 
-class Held(msgspec.Struct, array_like=True, frozen=True):
+class DeployStatus(msgspec.Struct, array_like=True, frozen=True):
     """A host's deployment status. digests: its unmodified files by path. previous: the rollback target."""
 
     accepts: bool
     digests: dict[str, bytes] = {}
-    current: Arrived | None = None
-    previous: Arrived | None = None
+    current: Deployment | None = None
+    previous: Deployment | None = None
 
 
-class AskHeld(Request[Held], array_like=True, frozen=True):
+class AskHeld(Request[DeployStatus], array_like=True, frozen=True):
     """Request for a host's deployment status."""
 
     command: ClassVar[str] = "mesh.app.held"
     channel: ClassVar[ChannelName] = "coordination"
-    reply: ClassVar[type[Held]] = Held
+    reply: ClassVar[type[DeployStatus]] = DeployStatus
 
     files: bool = False  # include file digests
 
 
-class Taken(msgspec.Struct, array_like=True, frozen=True):
+class DeployResult(msgspec.Struct, array_like=True, frozen=True):
     """The result of a push or rollback, with the app version that the workers loaded."""
 
     version: str
     programs: list[str]
-    changes: Changes = Changes()
+    changes: FileChanges = FileChanges()
 
 
-class TakeApp(Request[Taken], array_like=True, frozen=True):
+class TakeApp(Request[DeployResult], array_like=True, frozen=True):
     """Request to deploy an app. Fails with InvalidInput, TooLarge, Overloaded, or AppError if it does not load."""
 
     command: ClassVar[str] = "mesh.app.take"
     channel: ClassVar[ChannelName] = "inference"  # the channel for large messages
-    reply: ClassVar[type[Taken]] = Taken
+    reply: ClassVar[type[DeployResult]] = DeployResult
 
     files: list[File]
 
 
-class GoBack(Request[Taken], array_like=True, frozen=True):
+class GoBack(Request[DeployResult], array_like=True, frozen=True):
     """Request to roll back to the previous app."""
 
     command: ClassVar[str] = "mesh.app.back"
     channel: ClassVar[ChannelName] = "coordination"
-    reply: ClassVar[type[Taken]] = Taken
+    reply: ClassVar[type[DeployResult]] = DeployResult
 
 
-def open_kept(config: Config) -> KeptApps | None:
+def open_app_store(config: Config) -> AppStore | None:
     """Open the app store, or return None if pushes are disabled. Raises ConfigError."""
     if config.accept_apps is None:
         return None
@@ -87,10 +87,10 @@ def open_kept(config: Config) -> KeptApps | None:
         raise ConfigError('accept_apps: set which app to load, relative to the pushed folder: app = "app:app"')
     if config.role != "node" or config.workers < 1:
         raise ConfigError("accept_apps: this node runs no programs; it needs the role node, and workers")
-    return KeptApps(config.accept_apps)
+    return AppStore(config.accept_apps)
 
 
-class Hosting:
+class AppReceiver:
     """Handles deployment requests.
 
     load(folder): reloads the workers from that folder. in_use(): the folders that workers still run from.
@@ -99,89 +99,89 @@ class Hosting:
     def __init__(
         self,
         mesh: Mesh,
-        kept: KeptApps | None,
+        store: AppStore | None,
         load: Callable[[Path | None], Awaitable[Reloaded]],
         in_use: Callable[[], Collection[Path]],
     ) -> None:
         self._mesh = mesh
-        self._kept = kept
+        self._store = store
         self._load = load
         self._in_use = in_use
-        self._taking: asyncio.Task[Taken] | None = None
+        self._deploying: asyncio.Task[DeployResult] | None = None
 
     def serve(self) -> None:
         """Register the handlers. Raises ConfigError if another node uses the same directory."""
-        if self._kept is not None:
-            self._kept.hold()
-        self._mesh.serve(AskHeld, self._tell)
-        self._mesh.serve(TakeApp, self._take)
-        self._mesh.serve(GoBack, self._go_back)
+        if self._store is not None:
+            self._store.lock()
+        self._mesh.serve(AskHeld, self._status)
+        self._mesh.serve(TakeApp, self._deploy)
+        self._mesh.serve(GoBack, self._roll_back)
 
-    async def _tell(self, message: AskHeld, _: Caller) -> Held:
-        if self._kept is None:
-            return Held(False)
-        files = await asyncio.to_thread(self._kept.files) if message.files else []
-        state = self._kept.state
-        return Held(True, {one.path: one.digest for one in files}, state.current, state.previous)
+    async def _status(self, message: AskHeld, _: Caller) -> DeployStatus:
+        if self._store is None:
+            return DeployStatus(False)
+        files = await asyncio.to_thread(self._store.files) if message.files else []
+        state = self._store.state
+        return DeployStatus(True, {one.path: one.digest for one in files}, state.current, state.previous)
 
-    async def _take(self, message: TakeApp, caller: Caller) -> Taken:
-        kept = self._accepting()
+    async def _deploy(self, message: TakeApp, caller: Caller) -> DeployResult:
+        store = self._accepting()
         sender = next((one.name for one in self._mesh.members() if one.node_id == caller.peer), caller.peer)
 
-        async def take() -> Taken:
-            arrived, changes = await asyncio.to_thread(kept.write, message.files, sender)
-            return await self._run(kept, arrived, changes)
+        async def take() -> DeployResult:
+            deployment, changes = await asyncio.to_thread(store.write, message.files, sender)
+            return await self._run(store, deployment, changes)
 
-        return await self._alone(take())
+        return await self._run_exclusive(take())
 
-    async def _go_back(self, _: GoBack, __: Caller) -> Taken:
-        kept = self._accepting()
-        previous = kept.state.previous
+    async def _roll_back(self, _: GoBack, __: Caller) -> DeployResult:
+        store = self._accepting()
+        previous = store.state.previous
         if previous is None:
             raise InvalidInput("this host has no earlier app to go back to")
 
-        async def back() -> Taken:
-            changes = await asyncio.to_thread(kept.changes_to, previous)
-            return await self._run(kept, previous, changes)
+        async def back() -> DeployResult:
+            changes = await asyncio.to_thread(store.changes_to, previous)
+            return await self._run(store, previous, changes)
 
-        return await self._alone(back())
+        return await self._run_exclusive(back())
 
-    def _accepting(self) -> KeptApps:
-        if self._kept is None:
+    def _accepting(self) -> AppStore:
+        if self._store is None:
             raise InvalidInput(NOT_ACCEPTING)
-        if self._taking is not None:
+        if self._deploying is not None:
             raise Overloaded("this host is already deploying another app", retry_after_s=5.0)
-        return self._kept
+        return self._store
 
-    async def _alone(self, work: Any) -> Taken:
+    async def _run_exclusive(self, work: Any) -> DeployResult:
         """Run a deployment to completion, even if the caller disconnects."""
-        self._taking = asyncio.get_running_loop().create_task(work)
-        self._taking.add_done_callback(self._done)
-        return await asyncio.shield(self._taking)
+        self._deploying = asyncio.get_running_loop().create_task(work)
+        self._deploying.add_done_callback(self._done)
+        return await asyncio.shield(self._deploying)
 
-    def _done(self, taking: asyncio.Task[Taken]) -> None:
-        self._taking = None
+    def _done(self, taking: asyncio.Task[DeployResult]) -> None:
+        self._deploying = None
         if not taking.cancelled() and (error := taking.exception()) is not None:
             log.warning("app deployment failed", error=str(error))
 
-    async def _run(self, kept: KeptApps, arrived: Arrived, changes: Changes) -> Taken:
-        before = kept.folder
+    async def _run(self, store: AppStore, deployment: Deployment, changes: FileChanges) -> DeployResult:
+        before = store.folder
         try:
-            reloaded = await self._load(kept.root / arrived.folder)
+            reloaded = await self._load(store.root / deployment.folder)
             try:
-                await asyncio.to_thread(kept.switch, arrived)
+                await asyncio.to_thread(store.switch, deployment)
             except MeshError:
                 await self._load(before)
                 raise
         finally:
-            await asyncio.to_thread(kept.tidy, self._in_use())
-        log.info("app deployed", sender=arrived.sender, version=reloaded.version, folder=arrived.folder)
-        return Taken(reloaded.version, reloaded.programs, changes)
+            await asyncio.to_thread(store.prune, self._in_use())
+        log.info("app deployed", sender=deployment.sender, version=reloaded.version, folder=deployment.folder)
+        return DeployResult(reloaded.version, reloaded.programs, changes)
 
     async def close(self) -> None:
         """Cancel any deployment in progress and unlock the store."""
-        if self._taking is not None:
-            self._taking.cancel()
-            await asyncio.wait([self._taking])
-        if self._kept is not None:
-            self._kept.release()
+        if self._deploying is not None:
+            self._deploying.cancel()
+            await asyncio.wait([self._deploying])
+        if self._store is not None:
+            self._store.release()

@@ -41,10 +41,10 @@ async def reload(mesh: Mesh) -> dict[str, Any]:
 async def reload_all(mesh: Mesh) -> list[dict[str, Any]]:
     """Reload all nodes that offer programs, concurrently. The entry of a failed node has an "error"."""
     members = [member for member in mesh.members() if member.state == "alive" and member.programs]
-    return await asyncio.gather(*(_reload_or_tell(mesh, member) for member in members))
+    return await asyncio.gather(*(_try_reload(mesh, member) for member in members))
 
 
-async def _reload_or_tell(mesh: Mesh, member: Member) -> dict[str, Any]:
+async def _try_reload(mesh: Mesh, member: Member) -> dict[str, Any]:
     try:
         return await _reload(mesh, member)
     except MeshError as error:

@@ -11,95 +11,100 @@ import msgspec
 from meshnode.errors import InvalidInput, MeshError, UnknownMethod
 from meshnode.mesh import Member, Mesh
 from meshnode.workers.deploy.bundle import File, check
-from meshnode.workers.deploy.receiver import NOT_ACCEPTING, AskHeld, GoBack, Held, TakeApp, Taken
+from meshnode.workers.deploy.receiver import NOT_ACCEPTING, AskHeld, DeployResult, DeployStatus, GoBack, TakeApp
 from meshnode.workers.deploy.reload import TIMEOUT_S
 
-ASK_S = 10.0
-AT_ONCE_BYTES = 64 * 2**20  # in flight across all hosts
+STATUS_TIMEOUT_S = 10.0
+MAX_IN_FLIGHT_BYTES = 64 * 2**20  # in flight across all hosts
 
 #: One host's answer: {"host", "version", "programs", "added", "changed", "removed"}, or {"host", "error"}.
-Told = dict[str, Any]
+HostResult = dict[str, Any]
 
 
-async def push(mesh: Mesh, files: Sequence[File], to: Sequence[str], tags: Mapping[str, str]) -> list[Told]:
+async def push(mesh: Mesh, files: Sequence[File], to: Sequence[str], tags: Mapping[str, str]) -> list[HostResult]:
     """Deploy an app and return each host's result, sorted by name.
 
     to: names or ids; empty means all hosts that accept apps. tags: required host tags. Raises InvalidInput or TooLarge
     for invalid files, and InvalidInput if no host matches.
     """
     check(files)
-    at_once = asyncio.Semaphore(max(1, AT_ONCE_BYTES // max(1, sum(one.size for one in files))))
+    semaphore = asyncio.Semaphore(max(1, MAX_IN_FLIGHT_BYTES // max(1, sum(one.size for one in files))))
 
-    async def send(member: Member, held: Held) -> Taken:
-        known = held.digests
+    async def send(member: Member, status: DeployStatus) -> DeployResult:
+        known = status.digests
         lacking = [
             one if known.get(one.path) != one.digest else msgspec.structs.replace(one, data=None) for one in files
         ]
-        async with at_once:
+        async with semaphore:
             return await mesh.request(member.node_id, TakeApp(lacking), timeout_s=TIMEOUT_S)
 
     return await _each(mesh, to, tags, send)
 
 
-async def go_back(mesh: Mesh, to: Sequence[str], tags: Mapping[str, str]) -> list[Told]:
+async def roll_back(mesh: Mesh, to: Sequence[str], tags: Mapping[str, str]) -> list[HostResult]:
     """Roll hosts back to their previous app. Arguments and results are as for `push`."""
     return await _each(mesh, to, tags, lambda member, _: mesh.request(member.node_id, GoBack(), timeout_s=TIMEOUT_S))
 
 
-async def held_by_all(mesh: Mesh, members: Sequence[Member]) -> list[Told]:
+async def deploy_statuses(mesh: Mesh, members: Sequence[Member]) -> list[HostResult]:
     """Return the deployment status of each member that accepts apps."""
-    hosts = await _ask_all(mesh, [one for one in members if one.state == "alive"], files=False)
+    hosts = await _fetch_statuses(mesh, [one for one in members if one.state == "alive"], files=False)
     return [
         {
             "host": member.name,
             "version": member.app,
-            "sender": held.current.sender if held.current else None,
-            "at": held.current.at if held.current else None,
-            "can_go_back": held.previous is not None,
+            "sender": status.current.sender if status.current else None,
+            "at": status.current.at if status.current else None,
+            "can_go_back": status.previous is not None,
         }
-        for member, held in hosts
-        if isinstance(held, Held) and held.accepts
+        for member, status in hosts
+        if isinstance(status, DeployStatus) and status.accepts
     ]
 
 
 async def _each(
-    mesh: Mesh, to: Sequence[str], tags: Mapping[str, str], ask: Callable[[Member, Held], Awaitable[Taken]]
-) -> list[Told]:
+    mesh: Mesh,
+    to: Sequence[str],
+    tags: Mapping[str, str],
+    request: Callable[[Member, DeployStatus], Awaitable[DeployResult]],
+) -> list[HostResult]:
     living = [one for one in mesh.members() if one.state == "alive"]
     for name in to:
         if not any(name in (one.name, one.node_id) for one in living):
             raise InvalidInput(f"no host {name!r} is alive in this mesh; `meshnode members` lists them")
     chosen = [one for one in living if not to or one.name in to or one.node_id in to]
-    hosts = await _ask_all(mesh, [one for one in chosen if tags.items() <= one.tags.items()], files=True)
+    hosts = await _fetch_statuses(mesh, [one for one in chosen if tags.items() <= one.tags.items()], files=True)
     if not to:
-        hosts = [(member, held) for member, held in hosts if isinstance(held, Held) and held.accepts]
+        hosts = [(member, status) for member, status in hosts if isinstance(status, DeployStatus) and status.accepts]
     if not hosts:
         raise InvalidInput("no matching host accepts apps; start hosts with --accept-apps DIR to allow it")
 
-    async def told(member: Member, held: Held | MeshError) -> Told:
+    async def result_of(member: Member, status: DeployStatus | MeshError) -> HostResult:
         try:
-            if isinstance(held, MeshError):
-                raise held
-            if not held.accepts:
+            if isinstance(status, MeshError):
+                raise status
+            if not status.accepts:
                 raise InvalidInput(NOT_ACCEPTING)
-            taken = await ask(member, held)
+            result = await request(member, status)
         except MeshError as error:
             return {"host": member.name, "error": str(error)}
-        changes = msgspec.structs.asdict(taken.changes)
-        return {"host": member.name, "version": taken.version, "programs": taken.programs, **changes}
+        changes = msgspec.structs.asdict(result.changes)
+        return {"host": member.name, "version": result.version, "programs": result.programs, **changes}
 
-    return await asyncio.gather(*(told(member, held) for member, held in hosts))
+    return await asyncio.gather(*(result_of(member, status) for member, status in hosts))
 
 
-async def _ask_all(mesh: Mesh, members: Sequence[Member], *, files: bool) -> list[tuple[Member, Held | MeshError]]:
+async def _fetch_statuses(
+    mesh: Mesh, members: Sequence[Member], *, files: bool
+) -> list[tuple[Member, DeployStatus | MeshError]]:
     """Fetch each member's deployment status, or the error that prevented it."""
 
-    async def ask(member: Member) -> Held | MeshError:
+    async def request(member: Member) -> DeployStatus | MeshError:
         try:
-            return await mesh.request(member.node_id, AskHeld(files), timeout_s=ASK_S)
+            return await mesh.request(member.node_id, AskHeld(files), timeout_s=STATUS_TIMEOUT_S)
         except UnknownMethod:
             return InvalidInput("this host's release does not support app push; upgrade it")
         except MeshError as error:
             return error
 
-    return list(zip(members, await asyncio.gather(*(ask(member) for member in members)), strict=True))
+    return list(zip(members, await asyncio.gather(*(request(member) for member in members)), strict=True))

@@ -19,7 +19,7 @@ from types import ModuleType
 import structlog
 
 from meshnode.programs.app import MAIN_AGAIN, App, load_app
-from meshnode.workers.code_version import is_theirs, loaded_version, source_of
+from meshnode.workers.code_version import is_user_code, loaded_version, source_of
 
 log = structlog.get_logger("meshnode")
 
@@ -27,13 +27,13 @@ LOADS_WITHIN_S = 120.0
 _TELL = "import sys; from meshnode.workers.deploy.version_check import tell; tell(sys.argv[1])"
 
 
-def warn_of_others(app: App, program: str, theirs: Mapping[str, Sequence[str]]) -> None:
+def warn_of_version_mismatch(app: App, program: str, theirs: Mapping[str, Sequence[str]]) -> None:
     """Warn, from a background thread, about nodes with another version. theirs: node names by version."""
     location = app.location
     if not theirs or location is None or not theirs.keys() - _versions(_imported_from(location), location):
         return
 
-    def ask() -> None:
+    def confirm() -> None:
         path = os.pathsep.join(filter(None, sys.path))
         command = [sys.executable, "-c", _TELL, location]
         try:
@@ -50,7 +50,7 @@ def warn_of_others(app: App, program: str, theirs: Mapping[str, Sequence[str]]) 
                 f"{', '.join(others)}; `meshnode app push` sends yours, `meshnode reload --all` reads their files again"
             )
 
-    threading.Thread(target=ask, name="meshnode version", daemon=False).start()
+    threading.Thread(target=confirm, name="meshnode version", daemon=False).start()
 
 
 def tell(location: str) -> None:
@@ -83,7 +83,7 @@ def _imported_from(location: str) -> dict[str, ModuleType]:
     while waiting:
         name = waiting.pop()
         module = sys.modules.get(name) or (sys.modules["__main__"] if name == MAIN_AGAIN else None)
-        if module is None or name in found or not is_theirs(name, module):
+        if module is None or name in found or not is_user_code(name, module):
             continue
         found[name] = module
         waiting |= {name.rpartition(".")[0], *_imports(module)}

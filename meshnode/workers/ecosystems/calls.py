@@ -29,7 +29,7 @@ from meshnode.account import MAX_STEPS, Account, Step, step_of
 from meshnode.core.backoff import backoff_delay
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.text.json_text import to_json
-from meshnode.core.tracing import Spans, within
+from meshnode.core.tracing import SpanRecorder, within
 from meshnode.errors import (
     Closed,
     InvalidInput,
@@ -46,22 +46,22 @@ from meshnode.programs.roles import COORDINATOR, MONITOR, Group, Role
 from meshnode.recovery import Category, Helps
 from meshnode.usage import Tally
 from meshnode.workers.ecosystems.messages import AskRole, RoleReply, RunRole
-from meshnode.workers.ecosystems.placement import Places
+from meshnode.workers.ecosystems.placement import RolePlacement
 from meshnode.workers.ecosystems.role_states import State, read_state, state_of
 from meshnode.workers.ecosystems.statistics import cost_of
 
 MAX_PARTS = 1000  # role runs per call; stops infinite recursion
 MAX_WATCHED = 64  # concurrent monitor notifications; further ones are dropped
-FIRST_PAUSE_S = 0.05
-LONGEST_PAUSE_S = 1.0
-SAY_AGAIN_S = 10.0
-WAY_S = 5.0  # round-trip allowance on top of the run's timeout
+MIN_BACKOFF_S = 0.05
+MAX_BACKOFF_S = 1.0
+WARN_INTERVAL_S = 10.0
+ROUND_TRIP_S = 5.0  # round-trip allowance on top of the run's timeout
 
 log = structlog.get_logger("meshnode.ecosystems")
 
 
 @dataclass(slots=True)
-class Told:
+class RoleRun:
     """The record of one role run within a call. `seconds` is None while it runs."""
 
     role: str
@@ -85,13 +85,13 @@ class _Call:
     id: str = field(default_factory=lambda: uuid4().hex)
     parts: list[tuple[Group, State]] = field(default_factory=list)
     begun: dict[tuple[str, str, bytes, int], asyncio.Task[RoleReply]] = field(default_factory=dict)
-    told: list[Told] = field(default_factory=list)
+    told: list[RoleRun] = field(default_factory=list)
 
 
-class Calls:
+class EcosystemCalls:
     """The calls that this node owns. runners(name): the live members that run an ecosystem."""
 
-    def __init__(self, mesh: Mesh, runners: Callable[[str], Iterable[Member]], spans: Spans | None) -> None:
+    def __init__(self, mesh: Mesh, runners: Callable[[str], Iterable[Member]], spans: SpanRecorder | None) -> None:
         self._mesh = mesh
         self._runners = runners
         self._spans = spans
@@ -99,9 +99,9 @@ class Calls:
         self._calls: dict[str, _Call] = {}
         self._leaving = False
         self._none_left = asyncio.Event()
-        self._places: dict[str, tuple[Role, Places]] = {}
+        self._placements: dict[str, tuple[Role, RolePlacement]] = {}
         self._watched: set[asyncio.Task[None]] = set()
-        self._said: dict[str, float] = {}  # time of the last skip warning, by role
+        self._warned_at: dict[str, float] = {}  # time of the last skip warning, by role
         self.skipped: dict[str, int] = {}  # skip counts by role path
 
     async def answer(self, group: Group, task: RunTask, caller: str) -> TaskReply:
@@ -124,14 +124,14 @@ class Calls:
             del self._calls[call.id]
             if not self._calls:
                 self._none_left.set()
-            for asked in call.begun.values():
-                asked.cancel()
-            self._tell_monitor(group, call, reply, failure, loop.time() - began)
+            for pending in call.begun.values():
+                pending.cancel()
+            self._notify_monitor(group, call, reply, failure, loop.time() - began)
         account = _account_of(call.told) if task.accounted else None
         seconds = loop.time() - began
         return TaskReply(reply.prediction, reply.score, reply.error, seconds, reply.worker, reply.version, account)
 
-    async def ask(self, message: AskRole, __: Caller) -> RoleReply:
+    async def call_role(self, message: AskRole, __: Caller) -> RoleReply:
         """Handle a call from one role to another, reusing the result if it is a replay."""
         call_id, _, number = message.part.rpartition(".")
         call = self._calls.get(call_id)
@@ -143,12 +143,12 @@ class Calls:
             known = ", ".join(one.name for one in group.roles)
             raise UnknownMethod(f"ecosystem {group.name!r} has no role {message.role!r}; its roles: {known}")
         key = (number, message.role, message.inputs, message.nth)
-        asked = call.begun.get(key)
-        if asked is None:
-            asked = asyncio.get_running_loop().create_task(self._ask(call, group, state, role, message.inputs))
-            asked.add_done_callback(_look_at)  # it may never be awaited
-            call.begun[key] = asked
-        return await asyncio.shield(asked)
+        pending = call.begun.get(key)
+        if pending is None:
+            pending = asyncio.get_running_loop().create_task(self._call_role(call, group, state, role, message.inputs))
+            pending.add_done_callback(_consume_exception)  # it may never be awaited
+            call.begun[key] = pending
+        return await asyncio.shield(pending)
 
     async def drain(self, timeout_s: float) -> None:
         """Reject new calls and wait for active ones."""
@@ -167,7 +167,7 @@ class Calls:
 
     # -- one role ---------------------------------------------------------------------------------------------------
 
-    async def _ask(self, call: _Call, group: Group, state: State, role: Role, inputs: bytes) -> RoleReply:
+    async def _call_role(self, call: _Call, group: Group, state: State, role: Role, inputs: bytes) -> RoleReply:
         try:
             reply, _ = await self._run(call, group, state, role.name, inputs)
             if reply.error is None:
@@ -183,13 +183,13 @@ class Calls:
         """Count a skipped role and log a rate-limited warning."""
         skipped = self.skipped[path] = self.skipped.get(path, 0) + 1
         now = asyncio.get_running_loop().time()
-        if now - self._said.get(path, -math.inf) > SAY_AGAIN_S:
-            self._said[path] = now
+        if now - self._warned_at.get(path, -math.inf) > WARN_INTERVAL_S:
+            self._warned_at[path] = now
             log.warning("skipping an optional role", role=path, so_far=skipped, error=str(error))
 
     async def _run(
         self, call: _Call, group: Group, state: State, name: str, inputs: bytes, *, outermost: bool = False
-    ) -> tuple[TaskReply, Told]:
+    ) -> tuple[TaskReply, RoleRun]:
         """Run a role, or its coordinator if the role is a nested ecosystem."""
         role = group.role(name)
         assert role is not None, "the name was validated, and every ecosystem has a coordinator"
@@ -198,12 +198,12 @@ class Calls:
         if len(call.parts) >= MAX_PARTS:
             raise InvalidInput(f"ecosystem {group.name!r}: call aborted after calling roles {MAX_PARTS} times")
         loop = asyncio.get_running_loop()
-        told = Told(f"{group.name}.{name}", inputs, loop.time())
+        record = RoleRun(f"{group.name}.{name}", inputs, loop.time())
         call.parts.append((group, state))
-        call.told.append(told)
+        call.told.append(record)
         task = call.task
         message = RunRole(
-            role=told.role,
+            role=record.role,
             part=f"{call.id}.{len(call.parts) - 1}",
             inputs=inputs,
             caller=call.caller,
@@ -214,71 +214,73 @@ class Calls:
             depth=task.depth,
         )
         try:
-            with within(self._spans, f"role {told.role}"):
-                reply, told.node = await self._placed(group, role, message, call.ends)
+            with within(self._spans, f"role {record.role}"):
+                reply, record.node = await self._run_with_failover(group, role, message, call.ends)
         except MeshError as error:
-            told.error = str(error)
+            record.error = str(error)
             raise
         finally:
-            told.seconds = loop.time() - told.began
-        told.outputs, told.account = reply.prediction, reply.account
-        told.usd = cost_of(reply.account)
-        told.error = f"{reply.error.type}: {reply.error.message}" if reply.error is not None else ""
-        return reply, told
+            record.seconds = loop.time() - record.began
+        record.outputs, record.account = reply.prediction, reply.account
+        record.usd = cost_of(reply.account)
+        record.error = f"{reply.error.type}: {reply.error.message}" if reply.error is not None else ""
+        return reply, record
 
-    async def _placed(self, group: Group, role: Role, message: RunRole, ends: float) -> tuple[TaskReply, str]:
+    async def _run_with_failover(
+        self, group: Group, role: Role, message: RunRole, deadline: float
+    ) -> tuple[TaskReply, str]:
         """Run a role with failover, waiting for a node if it is required. Return the reply and the node id."""
         loop = asyncio.get_running_loop()
-        places = self._places_of(message.role, role)
+        placement = self._placement_of(message.role, role)
         key = _key_of(role, message.inputs)
-        ends = min(ends, loop.time() + message.timeout_s)
+        deadline = min(deadline, loop.time() + message.timeout_s)
         tried: set[str] = set()
         lacking = True  # every node tried so far lacks a prerequisite
-        pause_s, said_s = FIRST_PAUSE_S, math.inf
+        pause_s, retry_after_s = MIN_BACKOFF_S, math.inf
         while True:
-            places.see(self._runners(group.name))
+            placement.update(self._runners(group.name))
             now = loop.time()
-            node = places.choose(now, tried, key)
+            node = placement.choose(now, tried, key)
             if node is None:
-                reason = places.reason or Unreachable(f"no node runs {message.role} at present{_wanted(role)}")
-                if not role.needed or (lacking and places.all_in(tried)):
+                reason = placement.reason or Unreachable(f"no node runs {message.role} at present{_wanted(role)}")
+                if not role.needed or (lacking and placement.all_tried(tried)):
                     raise reason
-                wait_s = min(said_s, pause_s)
-                if now + wait_s >= ends:
+                wait_s = min(retry_after_s, pause_s)
+                if now + wait_s >= deadline:
                     raise MeshTimeout(f"timed out waiting for {message.role}; last error: {reason}")
                 await asyncio.sleep(wait_s)
                 tried.clear()
-                lacking, pause_s, said_s = True, backoff_delay(pause_s, LONGEST_PAUSE_S), math.inf
+                lacking, pause_s, retry_after_s = True, backoff_delay(pause_s, MAX_BACKOFF_S), math.inf
                 continue
             tried.add(node)
-            places.began(node)
-            limit_s = max(0.001, ends - now)
+            placement.began(node)
+            limit_s = max(0.001, deadline - now)
             try:
                 run = replace(message, timeout_s=limit_s)
-                reply = await self._mesh.request(node, run, timeout_s=limit_s + WAY_S)
+                reply = await self._mesh.request(node, run, timeout_s=limit_s + ROUND_TRIP_S)
             except MeshError as error:
                 if isinstance(error, MeshTimeout) or error.helps not in (Helps.ELSEWHERE, Helps.LATER):
-                    places.ended(node, loop.time() - now)
+                    placement.ended(node, loop.time() - now)
                     raise
-                places.refused(node, loop.time(), error)
+                placement.refused(node, loop.time(), error)
                 lacking = lacking and error.category is Category.ABSENT
-                said_s = min(said_s, error.retry_after_s or math.inf)
+                retry_after_s = min(retry_after_s, error.retry_after_s or math.inf)
             except BaseException:
-                places.ended(node, loop.time() - now)
+                placement.ended(node, loop.time() - now)
                 raise
             else:
-                places.ended(node, loop.time() - now)
+                placement.ended(node, loop.time() - now)
                 return reply, node
 
-    def _places_of(self, path: str, role: Role) -> Places:
-        known = self._places.get(path)
+    def _placement_of(self, path: str, role: Role) -> RolePlacement:
+        known = self._placements.get(path)
         if known is None or known[0] != role:  # the app was changed
-            known = self._places[path] = role, Places(role, self._rng)
+            known = self._placements[path] = role, RolePlacement(role, self._rng)
         return known[1]
 
     # -- afterwards ---------------------------------------------------------------------------------------------------
 
-    def _tell_monitor(
+    def _notify_monitor(
         self, group: Group, call: _Call, reply: TaskReply | None, failure: MeshError | None, seconds: float
     ) -> None:
         monitor = group.role(MONITOR)
@@ -298,8 +300,8 @@ class Calls:
             "outputs": unpack(reply.prediction) if reply is not None and reply.prediction else None,
             "error": error,
             "seconds": seconds,
-            "usd": sum(told.usd for told in call.told),
-            "roles": [_described(told, names.get(told.node, ""), now) for told in call.told],
+            "usd": sum(record.usd for record in call.told),
+            "roles": [_described(record, names.get(record.node, ""), now) for record in call.told],
         }
         watched = asyncio.get_running_loop().create_task(self._watch(call, group, monitor, pack(seen)))
         self._watched.add(watched)
@@ -307,17 +309,17 @@ class Calls:
 
     async def _watch(self, call: _Call, group: Group, monitor: Role, seen: bytes) -> None:
         call.ends = asyncio.get_running_loop().time() + (monitor.timeout_s or math.inf)
-        await self._ask(call, group, {}, monitor, seen)
+        await self._call_role(call, group, {}, monitor, seen)
 
 
-def _described(told: Told, node: str, now: float) -> dict[str, Any]:
-    is_over = told.seconds is not None
+def _described(record: RoleRun, node: str, now: float) -> dict[str, Any]:
+    is_over = record.seconds is not None
     return {
-        "role": told.role,
+        "role": record.role,
         "node": node,
-        "seconds": told.seconds if is_over else now - told.began,
-        "usd": told.usd,
-        "error": told.error if is_over else "the call ended before this role finished",
+        "seconds": record.seconds if is_over else now - record.began,
+        "usd": record.usd,
+        "error": record.error if is_over else "the call ended before this role finished",
     }
 
 
@@ -333,11 +335,11 @@ def _wanted(role: Role) -> str:
     return f" (tagged {', '.join(f'{key}={value}' for key, value in role.tags.items())})" if role.tags else ""
 
 
-def _account_of(told: Iterable[Told]) -> Account:
+def _account_of(record: Iterable[RoleRun]) -> Account:
     """Merge the model usage and steps of all role runs in a call."""
     models, steps = Tally(), []
     left_out = 0
-    for one in told:
+    for one in record:
         outputs = unpack(one.outputs) if one.outputs else {"error": one.error}
         steps.append(step_of(one.role, unpack(one.inputs), outputs))
         if one.account is not None:
@@ -347,6 +349,6 @@ def _account_of(told: Iterable[Told]) -> Account:
     return Account(models.take(), steps[:MAX_STEPS], left_out + max(0, len(steps) - MAX_STEPS))
 
 
-def _look_at(asked: asyncio.Task[RoleReply]) -> None:
-    if not asked.cancelled():
-        asked.exception()
+def _consume_exception(pending: asyncio.Task[RoleReply]) -> None:
+    if not pending.cancelled():
+        pending.exception()

@@ -10,30 +10,30 @@ from collections.abc import Iterable
 from hashlib import blake2b
 
 from meshnode.errors import MeshError
-from meshnode.evaluation.scheduler.node_capacity import Capacity, choose
+from meshnode.evaluation.scheduler.node_capacity import NodeCapacity, choose
 from meshnode.mesh import Member
 from meshnode.programs.roles import Role
 
-TICK_S = 0.02  # of `Capacity`
-MOMENT_S = 0.05
+TICK_S = 0.02  # of `NodeCapacity`
+DEFAULT_COOLDOWN_S = 0.05
 
 
-class Places:
+class RolePlacement:
     """Load balancer over the nodes that run one role."""
 
     def __init__(self, role: Role, rng: random.Random) -> None:
         self._role = role
         self._rng = rng
-        self._nodes: dict[str, Capacity] = {}
+        self._nodes: dict[str, NodeCapacity] = {}
         self.reason: MeshError | None = None  # the most recent rejection
 
-    def see(self, members: Iterable[Member]) -> None:
+    def update(self, members: Iterable[Member]) -> None:
         """Update the candidates to the members that have the role's tags."""
         fit = [one for one in members if all(one.tags.get(key) == value for key, value in self._role.tags.items())]
         for gone in self._nodes.keys() - {member.node_id for member in fit}:
             del self._nodes[gone]
         for member in fit:
-            node = self._nodes.setdefault(member.node_id, Capacity(member.node_id))
+            node = self._nodes.setdefault(member.node_id, NodeCapacity(member.node_id))
             node.see(self._role.parallel or member.slots or 1, member.busy, ready=member.state == "alive")
 
     def choose(self, now: float, tried: Iterable[str], key: bytes) -> str | None:
@@ -48,7 +48,7 @@ class Places:
         chosen = choose(able, self._rng)
         return None if chosen is None else chosen.name
 
-    def all_in(self, tried: set[str]) -> bool:
+    def all_tried(self, tried: set[str]) -> bool:
         """Whether there are candidates and all of them were tried."""
         return bool(self._nodes) and self._nodes.keys() <= tried
 
@@ -68,4 +68,4 @@ class Places:
         self.reason = why
         if node := self._nodes.get(name):
             node.held = max(0, node.held - 1)
-            node.refused(int(now / TICK_S), int((why.retry_after_s or MOMENT_S) / TICK_S))
+            node.refused(int(now / TICK_S), int((why.retry_after_s or DEFAULT_COOLDOWN_S) / TICK_S))

@@ -17,18 +17,18 @@ from msgspec.structs import replace
 
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.task_context import tool_depth
-from meshnode.core.tracing import HEADER, Spans, traceparent, within
+from meshnode.core.tracing import HEADER, SpanRecorder, traceparent, within
 from meshnode.errors import InvalidInput, MeshError, RemoteError
 from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
 from meshnode.evaluation.single_call import run_program
 from meshnode.mesh import Caller, Member, Mesh, State
 from meshnode.programs.roles import Group, Role
 from meshnode.programs.tasks.tool_calls import call_tool, once_known
-from meshnode.state.notify_workers import Pushing
+from meshnode.state.notify_workers import VariablePusher
 from meshnode.usage import Tally
-from meshnode.workers.ecosystems.calls import Calls
+from meshnode.workers.ecosystems.calls import EcosystemCalls
 from meshnode.workers.ecosystems.messages import AskRole, LookAtRoles, RestartRole, RoleReply, RunRole
-from meshnode.workers.ecosystems.role_processes import Hosting
+from meshnode.workers.ecosystems.role_processes import RoleProcesses
 from meshnode.workers.jobs import Limits
 from meshnode.workers.pool import WorkerPool
 from meshnode.workers.program_session import ASK_ROLE
@@ -67,7 +67,7 @@ class Work(Protocol):
 
 log = structlog.get_logger("meshnode.ecosystems")
 
-LOOK_S = 3.0
+STATUS_TIMEOUT_S = 3.0
 QUEUE = 1024  # queued runs per role; overflow goes to another node
 
 
@@ -86,7 +86,7 @@ class Ecosystems:
         *,
         environment: Mapping[str, str],
         serve: Callable[[str, Handler], None],
-        spans: Spans | None,
+        spans: SpanRecorder | None,
     ) -> None:
         self._mesh = mesh
         self._app = app
@@ -98,22 +98,22 @@ class Ecosystems:
         self._served: set[str] = set()
         self._following: asyncio.Task[None] | None = None
         self.models = Tally()  # model usage of roles
-        self._pushing: Pushing | None = None  # pushes variables to the roles
+        self._pushing: VariablePusher | None = None  # pushes variables to the roles
         mesh.serve(RunTask, self.run)
         mesh.serve(RunRole, self._run_role)
-        mesh.serve(AskRole, lambda message, caller: self._calls.ask(message, caller))
+        mesh.serve(AskRole, lambda message, caller: self._calls.call_role(message, caller))
         mesh.serve(LookAtRoles, lambda _, __: self.describe())
         mesh.serve(RestartRole, lambda message, _: self._hosting.restart(message.path))
 
     # Imported lazily: a node without an app has no roles.
 
     @cached_property
-    def _hosting(self) -> Hosting:
-        return Hosting(self._pool)
+    def _hosting(self) -> RoleProcesses:
+        return RoleProcesses(self._pool)
 
     @cached_property
-    def _calls(self) -> Calls:
-        return Calls(self._mesh, self._runners, self._spans)
+    def _calls(self) -> EcosystemCalls:
+        return EcosystemCalls(self._mesh, self._runners, self._spans)
 
     # Public API.
 
@@ -128,8 +128,8 @@ class Ecosystems:
     async def look(self) -> list[dict[str, Any]]:
         """Return the status of each role on each live node that responds in time."""
         living = [one for one in self._mesh.members() if one.state == "alive" and one.role == "node"]
-        asked = (self._mesh.request(one.node_id, LookAtRoles(), timeout_s=LOOK_S) for one in living)
-        answers = await asyncio.gather(*asked, return_exceptions=True)
+        requests = (self._mesh.request(one.node_id, LookAtRoles(), timeout_s=STATUS_TIMEOUT_S) for one in living)
+        answers = await asyncio.gather(*requests, return_exceptions=True)
         found = []
         for member, roles in zip(living, answers, strict=True):
             if isinstance(roles, list):
@@ -151,7 +151,9 @@ class Ecosystems:
         for member in living:
             if node in (None, member.name, member.node_id):
                 try:
-                    found[member.name] = await self._mesh.request(member.node_id, RestartRole(path), timeout_s=LOOK_S)
+                    found[member.name] = await self._mesh.request(
+                        member.node_id, RestartRole(path), timeout_s=STATUS_TIMEOUT_S
+                    )
                 except MeshError as error:
                     reason = error
         if not found:
@@ -204,7 +206,7 @@ class Ecosystems:
         """
         if self._app is None:
             return
-        self._pushing = Pushing(state, read, self._hosting.set_variables)
+        self._pushing = VariablePusher(state, read, self._hosting.set_variables)
         await self._follow_app("")
 
     def follow_version(self, version: str) -> None:
@@ -257,7 +259,7 @@ class Ecosystems:
             workers=min(1, self._config.workers),
             threads=role.parallel or self._config.worker_threads,
             limits=Limits(queue=QUEUE, memory_limit_bytes=memory_mb * 2**20 if memory_mb else None, forgiven=1),
-            on_tool_call=self._asked,
+            on_tool_call=self._route_call,
             on_ended=on_ended,
             host=self._work.new_host(),
             environment=self._environment,
@@ -272,13 +274,13 @@ class Ecosystems:
         found = [one for one in members if one.state in ("alive", "suspect") and one.role == "node"]
         return [*found, me] if root in self._hosting.names else found
 
-    async def _run_role(self, message: RunRole, keeper: Caller) -> TaskReply:
+    async def _run_role(self, message: RunRole, call_owner: Caller) -> TaskReply:
         if self._pushing is not None:
             await self._pushing.prepare(is_required=self._work.needs_variables)
         span = None if self._spans is None else self._spans.begin(f"run {message.role}")
         trace = None if span is None else {"trace": span.trace, "span": span.id}
         try:
-            result = await self._hosting.run(message, keeper.peer, trace)
+            result = await self._hosting.run(message, call_owner.peer, trace)
         except BaseException as error:
             if span is not None:
                 span.end(error)
@@ -288,18 +290,18 @@ class Ecosystems:
             span.end()
         return replace(result, version=self._hosting.version_of(message.role, result.worker))
 
-    async def _asked(self, name: str, args: dict[str, Any], task: Task) -> Any:
+    async def _route_call(self, name: str, args: dict[str, Any], task: Task) -> Any:
         """Route a local role's tool call to the caller, or its role call to the call's owner."""
         if name != ASK_ROLE:
             owner = task.caller or self._mesh.me.node_id
             return await once_known(
                 self._mesh, owner, lambda: call_tool(self._mesh, owner, name, args, timeout_s=task.timeout_s)
             )
-        keeper, _, part = task.session.partition("/")
+        call_owner, _, part = task.session.partition("/")
         message = AskRole(part, args["role"], args["inputs"], args["nth"])
         with self._spans.span(f"ask {args['role']}", _context(task)) if self._spans is not None else nullcontext():
             reply: RoleReply = await once_known(
-                self._mesh, keeper, lambda: self._mesh.request(keeper, message, timeout_s=task.timeout_s)
+                self._mesh, call_owner, lambda: self._mesh.request(call_owner, message, timeout_s=task.timeout_s)
             )
         return unpack(reply.outputs) if reply.outputs else {}, reply.skipped
 

@@ -11,7 +11,7 @@ from meshnode.models.limits import prices
 SAMPLES = 256  # recent runs used for latency percentiles
 
 
-class Figures:
+class RoleStatistics:
     """A role's cumulative statistics, preserved across its restarts."""
 
     def __init__(self) -> None:

@@ -30,10 +30,10 @@ from typing import Literal, TypeAlias
 from meshnode.core.backoff import backoff_delay
 from meshnode.programs.roles import Group, Role
 
-FIRST_PAUSE_S = 0.1
-LONGEST_PAUSE_S = 5.0
-FIRST_REST_S = 5.0
-LONGEST_REST_S = 300.0
+MIN_BACKOFF_S = 0.1
+MAX_BACKOFF_S = 5.0
+MIN_COOLDOWN_S = 5.0
+MAX_COOLDOWN_S = 300.0
 
 State: TypeAlias = Literal["down", "starting", "up", "stopping"]
 
@@ -54,7 +54,7 @@ class Ended:
 
 
 @dataclass(frozen=True, slots=True)
-class Again:
+class RestartRequested:
     """Event: an operator requested an immediate restart."""
 
     role: str
@@ -74,7 +74,7 @@ class Stop:
     role: str
 
 
-Event: TypeAlias = Started | Ended | Again
+Event: TypeAlias = Started | Ended | RestartRequested
 Effect: TypeAlias = Start | Stop
 
 
@@ -129,7 +129,7 @@ class _Branch(_Child):
 
 
 @dataclass(frozen=True, slots=True)
-class Standing:
+class RoleStatus:
     """A role's status. due_s: the time until its restart, or 0 if it is up or starting."""
 
     state: Literal["up", "starting", "stopping", "waiting", "resting"]
@@ -138,7 +138,7 @@ class Standing:
     due_s: float
 
 
-class Supervisor:
+class RoleSupervisor:
     """Supervises one ecosystem on one node. Roles are identified by path: "inference.cache"."""
 
     def __init__(self, group: Group) -> None:
@@ -162,23 +162,23 @@ class Supervisor:
                     leaf.state, leaf.trouble = "up", ""
             case Ended(role, why):
                 self._ended(self._leaves[role], why)
-            case Again(role):
-                self._again(role)
+            case RestartRequested(role):
+                self._restart(role)
             case None:
                 pass
-        self._settle()
-        return list(self._bring(self._root))
+        self._escalate()
+        return list(self._reconcile(self._root))
 
-    def standing(self, role: str) -> Standing:
+    def status(self, role: str) -> RoleStatus:
         """Return the status of a role by path."""
         leaf = self._leaves[role]
-        held = [one for one in (leaf, *_above(leaf)) if one.due > self._now]
+        held = [one for one in (leaf, *_ancestors(leaf)) if one.due > self._now]
         due_s = max((one.due - self._now for one in held), default=0.0)
         if leaf.state != "down":
-            return Standing(leaf.state, leaf.restarts, leaf.trouble, 0.0)
+            return RoleStatus(leaf.state, leaf.restarts, leaf.trouble, 0.0)
         state: Literal["resting", "waiting"] = "resting" if any(one.resting for one in held) else "waiting"
         trouble = leaf.trouble or next((one.trouble for one in held if one.trouble), "")
-        return Standing(state, leaf.restarts, trouble, max(0.0, due_s))
+        return RoleStatus(state, leaf.restarts, trouble, max(0.0, due_s))
 
     # Events.
 
@@ -191,13 +191,13 @@ class Supervisor:
 
     def _is_ending(self, child: _Leaf | _Branch) -> bool:
         """Whether the child or an ancestor is being stopped."""
-        return child.doomed or any(branch.doomed or branch.failed for branch in _above(child))
+        return child.doomed or any(branch.doomed or branch.failed for branch in _ancestors(child))
 
     def _count(self, child: _Leaf | _Branch, why: str) -> None:
         """Handle an unexpected exit: schedule a restart or escalate."""
         branch = child.parent
         if branch is None:
-            self._rest(child)
+            self._start_cooldown(child)
             return
         ends = branch.losses if child.needed else child.ends
         ends.append(self._now)
@@ -209,10 +209,10 @@ class Supervisor:
                 often = f"{branch.group.restarts + 1} times within {branch.group.within_s:g} s"
                 branch.failed = branch.trouble = f"its roles ended {often}, the last one {child.path}: {why}"
             else:
-                self._rest(child)
+                self._start_cooldown(child)
             return
         child.restarts += 1
-        child.due = self._now + _doubled(FIRST_PAUSE_S, len(ends) - 2, LONGEST_PAUSE_S)
+        child.due = self._now + _backoff(MIN_BACKOFF_S, len(ends) - 2, MAX_BACKOFF_S)
         if not child.needed:
             return
         for other in self._bound_to(child, branch):
@@ -229,14 +229,14 @@ class Supervisor:
             case "one_for_all":
                 return [other for other in branch.children if other is not child]
 
-    def _rest(self, child: _Leaf | _Branch) -> None:
+    def _start_cooldown(self, child: _Leaf | _Branch) -> None:
         # Reset the backoff after a long stable period.
-        child.rests = 0 if self._now - child.due > LONGEST_REST_S else child.rests
-        child.due = self._now + _doubled(FIRST_REST_S, child.rests, LONGEST_REST_S)
+        child.rests = 0 if self._now - child.due > MAX_COOLDOWN_S else child.rests
+        child.due = self._now + _backoff(MIN_COOLDOWN_S, child.rests, MAX_COOLDOWN_S)
         child.rests += 1
         child.resting = True
 
-    def _again(self, path: str) -> None:
+    def _restart(self, path: str) -> None:
         for child in self._all():
             is_below = f"{child.path}.".startswith(f"{path}.")
             is_above = f"{path}.".startswith(f"{child.path}.")
@@ -251,14 +251,14 @@ class Supervisor:
 
     # Effects.
 
-    def _settle(self) -> None:
+    def _escalate(self) -> None:
         """Escalate failed branches whose roles have all stopped."""
         while ended := next((one for one in self._branches() if one.failed and one.is_down), None):
             why, ended.failed, ended.begun = ended.failed, "", False
             if not self._is_ending(ended):
                 self._count(ended, why)
 
-    def _bring(self, branch: _Branch) -> Iterator[Effect]:
+    def _reconcile(self, branch: _Branch) -> Iterator[Effect]:
         """Reconcile a branch: perform pending stops, then start the roles that are due."""
         for child in reversed(branch.children):
             if child.doomed or branch.failed:
@@ -271,7 +271,7 @@ class Supervisor:
         branch.resting, branch.begun = False, True
         for child in branch.children:
             if isinstance(child, _Branch):
-                yield from self._bring(child)
+                yield from self._reconcile(child)
             elif child.is_down and self._now >= child.due:
                 child.state, child.resting = "starting", False
                 yield Start(child.path)
@@ -317,7 +317,7 @@ class Supervisor:
             waiting += (child for child in branch.children if isinstance(child, _Branch))
 
 
-def _above(child: _Leaf | _Branch) -> Iterator[_Branch]:
+def _ancestors(child: _Leaf | _Branch) -> Iterator[_Branch]:
     """Yield a child's ancestors, nearest first."""
     branch = child.parent
     while branch is not None:
@@ -325,6 +325,6 @@ def _above(child: _Leaf | _Branch) -> Iterator[_Branch]:
         branch = branch.parent
 
 
-def _doubled(first_s: float, times: int, longest_s: float) -> float:
+def _backoff(first_s: float, times: int, longest_s: float) -> float:
     """Return a capped exponential backoff, or 0 if `times` is negative."""
     return 0.0 if times < 0 else backoff_delay(first_s, longest_s, doublings=times)

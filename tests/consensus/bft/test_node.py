@@ -232,7 +232,7 @@ def test_late_value_is_proposed_once_by_the_leader() -> None:
 
 def test_progress_is_the_top_vote_count_of_the_latest_phase() -> None:
     core, _ = started(RING.follower(1))
-    assert core.heard() == (1, 0)
+    assert core.vote_progress() == (1, 0)
     core.step("v0", RING.vote("v0", 1, Phase.NOTARIZE, DIGEST))
     assert core.heard() == (1, 1)
 
@@ -303,8 +303,8 @@ def test_non_validators_are_ignored() -> None:
 
 def test_deadline_is_reported_once_with_the_reason() -> None:
     core, _ = started(RING.follower(1))
-    told = [effect for _ in range(120) for effect in core.tick() if isinstance(effect, Undecided)]
-    assert [undecided.reason for undecided in told] == ["heard from 1 of 4 validators, 3 are needed"]
+    reported = [effect for _ in range(120) for effect in core.tick() if isinstance(effect, Undecided)]
+    assert [undecided.reason for undecided in reported] == ["heard from 1 of 4 validators, 3 are needed"]
 
 
 def test_a_validator_alone_decides_its_own_value_and_stops() -> None:

@@ -62,7 +62,7 @@ def certificate(value: bytes, signers: int = 3) -> Certificate:
     )
 
 
-class Held:
+class RoundHarness:
     """Rounds, and the log that led to them."""
 
     def __init__(self, check: Verify | None = verify) -> None:
@@ -93,28 +93,28 @@ class Held:
         assert state is not None
         return state
 
-    def to_commitments(self) -> Held:
+    def to_commitments(self) -> RoundHarness:
         self.do(OPEN)
         for node in NAMES:
             self.do(submit(node, f"text of {node}", "shared by all"))
         return self
 
-    def to_reveals(self, speaking: int = 4) -> Held:
+    def to_reveals(self, speaking: int = 4) -> RoundHarness:
         self.to_commitments()
-        self.said = {node: scores(node, self.state, *range(100, 600, 100)) for node in NAMES}
+        self.contributions = {node: scores(node, self.state, *range(100, 600, 100)) for node in NAMES}
         for node in NAMES[:speaking]:
-            self.do(self.said[node][0])
+            self.do(self.contributions[node][0])
         return self
 
     def to_value(self) -> bytes:
         self.to_reveals()
         for node in NAMES[:3]:
-            self.do(self.said[node][1])
+            self.do(self.contributions[node][1])
         return conclude(self.state.merged, self.state.reveals, ROUND, RULES)
 
 
 def test_complete_round_decides_with_a_verifiable_proof() -> None:
-    held = Held()
+    held = RoundHarness()
     value = held.to_value()
     assert held.do(Settle("round", value, certificate(value))).phase == "decided"
     proof = held.state.proof()
@@ -126,18 +126,18 @@ def test_complete_round_decides_with_a_verifiable_proof() -> None:
 
 
 def test_identical_candidates_of_several_nodes_are_one() -> None:
-    held = Held().to_commitments()
+    held = RoundHarness().to_commitments()
     assert len(held.state.candidates) == 8
     assert len(held.state.merged) == 5
 
 
 def test_round_advances_when_all_have_contributed() -> None:
-    assert Held().to_commitments().state.phase == "commitments"
-    assert Held().to_reveals().state.phase == "reveals"
+    assert RoundHarness().to_commitments().state.phase == "commitments"
+    assert RoundHarness().to_reveals().state.phase == "reveals"
 
 
 def test_proceed_needs_a_quorum() -> None:
-    held = Held()
+    held = RoundHarness()
     held.do(OPEN)
     for node in NAMES[:2]:
         held.do(submit(node, node))
@@ -149,16 +149,16 @@ def test_proceed_needs_a_quorum() -> None:
 
 
 def test_nothing_is_revealed_before_commitments_are_closed_and_none_is_made_after() -> None:
-    held = Held().to_reveals(speaking=3)
-    assert held.rule(held.said[NAMES[0]][1]) == "phase"
+    held = RoundHarness().to_reveals(speaking=3)
+    assert held.rule(held.contributions[NAMES[0]][1]) == "phase"
     held.do(Proceed("round", "commitments"))
-    held.do(held.said[NAMES[0]][1])
-    assert held.rule(held.said[NAMES[3]][0]) == "phase", "commitments are closed once reveals start"
-    assert held.rule(held.said[NAMES[3]][1]) == "reveal"
+    held.do(held.contributions[NAMES[0]][1])
+    assert held.rule(held.contributions[NAMES[3]][0]) == "phase", "commitments are closed once reveals start"
+    assert held.rule(held.contributions[NAMES[3]][1]) == "reveal"
 
 
 def test_duplicate_is_ignored_and_conflict_is_rejected() -> None:
-    held = Held()
+    held = RoundHarness()
     held.do(OPEN)
     held.do(OPEN)
     held.do(submit("v0", "one"))
@@ -170,20 +170,20 @@ def test_duplicate_is_ignored_and_conflict_is_rejected() -> None:
 
 
 def test_impersonation_is_rejected() -> None:
-    held = Held()
+    held = RoundHarness()
     held.do(OPEN)
     assert held.rule(Submit("round", "v0", ())) == "signature"
     whole = submit("v0", "one", "two")
     assert held.rule(msgspec.structs.replace(whole, candidates=whole.candidates[:1])) == "signature"
     assert held.rule(msgspec.structs.replace(whole, node_id="v1")) == "signature"
     assert held.rule(msgspec.structs.replace(whole, node_id="stranger")) == "validator"
-    held = Held().to_commitments()
+    held = RoundHarness().to_commitments()
     (promised, _) = scores("v0", held.state, 1, 2, 3, 4, 5)
     assert held.rule(Commit("round", msgspec.structs.replace(promised.commitment, node_id="v1"))) == "signature"
 
 
 def test_a_candidate_of_another_node_is_refused_in_a_submission() -> None:
-    held = Held()
+    held = RoundHarness()
     held.do(OPEN)
     stolen = submit("v1", "one").candidates
     whole = Submit("round", "v0", stolen)
@@ -193,14 +193,14 @@ def test_a_candidate_of_another_node_is_refused_in_a_submission() -> None:
 
 
 def test_too_many_candidates_are_refused() -> None:
-    held = Held()
+    held = RoundHarness()
     held.do(OPEN)
     assert held.rule(submit("v0", *(str(number) for number in range(candidates_each(4) + 1)))) == "limit"
     assert held.rule(submit("v0", "same", "same")) == "limit"
 
 
 def test_candidate_with_an_invalid_trace_is_rejected() -> None:
-    held = Held()
+    held = RoundHarness()
     held.do(OPEN)
     bare = Candidate(b'{"q":"x"}', b"[" + b" " * MAX_TRACE_BYTES + b"]", "v0")
     one = msgspec.structs.replace(bare, signature=sign_with("v0", bare.signed_bytes(ROUND)))
@@ -211,7 +211,7 @@ def test_candidate_with_an_invalid_trace_is_rejected() -> None:
 
 
 def test_forged_or_incomplete_certificate_is_rejected() -> None:
-    held = Held()
+    held = RoundHarness()
     value = held.to_value()
     assert held.rule(Settle("round", value, certificate(value, signers=2))) == "certificate"
     assert held.rule(Settle("round", value, certificate(b"another"))) == "certificate"
@@ -219,7 +219,7 @@ def test_forged_or_incomplete_certificate_is_rejected() -> None:
 
 
 def test_invalid_value_is_rejected_even_if_certified() -> None:
-    held = Held()
+    held = RoundHarness()
     held.to_value()
     thin = conclude(held.state.merged, held.state.reveals[:2] + held.state.reveals[2:], ROUND, Rules("qa", 1))
     assert held.rule(Settle("round", thin, certificate(thin))) == "value"
@@ -227,9 +227,9 @@ def test_invalid_value_is_rejected_even_if_certified() -> None:
 
 
 def test_a_decided_round_stays_as_it_is() -> None:
-    held = Held()
+    held = RoundHarness()
     value = held.to_value()
-    held.do(held.said[NAMES[3]][1])
+    held.do(held.contributions[NAMES[3]][1])
     other = conclude(held.state.merged, held.state.reveals, ROUND, RULES)
     held.do(Settle("round", value, certificate(value)))
     held.do(Settle("round", value, certificate(value, signers=4)))
@@ -249,17 +249,17 @@ def test_a_decided_round_stays_as_it_is() -> None:
     ],
 )
 def test_invalid_round_reports_the_reason(command: Command, rule: str) -> None:
-    assert Held().rule(command) == rule
+    assert RoundHarness().rule(command) == rule
 
 
 def test_machine_without_a_verifier_rejects_rounds() -> None:
-    assert Held(None).rule(OPEN) == "verify"
+    assert RoundHarness(None).rule(OPEN) == "verify"
 
 
 def test_signatures_are_bound_to_their_kind_and_round() -> None:
     whole = submit("v0", "one")
     other = Round("mesh", f"round@{OPENED + 1}", VALIDATORS)
-    state = Held().to_commitments().state
+    state = RoundHarness().to_commitments().state
     commitment, show = scores("v0", state, 1, 2, 3, 4, 5)
     signed = [
         [one.signed_bytes(the_round) for one in (whole, whole.candidates[0], commitment.commitment, show.reveal)]
@@ -273,7 +273,7 @@ def test_signatures_are_bound_to_their_kind_and_round() -> None:
 
 
 def test_reused_round_id_starts_a_distinct_vote() -> None:
-    held = Held()
+    held = RoundHarness()
     held.do(OPEN)
     before = held.state.round
     for number in range(MAX_ROUNDS):
@@ -284,14 +284,14 @@ def test_reused_round_id_starts_a_distinct_vote() -> None:
 
 
 def test_oldest_round_is_evicted() -> None:
-    held = Held()
+    held = RoundHarness()
     for number in range(MAX_ROUNDS + 3):
         held.do(msgspec.structs.replace(OPEN, id=f"r{number}"))
     assert [state.id for state in held.rounds] == [f"r{number}" for number in range(3, MAX_ROUNDS + 3)]
 
 
 def test_tampered_proof_is_invalid() -> None:
-    held = Held()
+    held = RoundHarness()
     value = held.to_value()
     held.do(Settle("round", value, certificate(value)))
     proof = held.state.proof()
@@ -317,7 +317,7 @@ def test_tampered_proof_is_invalid() -> None:
 def test_replicas_agree_for_any_order_and_restore_point(order: list[str], said: list[int], restart: int) -> None:
     steady, restored = Machine(verify=verify), Machine(verify=verify)
     entries = [clients.encode(clients.Open())]
-    held = Held()
+    held = RoundHarness()
     commands: list[Command] = [OPEN, *(submit(node, f"text of {node}", "shared by all") for node in order)]
     for command in commands:
         held.do(command)

@@ -40,14 +40,14 @@ def apply(variables: Variables, *commands: Command, first_index: int = 1) -> lis
     """Apply commands at successive indexes and return the results, asserting that `check` predicts rejections."""
     answers = []
     for index, command in enumerate(commands, first_index):
-        foretold = variables.check(command)
-        answer, change = variables.apply(index, index * 10, command)
+        predicted = variables.check(command)
+        result, change = variables.apply(index, index * 10, command)
         if isinstance(command, Set) and command.version:
-            assert foretold is None  # the version is only checked on apply
+            assert predicted is None  # the version is only checked on apply
         else:
-            assert foretold == (answer if isinstance(answer, Refusal) else None)
+            assert predicted == (result if isinstance(result, Refusal) else None)
         assert change is None or change.version == index
-        answers.append(answer)
+        answers.append(result)
     return answers
 
 
@@ -134,9 +134,9 @@ def test_a_good_value_is_stored_in_the_variables_own_type(
     ],
 )
 def test_a_bad_declaration_is_refused(declaration: Declaration, rule: str) -> None:
-    (answer,) = apply(Variables(), Register(declaration))
-    assert isinstance(answer, Refusal)
-    assert answer.rule == rule
+    (result,) = apply(Variables(), Register(declaration))
+    assert isinstance(result, Refusal)
+    assert result.rule == rule
 
 
 def test_repeated_declaration_is_a_no_op() -> None:
@@ -155,20 +155,20 @@ def test_repeated_declaration_is_a_no_op() -> None:
 
 def test_a_different_declaration_is_refused_naming_what_differs() -> None:
     variables = Variables()
-    _, answer = apply(
+    _, result = apply(
         variables, Register(TEMPERATURE), Register(Declaration("temperature", "float", 0.7, ge=0.0, le=1.5, history=3))
     )
-    assert (answer.subject, answer.rule) == ("temperature", "conflict")
-    assert "le is 2.0, not 1.5" in answer.message
-    assert "history is 16, not 3" in answer.message
-    assert "initial" not in answer.message
-    (answer,) = apply(variables, Register(Declaration("temperature", "int", 0)), first_index=3)
-    assert "kind is 'float', not 'int'" in answer.message
+    assert (result.subject, result.rule) == ("temperature", "conflict")
+    assert "le is 2.0, not 1.5" in result.message
+    assert "history is 16, not 3" in result.message
+    assert "initial" not in result.message
+    (result,) = apply(variables, Register(Declaration("temperature", "int", 0)), first_index=3)
+    assert "kind is 'float', not 'int'" in result.message
 
 
 def test_an_unknown_variable_is_refused_by_name() -> None:
     answers = apply(Variables(), Set("nothing", 1), Compare("nothing", 1, 2))
-    assert {(answer.subject, answer.rule) for answer in answers} == {("nothing", "unknown")}
+    assert {(result.subject, result.rule) for result in answers} == {("nothing", "unknown")}
 
 
 def test_a_version_is_the_index_of_its_entry_and_history_is_bounded() -> None:
@@ -199,7 +199,7 @@ def test_compare_and_set_requires_the_expected_value() -> None:
     refused = apply(
         variables, Compare("retries", 6, 10), Compare("retries", False, 1), Set("retries", 7, version=2), first_index=6
     )
-    assert [answer.rule for answer in refused] == ["le", "type", "conflict"]
+    assert [result.rule for result in refused] == ["le", "type", "conflict"]
     assert "its version is 5, not 2" in refused[2].message
 
 
@@ -316,7 +316,7 @@ def test_columnar_sets_match_individual_sets(
         answers, changes = applied
         if isinstance(answers, WrittenAll):
             answers = list(map(Written, range(answers.first, answers.first + answers.count)))
-        assert answers == [answer for answer, _ in expected]
+        assert answers == [result for result, _ in expected]
         wanted = [change for _, change in expected if change is not None]
         assert changes == (wanted if is_watched else wanted[len(wanted) - len(changes) :])
         assert is_watched or len(changes) >= min(len(wanted), 4)

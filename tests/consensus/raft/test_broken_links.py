@@ -23,7 +23,7 @@ def follower(name: str, voters: str = "abc") -> Node:
     return one
 
 
-def ticks_until_it_stands(one: Node) -> int:
+def ticks_until_campaign(one: Node) -> int:
     for count in range(1, 200):
         one.tick()
         if one.core.role is Role.PRE_CANDIDATE:
@@ -34,13 +34,13 @@ def ticks_until_it_stands(one: Node) -> int:
 def test_follower_campaigns_once_the_lease_has_expired() -> None:
     b = follower("b")
     b.do(b.core.lost("a"))
-    assert ticks_until_it_stands(b) == PATIENT.vacancy_ticks + 1
+    assert ticks_until_campaign(b) == PATIENT.vacancy_ticks + 1
 
 
 def test_broken_link_to_another_follower_is_ignored() -> None:
     b = follower("b")
     b.do(b.core.lost("c"))
-    assert ticks_until_it_stands(b) >= PATIENT.election_timeout_ticks
+    assert ticks_until_campaign(b) >= PATIENT.election_timeout_ticks
 
 
 def test_leader_contact_restores_the_full_timeout() -> None:
@@ -48,7 +48,7 @@ def test_leader_contact_restores_the_full_timeout() -> None:
     b.do(b.core.lost("a"))
     b.tick(5)
     b.step("a", Append(9, 1, 1, 1, 2, []))
-    assert ticks_until_it_stands(b) >= PATIENT.election_timeout_ticks
+    assert ticks_until_campaign(b) >= PATIENT.election_timeout_ticks
 
 
 @pytest.mark.parametrize(("waited", "granted"), [(11, False), (12, True)])
@@ -72,7 +72,7 @@ def test_connected_follower_rejects_candidates() -> None:
 def test_early_rejections_do_not_end_the_campaign() -> None:
     b = follower("b", "abcde")
     b.do(b.core.lost("a"))
-    ticks_until_it_stands(b)
+    ticks_until_campaign(b)
     for other in "cde":
         b.step(other, PreVoteReply(9, False))
     assert b.core.role is Role.PRE_CANDIDATE
@@ -86,5 +86,5 @@ def test_four_survivors_of_five_stagger_their_campaigns() -> None:
     for name in "bcde":
         one = follower(name, "abcde")
         one.do(one.core.lost("a"))
-        stood.append(ticks_until_it_stands(one))
+        stood.append(ticks_until_campaign(one))
     assert stood == [19, 17, 15, 13]

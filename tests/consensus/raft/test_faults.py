@@ -18,7 +18,7 @@ from consensus.raft.messages import (
     Vote,
     VoteReply,
 )
-from consensus.raft.roles import silence
+from consensus.raft.roles import failure_timeout_ticks
 from tests.consensus.raft.cluster import SETTINGS, Cluster, T, node
 
 
@@ -427,20 +427,20 @@ def test_increasingly_stalled_nodes_keep_their_leader() -> None:
             each.do(each.core.tick(1 + turn * 3 * T // 200))  # heartbeats come later than a timeout, but they come
             cluster.settle()
         assert cluster.leaders() == ["a"]
-    assert all(silence(each.core.state) > 3 * T for each in nodes)
+    assert all(failure_timeout_ticks(each.core.state) > 3 * T for each in nodes)
     cluster.tick(40 * T)
-    assert [silence(each.core.state) for each in nodes] == [T, T, T]
+    assert [failure_timeout_ticks(each.core.state) for each in nodes] == [T, T, T]
 
 
 def test_slow_heartbeat_replies_extend_the_leader_timeout() -> None:
     cluster = Cluster("abc")
     a = cluster.elect("a")
-    assert silence(a.core.state) == T
+    assert failure_timeout_ticks(a.core.state) == T
     beat = a.core.tick(SETTINGS.heartbeat_ticks)
     a.core.tick(SETTINGS.heartbeat_ticks + 3)
     a.do(beat)
     cluster.settle()
-    assert silence(a.core.state) == T + 2 * 3
+    assert failure_timeout_ticks(a.core.state) == T + 2 * 3
     cluster.isolate("a")
     a.do(a.core.tick(1))
     for _ in range(T + 3):
@@ -454,9 +454,9 @@ def test_slow_heartbeat_replies_extend_the_leader_timeout() -> None:
 def test_timeout_recovers_after_a_single_stall() -> None:
     a = node("abc")
     a.do(a.core.tick(600))
-    assert silence(a.core.state) <= 2 * T
+    assert failure_timeout_ticks(a.core.state) <= 2 * T
     a.tick(3 * T)
-    assert silence(a.core.state) <= T + 2
+    assert failure_timeout_ticks(a.core.state) <= T + 2
 
 
 def test_stalled_leader_probes_before_stepping_down() -> None:

@@ -94,7 +94,7 @@ def test_leader_detects_lost_acknowledged_entries() -> None:
     assert any("Forgotten" in line for line in cluster.log)
     assert c.core.state.life
     assert lost_logs(cluster["a"]) == ["c"]
-    assert cluster["a"].core.configuration.life_of["c"] == c.core.state.life
+    assert cluster["a"].core.configuration.epoch_of["c"] == c.core.state.life
     assert c.applied == cluster["a"].applied
 
 

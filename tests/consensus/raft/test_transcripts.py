@@ -7,7 +7,7 @@ from __future__ import annotations
 from tests.consensus.raft.cluster import Cluster
 
 
-def said(cluster: Cluster) -> list[str]:
+def take_transcript(cluster: Cluster) -> list[str]:
     """Return the transcript since the last call."""
     lines, cluster.log = cluster.log, []
     return lines
@@ -20,7 +20,7 @@ def lines(text: str) -> list[str]:
 def test_an_election_and_the_first_entry() -> None:
     cluster = Cluster("abc")
     cluster.elect("a")
-    assert said(cluster) == lines("""
+    assert take_transcript(cluster) == lines("""
         a->b PreVote(term=2, last_index=1, last_term=1)
         a->c PreVote(term=2, last_index=1, last_term=1)
         b->a PreVoteReply(term=2, granted=True)
@@ -41,10 +41,10 @@ def test_an_election_and_the_first_entry() -> None:
 def test_write_and_commit_announcement() -> None:
     cluster = Cluster("abc")
     cluster.elect("a").tick()
-    said(cluster)
+    take_transcript(cluster)
     cluster.propose("a", b"x", b"y")
     cluster.settle()
-    assert said(cluster) == lines("""
+    assert take_transcript(cluster) == lines("""
         a->b Append(term=2, prev_index=2, prev_term=2, commit_index=2, round=0, entries=[Entry(term=2, data=b'x', kind=0), Entry(term=2, data=b'y', kind=0)])
         a->c Append(term=2, prev_index=2, prev_term=2, commit_index=2, round=0, entries=[Entry(term=2, data=b'x', kind=0), Entry(term=2, data=b'y', kind=0)])
         b->a AppendReply(term=2, match_index=4, round=0)
@@ -62,7 +62,7 @@ def test_commit_index_is_piggybacked_or_delayed_under_load() -> None:
     cluster.settle()
     cluster.propose("a", b"y")
     cluster.settle()
-    said(cluster)
+    take_transcript(cluster)
     cluster.propose("a", b"z")
     cluster.settle()
     a.do(a.core.announce(4, "c"))
@@ -72,7 +72,7 @@ def test_commit_index_is_piggybacked_or_delayed_under_load() -> None:
     a.do(a.core.announce(5))
     a.do(a.core.announce(5))
     cluster.settle()
-    assert said(cluster) == lines("""
+    assert take_transcript(cluster) == lines("""
         a->b Append(term=2, prev_index=4, prev_term=2, commit_index=4, round=0, entries=[Entry(term=2, data=b'z', kind=0)])
         a->c Append(term=2, prev_index=4, prev_term=2, commit_index=4, round=0, entries=[Entry(term=2, data=b'z', kind=0)])
         b->a AppendReply(term=2, match_index=5, round=0)
@@ -91,13 +91,13 @@ def test_a_leader_that_was_cut_off_comes_back() -> None:
     cluster.elect("b").tick()
     cluster.propose("b", b"kept")
     cluster.settle()
-    said(cluster)
+    take_transcript(cluster)
     cluster.heal()
     a.tick(2)
     cluster.settle()
     cluster["b"].tick(2)
     cluster.settle()
-    assert said(cluster) == lines("""
+    assert take_transcript(cluster) == lines("""
         a->b Append(term=2, prev_index=3, prev_term=2, commit_index=2, round=1, entries=[])
         a->c Append(term=2, prev_index=3, prev_term=2, commit_index=2, round=1, entries=[])
         b->a AppendReject(term=3, prev_index=3, hint_index=0, hint_term=0, round=0)
@@ -114,11 +114,11 @@ def test_a_leader_that_was_cut_off_comes_back() -> None:
 def test_a_read_on_a_follower() -> None:
     cluster = Cluster("abc")
     cluster.elect("a")
-    said(cluster)
+    take_transcript(cluster)
     cluster["b"].core.state.read_number = 7
     cluster["b"].do(cluster["b"].core.read(["r"]))
     cluster.settle()
-    assert said(cluster) == lines("""
+    assert take_transcript(cluster) == lines("""
         b->a ReadIndex(term=2, id=8)
         a->b Append(term=2, prev_index=2, prev_term=2, commit_index=2, round=1, entries=[])
         a->c Append(term=2, prev_index=2, prev_term=2, commit_index=2, round=1, entries=[])

@@ -50,7 +50,7 @@ async def test_a_name_conflict_with_a_manual_node_is_reported(
     assert up.error.startswith(f"the name node-1 is in use: a node started by hand (pid {os.getpid()}) has it")
 
 
-def says(folder: Path, line: str) -> str:
+def fake_docker_path(folder: Path, line: str) -> str:
     """Return a PATH with a fake docker command that fails with this message."""
     command = folder / "bin" / "docker"
     command.parent.mkdir()
@@ -63,7 +63,7 @@ def says(folder: Path, line: str) -> str:
 async def test_without_an_engine_the_error_says_how_to_start_one(
     meshnode: CommandLine, tmp_path: Path, arguments: tuple[str, ...]
 ) -> None:
-    path = says(tmp_path, "Cannot connect to the Docker daemon at unix:///var/run/docker.sock.")
+    path = fake_docker_path(tmp_path, "Cannot connect to the Docker daemon at unix:///var/run/docker.sock.")
     outcome = await meshnode.run("cluster", *arguments, "--docker", PATH=path)
     assert (outcome.code, outcome.out) == (1, "")
     assert outcome.error == (

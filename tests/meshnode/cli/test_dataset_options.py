@@ -11,7 +11,7 @@ import pytest
 from meshnode.cli.dataset_options import look_at
 from meshnode.cli.file_options import FILE, read_object
 from meshnode.cli.output_files import check_outputs, write_result
-from meshnode.cli.temporary_node import own_config
+from meshnode.cli.temporary_node import temporary_node_config
 from meshnode.errors import ConfigError, InvalidInput, MeshError
 from tests.meshnode.cli.command import CommandLine
 from tests.meshnode.server.standin import StandIn
@@ -70,13 +70,13 @@ def test_a_state_is_read_as_notepad_saves_it(tmp_path: Path, monkeypatch: pytest
     for encoding in ("utf-8-sig", "utf-16"):
         (tmp_path / "state.json").write_text('{"instructions": "kürzer"}\r\n', encoding=encoding)
         assert read_object(FILE.convert("~/state.json", None, None), "", ConfigError) == {"instructions": "kürzer"}
-    for wrong, told in (
+    for wrong, expected in (
         ('{"a": NaN}', "NaN is not valid JSON"),
         ('{"a": 1, "a": 2}', "'a' appears twice"),
         ("{", "must hold one"),
     ):
         (tmp_path / "state.json").write_text(wrong)
-        with pytest.raises(InvalidInput, match=told):
+        with pytest.raises(InvalidInput, match=expected):
             read_object(tmp_path / "state.json", "--state", InvalidInput)
     (tmp_path / "state.json").write_text("[1]")
     with pytest.raises(InvalidInput, match=r"--state .* does not hold a JSON object"):
@@ -93,11 +93,11 @@ async def test_a_client_uses_the_key_of_a_local_member(
     monkeypatch.setattr(
         "meshnode.cli.temporary_node.get", lambda node, path: {"values": values} if path == "/config" else []
     )
-    joined = await asyncio.to_thread(own_config, None, (seed,), None)
+    joined = await asyncio.to_thread(temporary_node_config, None, (seed,), None)
     assert (joined.key_file, joined.bind, joined.role) == (tmp_path / "mesh.key", "0.0.0.0", "client")
-    own = await asyncio.to_thread(own_config, None, (seed,), tmp_path / "own.key")
+    own = await asyncio.to_thread(temporary_node_config, None, (seed,), tmp_path / "own.key")
     assert own.key_file == tmp_path / "own.key"
-    alone = await asyncio.to_thread(own_config, None, (), None)
+    alone = await asyncio.to_thread(temporary_node_config, None, (), None)
     assert (alone.key_file, alone.role) == (None, "node")
 
 
@@ -121,7 +121,7 @@ async def test_a_type_mismatch_suggests_a_column_mapping(meshnode: CommandLine, 
         "    return example['spam'] == prediction['spam']\n"
     )
     (tmp_path / "data.csv").write_text("text,spam\na,True\n")
-    asked = ("eval", "spam", "data.csv", "--metric", "same", "--app", "own:app")
-    assert "convert the column: --map spam:bool=spam" in (await meshnode.run(*asked)).err
-    mended = await meshnode.run(*asked, "--map", "spam:bool=spam")
-    assert "score     100.00" in mended.out
+    arguments = ("eval", "spam", "data.csv", "--metric", "same", "--app", "own:app")
+    assert "convert the column: --map spam:bool=spam" in (await meshnode.run(*arguments)).err
+    fixed = await meshnode.run(*arguments, "--map", "spam:bool=spam")
+    assert "score     100.00" in fixed.out

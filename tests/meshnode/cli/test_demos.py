@@ -27,9 +27,9 @@ def test_zero_scores_report_the_likely_cause(tmp_path, monkeypatch, column, told
     file = tmp_path / "dev.jsonl"
     file.write_text(json.dumps({"question": "abc", column: "ABC"}) + "\n")
     monkeypatch.setattr("meshnode.cli.demos.post_for_lines", lambda *_, **__: [{"result": ALONE}])
-    said = CliRunner().invoke(select, ["qa", str(file)]).output
-    assert told in said
-    assert not_told not in said
+    output = CliRunner().invoke(select, ["qa", str(file)]).output
+    assert told in output
+    assert not_told not in output
 
 
 def test_a_selection_without_proof_explains_the_missing_file(tmp_path, monkeypatch):

@@ -15,7 +15,7 @@ import pytest
 from meshnode import Config, Node
 from meshnode.cli import doctor
 from meshnode.cluster.membership.messages import Alive, JoinAnswer, JoinRequest, Record, decode_datagram, encode
-from meshnode.cluster.membership.udp_transport import Plain
+from meshnode.cluster.membership.udp_transport import PlainEnvelope
 from meshnode.core.host import node_registry
 from meshnode.core.host.node_registry import LocalNode
 from tests.meshnode.cli.command import CommandLine
@@ -118,9 +118,9 @@ async def test_a_stopped_node_is_one_table_row_but_all_checks_in_json(
     problems = {name: one["found"] for name, one in checks.items() if not one["ok"]}
     assert (code, problems) == (1, dict.fromkeys({f"gossip, UDP {port}", *channels}, "connection refused"))
     assert checks[f"gossip, UDP {port}"]["advice"] == "start the node, or correct the address"
-    told = (await meshnode.run("doctor", f"127.0.0.1:{port}")).out
-    assert told.count("PROBLEM") == 1
-    assert "no node listens" in told
+    output = (await meshnode.run("doctor", f"127.0.0.1:{port}")).out
+    assert output.count("PROBLEM") == 1
+    assert "no node listens" in output
 
 
 async def test_component_findings_in_json_start_with_the_status(meshnode: CommandLine) -> None:
@@ -166,12 +166,12 @@ class LateClock(asyncio.DatagramProtocol):
         self.address = "{}:{}".format(*transport.get_extra_info("sockname"))
 
     def datagram_received(self, data: bytes, addr: tuple[Any, ...]) -> None:
-        request = decode_datagram(Plain().open(data, None)[0])
+        request = decode_datagram(PlainEnvelope().open(data, None)[0])
         assert isinstance(request, JoinRequest)
         record = Record(node_id="a" * 32, name="late", incarnation=1, address=self.address, started=1)
         clock_ms = int((time.time() - 120) * 1000)
         answer = JoinAnswer(request.nonce, "m", encode(Alive(record)), None, clock_ms)
-        self.transport.sendto(Plain().seal(encode(answer), None), addr)
+        self.transport.sendto(PlainEnvelope().seal(encode(answer), None), addr)
 
 
 async def test_clock_skew_is_reported(meshnode: CommandLine) -> None:
@@ -190,6 +190,6 @@ def test_each_node_of_this_machine_is_examined(monkeypatch: pytest.MonkeyPatch) 
     base = free_base()
     nodes = [LocalNode(f"127.0.0.1:{base + number}", name=name) for number, name in enumerate("ab")]
     monkeypatch.setattr(node_registry, "running", lambda: nodes)
-    assert [(one.check, one.ok) for one in doctor._local(None, None)] == [("a", False), ("b", False)]
+    assert [(one.check, one.ok) for one in doctor._check_local_nodes(None, None)] == [("a", False), ("b", False)]
     monkeypatch.setattr(node_registry, "running", list)
-    assert [(one.check, one.ok) for one in doctor._local(None, None)] == [("local node", True)]
+    assert [(one.check, one.ok) for one in doctor._check_local_nodes(None, None)] == [("local node", True)]

@@ -33,9 +33,9 @@ async def problems(meshnode: CommandLine, *arguments: str) -> dict[str, str]:
 
 async def test_a_key_unknown_to_a_local_node_is_reported(meshnode: CommandLine, files: tuple[Path, Path]) -> None:
     own, other = files
-    told = (await problems(meshnode, "--mesh-key", str(other)))["keyed: mesh key"]
-    assert all(load_keys(path).keys[0].key_id in told for path in files)
-    assert f"pass its own file, {own}" in told
+    message = (await problems(meshnode, "--mesh-key", str(other)))["keyed: mesh key"]
+    assert all(load_keys(path).keys[0].key_id in message for path in files)
+    assert f"pass its own file, {own}" in message
 
 
 async def test_a_changed_key_file_suggests_a_reload(meshnode: CommandLine, files: tuple[Path, Path]) -> None:

@@ -29,7 +29,7 @@ def test_unresponsive_nodes_are_probed_concurrently_and_reported_once(monkeypatc
 
     monkeypatch.setattr(node_registry, "running", lambda: nodes)
     monkeypatch.setattr(doctor, "get", get)
-    found = list(doctor._local(None, None))
+    found = list(doctor._check_local_nodes(None, None))
     assert [(one.check, one.ok) for one in found] == [("a", False), ("b", False), ("c", False)]
     assert "kill -CONT 2" in found[1].advice
 
@@ -76,6 +76,6 @@ async def test_doctor_health_and_advice_name_the_missing_voters(meshnode: Comman
     (row,) = [line for line in (await meshnode.run("doctor")).out.splitlines() if "consensus" in line]
     assert TROUBLE in row
     assert TROUBLE in (await meshnode.run("health")).out
-    told = await meshnode.run("advice")
-    assert TROUBLE in told.err
-    assert "no changes are needed" not in told.err
+    outcome = await meshnode.run("advice")
+    assert TROUBLE in outcome.err
+    assert "no changes are needed" not in outcome.err

@@ -7,7 +7,7 @@ import xml.etree.ElementTree as ET
 
 import pytest
 
-from meshnode.cli.eval_rows import Rows
+from meshnode.cli.eval_rows import EvalRowWriter
 from meshnode.errors import InvalidInput
 from tests.commands import COMMANDS, ROOT
 
@@ -20,7 +20,7 @@ def row(index, score=1.0, error=None):
 
 
 def test_rows_are_written_and_the_worst_are_tracked(tmp_path):
-    with Rows(DATA, out=tmp_path / "rows.csv", junit=tmp_path / "report.xml") as rows:
+    with EvalRowWriter(DATA, out=tmp_path / "rows.csv", junit=tmp_path / "report.xml") as rows:
         for index, score in enumerate((1.0, 0.0, 0.0, 0.5, 0.9)):
             rows.take(row(index, score, "half \ud83d, and \x00 <b>" if index == 2 else None))
         assert [(one.index, one.example) for one in rows.worst()] == [(2, DATA[2]), (1, DATA[1]), (3, DATA[3])]
@@ -41,7 +41,7 @@ def test_rows_are_written_and_the_worst_are_tracked(tmp_path):
 
 
 def test_an_unknown_output_extension_is_rejected_early(tmp_path):
-    with pytest.raises(InvalidInput, match="end its name in"), Rows(None, out=tmp_path / "rows.xls"):
+    with pytest.raises(InvalidInput, match="end its name in"), EvalRowWriter(None, out=tmp_path / "rows.xls"):
         pass
 
 
@@ -68,8 +68,8 @@ def test_low_score_and_total_failure_have_distinct_exit_codes(tmp_path):
     failed = run("picky", bad, "--no-keep", "--budget", "1")
     assert (failed.returncode, "had no effect" in failed.stderr) == (1, False)
     repeated = run("reverse", data, "--repeat", "2", "--json")
-    told = json.loads(repeated.stdout)
-    assert (told["score"], told["spread"], len(told["runs"])) == (50.0, 0.0, 2)
+    result = json.loads(repeated.stdout)
+    assert (result["score"], result["spread"], len(result["runs"])) == (50.0, 0.0, 2)
 
 
 @pytest.mark.parametrize("other", [("--out", "rows.csv"), ("--junit", "report.xml"), ("--resume", "last")])

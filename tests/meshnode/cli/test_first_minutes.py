@@ -11,7 +11,7 @@ import pytest
 
 from meshnode import Config, Node
 from meshnode.cli.commands import cli
-from meshnode.cli.startup_hints import doubts
+from meshnode.cli.startup_hints import startup_warnings
 from meshnode.core.host.node_registry import LocalNode, registered
 from meshnode.mesh import Member, MemberState
 from tests.meshnode.cli.command import CommandLine
@@ -90,19 +90,21 @@ def member(name: str, node_id: str, address: str, state: MemberState = "alive") 
 
 def test_a_forgotten_seed_warns() -> None:
     me, beside = member("b", "b", "127.0.0.1:2"), LocalNode("127.0.0.1:9", name="a", node_id="a", gossip="127.0.0.1:1")
-    (told,) = doubts(me, "mine", [me], [beside])
-    assert "a mesh of its own; to join the local node a" in told
-    assert "--seed 127.0.0.1:1" in told
-    assert not list(doubts(me, "mine", [me, member("c", "c", "127.0.0.1:3")], [beside])), (
+    (message,) = startup_warnings(me, "mine", [me], [beside])
+    assert "a mesh of its own; to join the local node a" in message
+    assert "--seed 127.0.0.1:1" in message
+    assert not list(startup_warnings(me, "mine", [me, member("c", "c", "127.0.0.1:3")], [beside])), (
         "it has joined another on purpose"
     )
-    assert not list(doubts(me, "mine", [me], []))
+    assert not list(startup_warnings(me, "mine", [me], []))
 
 
 def test_a_duplicate_name_warns_unless_that_node_was_just_killed() -> None:
     me, twin = member("x", "1", "10.0.0.1:1"), member("x", "2", "10.0.0.2:1")
-    assert [told for told in doubts(me, "m", [me, twin], []) if "called x, too, at 10.0.0.2:1" in told]
-    assert not list(doubts(me, "m", [me, member("x", "3", "10.0.0.1:7")], []))
+    assert [
+        message for message in startup_warnings(me, "m", [me, twin], []) if "called x, too, at 10.0.0.2:1" in message
+    ]
+    assert not list(startup_warnings(me, "m", [me, member("x", "3", "10.0.0.1:7")], []))
 
 
 async def test_doctor_reports_duplicate_names_and_ignores_dead_clients(meshnode: CommandLine, node: StandIn) -> None:
@@ -129,8 +131,8 @@ async def test_a_slow_join_reports_progress(meshnode: CommandLine, tmp_path: Pat
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as mute:
         mute.bind(("127.0.0.1", 0))
         seed = f"127.0.0.1:{mute.getsockname()[1]}"
-        asked = ("eval", "qa", "dev.jsonl", "--metric", "exact", "--seed", seed)
-        done = await meshnode.run(*asked, MESHNODE_JOIN_TIMEOUT_S="3")
-    told, error = done.err.splitlines()
-    assert told == f"{seed} has not accepted the join yet; trying for 1 s more"
+        arguments = ("eval", "qa", "dev.jsonl", "--metric", "exact", "--seed", seed)
+        done = await meshnode.run(*arguments, MESHNODE_JOIN_TIMEOUT_S="3")
+    message, error = done.err.splitlines()
+    assert message == f"{seed} has not accepted the join yet; trying for 1 s more"
     assert error.startswith("error: cannot join through any seed")

@@ -23,9 +23,9 @@ async def loaded_by(meshnode: CommandLine, *arguments: str) -> set[str]:
         stdout=asyncio.subprocess.DEVNULL,
         stderr=asyncio.subprocess.PIPE,
     )
-    _, told = await process.communicate()
-    assert process.returncode == 0, told.decode()
-    return {line.rpartition("|")[2].strip() for line in told.decode().splitlines() if line.startswith("import time:")}
+    _, stderr = await process.communicate()
+    assert process.returncode == 0, stderr.decode()
+    return {line.rpartition("|")[2].strip() for line in stderr.decode().splitlines() if line.startswith("import time:")}
 
 
 async def test_importing_meshnode_loads_only_the_public_api(meshnode: CommandLine) -> None:

@@ -10,7 +10,7 @@ from click.testing import CliRunner
 
 from meshnode.cli import http_client
 from meshnode.cli.gossip import query
-from meshnode.cli.output import say_that_it_waits
+from meshnode.cli.output import print_waiting
 from meshnode.cli.vars import variables
 
 
@@ -27,7 +27,7 @@ def test_a_command_that_waits_says_so_in_a_terminal(monkeypatch, is_terminal, to
     out = io.StringIO()
     out.isatty = lambda: is_terminal
     monkeypatch.setattr(sys, "stderr", out)
-    say_that_it_waits("changes")
+    print_waiting("changes")
     assert out.getvalue() == told
 
 

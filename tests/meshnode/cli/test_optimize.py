@@ -69,9 +69,9 @@ async def test_it_optimises_in_this_process_and_the_run_can_be_shown(meshnode: C
     assert run["settings"]["variables"] == {"warmth": {"low": 0, "high": 3}}
     assert run["summary"]["score"] > 50.0
     assert run["run_id"] in (await meshnode.run("runs", "list", "--runs", store)).out
-    told = (await meshnode.run("runs", "show", run["run_id"], "--runs", store, "--json")).json
-    assert [trial["number"] for trial in told["trials"]] == list(range(10))
-    assert max(trial["score"] for trial in told["trials"]) == run["summary"]["score"]
+    details = (await meshnode.run("runs", "show", run["run_id"], "--runs", store, "--json")).json
+    assert [trial["number"] for trial in details["trials"]] == list(range(10))
+    assert max(trial["score"] for trial in details["trials"]) == run["summary"]["score"]
     shown = (await meshnode.run("runs", "show", run["run_id"], "--runs", store)).out
     assert "score of each trial, and the best so far" in shown
 

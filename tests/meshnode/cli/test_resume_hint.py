@@ -6,31 +6,31 @@ import sys
 
 import pytest
 
-from meshnode.cli.resume_hint import resuming, telling_how_to_resume
+from meshnode.cli.resume_hint import resume_command, with_resume_hint
 from meshnode.errors import BudgetUsedUp, Unreachable
 
 
 def test_the_resume_command_keeps_the_original_arguments() -> None:
-    assert resuming(["eval", "qa", "my data.jsonl", "--keep"], "r2") == (
+    assert resume_command(["eval", "qa", "my data.jsonl", "--keep"], "r2") == (
         "meshnode eval qa 'my data.jsonl' --keep --resume r2"
     )
-    assert resuming(["eval", "qa", "--resume", "r1", "d"], "r1") == "meshnode eval qa d --resume r1"
-    assert resuming(["eval", "qa", "--resume=r1", "d"], "r1") == "meshnode eval qa d --resume r1"
+    assert resume_command(["eval", "qa", "--resume", "r1", "d"], "r1") == "meshnode eval qa d --resume r1"
+    assert resume_command(["eval", "qa", "--resume=r1", "d"], "r1") == "meshnode eval qa d --resume r1"
 
 
 def test_the_hint_follows_ctrl_c_or_a_lost_node(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(sys, "argv", ["meshnode", "eval", "qa", "d"])
-    with pytest.raises(KeyboardInterrupt), telling_how_to_resume(lambda: "r7"):
+    with pytest.raises(KeyboardInterrupt), with_resume_hint(lambda: "r7"):
         raise KeyboardInterrupt
     assert "resume with: meshnode eval qa d --resume r7" in capsys.readouterr().err
     with (
         pytest.raises(Unreachable, match=r"it hung up; resume with: .* --resume r7"),
-        telling_how_to_resume(lambda: "r7"),
+        with_resume_hint(lambda: "r7"),
     ):
         raise Unreachable("it hung up")
-    with pytest.raises(KeyboardInterrupt), telling_how_to_resume(lambda: None):
+    with pytest.raises(KeyboardInterrupt), with_resume_hint(lambda: None):
         raise KeyboardInterrupt
     assert capsys.readouterr().err == ""
 
@@ -42,6 +42,6 @@ def test_an_exhausted_run_budget_suggests_a_larger_one(monkeypatch: pytest.Monke
         ("run r7", "meshnode eval qa d --keep --resume r7 --budget MORE"),
         ("gpt", f"meshnode eval qa d {' '.join(given)} --keep --resume r7"),
     ):
-        with pytest.raises(BudgetUsedUp) as raised, telling_how_to_resume(lambda: "r7"):
+        with pytest.raises(BudgetUsedUp) as raised, with_resume_hint(lambda: "r7"):
             raise BudgetUsedUp(f"the budget of {account} is used up (0.10 USD)")
         assert str(raised.value).endswith(f"resume with: {line}")

@@ -15,8 +15,10 @@ RUN = Run(
 
 def test_run_status_and_program_state_have_separate_labels(capsys):
     _print(RUN, [], [], [], "")
-    told = dict(line.split(maxsplit=1) for line in capsys.readouterr().out.replace("state given", "given").splitlines())
-    assert (told["state"], told["given"]) == ("done", "4f45")
+    fields = dict(
+        line.split(maxsplit=1) for line in capsys.readouterr().out.replace("state given", "given").splitlines()
+    )
+    assert (fields["state"], fields["given"]) == ("done", "4f45")
 
 
 def test_a_curve_is_drawn_for_a_score_that_changed(capsys):

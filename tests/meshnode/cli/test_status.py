@@ -26,8 +26,8 @@ def test_departed_clients_are_omitted_and_load_is_capped(monkeypatch):
     clients = [member("script", "client", "left"), member("notebook", "client", "dead")]
     nodes = [member("a", "node", "alive", 9), member("b", "node", "dead", 3)]
     monkeypatch.setattr(status, "_get", lambda _node, _path: [*nodes, *clients])
-    told = CliRunner().invoke(status.members, []).output
-    assert "omitted 2 departed clients" in told
-    assert not {"script", "notebook"} & set(told.split())
-    loads = {line.split()[0]: line.split()[4] for line in told.splitlines() if "127.0.0.1" in line}
+    output = CliRunner().invoke(status.members, []).output
+    assert "omitted 2 departed clients" in output
+    assert not {"script", "notebook"} & set(output.split())
+    loads = {line.split()[0]: line.split()[4] for line in output.splitlines() if "127.0.0.1" in line}
     assert loads == {"a": "8/8", "b": "-"}

@@ -7,12 +7,12 @@ from typing import Any
 
 from rich.console import Console
 
-from meshnode.cli.top import View
+from meshnode.cli.top import TopView
 
 
 def drawn(members: list[dict[str, Any]], variables: list[dict[str, Any]]) -> list[str]:
-    view = View()
-    view.take({"hello": {"name": "alpha"}, "members": members, "variables": variables, "changes": []})
+    view = TopView()
+    view.update({"hello": {"name": "alpha"}, "members": members, "variables": variables, "changes": []})
     out = io.StringIO()
     Console(file=out, width=100).print(view.render())
     return out.getvalue().splitlines()

@@ -42,16 +42,16 @@ async def test_all_kinds_of_variables_go_to_redis_and_back(
         await session.variables.register("attempt", int, 1)
         copied = await meshnode.run("vars", "copy", "--to", str(tmp_path / "url"), "--json")
     assert copied.code == 0, copied.err
-    told = {one["name"]: (one["value"], one["result"]) for one in copied.json}
-    assert told.pop("attempt") == (1, "left")
-    assert told == {one["name"]: (one["value"], "copied") for one in declared}
+    results = {one["name"]: (one["value"], one["result"]) for one in copied.json}
+    assert results.pop("attempt") == (1, "left")
+    assert results == {one["name"]: (one["value"], "copied") for one in declared}
 
     def as_declared(described: list[dict[str, object]]) -> list[dict[str, object]]:
         return [{**one, "version": 0} for one in described]
 
-    async with variables_at(url) as kept:
-        assert as_declared(kept.describe()) == as_declared(declared)
-        await kept.set("tries", 9)
+    async with variables_at(url) as stored:
+        assert as_declared(stored.describe()) == as_declared(declared)
+        await stored.set("tries", 9)
     back = await meshnode.run("vars", "copy", "--from", url)
     assert back.code == 0, back.err
     assert "it was 3" in back.out
@@ -64,10 +64,10 @@ async def test_rejected_variables_are_reported_and_the_rest_copied(
     url = f"{redis_server.url}?prefix={secrets.token_hex(4)}"
     await mesh.variables.register("a", int, 1)
     await mesh.variables.register("b", int, 2)
-    async with variables_at(url) as kept:
-        await kept.register("a", float, 0.5)
+    async with variables_at(url) as stored:
+        await stored.register("a", float, 0.5)
         copied = await meshnode.run("vars", "copy", "--to", url, "--json")
-        assert await kept.get("b", consistency="linearizable") == 2
+        assert await stored.get("b", consistency="linearizable") == 2
     assert (copied.code, [one["result"] for one in copied.json]) == (1, ["refused", "copied"])
     assert "declared otherwise" in copied.json[0]["why"]
 

@@ -14,9 +14,9 @@ import structlog
 
 from meshnode import App, Config, Node
 from meshnode.core import logs
-from meshnode.core.logs import configure_logs, log_as_a_library, logging_of
+from meshnode.core.logs import configure_logs, log_as_a_library, log_context
 from meshnode.core.text.redaction import HIDDEN
-from meshnode.core.tracing import Spans
+from meshnode.core.tracing import SpanRecorder
 
 
 class Terminal(io.StringIO):
@@ -73,10 +73,10 @@ def test_default_structlog_output_of_the_program_is_unchanged(
     log_as_a_library()
     structlog.get_logger().info("mine", rows=3)
     structlog.get_logger("meshnode.start").warning("ours", seed="host-a:7700")
-    told = capsys.readouterr().out
-    assert "mine" in told
-    assert "rows" in told
-    assert "ours" not in told
+    output = capsys.readouterr().out
+    assert "mine" in output
+    assert "rows" in output
+    assert "ours" not in output
     assert "event='ours' seed='host-a:7700'" in caplog.text
     structlog.configure(processors=[structlog.processors.JSONRenderer()])
     structlog.get_logger().info("mine", rows=3)
@@ -174,8 +174,11 @@ async def test_records_include_node_term_channel_and_trace(monkeypatch: pytest.M
 
 def test_explicit_fields_override_context_fields() -> None:
     out, log = logged()
-    spans = Spans("host-a")
-    with logging_of(lambda operation: {"node": "host-a", "term": 3, "operation": operation}), spans.span("evaluate qa"):
+    spans = SpanRecorder("host-a")
+    with (
+        log_context(lambda operation: {"node": "host-a", "term": 3, "operation": operation}),
+        spans.span("evaluate qa"),
+    ):
         log.info("configuration", term=7)
     event, span = one(out), spans.ring[0]
     assert (event["node"], event["term"], event["operation"]) == ("host-a", 7, "evaluate qa")

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from meshnode import ConfigError
-from meshnode.core.node_identity import keep_mesh_id, load_identity, load_mesh_id, make_identity, node_id_of, verify
+from meshnode.core.node_identity import load_identity, load_mesh_id, make_identity, node_id_of, save_mesh_id, verify
 
 
 def test_the_node_id_is_the_hash_of_its_key() -> None:
@@ -49,7 +49,7 @@ def test_a_data_directory_that_is_a_file_is_refused(tmp_path: Path) -> None:
 
 def test_the_mesh_id_is_kept(tmp_path: Path) -> None:
     assert load_mesh_id(tmp_path) is None
-    keep_mesh_id(tmp_path, "abc")
+    save_mesh_id(tmp_path, "abc")
     assert load_mesh_id(tmp_path) == "abc"
 
 

@@ -252,11 +252,11 @@ PLAIN = [
 
 @pytest.mark.parametrize("value", PLAIN)
 def test_native_values_take_the_fast_path_with_the_same_encoding(value: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    by_the_long_way = serialization._pack(value, 0)
+    slow_path = serialization._pack(value, 0)
     monkeypatch.delattr(serialization, "_pack")
     monkeypatch.delattr(serialization, "_unpack")
-    assert pack(value) == by_the_long_way
-    assert unpack(by_the_long_way) == value
+    assert pack(value) == slow_path
+    assert unpack(slow_path) == value
 
 
 def test_large_packer_buffers_are_released(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,7 +10,7 @@ from meshnode.pipelines import Pipeline
 from tests.meshnode.nodes import Nodes
 
 
-def telling() -> meshnode.App:
+def session_echo_app() -> meshnode.App:
     app = meshnode.App()
 
     @app.program("tell")
@@ -21,7 +21,7 @@ def telling() -> meshnode.App:
 
 
 async def test_a_run_belongs_to_the_enclosing_session(nodes: Nodes) -> None:
-    await nodes.start("n1", app=telling(), workers=1)
+    await nodes.start("n1", app=session_echo_app(), workers=1)
     node = await nodes.start("n2", role="client")
 
     async def told() -> list[dict[str, Any]]:
@@ -46,7 +46,7 @@ async def test_a_run_belongs_to_the_enclosing_session(nodes: Nodes) -> None:
 
 
 async def test_tool_recursion_is_bounded(nodes: Nodes) -> None:
-    app, asked, loop = meshnode.App(), [], asyncio.get_running_loop()
+    app, calls, loop = meshnode.App(), [], asyncio.get_running_loop()
 
     @app.program("ask")
     def ask() -> Any:
@@ -54,7 +54,7 @@ async def test_tool_recursion_is_bounded(nodes: Nodes) -> None:
 
     @app.tool
     def research(number: int) -> str:
-        asked.append(number)
+        calls.append(number)
         again = node.evaluate("ask", [{"number": number + 1, "answer": ""}], keep=False)
         [row] = asyncio.run_coroutine_threadsafe(again, loop).result().results
         return row.error.message if row.error is not None else row.prediction["answer"]
@@ -62,4 +62,4 @@ async def test_tool_recursion_is_bounded(nodes: Nodes) -> None:
     node = await nodes.start("n1", app=app, workers=1, worker_threads=16)
     [row] = (await node.evaluate("ask", [{"number": 1, "answer": ""}], keep=False)).results
     assert "tool 'research': tool calls may nest at most 8 deep" in row.prediction["answer"]
-    assert asked == list(range(1, 9))
+    assert calls == list(range(1, 9))

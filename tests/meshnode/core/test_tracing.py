@@ -12,7 +12,7 @@ import pytest
 
 import meshnode
 from channels.transport import FaultError, Incoming
-from meshnode.core.tracing import HEADER, PASSED_BY, ROOTS_PER_S, SPANS_PER_S, Span, Spans, current, within
+from meshnode.core.tracing import HEADER, ROOTS_PER_S, SKIP_BATCH, SPANS_PER_S, Span, SpanRecorder, current, within
 from meshnode.errors import InvalidInput, UnknownMethod
 from meshnode.evaluation.scheduler.messages import RunTask
 from meshnode.node.dispatch import OBSERVING, Dispatch
@@ -25,12 +25,12 @@ UNSPANNED = {
 }
 
 
-def named(spans: Spans, name: str) -> list[Span]:
+def named(spans: SpanRecorder, name: str) -> list[Span]:
     return [span for span in spans.ring if span.name == name]
 
 
 async def test_a_span_within_another_is_its_child() -> None:
-    spans = Spans("a")
+    spans = SpanRecorder("a")
     with spans.span("outer"):
         await asyncio.create_task(_inner(spans))
     inner, outer = spans.ring
@@ -38,13 +38,13 @@ async def test_a_span_within_another_is_its_child() -> None:
     assert inner.seconds <= outer.seconds
 
 
-async def _inner(spans: Spans) -> None:
+async def _inner(spans: SpanRecorder) -> None:
     with spans.span("inner"):
         pass
 
 
 async def test_a_task_that_outlives_its_span_begins_a_trace_of_its_own() -> None:
-    spans = Spans("a")
+    spans = SpanRecorder("a")
     over = asyncio.Event()
 
     async def late() -> None:
@@ -61,7 +61,7 @@ async def test_a_task_that_outlives_its_span_begins_a_trace_of_its_own() -> None
 
 
 async def test_siblings_awaited_in_turn_have_the_same_parent() -> None:
-    spans = Spans("a")
+    spans = SpanRecorder("a")
     with spans.span("outer") as outer:
         for _ in range(2):
             with spans.span("step"):
@@ -75,14 +75,14 @@ async def test_siblings_awaited_in_turn_have_the_same_parent() -> None:
     [(InvalidInput("x"), "app_error"), (ValueError("x"), "ValueError"), (asyncio.CancelledError(), "cancelled")],
 )
 def test_a_span_records_the_error_code(error: BaseException, code: str) -> None:
-    spans = Spans("a")
+    spans = SpanRecorder("a")
     with pytest.raises(type(error)), spans.span("work"):
         raise error
     assert [span.error for span in spans.ring] == [InvalidInput("x").code if code == "app_error" else code]
 
 
 def test_a_malformed_context_starts_a_new_trace() -> None:
-    spans = Spans("a")
+    spans = SpanRecorder("a")
     for header in ("", "00", "00-12-34-01", "x" * 500):
         span = spans.begin("work", {HEADER: header})
         assert span is not None
@@ -91,7 +91,7 @@ def test_a_malformed_context_starts_a_new_trace() -> None:
 
 def test_a_flood_is_counted_but_not_kept(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(time, "monotonic", lambda: 5.0)
-    spans = Spans("a", kept=SPANS_PER_S * 2)
+    spans = SpanRecorder("a", kept=SPANS_PER_S * 2)
     for _ in range(ROOTS_PER_S + 7):
         with spans.span("call"):
             pass
@@ -102,11 +102,11 @@ def test_a_flood_is_counted_but_not_kept(monkeypatch: pytest.MonkeyPatch) -> Non
             pass
     assert len(spans.ring) == SPANS_PER_S
     monkeypatch.setattr(time, "monotonic", lambda: 6.0)
-    assert any(spans.begin("call") for _ in range(PASSED_BY + 1))
+    assert any(spans.begin("call") for _ in range(SKIP_BATCH + 1))
 
 
 def test_the_ring_forgets_the_oldest() -> None:
-    spans = Spans("a", kept=3)
+    spans = SpanRecorder("a", kept=3)
     for number in range(5):
         with spans.span(str(number)):
             pass
@@ -119,14 +119,14 @@ def test_within_works_with_tracing_disabled() -> None:
 
 
 async def test_a_listener_receives_spans_until_unsubscribed() -> None:
-    spans, heard = Spans("a"), list[str]()
-    stop = spans.listen(lambda span: heard.append(span.name))
+    spans, received = SpanRecorder("a"), list[str]()
+    stop = spans.listen(lambda span: received.append(span.name))
     with spans.span("one"):
         pass
     stop()
     with spans.span("two"):
         pass
-    assert heard == ["one"]
+    assert received == ["one"]
 
 
 @pytest.fixture
@@ -176,11 +176,11 @@ async def test_one_evaluation_is_one_trace_over_nodes_and_workers(nodes: list[me
     assert len(runs) == 3
     for run in runs:
         task = by_id[run.parent]
-        answered = by_id[task.parent]
-        asked = by_id[answered.parent]
+        server_span = by_id[task.parent]
+        client_span = by_id[server_span.parent]
         assert task.name == "task reverse"
-        assert (asked.node, answered.node, asked.name) == ("b", "a", answered.name)
-        assert asked.parent == root.id
+        assert (client_span.node, server_span.node, client_span.name) == ("b", "a", server_span.name)
+        assert client_span.parent == root.id
         assert run.attributes["worker"]
 
 
@@ -189,9 +189,9 @@ async def test_a_call_a_proposal_and_their_errors_have_spans(nodes: list[meshnod
     assert client.spans is not None
     assert server.spans is not None
     assert await client.call("a", "echo", 1) == 1
-    asked = named(client.spans, "echo")[0]
-    answered = named(server.spans, "echo")[0]
-    assert (answered.trace, answered.parent) == (asked.trace, asked.id)
+    client_span = named(client.spans, "echo")[0]
+    server_span = named(server.spans, "echo")[0]
+    assert (server_span.trace, server_span.parent) == (client_span.trace, client_span.id)
     with pytest.raises(meshnode.RemoteError):
         await client.call("a", "refuse", 1)
     assert named(server.spans, "refuse")[0].error == "ValueError"
@@ -212,5 +212,5 @@ async def test_spans_switched_off_leave_no_trace() -> None:
 
 def test_monitoring_requests_are_not_traced() -> None:
     dispatch = Dispatch()
-    dispatch.spans = Spans("a")
+    dispatch.spans = SpanRecorder("a")
     assert dispatch._begin("mesh.observe.look") is None

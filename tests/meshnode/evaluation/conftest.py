@@ -14,10 +14,10 @@ from meshnode.evaluation.scheduler import node_tracker
 @pytest.fixture(autouse=True)
 async def quiet_loop() -> AsyncIterator[None]:
     """Fail the test on callback errors, which otherwise only reach the loop's exception handler."""
-    heard: list[dict[str, Any]] = []
-    asyncio.get_running_loop().set_exception_handler(lambda _, context: heard.append(context))
+    errors: list[dict[str, Any]] = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context))
     yield
-    assert not heard
+    assert not errors
 
 
 @pytest.fixture(autouse=True)

@@ -75,8 +75,8 @@ class Node:
         try:
             prediction = program(example)
         except Exception as error:
-            told = TaskError(type(error).__name__, str(error), traceback.format_exc())
-            return TaskReply(b"", None, told, 0.0, self.name)
+            failure = TaskError(type(error).__name__, str(error), traceback.format_exc())
+            return TaskReply(b"", None, failure, 0.0, self.name)
         packed = pack(prediction)
         if task.metric is None:
             return TaskReply(packed, None, None, 0.0, self.name)
@@ -86,8 +86,8 @@ class Node:
                 packed, metrics.score(metric, Fields(example), Fields(unpack(packed))), None, 0.0, self.name
             )
         except Exception as error:
-            told = TaskError(type(error).__name__, str(error), traceback.format_exc())
-            return TaskReply(packed, None, told, 0.0, self.name)
+            failure = TaskError(type(error).__name__, str(error), traceback.format_exc())
+            return TaskReply(packed, None, failure, 0.0, self.name)
 
 
 class MeshStandIn:
@@ -97,7 +97,7 @@ class MeshStandIn:
         self.nodes = {f"id-{node.name}": node for node in nodes}
         self.own = nodes[0]
         self._watches: list[asyncio.Queue[MemberChange]] = []
-        self._under_way: dict[str, set[asyncio.Task[TaskReply]]] = {node_id: set() for node_id in self.nodes}
+        self._in_flight: dict[str, set[asyncio.Task[TaskReply]]] = {node_id: set() for node_id in self.nodes}
 
     @property
     def me(self) -> Member:
@@ -123,7 +123,7 @@ class MeshStandIn:
         # As on the wire: the peer sees a copy, and so do we of its reply.
         task = msgspec.msgpack.decode(msgspec.msgpack.encode(message), type=RunTask)
         work = asyncio.ensure_future(node.take(task))
-        self._under_way[peer].add(work)
+        self._in_flight[peer].add(work)
         try:
             reply = await asyncio.wait_for(asyncio.shield(work), timeout_s)
         except MeshTimeout:
@@ -136,25 +136,25 @@ class MeshStandIn:
             raise
         finally:
             work.cancel()
-            self._under_way[peer].discard(work)
+            self._in_flight[peer].discard(work)
         return msgspec.msgpack.decode(msgspec.msgpack.encode(reply), type=TaskReply)
 
     def join(self, node: Node) -> None:
         self.nodes[f"id-{node.name}"] = node
-        self._under_way[f"id-{node.name}"] = set()
-        self._tell(node, None)
+        self._in_flight[f"id-{node.name}"] = set()
+        self._notify(node, None)
 
     def become(self, node: Node, state: MemberState) -> None:
         before, node.state = node.state, state
-        self._tell(node, before)
+        self._notify(node, before)
 
     def kill(self, node: Node) -> None:
         """Simulate SIGKILL: break the links, then report the node dead."""
-        for work in list(self._under_way[f"id-{node.name}"]):
+        for work in list(self._in_flight[f"id-{node.name}"]):
             work.cancel()
         self.become(node, "dead")
 
-    def _tell(self, node: Node, before: MemberState | None) -> None:
+    def _notify(self, node: Node, before: MemberState | None) -> None:
         for watch in self._watches:
             watch.put_nowait(MemberChange(node.member(), before))
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 
 from meshnode.errors import MeshTimeout, Overloaded, Unreachable, WorkerCrashed
 from meshnode.evaluation.scheduler.effects import Cancel, Count, Effect, Fail, Send, Starved, Stuck
-from meshnode.evaluation.scheduler.plan import Failure, Limits, Plan
+from meshnode.evaluation.scheduler.plan import Failure, Plan, SchedulerLimits
 from tests.simulation.network import Clock
 
 TIMEOUT_S = 60.0  # the coordinator's request timeout
@@ -58,14 +58,14 @@ class Simulation:
         faults: Faults,
         *,
         poison: frozenset[int] = frozenset(),
-        limits: Limits | None = None,
+        limits: SchedulerLimits | None = None,
     ) -> None:
         self.clock = Clock()
         self.rng = random.Random(seed)
         self.workers = {worker.name: worker for worker in workers}
         self.faults = faults
         self.poison = poison
-        self.limits = limits or Limits(max_losses=1000, patience_ticks=10_000)
+        self.limits = limits or SchedulerLimits(max_losses=1000, patience_ticks=10_000)
         self.plan = Plan(self.limits, random.Random(seed + 1))
         self.examples = examples
         self.outcomes: dict[int, Effect] = {}

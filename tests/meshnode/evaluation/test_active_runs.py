@@ -4,7 +4,7 @@ import pytest
 
 import meshnode
 from meshnode.errors import InvalidInput, MeshError
-from meshnode.evaluation.active_runs import UnderWay
+from meshnode.evaluation.active_runs import ActiveEvaluations
 from meshnode.evaluation.results import Progress
 
 app = meshnode.App()
@@ -28,7 +28,7 @@ async def test_an_evaluation_that_was_refused_is_not_shown_and_one_that_ran_is()
 
 
 def test_failed_evaluation_is_shown_with_its_reason():
-    under_way = UnderWay()
+    under_way = ActiveEvaluations()
     some = Progress(done=3, total=9, score=0.0, failed=0, retries=0, rate=1.0, seconds=3.0, seconds_left=6.0, nodes={})
 
     def fail():

@@ -4,7 +4,7 @@ import pytest
 
 import meshnode
 from meshnode.evaluation import autosave
-from meshnode.evaluation.store.pruning import UNASKED
+from meshnode.evaluation.store.pruning import AUTOSAVED
 from meshnode.runs import load, newest
 from tests.e2e.app import app
 
@@ -22,7 +22,7 @@ async def test_rows_are_saved_by_default(tmp_path, monkeypatch):
     with load(result.run) as run:
         assert run.score == result.score == 100.0
         assert [row.example for row in run.rows()] == DATA
-        assert run.settings[UNASKED]
+        assert run.settings[AUTOSAVED]
         assert "@" in run.settings["by"]
     assert (await evaluate(keep=False)).run is None
     assert len(newest()) == 1
@@ -49,12 +49,12 @@ async def test_store_failure_loses_no_result_rows(tmp_path, monkeypatch):
     result = await evaluate()
     assert (result.score, result.run) == (100.0, None)
     monkeypatch.setenv("MESHNODE_RUNS", f"file://{tmp_path}/runs")
-    add = autosave.UnaskedJournal.add
+    add = autosave.AutosaveJournal.add
 
     def add_to_a_full_disk(self, *row):
         monkeypatch.setattr(self._journal._runs, "add_finished", lambda *_: (_ for _ in ()).throw(OSError("disk full")))
         add(self, *row)
 
-    monkeypatch.setattr(autosave.UnaskedJournal, "add", add_to_a_full_disk)
+    monkeypatch.setattr(autosave.AutosaveJournal, "add", add_to_a_full_disk)
     result = await evaluate()
     assert (result.score, result.examples) == (100.0, 3)

@@ -5,19 +5,19 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
-from meshnode.cli.run_rows import spent_in_words
+from meshnode.cli.run_rows import format_spend
 from meshnode.evaluation.budget import spent_on
 from meshnode.evaluation.results import EvaluationResult
-from meshnode.models.advertisements import Offer, Told, WhatIsOffered
-from meshnode.models.limits.spend_records import Sum
+from meshnode.models.advertisements import NodeOffers, Offer, WhatIsOffered
+from meshnode.models.limits.spend_records import SpendTotal
 
 
-async def told(*sums: Sum) -> dict[str, Any]:
+async def told(*sums: SpendTotal) -> dict[str, Any]:
     """The machine-readable cost report."""
 
     async def request(_: str, question: Any, *, timeout_s: float) -> Any:
         del timeout_s
-        return [Told("a", [Offer("tiny", 1)])] if isinstance(question, WhatIsOffered) else list(sums)
+        return [NodeOffers("a", [Offer("tiny", 1)])] if isinstance(question, WhatIsOffered) else list(sums)
 
     mesh: Any = SimpleNamespace(me=SimpleNamespace(node_id="a"), request=request)
     spent = await spent_on(mesh, "r1")
@@ -29,13 +29,13 @@ async def told(*sums: Sum) -> dict[str, Any]:
 
 
 async def test_unknown_price_is_not_reported_as_zero() -> None:
-    spent = await told(Sum("r1", calls=12, prompt=80, completion=20, money=0, unpriced=12))
+    spent = await told(SpendTotal("r1", calls=12, prompt=80, completion=20, money=0, unpriced=12))
     assert spent == {"usd": 0, "calls": 12, "prompt_tokens": 80, "completion_tokens": 20, "unpriced_calls": 12}
-    assert spent_in_words(spent) == "the price is not known, 12 calls, 100 tokens"
+    assert format_spend(spent) == "the price is not known, 12 calls, 100 tokens"
 
 
 async def test_known_costs_are_reported() -> None:
-    spent = await told(Sum("r1", 2, 80, 20, 500_000_000, 0), Sum("r1", 3, 0, 0, 0, 3))
-    assert spent_in_words(spent) == "0.50 USD and 3 calls without a known price, 5 calls, 100 tokens"
+    spent = await told(SpendTotal("r1", 2, 80, 20, 500_000_000, 0), SpendTotal("r1", 3, 0, 0, 0, 3))
+    assert format_spend(spent) == "0.50 USD and 3 calls without a known price, 5 calls, 100 tokens"
     free = {"usd": 0.0, "calls": 1, "prompt_tokens": 1, "completion_tokens": 1}  # as earlier releases kept it
-    assert spent_in_words(free) == "0.00 USD, 1 calls, 2 tokens"
+    assert format_spend(free) == "0.00 USD, 1 calls, 2 tokens"

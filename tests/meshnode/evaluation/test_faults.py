@@ -23,7 +23,7 @@ from meshnode.errors import (
 from meshnode.evaluation.coordinator import Evaluation, Settings, evaluate
 from meshnode.evaluation.scheduler import node_tracker
 from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
-from meshnode.evaluation.scheduler.plan import Limits
+from meshnode.evaluation.scheduler.plan import SchedulerLimits
 from meshnode.evaluation.single_call import run_program
 from tests.meshnode.evaluation.mesh import MeshStandIn, Node, as_mesh, client, double, examples, mesh_of, until
 
@@ -265,7 +265,7 @@ async def test_calls_of_a_silently_removed_member_are_reassigned() -> None:
         raise AssertionError
 
     nodes[0].answer = hang
-    settings = Settings(limits=Limits(hedge_factor=0.0))
+    settings = Settings(limits=SchedulerLimits(hedge_factor=0.0))
     work = asyncio.ensure_future(Evaluation(as_mesh(mesh), "qa", examples(30), settings).run())
     await until(lambda: nodes[0].running and nodes[1].seen)
     del mesh.nodes["id-n0"]
@@ -318,7 +318,9 @@ async def test_example_lost_with_many_nodes_ends_the_evaluation_and_is_never_sco
 
     for node in nodes:
         node.answer = lost
-    evaluation = Evaluation(as_mesh(mesh), "qa", examples(1), Settings(limits=Limits(max_losses=4, tick_s=0.001)))
+    evaluation = Evaluation(
+        as_mesh(mesh), "qa", examples(1), Settings(limits=SchedulerLimits(max_losses=4, tick_s=0.001))
+    )
     with pytest.raises(WorkerCrashed, match="example 0 was lost with 4 nodes, most recently: the link was cut"):
         await evaluation.run()
     assert evaluation.result().examples == 0

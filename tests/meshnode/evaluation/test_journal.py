@@ -27,7 +27,7 @@ from meshnode.evaluation.results import EvaluationResult, Progress, Row
 from meshnode.evaluation.scheduler.messages import RunTask, TaskError, TaskReply
 from meshnode.evaluation.store import Runs, default_url, open_runs
 from meshnode.evaluation.store.runs import Finished, StorageError
-from meshnode.evaluation.stored_row import to_kept
+from meshnode.evaluation.stored_row import to_stored_row
 from tests.meshnode.evaluation.mesh import MeshStandIn, Node, as_mesh, client, mesh_of, until
 
 ROOT = Path(__file__).parents[3]
@@ -322,7 +322,7 @@ async def test_stored_row_includes_its_inputs_and_duration(runs: Runs) -> None:
     mesh, _ = mesh_of(2, answer)
     result = await evaluate(mesh, "qa", examples(5), metric="exact", runs=runs)
     assert result.run is not None
-    kept = [to_kept(finished) for finished in runs.load_finished(result.run)]
+    kept = [to_stored_row(finished) for finished in runs.load_finished(result.run)]
     assert [row.example for row in kept] == examples(5)
     assert [row.prediction and row.prediction["answer"] for row in kept] == ["0", "2", "4", None, "8"]
     assert kept[3].error is not None
@@ -333,7 +333,7 @@ async def test_stored_row_includes_its_inputs_and_duration(runs: Runs) -> None:
 def test_row_from_the_first_release_is_readable() -> None:
     # [prediction, node, error], as that release packed it.
     outcome = msgspec.msgpack.encode([pack({"answer": "x"}), "node-1", ["ValueError", "no", "…"]])
-    kept = to_kept(Finished(3, b"d", 0.5, True, outcome))
+    kept = to_stored_row(Finished(3, b"d", 0.5, True, outcome))
     assert (kept.index, kept.score, kept.prediction, kept.node) == (3, 0.5, {"answer": "x"}, "node-1")
     assert kept.error == TaskError("ValueError", "no", "…")
     assert kept.example is None

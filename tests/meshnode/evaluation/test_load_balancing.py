@@ -11,8 +11,8 @@ import pytest
 
 from meshnode.errors import Overloaded
 from meshnode.evaluation.scheduler.effects import Cancel, Count, Effect, Send
-from meshnode.evaluation.scheduler.node_capacity import Capacity
-from meshnode.evaluation.scheduler.plan import Failure, Limits, Plan
+from meshnode.evaluation.scheduler.node_capacity import NodeCapacity
+from meshnode.evaluation.scheduler.plan import Failure, Plan, SchedulerLimits
 from tests.simulation.network import Clock
 
 PLACES = 8  # queue length, unless the node has more slots
@@ -40,7 +40,7 @@ class Fair:
     def __init__(self, hosts: list[Host], each: int, *, seed: int = 1) -> None:
         self.hosts = {host.name: host for host in hosts}
         self.total = each * len(hosts)
-        self.plan = Plan(Limits(), random.Random(seed))
+        self.plan = Plan(SchedulerLimits(), random.Random(seed))
         self.clock = Clock()
         self.shares: Counter[str] = Counter()
         self.refusals = 0
@@ -146,7 +146,7 @@ def test_nodes_get_work_by_their_speed(seed: int) -> None:
 
 
 def test_prefetch_grows_when_a_queued_task_finds_a_free_slot() -> None:
-    node = Capacity("far")
+    node = NodeCapacity("far")
     node.see(2, 0, ready=True)
     assert node.full == 3
     node.answered(0.5, 0, 0.1)

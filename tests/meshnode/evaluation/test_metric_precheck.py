@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from meshnode.evaluation.metric_precheck import kind_apart, misfit
+from meshnode.evaluation.metric_precheck import metric_mismatch, type_mismatch
 
 
 @pytest.mark.parametrize(
@@ -26,7 +26,7 @@ from meshnode.evaluation.metric_precheck import kind_apart, misfit
     ],
 )
 def test_mismatch_is_reported_with_a_suggestion(metric: str, example: dict[str, Any], told: str) -> None:
-    found = misfit(metric, iter([example]))
+    found = metric_mismatch(metric, iter([example]))
     assert found is not None
     for part in told.split(".*"):
         assert part.strip() in found
@@ -44,12 +44,12 @@ def test_mismatch_is_reported_with_a_suggestion(metric: str, example: dict[str, 
     ],
 )
 def test_suitable_metric_gives_no_warning(metric: str, answer: Any) -> None:
-    assert misfit(metric, [{"answer": answer}]) is None
-    assert misfit(metric, []) is None
+    assert metric_mismatch(metric, [{"answer": answer}]) is None
+    assert metric_mismatch(metric, []) is None
 
 
 def test_partly_empty_answers_are_reported() -> None:
-    found = misfit("exact", [{"answer": "Lima"}, {"answer": ""}, {"answer": "Rome"}])
+    found = metric_mismatch("exact", [{"answer": "Lima"}, {"answer": ""}, {"answer": "Rome"}])
     assert found is not None
     assert "1 of the first 3 answers are empty" in found
 
@@ -59,5 +59,5 @@ def test_partly_empty_answers_are_reported() -> None:
     [("True", True, "bool"), ("7", 7, "number"), ("[1]", [1], "json"), ("True", False, None), ("a", "a", None)],
 )
 def test_type_mismatch_suggests_a_conversion(wanted, came, kind):
-    told = kind_apart({"spam": wanted}, {"reasoning": "so", "spam": came})
+    told = type_mismatch({"spam": wanted}, {"reasoning": "so", "spam": came})
     assert told is None if kind is None else f"--map spam:{kind}=spam" in told

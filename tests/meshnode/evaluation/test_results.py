@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshnode.evaluation.results import EvaluationResult, Row, percent
-from meshnode.evaluation.row_aggregator import Tally
+from meshnode.evaluation.row_aggregator import RowAggregator
 from meshnode.evaluation.scheduler.messages import TaskError
 
 
@@ -68,7 +68,7 @@ def test_any_order_of_arrival_gives_the_same_rows_and_the_same_last_digit(
     arrivals = [Row(index, score) for index, score in enumerate(scores)]
     rng.shuffle(arrivals)
     given_on: list[int] = []
-    tally = Tally(keep=True, on_row=lambda row: given_on.append(row.index), now=0.0)
+    tally = RowAggregator(keep=True, on_row=lambda row: given_on.append(row.index), now=0.0)
     for row in arrivals:
         tally.accept(row)
         partial = tally.result(1.0, "local", retries=0, hedges=0, complete=False)
@@ -83,7 +83,7 @@ def test_any_order_of_arrival_gives_the_same_rows_and_the_same_last_digit(
 
 
 def test_counting_a_row_twice_is_an_error() -> None:
-    tally = Tally(keep=False, on_row=None, now=0.0)
+    tally = RowAggregator(keep=False, on_row=None, now=0.0)
     tally.accept(Row(0, 1.0))
     tally.accept(Row(2, 1.0))
     for index in (0, 2):
@@ -92,7 +92,7 @@ def test_counting_a_row_twice_is_an_error() -> None:
 
 
 def test_rate_follows_the_last_seconds_and_leaves_out_what_was_resumed() -> None:
-    tally = Tally(keep=False, on_row=None, now=0.0)
+    tally = RowAggregator(keep=False, on_row=None, now=0.0)
     tally.resumed = 50
     for index in range(50):
         tally.accept(Row(index, 1.0))

@@ -9,7 +9,7 @@ from typing import Any
 from urllib.request import Request, urlopen
 
 import meshnode
-from meshnode.models.gateway_address import reach_here, running_here
+from meshnode.models.gateway_address import running_here, worker_gateway_address
 
 app = meshnode.App()
 
@@ -50,7 +50,7 @@ def insists_by_http() -> Callable[..., Any]:
     """Like `insists`, but through the gateway, as DSPy programs do."""
 
     def ask(inputs: dict[str, Any]) -> dict[str, Any]:
-        reach, (program, run, mark) = reach_here(), running_here.get() or ("", "", "")
+        reach, (program, run, mark) = worker_gateway_address(), running_here.get() or ("", "", "")
         key = reach.key_for(program=program, run=run, mark=mark)
         for number in range(100):
             messages = [{"role": "user", "content": f"{inputs['question']}, {number}"}]

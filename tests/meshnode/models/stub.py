@@ -16,7 +16,7 @@ from typing import Any
 
 
 @dataclass
-class Asked:
+class RecordedRequest:
     """A received request. `gone` is set if the client disconnects before the response is complete."""
 
     method: str
@@ -31,14 +31,14 @@ class Asked:
 
 
 Write = Callable[[bytes], Awaitable[None]]
-Way = Callable[[Asked, Write], Awaitable[None]]  # writes a complete or partial HTTP response
+StubHandler = Callable[[RecordedRequest, Write], Awaitable[None]]  # writes a complete or partial HTTP response
 
 
 class Stub:
-    def __init__(self, *ways: Way, tls: ssl.SSLContext | None = None) -> None:
-        self._ways = list(ways)
+    def __init__(self, *ways: StubHandler, tls: ssl.SSLContext | None = None) -> None:
+        self._handlers = list(ways)
         self._tls = tls
-        self.asked: list[Asked] = []
+        self.asked: list[RecordedRequest] = []
         self.connections = 0
         self.in_flight = self.most_in_flight = 0
         self.port = 0
@@ -47,13 +47,13 @@ class Stub:
     def base(self) -> str:
         return f"http{'s' if self._tls else ''}://127.0.0.1:{self.port}/v1"
 
-    def answer_by(self, *ways: Way) -> None:
-        self._ways = list(ways)
+    def answer_by(self, *ways: StubHandler) -> None:
+        self._handlers = list(ways)
 
     async def __aenter__(self) -> Stub:
         self._server = await asyncio.start_server(self._serve, "127.0.0.1", self.port, ssl=self._tls)
         self.port = self._server.sockets[0].getsockname()[1]
-        self._lines: dict[asyncio.Task[None], asyncio.StreamWriter] = {}
+        self._writers: dict[asyncio.Task[None], asyncio.StreamWriter] = {}
         return self
 
     async def __aexit__(
@@ -64,9 +64,9 @@ class Stub:
     async def die(self) -> None:
         """Simulate a crash: stop listening and abort all connections."""
         self._server.close()
-        for writer in self._lines.values():
+        for writer in self._writers.values():
             writer.transport.abort()
-        lines = list(self._lines)
+        lines = list(self._writers)
         for line in lines:
             line.cancel()
         await asyncio.gather(*lines, return_exceptions=True)
@@ -74,7 +74,7 @@ class Stub:
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         line = asyncio.current_task()
         assert line is not None
-        self._lines[line] = writer
+        self._writers[line] = writer
         self.connections += 1
         try:
             while await self._serve_one(reader, writer):
@@ -82,7 +82,7 @@ class Stub:
         except (asyncio.IncompleteReadError, asyncio.CancelledError, ConnectionError):
             pass
         finally:
-            del self._lines[line]
+            del self._writers[line]
             writer.close()
 
     async def _serve_one(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> bool:
@@ -91,9 +91,9 @@ class Stub:
         method, path, _ = request.split(" ")
         headers = {name.lower(): value.strip() for name, _, value in (line.partition(":") for line in lines)}
         body = await reader.readexactly(int(headers.get("content-length", "0")))
-        asked = Asked(method, path, headers, body, asyncio.Event())
+        asked = RecordedRequest(method, path, headers, body, asyncio.Event())
         self.asked.append(asked)
-        way = self._ways.pop(0) if len(self._ways) > 1 else self._ways[0]
+        handler = self._handlers.pop(0) if len(self._handlers) > 1 else self._handlers[0]
 
         async def write(text: bytes) -> None:
             writer.write(text)
@@ -101,7 +101,7 @@ class Stub:
 
         self.in_flight += 1
         self.most_in_flight = max(self.most_in_flight, self.in_flight)
-        answering = asyncio.ensure_future(way(asked, write))
+        answering = asyncio.ensure_future(handler(asked, write))
         gone = asyncio.ensure_future(reader.read(1))  # a waiting client sends nothing, so this detects EOF
         try:
             await asyncio.wait([answering, gone], return_when=asyncio.FIRST_COMPLETED)
@@ -117,10 +117,10 @@ class Stub:
             await asyncio.wait([answering, gone])
 
 
-def raw(text: bytes, *, then_close: bool = False) -> Way:
+def raw(text: bytes, *, then_close: bool = False) -> StubHandler:
     """Respond with raw bytes."""
 
-    async def way(_: Asked, write: Write) -> None:
+    async def way(_: RecordedRequest, write: Write) -> None:
         await write(text)
         if then_close:
             raise ConnectionError
@@ -128,17 +128,17 @@ def raw(text: bytes, *, then_close: bool = False) -> Way:
     return way
 
 
-def whole(status: int, body: bytes | Mapping[str, Any], headers: Mapping[str, str] | None = None) -> Way:
+def whole(status: int, body: bytes | Mapping[str, Any], headers: Mapping[str, str] | None = None) -> StubHandler:
     """Respond with a fixed-length body, JSON unless `headers` override it."""
     text = body if isinstance(body, bytes) else json.dumps(body).encode()
     told = {"content-type": "application/json", "content-length": str(len(text)), **(headers or {})}
     return raw(f"HTTP/1.1 {status} X\r\n".encode() + _lines(told) + b"\r\n" + text)
 
 
-def events(*data: Any, pause_s: float = 0.0, end: bytes = b"0\r\n\r\n") -> Way:
+def events(*data: Any, pause_s: float = 0.0, end: bytes = b"0\r\n\r\n") -> StubHandler:
     """Respond with server-sent events; strings are sent verbatim. `end=b""` disconnects mid-stream."""
 
-    async def way(_: Asked, write: Write) -> None:
+    async def way(_: RecordedRequest, write: Write) -> None:
         head = {"content-type": "text/event-stream; charset=utf-8", "transfer-encoding": "chunked"}
         await write(b"HTTP/1.1 200 OK\r\n" + _lines(head) + b"\r\n")
         for one in data:
@@ -152,7 +152,7 @@ def events(*data: Any, pause_s: float = 0.0, end: bytes = b"0\r\n\r\n") -> Way:
     return way
 
 
-async def silence(_: Asked, __: Write) -> None:
+async def silence(_: RecordedRequest, __: Write) -> None:
     """Never respond."""
     await asyncio.Event().wait()
 
@@ -160,7 +160,7 @@ async def silence(_: Asked, __: Write) -> None:
 USAGE = {"prompt_tokens": 9, "completion_tokens": 2, "total_tokens": 11, "prompt_tokens_details": {"cached_tokens": 4}}
 
 
-def said(text: str, **fields: Any) -> Way:
+def completion(text: str, **fields: Any) -> StubHandler:
     """Respond with a chat completion."""
     choice = {"index": 0, "finish_reason": "stop", "message": {"role": "assistant", "content": text}}
     body = {"id": "c1", "object": "chat.completion", "created": 1, "model": "tiny", "choices": [choice], "usage": USAGE}
@@ -174,10 +174,10 @@ def chunk(text: str | None = None, **fields: Any) -> dict[str, Any]:
     return {"id": "c1", "object": "chat.completion.chunk", "created": 1, "model": "tiny", "choices": [choice], **fields}
 
 
-def streamed(*words: str, pause_s: float = 0.0) -> Way:
+def streamed(*words: str, pause_s: float = 0.0) -> StubHandler:
     """Respond with a streamed chat completion, including usage if requested."""
 
-    async def way(asked: Asked, write: Write) -> None:
+    async def way(asked: RecordedRequest, write: Write) -> None:
         told = (asked.json.get("stream_options") or {}).get("include_usage")
         last = [{**chunk(), "choices": [], "usage": USAGE}] if told else []
         await events(*map(chunk, words), chunk(), *last, "[DONE]", pause_s=pause_s)(asked, write)
@@ -185,11 +185,11 @@ def streamed(*words: str, pause_s: float = 0.0) -> Way:
     return way
 
 
-def talks(*words: str) -> Way:
+def chat_handler(*words: str) -> StubHandler:
     """Respond with a streamed or buffered chat completion, as requested."""
 
-    async def way(asked: Asked, write: Write) -> None:
-        await (streamed(*words) if asked.json.get("stream") else said("".join(words)))(asked, write)
+    async def way(asked: RecordedRequest, write: Write) -> None:
+        await (streamed(*words) if asked.json.get("stream") else completion("".join(words)))(asked, write)
 
     return way
 

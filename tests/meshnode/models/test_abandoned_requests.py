@@ -15,7 +15,7 @@ from meshnode.errors import BudgetUsedUp, MeshTimeout
 from meshnode.node import Node
 from meshnode.programs.app import load_app
 from meshnode.runs import load, newest
-from tests.meshnode.models.stub import Asked, Stub, Way, Write, said, silence, whole
+from tests.meshnode.models.stub import RecordedRequest, Stub, StubHandler, Write, completion, silence, whole
 from tests.waiting import until
 
 ROWS = [{"question": str(number), "answer": "hello"} for number in range(20)]
@@ -60,9 +60,9 @@ async def test_task_timeout_frees_a_worker_from_a_hung_server() -> None:
 
 
 async def test_no_spending_after_the_budget_is_exhausted() -> None:
-    async def slowly(asked: Asked, write: Write) -> None:
+    async def slowly(asked: RecordedRequest, write: Write) -> None:
         await asyncio.sleep(0.1 * random.random())  # so that some wait for an answer while others are refused
-        await said("hello")(asked, write)
+        await completion("hello")(asked, write)
 
     async with Stub(slowly) as stub, node(stub) as one:
         with pytest.raises(BudgetUsedUp):
@@ -73,9 +73,9 @@ async def test_no_spending_after_the_budget_is_exhausted() -> None:
 
 
 async def test_paid_rows_are_saved_when_the_budget_is_exhausted(tmp_path: Path) -> None:
-    async def slowly(asked: Asked, write: Write) -> None:
+    async def slowly(asked: RecordedRequest, write: Write) -> None:
         await asyncio.sleep(0.1 * random.random())
-        await said("hello")(asked, write)
+        await completion("hello")(asked, write)
 
     runs = f"sqlite:///{tmp_path}/runs.db"
     async with Stub(slowly) as stub, node(stub) as one:
@@ -108,7 +108,7 @@ async def test_load_from_a_burst_of_tasks_is_advertised() -> None:
         (silence, "waiting for other work to end on "),
     ],
 )
-async def test_evaluation_reports_its_wait_reason(way: Way, said: str) -> None:
+async def test_evaluation_reports_its_wait_reason(way: StubHandler, said: str) -> None:
     async with Stub(way) as stub, node(stub) as one:
         first = asyncio.ensure_future(one.evaluate("asks", ROWS[:4], metric="exact"))
         await until(lambda: stub.asked)

@@ -12,7 +12,7 @@ import pytest
 
 from meshnode.errors import InvalidInput, MeshTimeout, RemoteError
 from meshnode.models.request_types import Call
-from tests.meshnode.models.stub import Stub, Way, raw, said, silence, whole
+from tests.meshnode.models.stub import Stub, StubHandler, completion, raw, silence, whole
 from tests.meshnode.models.test_mesh import mesh
 
 PRICED = {"price_input": 1, "price_output": 1}
@@ -37,7 +37,10 @@ def deaf() -> Iterator[int]:
 
 
 async def test_locally_rejected_request_is_free() -> None:
-    async with Stub(said("hello")) as stub, mesh({"m": {"base": stub.base, "api": "anthropic", **PRICED}}, {}) as nodes:
+    async with (
+        Stub(completion("hello")) as stub,
+        mesh({"m": {"base": stub.base, "api": "anthropic", **PRICED}}, {}) as nodes,
+    ):
         for node in nodes:
             with pytest.raises(InvalidInput, match="does not support embeddings"):
                 await node.models.embed("m", WORDS)
@@ -62,7 +65,7 @@ async def test_request_that_ends_while_connecting_is_free(deaf: int) -> None:
 
 
 @pytest.mark.parametrize("way", [whole(200, b"<html>Welcome!</html>", HTML), raw(b"SSH-2.0-OpenSSH\r\n")])
-async def test_non_model_server_is_not_retried_or_charged(way: Way) -> None:
+async def test_non_model_server_is_not_retried_or_charged(way: StubHandler) -> None:
     async with Stub(way) as stub, mesh({"m": {"base": stub.base, **PRICED}}, {}) as nodes:
         for count, node in enumerate(nodes, 1):
             with pytest.raises(RemoteError, match=r"instead of JSON|did not respond with HTTP") as raised:
@@ -73,7 +76,7 @@ async def test_non_model_server_is_not_retried_or_charged(way: Way) -> None:
 
 
 async def test_wrong_url_fails_over_to_another_node() -> None:
-    async with Stub(whole(200, b"<html>", HTML)) as page, Stub(said("hello")) as stub:
+    async with Stub(whole(200, b"<html>", HTML)) as page, Stub(completion("hello")) as stub:
         settings: list[dict[str, Any]] = [{"m": {"base": one.base}} for one in (page, stub)]
         async with mesh(*settings) as nodes:
             for node in nodes:

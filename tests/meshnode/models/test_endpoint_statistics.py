@@ -1,16 +1,16 @@
 from __future__ import annotations
 
-from meshnode.models.endpoint_statistics import Figures, with_figures
+from meshnode.models.endpoint_statistics import EndpointStatistics, with_statistics
 from meshnode.models.request_types import Answer, Call
 
 
 async def test_auth_and_not_found_errors_count_as_failures() -> None:
     statuses = [200, 400, 401, 403, 404, 429, 500]
-    figures = Figures(lambda: None)
+    figures = EndpointStatistics(lambda: None)
 
     async def server(_: Call) -> Answer:
         return Answer(statuses.pop(0), b"{}")
 
     while statuses:
-        await with_figures(server, figures)(Call("small", "chat", b"{}"))
+        await with_statistics(server, figures)(Call("small", "chat", b"{}"))
     assert (figures.answered, figures.failed, figures.in_flight) == (2, 5, 0)

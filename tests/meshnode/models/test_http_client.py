@@ -14,8 +14,8 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from meshnode.errors import ConfigError, Unreachable
-from meshnode.models.http_client import Server
-from tests.meshnode.models.stub import Stub, said
+from meshnode.models.http_client import HttpConnectionPool
+from tests.meshnode.models.stub import Stub, completion
 
 
 @pytest.fixture
@@ -41,13 +41,13 @@ def tls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ssl.SSLContext:
 
 
 async def test_https_is_checked(tls: ssl.SSLContext, monkeypatch: pytest.MonkeyPatch) -> None:
-    async with Stub(said("hello"), tls=tls) as stub:
-        trusting = Server(stub.base, {})
+    async with Stub(completion("hello"), tls=tls) as stub:
+        trusting = HttpConnectionPool(stub.base, {})
         assert (await trusting.post("x", b"{}")).status == 200
         await trusting.aclose()
         monkeypatch.delenv("SSL_CERT_FILE")
         with pytest.raises(Unreachable, match="CERTIFICATE_VERIFY_FAILED"):
-            await Server(stub.base, {}).post("x", b"{}")
+            await HttpConnectionPool(stub.base, {}).post("x", b"{}")
 
 
 async def test_a_proxy_is_used_for_https_if_the_environment_names_one(
@@ -74,16 +74,16 @@ async def test_a_proxy_is_used_for_https_if_the_environment_names_one(
 
     listening = await asyncio.start_server(proxy, "127.0.0.1", 0)
     port = listening.sockets[0].getsockname()[1]
-    async with Stub(said("hello"), tls=tls) as stub:
+    async with Stub(completion("hello"), tls=tls) as stub:
         monkeypatch.setenv("https_proxy", f"http://user:pass@127.0.0.1:{port}")
         monkeypatch.setenv("no_proxy", "example.org")
-        server = Server(stub.base, {})
+        server = HttpConnectionPool(stub.base, {})
         assert (await server.post("x", b"{}")).status == 200
         assert passed[0].startswith(f"CONNECT 127.0.0.1:{stub.port} ")
         await server.aclose()
         monkeypatch.setenv("https_proxy", f"http://127.0.0.1:{port}")
         with pytest.raises(Unreachable, match=r"refused to connect to 127\.0\.0\.1: HTTP/1\.1 407"):
-            await Server(stub.base, {}).post("x", b"{}")
+            await HttpConnectionPool(stub.base, {}).post("x", b"{}")
     listening.close()
     await listening.wait_closed()
 
@@ -91,5 +91,5 @@ async def test_a_proxy_is_used_for_https_if_the_environment_names_one(
 @pytest.mark.parametrize("base", ["localhost:8000", "ftp://host/v1", "http://user:secret@host/v1", "http://host:x/v1"])
 def test_invalid_url_is_rejected_without_leaking_secrets(base: str) -> None:
     with pytest.raises(ConfigError) as caught:
-        Server(base, {})
+        HttpConnectionPool(base, {})
     assert "secret" not in str(caught.value)

@@ -17,18 +17,18 @@ from meshnode.core.config.node import Config
 from meshnode.errors import BudgetUsedUp, InvalidInput, RemoteError
 from meshnode.models.limits.accounts import fields_of, read_budget, read_rules
 from meshnode.models.limits.remove_limit import end
-from meshnode.models.limits.service import Limits
-from meshnode.models.limits.spend_checkpoint import Remains
-from meshnode.models.limits.spend_records import Spending, Spent, Sum
+from meshnode.models.limits.service import LimitService
+from meshnode.models.limits.spend_checkpoint import SpendCheckpoint
+from meshnode.models.limits.spend_records import Spending, SpendTotal, Spent
 from meshnode.models.request_types import Call, Origin, Usage
 from meshnode.node import Node
 from meshnode.programs.app import load_app
 from meshnode.recovery import Category, Helps
 from meshnode.runs import load, newest
-from meshnode.state.replication.feed_follower import Following
-from meshnode.state.replication.messages import Part
-from meshnode.state.replication.write_submission import Submission
-from tests.meshnode.models.stub import Stub, Way, said, talks, whole
+from meshnode.state.replication.feed_follower import FeedFollower
+from meshnode.state.replication.messages import FeedPart
+from meshnode.state.replication.write_submission import WriteSubmitter
+from tests.meshnode.models.stub import Stub, StubHandler, chat_handler, completion, whole
 from tests.meshnode.models.test_mesh import mesh, until
 
 BODY = json.dumps({"model": "gpt", "messages": [{"role": "user", "content": "hi"}], "max_tokens": 100}).encode()
@@ -39,7 +39,7 @@ def call(number: int = 0, **origin: str) -> Call:
 
 
 async def test_nodes_share_a_limit_and_report_waiting_requests() -> None:
-    async with Stub(said("hello")) as stub:
+    async with Stub(completion("hello")) as stub:
         models = {"gpt": {"base": stub.base, "requests_per_minute": 12}}
         async with mesh(models, models, {}) as nodes:
             asked = [asyncio.ensure_future(nodes[n % 3].models.ask(call(n))) for n in range(30)]
@@ -54,7 +54,7 @@ async def test_nodes_share_a_limit_and_report_waiting_requests() -> None:
 
 
 async def test_standalone_client_enforces_its_limits() -> None:
-    async with Stub(said("hello")) as stub:
+    async with Stub(completion("hello")) as stub:
         models = {"gpt": {"base": stub.base, "requests_per_minute": 4}}
         async with mesh(models, role="client") as (client,):
             asked = [asyncio.ensure_future(client.models.ask(call(n))) for n in range(6)]
@@ -65,15 +65,18 @@ async def test_standalone_client_enforces_its_limits() -> None:
 
 async def test_no_request_bypasses_a_limit_while_the_replica_lags(monkeypatch: pytest.MonkeyPatch) -> None:
     # Make the local replica lag behind the leader's responses.
-    apply = Following._apply
+    apply = FeedFollower._apply
 
-    def apply_later(follower: Following, part: Part) -> None:
+    def apply_later(follower: FeedFollower, part: FeedPart) -> None:
         asyncio.get_running_loop().call_later(0.3, apply, follower, part)
 
-    monkeypatch.setattr(Following, "_apply", apply_later)
-    monkeypatch.setattr(Submission, "_take_in", lambda *_: None)
-    monkeypatch.setattr(Limits, "declare", lambda _: None)  # so that the first request commits the limit
-    async with Stub(said("hello")) as stub, mesh({}, {"gpt": {"base": stub.base, "requests_per_minute": 12}}) as nodes:
+    monkeypatch.setattr(FeedFollower, "_apply", apply_later)
+    monkeypatch.setattr(WriteSubmitter, "_apply_locally", lambda *_: None)
+    monkeypatch.setattr(LimitService, "declare", lambda _: None)  # so that the first request commits the limit
+    async with (
+        Stub(completion("hello")) as stub,
+        mesh({}, {"gpt": {"base": stub.base, "requests_per_minute": 12}}) as nodes,
+    ):
         asked = [asyncio.ensure_future(nodes[1].models.ask(call(n))) for n in range(30)]
         waiting = nodes[1].models.limits.waiting
         await until(lambda: stub.asked and len(stub.asked) + sum(waiting().values()) == 30)
@@ -84,7 +87,7 @@ async def test_no_request_bypasses_a_limit_while_the_replica_lags(monkeypatch: p
 
 
 async def test_exhausted_budget_only_blocks_its_own_account() -> None:
-    async with Stub(said("hello")) as stub:  # 9 tokens in, of which 4 are cached, 2 out
+    async with Stub(completion("hello")) as stub:  # 9 tokens in, of which 4 are cached, 2 out
         models = {"gpt": {"base": stub.base, "price_input": 1000, "price_output": 1000}}
         async with mesh(models) as (node,):
             await node.models.limits.set("run r1", Rules(money=NANO // 2))
@@ -104,7 +107,7 @@ async def test_exhausted_budget_only_blocks_its_own_account() -> None:
 
 
 async def test_exhausted_budget_is_distinct_from_a_vendor_402() -> None:
-    async with Stub(said("hello")) as stub:
+    async with Stub(completion("hello")) as stub:
         models = {"gpt": {"base": stub.base, "price_input": 1000, "price_output": 1000, "budget_usd": 0.001}}
         async with mesh({**models, "free": {"base": stub.base}}, {}) as nodes:
             for node in nodes:
@@ -151,8 +154,8 @@ NEAR = {"x-ratelimit-limit-requests": "90", "x-ratelimit-remaining-requests": "3
         ("gemini", [whole(429, GEMINI), whole(200, {"candidates": []})], Rules(requests=15, tokens=250_000)),
     ],
 )
-async def test_learned_limit_applies_to_all_nodes(api: str, ways: list[Way], learned: Rules) -> None:
-    async with Stub(*ways, said("hello")) as stub:
+async def test_learned_limit_applies_to_all_nodes(api: str, ways: list[StubHandler], learned: Rules) -> None:
+    async with Stub(*ways, completion("hello")) as stub:
         models = {"gpt": {"base": stub.base, "api": api}}
         async with mesh(models, models) as nodes:
             asked = asyncio.ensure_future(nodes[0].models.ask(call()))
@@ -164,7 +167,7 @@ async def test_learned_limit_applies_to_all_nodes(api: str, ways: list[Way], lea
 
 async def test_models_file_sets_user_and_program_limits(tmp_path: Path) -> None:
     file = tmp_path / "models.toml"
-    async with Stub(said("hello")) as stub:
+    async with Stub(completion("hello")) as stub:
         file.write_text("[limits.user.alice]\nrequests_per_minute = 2\n[limits.program.qa]\nparallel = 3\n")
         async with mesh({"gpt": {"base": stub.base}}, models_file=file) as (node,):
             asked = [asyncio.ensure_future(node.models.ask(call(n, user="alice"))) for n in range(4)]
@@ -181,7 +184,7 @@ BUDGET = {"price_input": 1, "price_output": 2, "budget_usd": 5}
 
 
 async def test_removing_a_manual_limit_keeps_the_configured_limit_and_spend() -> None:
-    async with Stub(said("hello")) as stub:
+    async with Stub(completion("hello")) as stub:
         models = {"gpt": {"base": stub.base, **BUDGET}}
         async with mesh(models, models, {}) as nodes:
             assert (await nodes[0].models.ask(call())).status == 200
@@ -193,7 +196,7 @@ async def test_removing_a_manual_limit_keeps_the_configured_limit_and_spend() ->
 
 
 async def test_restart_and_reload_restore_configured_limits(tmp_path: Path) -> None:
-    async with Stub(said("hello")) as stub:
+    async with Stub(completion("hello")) as stub:
         models = {"gpt": {"base": stub.base, **BUDGET}}
         limits = {"user": {"alice": {"parallel": 3}}}
         configured = {"model gpt": Rules(money=5 * NANO), "user alice": Rules(parallel=3)}
@@ -215,7 +218,7 @@ async def test_restart_and_reload_restore_configured_limits(tmp_path: Path) -> N
 
 
 async def test_limit_that_is_no_longer_configured_can_be_removed(tmp_path: Path) -> None:
-    async with Stub(said("hello")) as stub:
+    async with Stub(completion("hello")) as stub:
         async with mesh({"gpt": {"base": stub.base, **BUDGET}}, data_dir=tmp_path) as (node,):
             await until(lambda: len(node.models.limits.ledger))
         async with mesh({"gpt": {"base": stub.base}}, data_dir=tmp_path) as (node,):
@@ -224,7 +227,10 @@ async def test_limit_that_is_no_longer_configured_can_be_removed(tmp_path: Path)
 
 
 async def test_budget_is_kept_while_its_configuring_node_is_down() -> None:
-    async with Stub(said("hello")) as stub, mesh({}, {}, {"gpt": {"base": stub.base, **BUDGET}}) as (node, _, away):
+    async with (
+        Stub(completion("hello")) as stub,
+        mesh({}, {}, {"gpt": {"base": stub.base, **BUDGET}}) as (node, _, away),
+    ):
         await until(lambda: len(node.models.limits.ledger))
         await away.stop()
         await until(lambda: {member.state for member in node.members()} == {"alive", "left"})
@@ -233,7 +239,10 @@ async def test_budget_is_kept_while_its_configuring_node_is_down() -> None:
 
 async def test_limited_model_is_rejected_until_all_nodes_support_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(SINCE, Limit, NEWEST + 1)  # simulate a node from an older release
-    async with Stub(said("hello")) as stub, mesh({"gpt": {"base": stub.base, "requests_per_minute": 12}}) as (node,):
+    async with (
+        Stub(completion("hello")) as stub,
+        mesh({"gpt": {"base": stub.base, "requests_per_minute": 12}}) as (node,),
+    ):
         answer = await asyncio.wait_for(node.models.ask(call()), 20)
         assert answer.status == 402
         with pytest.raises(
@@ -246,7 +255,7 @@ async def test_limited_model_is_rejected_until_all_nodes_support_limits(monkeypa
 
 
 async def test_a_model_without_a_price_is_refused_under_a_budget(caplog: pytest.LogCaptureFixture) -> None:
-    async with Stub(said("hello")) as stub, mesh({"gpt": {"base": stub.base, "budget_usd": 5}}) as (node,):
+    async with Stub(completion("hello")) as stub, mesh({"gpt": {"base": stub.base, "budget_usd": 5}}) as (node,):
         assert "the price of gpt is unknown" in caplog.text, "logged before the first request"
         answer = await node.models.ask(call())
         assert answer.status == 402
@@ -257,7 +266,7 @@ async def test_a_model_without_a_price_is_refused_under_a_budget(caplog: pytest.
 @pytest.mark.parametrize(("api", "path"), [("openai", "chat"), ("anthropic", "messages")])
 async def test_token_reservation_follows_the_vendor(api: str, path: str) -> None:
     spoken = {"content": [{"type": "text", "text": "hello"}], "usage": {"input_tokens": 9, "output_tokens": 2}}
-    async with Stub(said("hello") if api == "openai" else whole(200, spoken)) as stub:
+    async with Stub(completion("hello") if api == "openai" else whole(200, spoken)) as stub:
         models = {"gpt": {"base": stub.base, "api": api, "tokens_per_minute": 10_000}}
         async with mesh(models) as (node,):
             body = BODY.replace(b"100", b"4000")
@@ -272,7 +281,7 @@ async def test_token_reservation_follows_the_vendor(api: str, path: str) -> None
 
 
 async def test_clock_skew_does_not_open_a_second_budget(monkeypatch: pytest.MonkeyPatch) -> None:
-    async with Stub(said("hello")) as stub:
+    async with Stub(completion("hello")) as stub:
         day = {"base": stub.base, "price_input": 1, "price_output": 1, "budget_usd": 5, "budget_per": "day"}
         async with mesh({}, {}, {"gpt": day}) as nodes:
             wrong = nodes[2].models.limits
@@ -299,7 +308,7 @@ class Clock:
 
 
 async def test_cancelled_request_releases_its_slot() -> None:
-    async with Stub(said("hello")) as stub, mesh({"gpt": {"base": stub.base, "parallel_in_all": 2}}) as (node,):
+    async with Stub(completion("hello")) as stub, mesh({"gpt": {"base": stub.base, "parallel_in_all": 2}}) as (node,):
         hang = asyncio.Event()
 
         async def wait(_: Any, __: Any) -> None:
@@ -309,7 +318,7 @@ async def test_cancelled_request_releases_its_slot() -> None:
         held = [asyncio.ensure_future(node.models.ask(call(n))) for n in range(5)]
         await until(lambda: len(stub.asked) == 2)
         await until(lambda: node.models.limits.waiting() == {"the limit of gpt: 2 at once": 3})
-        stub.answer_by(said("hello"))
+        stub.answer_by(completion("hello"))
         held[0].cancel()
         await asyncio.wait_for(asyncio.gather(*held[2:]), 10)
         assert stub.most_in_flight == 2
@@ -318,7 +327,7 @@ async def test_cancelled_request_releases_its_slot() -> None:
 
 
 async def test_removing_a_limit_releases_waiting_requests() -> None:
-    async with Stub(said("hello")) as stub, mesh({"gpt": {"base": stub.base}}) as (node,):
+    async with Stub(completion("hello")) as stub, mesh({"gpt": {"base": stub.base}}) as (node,):
         await node.models.limits.set("run r1", Rules(requests=1))
         asked = [asyncio.ensure_future(node.models.ask(call(n, run="r1"))) for n in range(5)]
         await until(lambda: sum(node.models.limits.waiting().values()) == 4)
@@ -329,7 +338,7 @@ async def test_removing_a_limit_releases_waiting_requests() -> None:
 
 
 async def test_stopping_node_releases_its_budget_lease(tmp_path: Path) -> None:
-    async with Stub(said("hello")) as stub:
+    async with Stub(completion("hello")) as stub:
         models = {"gpt": {"base": stub.base, "price_input": 1, "price_output": 2, "budget_usd": 1.0}}
         for calls in (3, 6):
             async with mesh(models, data_dir=tmp_path) as (node,):
@@ -342,7 +351,7 @@ async def test_stopping_node_releases_its_budget_lease(tmp_path: Path) -> None:
 
 
 async def test_spending_survives_restarts(tmp_path: Path) -> None:
-    async with Stub(said("hello")) as stub:
+    async with Stub(completion("hello")) as stub:
         models = {"gpt": {"base": stub.base, "price_input": 1, "price_output": 2}}
         for runs in (1, 2):
             async with mesh(models, data_dir=tmp_path) as (node,):
@@ -355,23 +364,23 @@ async def test_spending_survives_restarts(tmp_path: Path) -> None:
 async def test_interrupted_requests_are_reported_as_spent(tmp_path: Path) -> None:
     for cut_off in (0, 70, 70):
         spending = Spending(tmp_path)  # nothing closes it: its process is killed
-        remains = Remains(spending.book, spending.write)
+        remains = SpendCheckpoint(spending.database, spending.write)
         if (before := remains.before()) is None:
-            spending.note("gpt", Origin(), Usage(9), 500)  # before there was a budget
+            spending.record("gpt", Origin(), Usage(9), 500)  # before there was a budget
             remains.begin(1)
             held = 0
         else:
             (held,) = before[1].values()
-        (found,) = spending.sums("model", 0) or [Sum("gpt")]
+        (found,) = spending.sums("model", 0) or [SpendTotal("gpt")]
         assert (found.money - 500, found.cut_off) == (held, cut_off)
         if held < 100:
             assert remains.keep("model gpt", 7, held + 100)
-            spending.note("gpt", Origin(), Usage(9), 30)
+            spending.record("gpt", Origin(), Usage(9), 30)
             spending.write()
 
 
 async def test_evaluation_stops_at_its_budget_and_resumes_with_a_new_one(tmp_path: Path) -> None:
-    async with Stub(talks("hel", "lo")) as stub:
+    async with Stub(chat_handler("hel", "lo")) as stub:
         # Each row makes two requests of 11 tokens at 0.1 cents each; a request reserves 4096.
         models = {"small": {"base": stub.base, "price_input": 1000, "price_output": 1000}}
         config = Config(port=0, http=False, models=models, workers=2, gossip_profile="local")

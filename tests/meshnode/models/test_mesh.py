@@ -19,7 +19,7 @@ from meshnode.models import discovery
 from meshnode.models.request_types import Call
 from meshnode.node import Node
 from meshnode.programs.app import load_app
-from tests.meshnode.models.stub import Stub, events, said, silence, streamed, talks, whole
+from tests.meshnode.models.stub import Stub, chat_handler, completion, events, silence, streamed, whole
 from tests.waiting import until
 
 BODY = json.dumps({"model": "small", "messages": [{"role": "user", "content": "hi"}], "new_field": [1, 2]}).encode()
@@ -43,7 +43,7 @@ async def mesh(*offered: dict[str, Any], **settings: Any) -> AsyncIterator[list[
 
 async def test_any_node_calls_a_model_without_seeing_its_key(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     (tmp_path / "key").write_text("sk-of-one-host\n")
-    async with Stub(said("hello")) as stub:
+    async with Stub(completion("hello")) as stub:
         models = {"small": {"base": stub.base, "model": "org/tiny-1B", "key_file": str(tmp_path / "key")}}
         async with mesh(models, {}) as (offering, asking):
             for node in (offering, asking):
@@ -70,14 +70,14 @@ async def test_any_node_calls_a_model_without_seeing_its_key(tmp_path: Path, cap
 
 
 async def test_new_node_can_call_a_remote_model_immediately() -> None:
-    async with Stub(said("hello")) as stub, mesh({"small": {"base": stub.base}}) as (offering,):
+    async with Stub(completion("hello")) as stub, mesh({"small": {"base": stub.base}}) as (offering,):
         config = Config(port=0, http=False, seeds=[offering.ready["gossip"]], role="client", gossip_profile="local")
         async with Node(config) as node:
             assert str(await node.models.chat("small", "hi")) == "hello"
 
 
 async def test_plain_python() -> None:
-    async with Stub(said("hello")) as stub, mesh({"small": {"base": stub.base}}, {}) as (_, node):
+    async with Stub(completion("hello")) as stub, mesh({"small": {"base": stub.base}}, {}) as (_, node):
         answer = await node.models.chat("small", "hi", temperature=0.5)
         assert (str(answer), answer.usage and answer.usage.completion) == ("hello", 2)
         assert stub.asked[0].json["messages"] == [{"role": "user", "content": "hi"}]
@@ -126,8 +126,8 @@ async def test_timeout_includes_queueing() -> None:
 
 async def test_no_call_fails_when_one_of_two_servers_and_then_its_node_dies() -> None:
     async with (
-        Stub(said("a")) as one,
-        Stub(said("b")) as two,
+        Stub(completion("a")) as one,
+        Stub(completion("b")) as two,
         mesh({"small": {"base": one.base}}, {"small": {"base": two.base}}, {}) as (first, _, asking),
     ):
         answers: list[int] = []
@@ -150,10 +150,10 @@ async def test_no_call_fails_when_one_of_two_servers_and_then_its_node_dies() ->
 async def test_recovered_server_gets_traffic_again(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("meshnode.models.endpoints.TRY_S", 0.05)
+    monkeypatch.setattr("meshnode.models.endpoints.PROBE_DELAY_S", 0.05)
     async with (
-        Stub(said("a")) as one,
-        Stub(said("b")) as two,
+        Stub(completion("a")) as one,
+        Stub(completion("b")) as two,
         mesh({"small": {"base": one.base}}, {"small": {"base": two.base}}, {}) as (*_, asking),
     ):
         await one.die()
@@ -171,7 +171,7 @@ async def test_expired_key_fails_over_to_another_node() -> None:
     expired = whole(401, {"error": {"message": "this key has expired"}})
     async with (
         Stub(expired) as one,
-        Stub(said("two")) as two,
+        Stub(completion("two")) as two,
         mesh({"small": {"base": one.base}}, {"small": {"base": two.base}}) as (node, _),
     ):
         for number in range(20):
@@ -211,8 +211,8 @@ async def test_two_hosts_with_a_server_each_share_the_work_of_one_client() -> No
 
 async def test_conversation_sticks_to_its_endpoint() -> None:
     async with (
-        Stub(said("a")) as one,
-        Stub(said("b")) as two,
+        Stub(completion("a")) as one,
+        Stub(completion("b")) as two,
         mesh({"small": {"base": one.base}}, {"small": {"base": two.base}}, {}) as (*_, asking),
     ):
         turns = [{"role": "user", "content": "first"}]
@@ -224,7 +224,7 @@ async def test_conversation_sticks_to_its_endpoint() -> None:
 
 async def test_identical_requests_are_cached_mesh_wide() -> None:
     asked = {"temperature": 0}
-    async with Stub(said("hello")) as stub, mesh({"small": {"base": stub.base}}, {}, lm_cache="1MiB") as nodes:
+    async with Stub(completion("hello")) as stub, mesh({"small": {"base": stub.base}}, {}, lm_cache="1MiB") as nodes:
         for node in (*nodes, *nodes):
             assert (await node.models.chat("small", "hi", **asked)).text == "hello"
             await asyncio.sleep(0.05)  # the cache replicates in the background
@@ -241,7 +241,7 @@ async def test_identical_requests_are_cached_mesh_wide() -> None:
 
 async def test_reload_with_requests_in_flight(tmp_path: Path) -> None:
     file = tmp_path / "models.toml"
-    async with Stub(streamed("a", "b", pause_s=0.1)) as old, Stub(said("new")) as new:
+    async with Stub(streamed("a", "b", pause_s=0.1)) as old, Stub(completion("new")) as new:
         file.write_text(f'[models.small]\nbase = "{old.base}"\n[models.other]\nbase = "{old.base}"\n')
         async with Node(Config(port=0, http=False, models_file=file)) as node:
             answer = await node.models.ask(STREAMED)
@@ -259,7 +259,7 @@ async def test_reload_with_requests_in_flight(tmp_path: Path) -> None:
 
 async def test_removed_model_disappears_from_all_nodes(tmp_path: Path) -> None:
     file = tmp_path / "models.toml"
-    async with Stub(said("hello")) as stub:
+    async with Stub(completion("hello")) as stub:
         file.write_text(f'[models.small]\nbase = "{stub.base}"\n')
         async with (
             Node(Config(port=0, http=False, models_file=file, gossip_profile="local")) as offering,
@@ -274,7 +274,7 @@ async def test_removed_model_disappears_from_all_nodes(tmp_path: Path) -> None:
 
 
 async def test_programs_call_models_from_workers() -> None:
-    async with Stub(talks("hel", "lo")) as stub:
+    async with Stub(chat_handler("hel", "lo")) as stub:
         config = Config(port=0, http=False, models={"small": {"base": stub.base}})
         async with Node(config, app=load_app("tests.meshnode.models.programs:app")) as node:
             for program in ("waits", "awaits"):
@@ -297,19 +297,19 @@ async def test_blocking_api_works_without_peers() -> None:
         with meshnode.connect(models={"small": {"base": base}}) as mesh:
             return mesh.models.chat("small", "hi").text, list(mesh.models.stream("small", "hi"))
 
-    async with Stub(talks("hel", "lo")) as stub:
+    async with Stub(chat_handler("hel", "lo")) as stub:
         assert await asyncio.to_thread(ask, stub.base) == ("hello", ["hel", "lo"])
 
 
 async def test_local_server_discovery_is_opt_in(monkeypatch: pytest.MonkeyPatch) -> None:
     listed = whole(200, {"object": "list", "data": [{"id": "qwen3:8b"}, {"id": "/srv/a file.gguf"}]})
     async with Stub(listed) as stub, Stub(whole(404, b"<html>", {"content-type": "text/html"})) as other:
-        monkeypatch.setattr(discovery, "USUAL", {"ours": stub.port, "another": other.port})
+        monkeypatch.setattr(discovery, "DEFAULT_PORTS", {"ours": stub.port, "another": other.port})
         async with Node(Config(port=0, http=False)) as node:
             assert node.models.offers() == []
         async with Node(Config(port=0, http=False, discover_models=True)) as node:
             assert [offer.model for _, offer in node.models.offers()] == ["qwen3:8b"]
-            stub.answer_by(said("hello"))
+            stub.answer_by(completion("hello"))
             assert (await node.models.chat("qwen3:8b", "hi")).text == "hello"
 
 
@@ -322,7 +322,7 @@ async def test_retries_do_not_multiply_across_nodes() -> None:
 
 async def test_finished_requests_leak_no_objects() -> None:
     """Memory leaks are a common failure of model proxies."""
-    async with Stub(talks("a", "b")) as stub, mesh({"small": {"base": stub.base}}, {}) as nodes:
+    async with Stub(chat_handler("a", "b")) as stub, mesh({"small": {"base": stub.base}}, {}) as nodes:
 
         async def ask(times: int) -> int:
             for node in nodes:

@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from meshnode.core.tracing import Spans
+from meshnode.core.tracing import SpanRecorder
 from meshnode.errors import MeshTimeout, Overloaded, RemoteError, Unreachable
 from meshnode.models.middleware.circuit_breaker import Breaker, with_breaker
 from meshnode.models.middleware.hedging import Hedges, hedged
-from meshnode.models.middleware.retry import Patience, ask_until_answered
+from meshnode.models.middleware.retry import ModelRetryPolicy, request_with_retry
 from meshnode.models.middleware.single_flight import with_sharing
 from meshnode.models.middleware.throttle import Throttle, with_throttle
 from meshnode.models.middleware.timeouts import with_time_limits
@@ -61,12 +61,14 @@ class Only:
         self.answer = backend
 
 
-def with_retry(backend: Backend, patience: Patience | None = None) -> Backend:
+def with_retry(backend: Backend, patience: ModelRetryPolicy | None = None) -> Backend:
     """Wrap one backend in the mesh's retry loop."""
     only = Only(backend)
 
     async def answer_at_last(call: Call) -> Answer:
-        answer, _ = await ask_until_answered(call, lambda failed: None if failed else only, patience or Patience())
+        answer, _ = await request_with_retry(
+            call, lambda failed: None if failed else only, patience or ModelRetryPolicy()
+        )
         return answer
 
     return answer_at_last
@@ -286,7 +288,7 @@ def test_permanent_error_is_returned_immediately() -> None:
 def test_attempts_are_bounded_and_client_retries_disabled() -> None:
     async def main() -> None:
         server = Server(500)
-        answer = await with_retry(server, Patience(attempts=3))(CALL)
+        answer = await with_retry(server, ModelRetryPolicy(attempts=3))(CALL)
         assert (answer.status, len(server.asked_at)) == (500, 3)
         assert answer.headers["x-should-retry"] == "false"
 
@@ -317,7 +319,7 @@ def test_a_call_gives_up_when_its_time_would_run_out() -> None:
         answer = await with_retry(server)(Call("small", "chat", b"{}", timeout_s=20))
         assert (answer.status, now()) == (429, 0)
         with pytest.raises(Unreachable):
-            await with_retry(Server(Unreachable("no connection")), Patience(outage_s=5))(CALL)
+            await with_retry(Server(Unreachable("no connection")), ModelRetryPolicy(outage_s=5))(CALL)
         assert now() <= 5
 
     run(main())
@@ -487,7 +489,7 @@ def test_losing_hedge_is_cancelled() -> None:
 
 def test_span_ends_with_the_response_and_records_usage() -> None:
     async def main() -> None:
-        spans = Spans("node")
+        spans = SpanRecorder("node")
         span = begin_span(spans, STREAMED)
         assert span is not None
         answer = await answer_within(span, Server(lambda: Answer(200, chunks=Words(0, 0))), STREAMED)

@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection
 import pytest
 
 from channels.rng import chance
-from meshnode.models.middleware.retry import Patience, ask_until_answered
+from meshnode.models.middleware.retry import ModelRetryPolicy, request_with_retry
 from meshnode.models.middleware.throttle import Throttle, with_throttle
 from meshnode.models.request_types import Answer, Call
 from tests.meshnode.models.clock import run
@@ -59,7 +59,7 @@ class Endpoint:
         self.answer = with_throttle(server, Throttle(16))
 
 
-async def live_through(server: Server, nodes: int) -> None:
+async def run_load(server: Server, nodes: int) -> None:
     """Send requests continuously from more programs than the nodes have slots."""
     endpoints = [Endpoint(server) for _ in range(nodes)]
 
@@ -69,7 +69,7 @@ async def live_through(server: Server, nodes: int) -> None:
 
     async def program() -> None:
         while True:
-            answer, _ = await ask_until_answered(CALL, choose, Patience())
+            answer, _ = await request_with_retry(CALL, choose, ModelRetryPolicy())
             assert answer.status == 200
 
     programs = [asyncio.create_task(program()) for _ in range(20 * nodes)]
@@ -97,7 +97,7 @@ def test_throughput_nears_the_limit_with_few_rejections(
     """a_minute: the server's capacity. refused: the maximum rejections per success."""
     chance.seed(nodes)
     server = Server(takes())
-    run(live_through(server, nodes))
+    run(run_load(server, nodes))
     assert server.answered >= 0.8 * a_minute * (MINUTES - 1)
     assert server.refused <= refused * server.answered
 
@@ -105,5 +105,5 @@ def test_throughput_nears_the_limit_with_few_rejections(
 def test_throughput_recovers_from_early_rejections() -> None:
     refusals = iter(range(8))
     server = Server(lambda _, __: next(refusals, None) is None)
-    run(live_through(server, 3))
+    run(run_load(server, 3))
     assert server.answered >= 0.95 * 3 * 16 * 120 * (MINUTES - 1)

@@ -10,21 +10,21 @@ from typing import Any
 import pytest
 
 from meshnode.core.config.models import ModelSettings
-from meshnode.core.sse import Events, data_of
+from meshnode.core.sse import SseParser, data_of
 from meshnode.errors import InvalidInput, RemoteError
 from meshnode.models.api_fallback import backend_of
 from meshnode.models.providers import provider_of
 from meshnode.models.request_types import Answer, Backend, Call, Form, Usage
 from tests.meshnode.models.stub import (
     USAGE,
-    Asked,
+    RecordedRequest,
     Stub,
-    Way,
+    StubHandler,
     Write,
     chunk,
+    completion,
     events,
     raw,
-    said,
     streamed,
     whole,
 )
@@ -33,7 +33,7 @@ TOOL = {"type": "function", "function": {"name": "look", "parameters": {"type": 
 
 
 @asynccontextmanager
-async def endpoint(api: str, *ways: Way, **settings: Any) -> AsyncIterator[tuple[Stub, Backend]]:
+async def endpoint(api: str, *ways: StubHandler, **settings: Any) -> AsyncIterator[tuple[Stub, Backend]]:
     async with Stub(*ways) as stub:
         given = ModelSettings(base=stub.base, api=api, model="real-name", **settings)
         provider = provider_of(given, given.key())
@@ -50,10 +50,10 @@ def call(form: Form = "chat", *, stream: bool = False, **fields: Any) -> Call:
     return Call("small", form, json.dumps(body).encode(), stream=stream)
 
 
-async def told(answer: Answer) -> list[dict[str, Any]]:
+async def read_events(answer: Answer) -> list[dict[str, Any]]:
     """Decode the events of a streamed response."""
     assert answer.body is None
-    cut = Events()
+    cut = SseParser()
     found = [data_of(event) for event in cut.feed(await answer.read())]
     assert cut.rest() == b""
     return [json.loads(data) for data in found if data != b"[DONE]"]
@@ -64,7 +64,7 @@ async def told(answer: Answer) -> list[dict[str, Any]]:
 
 async def test_body_is_unchanged_except_for_the_model_name(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("THE_KEY", "sk-secret-of-this-host")
-    async with endpoint("openai", said("hello"), key_env="THE_KEY") as (stub, ask):
+    async with endpoint("openai", completion("hello"), key_env="THE_KEY") as (stub, ask):
         answer = await ask(call(new_thing={"a": [1.50, None]}, seed=12345678901234567890))
         assert answer.usage == Usage(9, 2, 4)
         (asked,) = stub.asked
@@ -76,7 +76,7 @@ async def test_body_is_unchanged_except_for_the_model_name(monkeypatch: pytest.M
 
 
 async def test_azure_path_and_key_header() -> None:
-    async with Stub(said("hello")) as stub:
+    async with Stub(completion("hello")) as stub:
         base = f"{stub.base}/openai/deployments/mine?api-version=2024-10-21"
         provider = provider_of(ModelSettings(base=base, api="azure"), "the-key")
         assert (await backend_of(provider)(call())).status == 200
@@ -94,7 +94,7 @@ async def test_stream_usage_is_counted_and_forwarded_only_on_request(wanted: boo
         async with endpoint("openai", way) as (_, ask):
             options = {"stream_options": {"include_usage": True}} if wanted else {}
             answer = await ask(call(stream=True, **options))
-            found = await told(answer)
+            found = await read_events(answer)
             assert answer.usage == Usage(9, 2, 4)
             assert len([one for one in found if one["choices"]]) == texts
             assert len(found) == texts + (wanted and way is not odd)
@@ -111,13 +111,13 @@ async def test_broken_stream_has_estimated_usage() -> None:
 
 
 async def test_unsupported_stream_options_are_dropped() -> None:
-    async def old(asked: Asked, write: Write) -> None:
+    async def old(asked: RecordedRequest, write: Write) -> None:
         refused = whole(400, {"error": {"message": "extra field stream_options"}})
         await (refused if "stream_options" in asked.json else events(chunk("a"), "[DONE]"))(asked, write)
 
     async with endpoint("openai", old) as (stub, ask):
         for _ in range(2):
-            assert len(await told(await ask(call(stream=True)))) == 1
+            assert len(await read_events(await ask(call(stream=True)))) == 1
         assert len(stub.asked) == 3  # it remembers
 
 
@@ -139,14 +139,14 @@ async def test_leading_error_event_becomes_an_error_response() -> None:
         (events(), "sent an empty response"),
     ],
 )
-async def test_invalid_response_raises_a_clear_error(way: Way, match: str) -> None:
+async def test_invalid_response_raises_a_clear_error(way: StubHandler, match: str) -> None:
     async with endpoint("openai", way) as (_, ask):
         with pytest.raises(Exception, match=match):
             await ask(call(stream=match == "sent an empty response"))
 
 
 async def test_connections_are_reused_and_aborted_on_early_close() -> None:
-    async with endpoint("openai", said("a"), said("b"), events("x", "y", pause_s=60)) as (stub, ask):
+    async with endpoint("openai", completion("a"), completion("b"), events("x", "y", pause_s=60)) as (stub, ask):
         await ask(call())
         await ask(call())
         assert stub.connections == 1
@@ -166,10 +166,10 @@ async def test_stale_pooled_connection_is_retried() -> None:
 # API fallback.
 
 
-def only_chat(*ways: Way) -> Way:
+def only_chat(*ways: StubHandler) -> StubHandler:
     """Simulate a server that only supports chat completions."""
 
-    async def way(asked: Asked, write: Write) -> None:
+    async def way(asked: RecordedRequest, write: Write) -> None:
         known = asked.path.endswith("chat/completions")
         await (ways[0] if known else whole(404, {"detail": "Not Found"}))(asked, write)
 
@@ -177,7 +177,7 @@ def only_chat(*ways: Way) -> Way:
 
 
 async def test_messages_request_falls_back_to_chat() -> None:
-    async with endpoint("openai", only_chat(said("hello"))) as (stub, ask):
+    async with endpoint("openai", only_chat(completion("hello"))) as (stub, ask):
         body = {
             "max_tokens": 50,
             "system": "Be brief.",
@@ -202,7 +202,7 @@ async def test_messages_request_falls_back_to_chat() -> None:
 
 
 async def test_chat_stream_translates_to_messages_and_responses_events() -> None:
-    async def way(asked: Asked, write: Write) -> None:
+    async def way(asked: RecordedRequest, write: Write) -> None:
         function = {"name": "look", "arguments": ""}
         called = {"tool_calls": [{"index": 0, "id": "t1", "type": "function", "function": function}]}
         grown = {"tool_calls": [{"index": 0, "function": {"arguments": '{"a":1}'}}]}
@@ -214,14 +214,14 @@ async def test_chat_stream_translates_to_messages_and_responses_events() -> None
 
     async with endpoint("openai", only_chat(way)) as (_, ask):
         answer = await ask(call("messages", stream=True, max_tokens=5))
-        found = await told(answer)
+        found = await read_events(answer)
         block = ["content_block_start", "content_block_delta", "content_block_stop"]
         kinds = [one["type"] for one in found]
         assert kinds == ["message_start", *block[:2], *block[1:], *block, "message_delta", "message_stop"]
         assert found[-2]["delta"]["stop_reason"] == "tool_use"
         assert (found[-2]["usage"]["output_tokens"], answer.usage) == (2, Usage(9, 2, 4))
 
-        found = await told(await ask(call("responses", stream=True, input="hi")))
+        found = await read_events(await ask(call("responses", stream=True, input="hi")))
         assert [one["sequence_number"] for one in found] == list(range(len(found)))
         done = found[-1]["response"]
         assert (found[-1]["type"], done["status"], done["usage"]["input_tokens"]) == (
@@ -291,10 +291,10 @@ async def test_anthropic_stream_in_both_formats() -> None:
     )
     async with endpoint("anthropic", way) as (_, ask):
         answer = await ask(call("messages", stream=True))
-        assert len(await told(answer)) == 7
+        assert len(await read_events(answer)) == 7
         assert answer.usage == Usage(10, 7, 4)
         answer = await ask(call(stream=True))
-        found = await told(answer)
+        found = await read_events(answer)
         assert "".join(one["choices"][0]["delta"].get("content", "") for one in found) == "hello"
         assert (found[-1]["choices"][0]["finish_reason"], answer.usage) == ("length", Usage(10, 7, 4))
 
@@ -312,7 +312,7 @@ async def test_broken_anthropic_stream_has_estimated_usage() -> None:
 
 
 async def test_anthropic_rejects_embeddings() -> None:
-    async with endpoint("anthropic", said("x")) as (_, ask):
+    async with endpoint("anthropic", completion("x")) as (_, ask):
         with pytest.raises(InvalidInput, match="does not support embeddings"):
             await ask(call("embeddings", input="x"))
 
@@ -349,7 +349,7 @@ async def test_gemini_stream_and_embeddings() -> None:
     last = {"candidates": [{**CANDIDATE, "content": {"parts": [{"text": "lo"}]}}], "usageMetadata": COUNTED}
     async with endpoint("gemini", events(first, last)) as (stub, ask):
         answer = await ask(call(stream=True))
-        assert "".join(one["choices"][0]["delta"]["content"] for one in await told(answer)) == "hello"
+        assert "".join(one["choices"][0]["delta"]["content"] for one in await read_events(answer)) == "hello"
         assert answer.usage == Usage(9, 7)
         stub.answer_by(whole(200, {"embeddings": [{"values": [0.5, 1.0]}, {"values": [2.0, 0.0]}]}))
         found = json.loads(await (await ask(call("embeddings", input=["a", "b"]))).read())

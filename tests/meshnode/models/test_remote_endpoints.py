@@ -9,7 +9,7 @@ import pytest
 
 from meshnode.errors import MeshError, MeshTimeout, Unreachable
 from meshnode.models.advertisements import Offer
-from meshnode.models.remote_endpoints import Part, Peers
+from meshnode.models.remote_endpoints import RemoteEndpoints, ResponsePart
 from meshnode.models.request_types import Call
 
 NODE = "fca69f5e8ae8a861d431d673ffe371d1"
@@ -18,7 +18,7 @@ NODE = "fca69f5e8ae8a861d431d673ffe371d1"
 class Dying:
     """A mesh whose only other node dies, and is forgotten at once."""
 
-    def __init__(self, names: dict[str, str], *parts: Part) -> None:
+    def __init__(self, names: dict[str, str], *parts: ResponsePart) -> None:
         self._names = names
         self._parts = parts
 
@@ -26,7 +26,7 @@ class Dying:
         self._names.clear()
         raise MeshTimeout(f"no reply from {node} on inference in the time given")
 
-    async def stream(self, node: str, *_: Any, **__: Any) -> AsyncIterator[Part]:
+    async def stream(self, node: str, *_: Any, **__: Any) -> AsyncIterator[ResponsePart]:
         for part in self._parts:
             yield part
         self._names.clear()
@@ -40,15 +40,15 @@ class Dying:
         (True, (), "b is unreachable on inference"),
         (
             True,
-            (Part(b"data: {}\n\n", 200),),
+            (ResponsePart(b"data: {}\n\n", 200),),
             "the stream from the serving node broke off: b is unreachable on inference",
         ),
     ],
 )
-async def test_error_names_the_dead_node(stream: bool, parts: tuple[Part, ...], told: str) -> None:
+async def test_error_names_the_dead_node(stream: bool, parts: tuple[ResponsePart, ...], told: str) -> None:
     names = {NODE: "b"}
-    peers = Peers(Dying(names, *parts), lambda: names)  # type: ignore[arg-type]
-    peers.hear(NODE, [Offer("small", 1)])
+    peers = RemoteEndpoints(Dying(names, *parts), lambda: names)  # type: ignore[arg-type]
+    peers.merge(NODE, [Offer("small", 1)])
     place = peers.of("small")[NODE]
     with pytest.raises(MeshError) as raised:
         await (await place.answer(Call("small", "chat", b"{}", stream=stream))).read()

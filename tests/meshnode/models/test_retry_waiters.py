@@ -7,13 +7,13 @@ import asyncio
 import pytest
 
 from meshnode.errors import Overloaded
-from meshnode.models.error_messages import lasting
-from tests.meshnode.models.stub import Stub, Way, said, whole
+from meshnode.models.error_messages import format_duration
+from tests.meshnode.models.stub import Stub, StubHandler, completion, whole
 from tests.meshnode.models.test_mesh import mesh
 from tests.waiting import until
 
 
-def refuses(after_s: int) -> Way:
+def refuses(after_s: int) -> StubHandler:
     return whole(429, {"error": {"message": "Rate limit reached"}}, {"retry-after": str(after_s)})
 
 
@@ -24,7 +24,7 @@ async def test_reload_clears_a_cooldown() -> None:
                 with pytest.raises(Overloaded, match=r"Rate limit reached.* in (1 h|59 min.*), or after `meshnode mod"):
                     await node.models.chat("small", "hi")
         assert len(stub.asked) == 1
-        stub.answer_by(said("hello"))
+        stub.answer_by(completion("hello"))
         assert (await offering.models.reload())["retried"] == ["small"]
         assert "retried" not in await offering.models.reload()
         assert (await asking.models.chat("small", "hi")).text == "hello"
@@ -35,7 +35,7 @@ async def test_reload_wakes_waiting_requests_on_all_nodes() -> None:
         asked = [asyncio.ensure_future(node.models.chat("small", f"hi {node.name}")) for node in nodes]
         await until(lambda: [offer.state for _, offer in nodes[1].models.offers()] == ["busy"])
         await until(lambda: all(node.models._ways.waits._waiting for node in nodes))
-        stub.answer_by(said("hello"))
+        stub.answer_by(completion("hello"))
         await nodes[0].models.reload(try_again=False)
         assert not any(one.done() for one in asked)
         await nodes[0].models.reload()
@@ -43,4 +43,4 @@ async def test_reload_wakes_waiting_requests_on_all_nodes() -> None:
 
 
 def test_duration_formatting() -> None:
-    assert [lasting(one) for one in (7.44, 59.7, 594, 7500)] == ["7.4 s", "1 min", "9 min 54 s", "2 h 5 min"]
+    assert [format_duration(one) for one in (7.44, 59.7, 594, 7500)] == ["7.4 s", "1 min", "9 min 54 s", "2 h 5 min"]

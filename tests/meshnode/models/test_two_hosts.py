@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack
 from meshnode.core.config.node import Config
 from meshnode.node import Node
 from tests.lazy import openai
-from tests.meshnode.models.stub import Asked, Stub, Write, said
+from tests.meshnode.models.stub import RecordedRequest, Stub, Write, completion
 
 PLACES = 2
 CALLS = 32
@@ -24,14 +24,14 @@ class Paced:
         self._running = running  # shared by all servers; one entry per request
         self.answered = self.most = 0
 
-    async def __call__(self, asked: Asked, write: Write) -> None:
+    async def __call__(self, asked: RecordedRequest, write: Write) -> None:
         async with self._places:
             self._running.append(self)
             self.most = max(self.most, len(self._running))
             await asyncio.sleep(TOKENS * TOKEN_S)
             self._running.remove(self)
         self.answered += 1
-        await said("hello", usage={"prompt_tokens": 1, "completion_tokens": TOKENS})(asked, write)
+        await completion("hello", usage={"prompt_tokens": 1, "completion_tokens": TOKENS})(asked, write)
 
 
 async def tokens_s(base: str, key: str) -> float:

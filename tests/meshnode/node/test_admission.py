@@ -11,9 +11,9 @@ from meshnode.core.serialization import pack, unpack
 from meshnode.evaluation.scheduler.messages import RunTask
 from meshnode.models.remote_endpoints import AskModel
 from meshnode.models.request_types import Call
-from meshnode.node.state_backend import Home
-from meshnode.node.task_service import Work
-from tests.meshnode.models.stub import Stub, said
+from meshnode.node.state_backend import NodeStateBackend
+from meshnode.node.task_service import TaskService
+from tests.meshnode.models.stub import Stub, completion
 from tests.meshnode.nodes import Nodes
 from tests.ports import free_base
 from tests.waiting import until
@@ -21,11 +21,11 @@ from tests.waiting import until
 
 @pytest.fixture
 async def stub():
-    async with Stub(said("hello")) as server:
+    async with Stub(completion("hello")) as server:
         yield server
 
 
-@pytest.mark.parametrize("step", [(Work, "start"), (Home, "open")], ids=["assembling", "joining"])
+@pytest.mark.parametrize("step", [(TaskService, "start"), (NodeStateBackend, "open")], ids=["assembling", "joining"])
 async def test_a_starting_node_rejects_work_with_a_retryable_error(step, stub, tmp_path, monkeypatch, caplog):
     app = meshnode.App()
     app.program("echo")(lambda: lambda inputs: inputs)

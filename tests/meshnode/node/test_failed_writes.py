@@ -6,12 +6,12 @@ import subprocess
 
 import pytest
 
-from meshnode.cli.doctor import _part
+from meshnode.cli.doctor import _check_component
 from meshnode.core.host import failed_writes
 from meshnode.evaluation.store import buffered_writer
 from meshnode.models.limits.spend_records import Spending
 from meshnode.models.request_types import Origin, Usage
-from meshnode.node.controllers.decision_log import Book, Decision
+from meshnode.node.controllers.decision_log import Decision, DecisionLog
 from meshnode.runs import load, newest
 from tests.e2e.app import app
 from tests.waiting import until
@@ -77,26 +77,26 @@ async def test_runs_survive_a_full_disk(disk, nodes, monkeypatch, scheme):
 
 
 async def test_spend_decisions_and_peers_survive_a_full_disk(disk, nodes, monkeypatch):
-    monkeypatch.setattr("meshnode.cluster.membership.service._KEEP_PEERS_S", 0.05)
+    monkeypatch.setattr("meshnode.cluster.membership.service._SAVE_PEERS_S", 0.05)
     node = await nodes.start("one", data_dir=disk)
     filler = fill(disk)
     assert "is full" in node.health()["storage"]["problem"]
     for calls in (1, 2):
-        node.models.spending.note("gpt", Origin(), Usage(1, 2), 10)
+        node.models.spending.record("gpt", Origin(), Usage(1, 2), 10)
         assert [one.money for one in node.models.spending.sums("model", 0)] == [10 * calls]
     change = {"kind": "workers", "knob": "workers", "before": 1, "after": 2, "was": 0.0, "expected": 0.0}
     decision = Decision(number=1, at=0.0, reason="", figure="", state="kept", **change)
-    node._running().controllers.book.write(decision)
+    node._running().controllers.decisions.write(decision)
     await nodes.start("two")
     unwritten = {"controller decisions", "known peers", "model spend"}
     await until(lambda: unwritten <= set(node.health()["storage"]["unwritten"]), "all failures in health")
-    check = _part("storage", node.health()["storage"])
+    check = _check_component("storage", node.health()["storage"])
     assert not check.ok
     assert "free disk space" in check.advice
     await recover(node, filler)
     with contextlib.closing(Spending(disk)) as stored:
         assert [one.money for one in stored.sums("model", 0)] == [20]
-    assert list(Book(disk)) == [decision]
+    assert list(DecisionLog(disk)) == [decision]
 
 
 async def test_an_optimisation_is_written_by_the_last_retry_at_shutdown(obstacle, nodes, monkeypatch):

@@ -19,8 +19,8 @@ async def test_all_membership_watches_are_consumed(nodes: Nodes) -> None:
     await until(lambda: len(watches) >= 3, "those who follow the models, the homes and the voters")
     for number in range(1000):
         client = Member(name="client", node_id=f"c{number}", state="alive", address="127.0.0.1:1", role="client")
-        node.directory.take(MemberChange(client, None))
-        node.directory.take(MemberChange(msgspec.structs.replace(client, state="left"), "alive"))
+        node.directory.apply(MemberChange(client, None))
+        node.directory.apply(MemberChange(msgspec.structs.replace(client, state="left"), "alive"))
     await until(lambda: not any(watch._waiting for watch in watches), "all of them to be read")
 
 

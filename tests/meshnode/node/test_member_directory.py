@@ -7,7 +7,7 @@ import pytest
 
 from meshnode.errors import Unreachable
 from meshnode.mesh import Member, MemberChange, MemberState
-from meshnode.node.member_directory import EACH, Directory
+from meshnode.node.member_directory import MAX_CHANGES_PER_MEMBER, MemberDirectory
 from meshnode.optimisation.demos.vote_message import Said
 from meshnode.programs.tasks.tool_calls import CallTool
 from tests.meshnode.nodes import Nodes
@@ -18,10 +18,10 @@ def member(node_id: str, name: str, state: MemberState = "alive", incarnation: i
     return Member(name=name, node_id=node_id, state=state, address="127.0.0.1:1", incarnation=incarnation)
 
 
-def directory_of(*members: Member) -> Directory:
-    directory = Directory()
+def directory_of(*members: Member) -> MemberDirectory:
+    directory = MemberDirectory()
     for one in members:
-        directory.take(MemberChange(one, None))
+        directory.apply(MemberChange(one, None))
     return directory
 
 
@@ -45,7 +45,7 @@ def test_shared_name_resolves_to_the_live_member() -> None:
 
 def test_a_renamed_member_loses_its_old_name() -> None:
     directory = directory_of(member("a1", "anna"))
-    directory.take(MemberChange(member("a1", "bea"), "alive"))
+    directory.apply(MemberChange(member("a1", "bea"), "alive"))
     assert directory.resolve("bea") == "a1"
     with pytest.raises(Unreachable):
         directory.resolve("anna")
@@ -56,7 +56,7 @@ def test_members_come_sorted_by_name() -> None:
 
 
 def test_members_stay_sorted_across_changes() -> None:
-    directory, known, rng = Directory(), {}, random.Random(1)
+    directory, known, rng = MemberDirectory(), {}, random.Random(1)
     for _ in range(500):
         node_id = str(rng.randrange(30))
         if rng.random() < 0.3:
@@ -64,15 +64,15 @@ def test_members_stay_sorted_across_changes() -> None:
             directory.forget(node_id)
         else:
             known[node_id] = member(node_id, rng.choice("abc"), rng.choice(["alive", "dead"]))
-            directory.take(MemberChange(known[node_id], None))
+            directory.apply(MemberChange(known[node_id], None))
         assert directory.members() == sorted(known.values(), key=lambda one: (one.name, one.node_id))
 
 
 async def test_a_watch_sees_every_change_after_it_was_made_in_order() -> None:
     directory = directory_of(member("a1", "anna"))
     watch = directory.watch()
-    directory.take(MemberChange(member("b1", "bert"), None))
-    directory.take(MemberChange(member("b1", "bert", "dead"), "alive"))
+    directory.apply(MemberChange(member("b1", "bert"), None))
+    directory.apply(MemberChange(member("b1", "bert", "dead"), "alive"))
     seen = [await anext(watch), await anext(watch)]
     assert [(change.member.name, change.member.state, change.before) for change in seen] == [
         ("bert", "alive", None),
@@ -87,7 +87,7 @@ async def test_load_updates_coalesce_without_losing_state_changes() -> None:
 
     def load(state: MemberState, before: MemberState) -> None:
         for busy in range(1000):
-            directory.take(MemberChange(msgspec.structs.replace(anna, state=state, busy=busy), before))
+            directory.apply(MemberChange(msgspec.structs.replace(anna, state=state, busy=busy), before))
             before = state
 
     load("alive", "alive")
@@ -106,14 +106,14 @@ async def test_slow_reader_gets_the_latest_changes_and_prior_state() -> None:
     anna, bert = member("a1", "anna"), member("b1", "bert")
     directory = directory_of(anna)
     watch = directory.watch()
-    directory.take(MemberChange(msgspec.structs.replace(anna, state="suspect"), "alive"))
+    directory.apply(MemberChange(msgspec.structs.replace(anna, state="suspect"), "alive"))
     for _ in range(1000):
-        directory.take(MemberChange(msgspec.structs.replace(anna, state="dead"), "suspect"))
-        directory.take(MemberChange(anna, "dead"))
-        directory.take(MemberChange(msgspec.structs.replace(anna, state="suspect"), "alive"))
-    directory.take(MemberChange(bert, None))
-    directory.take(MemberChange(anna, "suspect"))
-    seen = [await anext(watch) for _ in range(EACH + 1)]
+        directory.apply(MemberChange(msgspec.structs.replace(anna, state="dead"), "suspect"))
+        directory.apply(MemberChange(anna, "dead"))
+        directory.apply(MemberChange(msgspec.structs.replace(anna, state="suspect"), "alive"))
+    directory.apply(MemberChange(bert, None))
+    directory.apply(MemberChange(anna, "suspect"))
+    seen = [await anext(watch) for _ in range(MAX_CHANGES_PER_MEMBER + 1)]
     of_anna = [change for change in seen if change.member.name == "anna"]
     assert of_anna[0].before == "alive", "as it was when the watch began"
     assert [(one.before, one.member.state) for one in of_anna[-3:]] == [
@@ -132,10 +132,10 @@ async def test_member_added_and_removed_unread_is_omitted() -> None:
     watch = directory.watch()
     for number in range(100):  # clients, each with an id of its own
         client = member(f"c{number}", "client")
-        directory.take(MemberChange(client, None))
-        directory.take(MemberChange(msgspec.structs.replace(client, state="left"), "alive"))
+        directory.apply(MemberChange(client, None))
+        directory.apply(MemberChange(msgspec.structs.replace(client, state="left"), "alive"))
         directory.forget(client.node_id)
-    directory.take(MemberChange(msgspec.structs.replace(anna, state="dead"), "alive"))
+    directory.apply(MemberChange(msgspec.structs.replace(anna, state="dead"), "alive"))
     directory.forget("a1")
     assert len(watch._waiting) == 1
     assert (await anext(watch)).member.state == "dead"
@@ -143,14 +143,14 @@ async def test_member_added_and_removed_unread_is_omitted() -> None:
 
 def test_departed_member_error_has_a_time_and_hint() -> None:
     directory = directory_of(member("a1", "anna"), member("b1", "bert", "left"))
-    directory.refuse_if_gone("a1")
-    directory.take(MemberChange(member("a1", "anna", "dead"), "suspect"))
+    directory.raise_if_gone("a1")
+    directory.apply(MemberChange(member("a1", "anna", "dead"), "suspect"))
     with pytest.raises(Unreachable, match=r"^anna died 0 s ago; start it again, or call another node$"):
-        directory.refuse_if_gone("a1")
+        directory.raise_if_gone("a1")
     with pytest.raises(Unreachable, match=r"^bert left the mesh; start it again, or call another node$"):
-        directory.refuse_if_gone("b1")
-    directory.take(MemberChange(member("a1", "anna"), "dead"))
-    directory.refuse_if_gone("a1")
+        directory.raise_if_gone("b1")
+    directory.apply(MemberChange(member("a1", "anna"), "dead"))
+    directory.raise_if_gone("a1")
 
 
 async def test_requests_to_a_dead_node_report_its_death() -> None:

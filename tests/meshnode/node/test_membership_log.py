@@ -8,7 +8,7 @@ import structlog
 import meshnode
 from meshnode.mesh import Member, MemberChange, MemberState, Role
 from meshnode.node import membership_log
-from meshnode.node.membership_log import RollCall
+from meshnode.node.membership_log import MembershipLog
 from tests.meshnode.nodes import Nodes, crash
 from tests.waiting import until
 
@@ -18,12 +18,12 @@ def member(name: str, state: MemberState = "alive", *, role: Role = "node", sinc
 
 
 def heard(*changes: MemberChange) -> list[tuple[str, str]]:
-    call = RollCall("me", lambda: [member("me"), member("b"), member("c", "dead"), member("d", role="client")])
-    call.take(MemberChange(member("me", since=100), None))
+    call = MembershipLog("me", lambda: [member("me"), member("b"), member("c", "dead"), member("d", role="client")])
+    call.record(MemberChange(member("me", since=100), None))
     with structlog.testing.capture_logs() as logs:
         for change in changes:
-            call.take(change)
-        call.tell()
+            call.record(change)
+        call.flush()
     return [(one["log_level"], one["event"]) for one in logs]
 
 

@@ -65,7 +65,7 @@ async def test_startup_tolerates_a_redis_outage_but_not_a_wrong_password(
     nodes: Nodes,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("meshnode.node.state_backend.REACH_S", 0.1)
+    monkeypatch.setattr("meshnode.node.state_backend.CONNECT_TIMEOUT_S", 0.1)
     await asyncio.to_thread(own_redis.kill)
     node = await nodes.start("one", variables_url=own_redis.url)
     assert "can't be reached" in node.health()["variables"]["problem"]
@@ -77,6 +77,6 @@ async def test_startup_tolerates_a_redis_outage_but_not_a_wrong_password(
 
     async with client.Redis.from_url(own_redis.url) as server:
         await server.config_set("requirepass", "right-horse")
-        monkeypatch.setattr("meshnode.node.state_backend.REACH_S", 60)  # now there is an answer to wait for
+        monkeypatch.setattr("meshnode.node.state_backend.CONNECT_TIMEOUT_S", 60)  # now there is an answer to wait for
     with pytest.raises(meshnode.ConfigError, match="refuses these credentials"):
         await nodes.start("two", variables_url=own_redis.url.replace("//", "//:wrong@"))

@@ -13,7 +13,7 @@ from meshnode.core.serialization import pack, unpack
 from meshnode.errors import AppError, InvalidInput, UnknownMethod
 from meshnode.evaluation.scheduler.messages import RunTask
 from meshnode.mesh import Caller
-from meshnode.node.task_service import Work
+from meshnode.node.task_service import TaskService
 from meshnode.programs.app import load_app
 from meshnode.workers.deploy.reload import Reload
 
@@ -36,7 +36,7 @@ async def test_reload_advertises_and_runs_the_new_code(tmp_path: Path, monkeypat
     monkeypatch.setattr(sys, "modules", dict(sys.modules))
     file = tmp_path / "own.py"
     file.write_text(APP.format("qa", "old"))
-    work = Work(load_app(f"{file}:app"), Config(port=0, worker_threads=2), Nowhere(), None)
+    work = TaskService(load_app(f"{file}:app"), Config(port=0, worker_threads=2), Nowhere(), None)
     offered: list[set[str]] = []
     try:
         await work.start(lambda slots, busy: None, {}, offer=lambda names: offered.append(set(names)))
@@ -58,4 +58,4 @@ async def test_reload_advertises_and_runs_the_new_code(tmp_path: Path, monkeypat
 @pytest.mark.parametrize(("app", "why"), [(None, "start one with --app"), (App(), "made in its own process")])
 async def test_impossible_reload_is_reported(app: App | None, why: str) -> None:
     with pytest.raises(InvalidInput, match=why):
-        await Work(app, Config(port=0), Nowhere(), None).reload(Reload(), ANYBODY)
+        await TaskService(app, Config(port=0), Nowhere(), None).reload(Reload(), ANYBODY)

@@ -4,7 +4,7 @@ import pytest
 
 import meshnode
 from meshnode.evaluation.store import open_runs
-from meshnode.evaluation.store.pruning import UNASKED
+from meshnode.evaluation.store.pruning import AUTOSAVED
 from meshnode.optimisation import registry
 from meshnode.optimisation.history import load_trials
 from meshnode.optimisation.strategies import RandomSearch
@@ -33,7 +33,7 @@ async def test_run_is_saved_and_resumable_by_default(url):
     store = open_runs(url)
     run = store.load_run(result.run)
     assert (run.kind, run.state) == ("optimisation", "done")
-    assert run.settings[UNASKED]
+    assert run.settings[AUTOSAVED]
     assert "@" in run.settings["by"]
     assert load_trials(store, result.run) == result.trials
     assert len(store.load_finished(result.run, limit=100)) == result.evaluated

@@ -12,7 +12,7 @@ from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
 from meshnode.evaluation.store import open_runs
 from meshnode.optimisation.history import load_trials
 from meshnode.optimisation.optimizer import optimize
-from meshnode.optimisation.rate_limiter import Pace
+from meshnode.optimisation.rate_limiter import RunRateLimiter
 from meshnode.optimisation.results import OptimisationResult
 from meshnode.optimisation.search_space import Range, domains
 from meshnode.programs.state_validation import TAKES_NONE
@@ -135,7 +135,7 @@ async def test_it_is_refused_when_nothing_varies_or_an_option_is_unknown() -> No
 
 
 async def test_rate_limit_is_never_exceeded_in_any_window() -> None:
-    pace = Pace(200)
+    pace = RunRateLimiter(200)
     loop = asyncio.get_running_loop()
     at: list[float] = []
 

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 from typing import Any, Literal
 
 from meshnode.core.config.node import Config
-from meshnode.core.tracing import Spans
+from meshnode.core.tracing import SpanRecorder
 from meshnode.errors import ConfigError, UnknownMethod, Unreachable
 from meshnode.mesh import Member
 from meshnode.models.limits.spend_records import Spending
@@ -106,7 +106,7 @@ class StandIn:
         self.pause.set()
         self.components: dict[str, Any] = {"membership": {"status": "ok"}}
         self.mesh: Any = Alone()
-        self.spans: Spans | None = Spans("node-a")
+        self.spans: SpanRecorder | None = SpanRecorder("node-a")
         self.variables = Variables(self.mesh.state, {}, "node-a")
         self.events = Echoes()
         self.ready: dict[str, Any] = {

@@ -19,8 +19,8 @@ from starlette.routing import Route
 
 from meshnode.errors import ConfigError
 from meshnode.evaluation.store import open_runs
-from meshnode.server.access_control import Guard
-from meshnode.server.app import _Joined, build
+from meshnode.server.access_control import AccessControl
+from meshnode.server.app import _RequireJoined, build
 from meshnode.server.http_server import HttpServer, listen
 from meshnode.server.routes import evaluate
 from meshnode.state.wal import StorageFull
@@ -32,8 +32,8 @@ BEARER = {"Authorization": f"Bearer {TOKEN}"}
 
 
 def routes_of(app: Any) -> list[Route]:
-    assert isinstance(app, Guard)
-    assert isinstance(app._app, _Joined)
+    assert isinstance(app, AccessControl)
+    assert isinstance(app._app, _RequireJoined)
     inner = app._app.app
     assert isinstance(inner, Starlette)
     return [route for route in inner.routes if isinstance(route, Route)]

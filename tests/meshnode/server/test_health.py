@@ -12,7 +12,7 @@ import pytest
 from meshnode import Config, Node
 from meshnode.programs.app import load_app
 from meshnode.server.health import SLOW_SYNC_S, state_health
-from tests.meshnode.models.stub import Stub, talks
+from tests.meshnode.models.stub import Stub, chat_handler
 from tests.ports import free_base
 
 DISK = {"sync": {"max_s": 0.01}, "sync_age_s": 0.0, "failed": None}
@@ -52,7 +52,7 @@ def test_storage_is_off_without_a_disk(log: Any) -> None:
 
 
 async def test_health_and_metrics_report_priced_model_usage() -> None:
-    async with Stub(talks("hel", "lo")) as stub:
+    async with Stub(chat_handler("hel", "lo")) as stub:
         models = {"small": {"base": stub.base, "price_input": 1.0, "price_output": 2.0}}
         config = Config(port=0, models=models, workers=1, gossip_profile="local")
         async with Node(config, app=load_app("tests.meshnode.models.programs:app")) as node:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from meshnode import App, Node
 from meshnode.errors import NoLeader
-from meshnode.state.notify_workers import Pushing
+from meshnode.state.notify_workers import VariablePusher
 from tests.meshnode.instant_state import InstantState
 from tests.meshnode.nodes import Nodes
 
@@ -49,7 +49,7 @@ async def test_missing_write_is_awaited_only_once() -> None:
             raise NoLeader("the mesh is in two")
 
     state = Cut()
-    pushing = Pushing(state, dict, lambda _: None)
+    pushing = VariablePusher(state, dict, lambda _: None)
     for index in (7, 7, 5, 9):
         await pushing.reach(index)
     assert state.asked == 2

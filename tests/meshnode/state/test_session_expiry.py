@@ -7,15 +7,15 @@ import asyncio
 import pytest
 
 from meshnode import Config, Node
-from meshnode.state.replication.feed_follower import Following
-from meshnode.state.replication.messages import Part
-from meshnode.state.replication.write_submission import Submission
+from meshnode.state.replication.feed_follower import FeedFollower
+from meshnode.state.replication.messages import FeedPart
+from meshnode.state.replication.write_submission import WriteSubmitter
 
 
 async def test_ended_session_variables_are_gone_for_the_owner(monkeypatch: pytest.MonkeyPatch) -> None:
-    apply = Following._apply
+    apply = FeedFollower._apply
 
-    def apply_later(follower: Following, part: Part) -> None:
+    def apply_later(follower: FeedFollower, part: FeedPart) -> None:
         asyncio.get_running_loop().call_later(0.2, apply, follower, part)
 
     settings = {"port": 0, "http": False, "gossip_profile": "local"}
@@ -26,6 +26,6 @@ async def test_ended_session_variables_are_gone_for_the_owner(monkeypatch: pytes
         async with two.session() as session:
             await session.variables.register("attempt", int, 1)
             assert await two.variables.get("attempt", consistency="linearizable") == 1
-            monkeypatch.setattr(Following, "_apply", apply_later)
-            monkeypatch.setattr(Submission, "_take_in", lambda *_: None)
+            monkeypatch.setattr(FeedFollower, "_apply", apply_later)
+            monkeypatch.setattr(WriteSubmitter, "_apply_locally", lambda *_: None)
         assert await two.variables.get("attempt", "gone") == "gone"

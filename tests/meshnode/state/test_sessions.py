@@ -48,9 +48,9 @@ async def test_client_can_register_session_variables_immediately(nodes: Nodes) -
 
 
 async def test_a_session_lives_on_while_its_block_lasts(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert sessions.RENEW_SHARE >= 2, "renewed well before its time is up"
+    assert sessions.RENEWALS_PER_TTL >= 2, "renewed well before its time is up"
     # Renew often, with enough margin for stalls on a busy machine.
-    monkeypatch.setattr(sessions, "RENEW_SHARE", 600.0)
+    monkeypatch.setattr(sessions, "RENEWALS_PER_TTL", 600.0)
     node = await nodes.start("n1")
     async with node.session(ttl_s=30) as session:
         (begun,) = node.mesh.state.machine.sessions

@@ -3,14 +3,14 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshnode.workers.assignment import SLOTS_FOR_ONE_AHEAD, Assignment
+from meshnode.workers.assignment import SLOTS_PER_PREFETCH, Assignment
 from meshnode.workers.protocol import MAX_ATTEMPTS
 
 
 def with_seats(*slots: int) -> Assignment:
     assignment = Assignment()
     for number, count in enumerate(slots):
-        assignment.seat(f"w{number}", count)
+        assignment.add_worker(f"w{number}", count)
     return assignment
 
 
@@ -46,8 +46,8 @@ def test_closed_worker_keeps_its_jobs_and_gets_no_new_ones() -> None:
 def test_jobs_of_a_lost_worker_run_alone_and_before_others() -> None:
     assignment = with_seats(2)
     add(assignment, 1, 2, 3)
-    assert assignment.unseat("w0") == []
-    assignment.seat("w1", 2)
+    assert assignment.remove_worker("w0") == []
+    assignment.add_worker("w1", 2)
     assert assignment.assign() == [("w1", 1)], "a suspect, alone"
     assignment.free(1)
     assert assignment.assign() == [("w1", 2)]
@@ -58,9 +58,9 @@ def test_jobs_of_a_lost_worker_run_alone_and_before_others() -> None:
 def test_an_innocent_job_of_a_lost_worker_is_no_suspect() -> None:
     assignment = with_seats(2)
     add(assignment, 1, 2)
-    assignment.unseat("w0", frozenset({1}))
-    assignment.seat("w1", 1)
-    assignment.seat("w2", 1)
+    assignment.remove_worker("w0", frozenset({1}))
+    assignment.add_worker("w1", 1)
+    assignment.add_worker("w2", 1)
     assert assignment.assign() == [("w1", 2), ("w2", 1)]
     assert assignment.losses(1) == 0
     assert assignment.losses(2) == 1
@@ -70,9 +70,9 @@ def test_a_job_that_loses_too_many_workers_is_given_up() -> None:
     assignment = Assignment()
     assignment.add(1)
     for attempt in range(MAX_ATTEMPTS):
-        assignment.seat(f"w{attempt}", 4)
+        assignment.add_worker(f"w{attempt}", 4)
         assert assignment.assign() == [(f"w{attempt}", 1)]
-        lost = assignment.unseat(f"w{attempt}")
+        lost = assignment.remove_worker(f"w{attempt}")
     assert lost == [1]
     assert assignment.queued == 0
 
@@ -80,9 +80,9 @@ def test_a_job_that_loses_too_many_workers_is_given_up() -> None:
 def test_a_worker_is_emptied_for_a_suspect_while_the_others_go_on() -> None:
     assignment = with_seats(2, 2)
     add(assignment, 1, 2, 3, 4)
-    assignment.seat("w2", 1)
+    assignment.add_worker("w2", 1)
     add(assignment, 5)
-    assignment.unseat("w2")
+    assignment.remove_worker("w2")
     add(assignment, 6)
     assert assignment.suspects
     assignment.free(1)  # of w0, which makes room
@@ -95,20 +95,20 @@ def test_a_worker_is_emptied_for_a_suspect_while_the_others_go_on() -> None:
 def test_cancelled_suspect_releases_its_reservation() -> None:
     assignment = with_seats(2, 1)
     add(assignment, 1, 2, 3)
-    assignment.unseat("w1")
+    assignment.remove_worker("w1")
     add(assignment, 4)
-    assert assignment.seats["w0"].reserved
+    assert assignment.workers["w0"].reserved
     lost = next(iter(assignment.suspects))
     assignment.free(lost)
     assert assignment.assign() == []
-    assignment.free(next(iter(assignment.seats["w0"].held)))
+    assignment.free(next(iter(assignment.workers["w0"].held)))
     assert assignment.assign() == [("w0", 4)]
 
 
 def test_large_worker_prefetches_jobs_in_order() -> None:
     assignment = with_seats(8, 1)
     assert [job for _, job in add(assignment, *range(1, 14))] == list(range(1, 12))
-    assert list(assignment.seats["w0"].ahead) == [10, 11], "a quarter of its slots; of a single slot none"
+    assert list(assignment.workers["w0"].ahead) == [10, 11], "a quarter of its slots; of a single slot none"
     assert (assignment.running, assignment.queued) == (9, 4)
     assert (assignment.runs(9), assignment.runs(10), assignment.holder(10)) == (True, False, "w0")
     assert assignment.free(1) == 10
@@ -122,14 +122,14 @@ def test_free_slots_are_filled_before_prefetching() -> None:
     assignment = with_seats(4, 4)
     given = add(assignment, *range(1, 9))
     assert sorted(name for name, _ in given) == ["w0"] * 4 + ["w1"] * 4
-    assert not assignment.seats["w0"].ahead
+    assert not assignment.workers["w0"].ahead
 
 
 def test_prefetched_jobs_do_not_become_suspects() -> None:
     assignment = with_seats(4)
     add(assignment, 1, 2, 3, 4, 5, 6)
-    assert list(assignment.seats["w0"].ahead) == [5]
-    assignment.unseat("w0")
+    assert list(assignment.workers["w0"].ahead) == [5]
+    assignment.remove_worker("w0")
     assert list(assignment.waiting) == [5, 6], "before what came later"
     assert assignment.losses(5) == 0
     assert list(assignment.suspects) == [1, 2, 3, 4]
@@ -143,14 +143,14 @@ def test_a_job_is_in_one_place_and_a_suspect_alone(steps: list[tuple[str, int]])
     assignment = Assignment()
     jobs, seats, ended = 0, 0, set()
     for what, which in steps:
-        held = sorted(job for seat in assignment.seats.values() for job in (*seat.held, *seat.ahead))
-        names = sorted(assignment.seats)
+        held = sorted(job for seat in assignment.workers.values() for job in (*seat.held, *seat.ahead))
+        names = sorted(assignment.workers)
         if what == "add":
             jobs += 1
             assignment.add(jobs)
         elif what == "seat" and len(names) < 4:
             seats += 1
-            assignment.seat(f"w{seats}", (1, 2, 4, 9)[which % 4])
+            assignment.add_worker(f"w{seats}", (1, 2, 4, 9)[which % 4])
         elif what == "free" and held:
             job = held[which % len(held)]
             assignment.free(job)
@@ -160,24 +160,24 @@ def test_a_job_is_in_one_place_and_a_suspect_alone(steps: list[tuple[str, int]])
             assignment.free(job)
             ended.add(job)
         elif what == "unseat" and names:
-            ended |= set(assignment.unseat(names[which % len(names)]))
+            ended |= set(assignment.remove_worker(names[which % len(names)]))
         elif what == "close" and names:
             assignment.close(names[which % len(names)])
         assignment.assign()
-        held_now = [job for seat in assignment.seats.values() for job in (*seat.held, *seat.ahead)]
+        held_now = [job for seat in assignment.workers.values() for job in (*seat.held, *seat.ahead)]
         placed = [*assignment.waiting, *assignment.suspects, *held_now]
         assert assignment.running + assignment.queued == len(placed)
         assert sorted(placed) == sorted(set(range(1, jobs + 1)) - ended)
-        for seat in assignment.seats.values():
+        for seat in assignment.workers.values():
             assert len(seat.held) <= seat.slots
             assert not seat.ahead or len(seat.held) == seat.slots
-            assert len(seat.ahead) <= seat.slots // SLOTS_FOR_ONE_AHEAD
+            assert len(seat.ahead) <= seat.slots // SLOTS_PER_PREFETCH
             if any(assignment.losses(job) for job in seat.held):
                 assert len(seat.held) == 1
     # With an idle worker, every waiting job is eventually assigned.
-    for name in list(assignment.seats):
-        ended |= set(assignment.unseat(name))
-    assignment.seat("last", 2)
+    for name in list(assignment.workers):
+        ended |= set(assignment.remove_worker(name))
+    assignment.add_worker("last", 2)
     while given_out := assignment.assign():
         for _, job in given_out:
             assignment.free(job)
@@ -187,16 +187,16 @@ def test_a_job_is_in_one_place_and_a_suspect_alone(steps: list[tuple[str, int]])
 
 def test_forgiven_crashes_do_not_isolate_jobs() -> None:
     assignment = Assignment(forgiven=1)
-    assignment.seat("a", 2)
+    assignment.add_worker("a", 2)
     for job in (1, 2):
         assignment.add(job)
     assert assignment.assign() == [("a", 1), ("a", 2)]
-    assignment.unseat("a")
-    assignment.seat("b", 2)
+    assignment.remove_worker("a")
+    assignment.add_worker("b", 2)
     assert assignment.assign() == [("b", 1), ("b", 2)]  # not suspected yet
-    assignment.unseat("b")
-    assignment.seat("c", 2)
+    assignment.remove_worker("b")
+    assignment.add_worker("c", 2)
     assert assignment.assign() == [("c", 1)]  # alone, from now on
     assignment.free(1)
     assert assignment.assign() == [("c", 2)]
-    assert assignment.unseat("c") == [2]
+    assert assignment.remove_worker("c") == [2]

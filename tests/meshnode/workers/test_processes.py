@@ -101,8 +101,8 @@ def asked_often(monkeypatch: pytest.MonkeyPatch) -> None:
     One that is not given the processor is not silent to the pool, which looks at what the kernel says of it.
     """
     monkeypatch.setattr("meshnode.workers.supervisor.PING_S", 0.1)
-    monkeypatch.setattr("meshnode.workers.health_timer.LOOK_S", 0.02)
-    monkeypatch.setattr("meshnode.workers.health_timer.CALM_S", 0.02)
+    monkeypatch.setattr("meshnode.workers.health_timer.BUSY_INTERVAL_S", 0.02)
+    monkeypatch.setattr("meshnode.workers.health_timer.IDLE_INTERVAL_S", 0.02)
 
 
 @pytest.mark.usefixtures("asked_often")

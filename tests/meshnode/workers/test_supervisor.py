@@ -14,7 +14,7 @@ from meshnode.workers import supervisor
 from meshnode.workers.hosts import Exited, Received
 from meshnode.workers.jobs import NoWorker
 from meshnode.workers.pool import WorkerPool
-from meshnode.workers.process_stats import Vitals
+from meshnode.workers.process_stats import WorkerProcessStats
 from meshnode.workers.protocol import Done, Failed, FromWorker, Ready, Run, Stop, Stuck, TimedOut, ToWorker
 from tests.meshnode.workers.conftest import task
 from tests.waiting import until
@@ -293,12 +293,12 @@ async def test_stuck_worker_exits_first_when_memory_is_low(
     monkeypatch.setattr(supervisor, "STUCK_S", 0.0)
     monkeypatch.setattr(supervisor, "free_bytes", lambda: 1 << 20)
     worker = stage.living["worker-1"]
-    monkeypatch.setattr(worker, "vitals", lambda: Vitals("S", 0, 2 << 20))
+    monkeypatch.setattr(worker, "vitals", lambda: WorkerProcessStats("S", 0, 2 << 20))
     job = await late(pool, worker)
     neighbour = asyncio.ensure_future(pool.run(task("echo")))
     await until(lambda: len(worker.jobs) == 2)
     worker.say(Stuck(job))
-    pool._staff.look(pool._loop.time())
+    pool._supervisor.check_health(pool._loop.time())
     await asyncio.sleep(0)
     assert list(stage.living) == ["worker-1"]
     worker.say(Done(worker.jobs[1], TaskReply()))

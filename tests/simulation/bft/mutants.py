@@ -29,7 +29,7 @@ class BelievesAnyParent(Simplex):
 class ChecksNoSignature(Simplex):
     """Counts votes whose signature does not fit."""
 
-    def _holds(self, vote: Vote) -> bool:
+    def _is_valid(self, vote: Vote) -> bool:
         return vote.signer in self.round.validators
 
 

@@ -10,14 +10,14 @@ import math
 import random
 from dataclasses import dataclass, field
 
-from meshnode.core.config.controllers import Settings
-from meshnode.node.controllers.decision_log import Book
-from meshnode.node.controllers.demand_forecast import Demand
-from meshnode.node.controllers.engine import Engine
-from meshnode.node.controllers.model_choice import Choice, fact, spent
-from meshnode.node.controllers.parameters import Knob
+from meshnode.core.config.controllers import ControllerSettings
+from meshnode.node.controllers.decision_log import DecisionLog
+from meshnode.node.controllers.demand_forecast import DemandForecast
+from meshnode.node.controllers.engine import TuningEngine
+from meshnode.node.controllers.model_choice import ModelChoiceController, fact, spent
+from meshnode.node.controllers.parameters import TunableParameter
 from meshnode.node.controllers.proposals import Value
-from meshnode.node.controllers.worker_count import BUSY, PACE, THREADS, WAITING, Workers
+from meshnode.node.controllers.worker_count import BUSY, PACE, THREADS, WAITING, WorkerCountController
 
 STEP_S = 60.0
 DAY_S = 86_400.0
@@ -167,7 +167,7 @@ class _Node:
         assert self.model != "tiny", "it is below the floor"
 
 
-def _engine(node: _Node, misled_s: float) -> Engine:
+def _engine(node: _Node, misled_s: float) -> TuningEngine:
     def turn_workers(value: Value) -> None:
         assert isinstance(value, int)
         node.ready = min(node.ready, value)
@@ -176,19 +176,24 @@ def _engine(node: _Node, misled_s: float) -> Engine:
     def choose(value: Value) -> None:
         node.model = value
 
-    engine = Engine(Book(None), {"workers": Settings(mode="act", max=MOST_WORKERS), "models": Settings(mode="act")})
-    demand = Demand()
+    engine = TuningEngine(
+        DecisionLog(None),
+        {"workers": ControllerSettings(mode="act", max=MOST_WORKERS), "models": ControllerSettings(mode="act")},
+    )
+    demand = DemandForecast()
     for step in range(int(WEEK_S / STEP_S)):
         at_s = node.week.begins_s - WEEK_S + step * STEP_S
         demand.observe(node.week.tasks(at_s + misled_s) * node.week.models["small"].took_s, at_s)
     workers, model = node.workers, node.model
     names = tuple(node.week.models)
     engine.attach(
-        Knob(name="workers", kind="workers", fixed=workers, read=lambda: node.workers, write=turn_workers),
-        Workers(demand),
+        TunableParameter(name="workers", kind="workers", fixed=workers, read=lambda: node.workers, write=turn_workers),
+        WorkerCountController(demand),
     )
     engine.attach(
-        Knob(name="models best", kind="models", fixed=model, read=lambda: node.model, write=choose, choices=names),
-        Choice("best", names, floor=FLOOR, second_usd=SECOND_USD),
+        TunableParameter(
+            name="models best", kind="models", fixed=model, read=lambda: node.model, write=choose, choices=names
+        ),
+        ModelChoiceController("best", names, floor=FLOOR, second_usd=SECOND_USD),
     )
     return engine

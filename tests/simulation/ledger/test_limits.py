@@ -8,8 +8,8 @@ import pytest
 
 from consensus.machines import ledger
 from consensus.machines.ledger import Ledger, Limit, Rules
-from meshnode.models.limits.budget_calendar import Days
-from meshnode.models.limits.shares import Charge, Shares, _Purse, _Share
+from meshnode.models.limits.budget_calendar import BudgetCalendar
+from meshnode.models.limits.shares import Charge, Shares, _AccountLeases, _BudgetLease
 from tests.simulation.ledger import world
 from tests.simulation.ledger.world import World
 
@@ -55,19 +55,19 @@ def test_the_simulation_finds_what_is_wrong(mutant: str, monkeypatch: pytest.Mon
     elif mutant == "the dead have spent nothing":
         monkeypatch.setattr(ledger.Period, "held", lambda self: sum(purse.held for purse in self.purses.values()))
     elif mutant == "each goes by its own clock":
-        set_by = Days.set
-        monkeypatch.setattr(Days, "set", lambda self, now_s, clocks: set_by(self, now_s, clocks[:1]))
+        set_by = BudgetCalendar.set
+        monkeypatch.setattr(BudgetCalendar, "set", lambda self, now_s, clocks: set_by(self, now_s, clocks[:1]))
     elif mutant == "calls under way are forgotten":
-        monkeypatch.setattr(Shares, "_keep", _keep_what_is_spent)
+        monkeypatch.setattr(Shares, "_checkpoint", _keep_what_is_spent)
     else:
         monkeypatch.setattr(world, "LONGEST_CALL_S", 0.0)
     seeds = sorted(range(60), key=lambda seed: seed not in LIKELY_SEEDS.get(mutant, ()))
     assert any(outcome(seed) is not None for seed in seeds)
 
 
-def _keep_what_is_spent(self: Shares, share: _Share, purse: _Purse) -> None:
-    purse.kept = purse.spent + purse.reserved
-    self._kept.keep(share.account, purse.period, purse.spent)
+def _keep_what_is_spent(self: Shares, share: _AccountLeases, purse: _BudgetLease) -> None:
+    purse.checkpointed = purse.spent + purse.reserved
+    self._checkpoints.keep(share.account, purse.period, purse.spent)
 
 
 def test_most_of_a_limit_is_usable_when_more_is_wanted() -> None:

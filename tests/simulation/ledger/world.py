@@ -14,7 +14,7 @@ import random
 from itertools import count
 
 from consensus.machines.ledger import Ledger, Limit, Rules, Take, Taken
-from meshnode.models.limits.budget_calendar import DAY_S, Days, period_of
+from meshnode.models.limits.budget_calendar import DAY_S, BudgetCalendar, period_of
 from meshnode.models.limits.shares import Charge, Shares
 
 ADVANCE_S = 0.1
@@ -62,7 +62,7 @@ class Node:
             kept=self.disk,
             before=dict(self.disk.held),
         )
-        self.days = Days()
+        self.days = BudgetCalendar()
         self.look()
         self.wake()
 
@@ -177,7 +177,7 @@ class World:
         for number in range(nodes):
             self.nodes.append(Node(self, f"node-{number}", next(self._lives)))
         for node in self.nodes:
-            node.days = Days()  # the first ones had nobody to ask
+            node.days = BudgetCalendar()  # the first ones had nobody to ask
             node.look()
 
     def at(self, after_s: float, what: object) -> None:

@@ -1,6 +1,7 @@
 """A disk that keeps what was synced, and of the rest whatever it likes: the log and the snapshots each for themselves.
 
-What is written when, what it is reduced to, and how it is read back is production's: `Order`, `Buffer`, `Recovered`.
+What is written when, what it is reduced to, and how it is read back is production's: `WriteSequencer`,
+`LogWriteBuffer`, `RecoveredLog`.
 Ours are the delays, and the crash: a write under way comes out of it whole or not at all. (That its bytes can be torn,
 and how that is told from damage, is tried in tests/meshnode/state/wal.)
 """
@@ -18,9 +19,9 @@ from consensus.raft.messages import Entry as CoreEntry
 from meshnode.state.wal import format as frames
 from meshnode.state.wal.format import Batch, Entry
 from meshnode.state.wal.raft_store import stored_of
-from meshnode.state.wal.recovery import Recovered
-from meshnode.state.wal.write_buffer import Buffer
-from meshnode.state.wal.write_ordering import Order, Told
+from meshnode.state.wal.recovery import RecoveredLog
+from meshnode.state.wal.write_buffer import LogWriteBuffer
+from meshnode.state.wal.write_ordering import SyncCallback, WriteSequencer
 
 Later = Callable[[float, Callable[[], None]], None]
 QUICK_S = (0.0002, 0.003)
@@ -29,8 +30,8 @@ QUICK_S = (0.0002, 0.003)
 class Image:
     """What a node would find if it were to crash now, and the disk lost all that it may."""
 
-    def __init__(self, log: Recovered, configurations: list[tuple[int, Configuration]], snapshot: Snapshot) -> None:
-        news = log.behind(snapshot.index, snapshot.term) or Batch(None, None, [], None)
+    def __init__(self, log: RecoveredLog, configurations: list[tuple[int, Configuration]], snapshot: Snapshot) -> None:
+        news = log.catch_up_batch(snapshot.index, snapshot.term) or Batch(None, None, [], None)
         self.hard_state = HardState(*_fields(news.hard_state or log.hard_state))
         self.snapshot = snapshot
         self._entries = log.entries if news.begin_at is None else []
@@ -54,7 +55,7 @@ class Disk:
         self.owner = owner
         self._rng = rng
         self._later = later
-        self._log = Recovered(hard_state=frames.HardState(*_fields(stored.hard_state)))
+        self._log = RecoveredLog(hard_state=frames.HardState(*_fields(stored.hard_state)))
         self._configurations: list[tuple[int, Configuration]] = []  # those in the log
         self.snapshot, self.data = stored.snapshot, b""  # the newest that is on disk
         self._image: Image | None = None
@@ -63,13 +64,15 @@ class Disk:
         self._power_up()
 
     def _power_up(self) -> None:
-        self._buffer = Buffer(self._log.next_index)
-        self._waiting: list[Told] = []
-        self._under_way: tuple[Batch, list[Told]] | None = None
-        self._jobs: deque[tuple[Callable[[], None], Told]] = deque()  # on files of snapshots, one after the other
+        self._buffer = LogWriteBuffer(self._log.next_index)
+        self._waiting: list[SyncCallback] = []
+        self._under_way: tuple[Batch, list[SyncCallback]] | None = None
+        self._jobs: deque[tuple[Callable[[], None], SyncCallback]] = (
+            deque()
+        )  # on files of snapshots, one after the other
         self._aside: tuple[Snapshot, bytearray] | None = None
         self.is_hung = False
-        self.order = Order(self, self._receive, self._adopt)
+        self.order = WriteSequencer(self, self._receive, self._adopt)
 
     @property
     def image(self) -> Image:
@@ -79,7 +82,7 @@ class Disk:
 
     def start(self) -> Stored:
         """Read back, as a node does that starts."""
-        news = self._log.behind(self.snapshot.index, self.snapshot.term)
+        news = self._log.catch_up_batch(self.snapshot.index, self.snapshot.term)
         if news is not None:
             self._write(news)
         self._log.forget_up_to(self.snapshot.index)
@@ -99,7 +102,7 @@ class Disk:
     def forget(self) -> None:
         """Lose the end of the log, or all there is. The node notices, and begins another life with what is left."""
         if self._rng.random() < 0.3:
-            self._log, self._configurations = Recovered(), []
+            self._log, self._configurations = RecoveredLog(), []
             self.snapshot, self.data = Snapshot(), b""
         kept = self._log.entries[: self._rng.randrange(len(self._log.entries) + 1)]
         next_index = kept[-1][0] + 1 if kept else self._log.first_index
@@ -130,7 +133,7 @@ class Disk:
     def set_hard_state(self, term: int, vote: str | None, life: int) -> None:
         self._buffer.set_hard_state(frames.HardState(term, vote, life))
 
-    def tell_when_synced(self, told: Told) -> None:
+    def call_when_synced(self, told: SyncCallback) -> None:
         self._waiting.append(told)
         if len(self._waiting) == 1:
             self._later(0, self._flush)
@@ -152,7 +155,7 @@ class Disk:
 
     def _write(self, batch: Batch) -> None:
         self._image = None
-        self._log.take(batch)
+        self._log.replay(batch)
         first = 0 if batch.begin_at is not None else self._log.next_index - len(batch.entries)
         self._configurations = [each for each in self._configurations if each[0] < first]
         for index, term, kind, data in batch.entries:
@@ -174,11 +177,11 @@ class Disk:
         else:
             receive()
 
-    def save(self, snapshot: Snapshot, data: bytes, told: Told) -> None:
+    def save(self, snapshot: Snapshot, data: bytes, told: SyncCallback) -> None:
         """One of this node's own."""
         self._in_turn(lambda: self._keep(snapshot, data), told)
 
-    def _adopt(self, snapshot: Snapshot, told: Told) -> None:
+    def _adopt(self, snapshot: Snapshot, told: SyncCallback) -> None:
         def adopt() -> None:
             assert self._aside is not None
             assert self._aside[0] == snapshot, "it was received"
@@ -190,7 +193,7 @@ class Disk:
         if snapshot.index > self.snapshot.index:
             self.snapshot, self.data, self._image = snapshot, data, None
 
-    def _in_turn(self, work: Callable[[], None], told: Told) -> None:
+    def _in_turn(self, work: Callable[[], None], told: SyncCallback) -> None:
         self._jobs.append((work, told))
         if len(self._jobs) == 1:
             self._next_job()

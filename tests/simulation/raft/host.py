@@ -24,7 +24,7 @@ from consensus.raft.effects import (
 )
 from consensus.raft.messages import Message
 from meshnode.state.replication.messages import LOST, UNKNOWN
-from meshnode.state.replication.proposal_batches import Batch, Batches
+from meshnode.state.replication.proposal_batches import PendingProposals, ProposalBatch
 from tests.simulation.raft.disk import Disk
 from tests.simulation.raft.invariants import check
 from tests.simulation.raft.machine import Registers
@@ -84,9 +84,9 @@ class Host:
         self.machine = Registers()
         if self.disk.data:
             self.machine.restore(self.disk.data)
-        self.batches = Batches()
-        self.waiting: list[Batch] = []
-        self.accepting: list[Batch] = []
+        self.batches = PendingProposals()
+        self.waiting: list[ProposalBatch] = []
+        self.accepting: list[ProposalBatch] = []
         self.readers: dict[int, tuple[str, Reply]] = {}
         self.next_reader = 0
         self.is_snapshotting = False
@@ -284,7 +284,7 @@ class Host:
 
     def propose(self, command: bytes, reply: Reply) -> None:
         """Commands that come close together are proposed together."""
-        self.waiting.append(Batch([command], Answer(self, reply)))
+        self.waiting.append(ProposalBatch([command], Answer(self, reply)))
         if len(self.waiting) == 1:
             self._at(0.0005, self._propose_waiting)
 
@@ -292,7 +292,7 @@ class Host:
         batches, self.waiting = self.waiting, []
         self.ask(lambda: self.core.propose([entry for batch in batches for entry in batch.entries]), batches)
 
-    def ask(self, step: Callable[[], list[Effect]], batches: list[Batch]) -> None:
+    def ask(self, step: Callable[[], list[Effect]], batches: list[ProposalBatch]) -> None:
         """Take a step that may be refused, and whose `Accepted` these wait for."""
         self.accepting = batches
         try:

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from consensus.raft.effects import Role
-from meshnode.state.replication.proposal_batches import Batch
+from meshnode.state.replication.proposal_batches import ProposalBatch
 from tests.simulation.network import Faults
 
 if TYPE_CHECKING:
@@ -154,7 +154,7 @@ class Nemesis:
         host = self._any()
         if self.world.membership_churns or len(voters.voters) < 3 or voters.outgoing:
             return
-        if all(voters.life_of[name] == lives[name] for name in voters.voters):
+        if all(voters.epoch_of[name] == lives[name] for name in voters.voters):
             if host.is_up:
                 host.crash()
             host.disk.forget()
@@ -262,7 +262,7 @@ class Nemesis:
         self.rng.shuffle(names)
         count = self.rng.randrange(1, min(5, len(names)) + 1)
         learners = names[count : count + self.rng.randrange(3)]
-        host.ask(lambda: host.core.change_configuration(names[:count], learners), [Batch([b""], None)])
+        host.ask(lambda: host.core.change_configuration(names[:count], learners), [ProposalBatch([b""], None)])
 
     def change_members_and_cut(self) -> None:
         """A change that some learn of and others do not."""

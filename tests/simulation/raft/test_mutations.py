@@ -173,13 +173,13 @@ def give_no_vote_back_to_who_lost_its_log(patch: Patch) -> None:
 
 def take_the_term_from_the_log_alone(patch: Patch) -> None:
     """Though a snapshot of a later one may have been on disk before."""
-    real = recovery.Recovered.behind
+    real = recovery.RecoveredLog.catch_up_batch
 
-    def behind(self: recovery.Recovered, index: int, term: int | None) -> Batch | None:
+    def behind(self: recovery.RecoveredLog, index: int, term: int | None) -> Batch | None:
         news = real(self, index, term)
         return None if news is None or news.begin_at is None else Batch(None, news.begin_at, [], None)
 
-    patch.setattr(recovery.Recovered, "behind", behind)
+    patch.setattr(recovery.RecoveredLog, "catch_up_batch", behind)
 
 
 def forget_the_reserve(patch: Patch) -> None:

@@ -172,7 +172,7 @@ class World:
             return False
         configuration, index = leaders[0].core.configuration, leaders[0].core.state.log.last_index
         states = [self.hosts[node].core.state for node in configuration.members]
-        if any(self.hosts[node].core.state.life != life for node, life in configuration.life_of.items()):
+        if any(self.hosts[node].core.state.life != life for node, life in configuration.epoch_of.items()):
             return False  # who lost its log has its vote back
         return not configuration.outgoing and all(
             state.applied_index == index and state.restoring is None for state in states

@@ -19,7 +19,7 @@ from meshnode.mesh import Caller, Member, MemberChange, MemberState
 from meshnode.state.replication.messages import RAFT, REACHED, SUBMIT, SUBMITTED
 from meshnode.state.replication.service import Replication
 from meshnode.state.variables import Variables
-from meshnode.state.wal.repair import new_life
+from meshnode.state.wal.repair import new_log_epoch
 from tests.simulation.raft.disk import Disk
 
 DEAD_S = 3.0  # how long gossip takes to tell that somebody is gone
@@ -43,7 +43,7 @@ class SimulatedStore:
         if not self.is_gone:
             self._disk.order.persist(persist, told)
 
-    def hurry(self) -> None:
+    def flush(self) -> None:
         pass
 
     def store_chunk(self, chunk: StoreChunk) -> None:
@@ -193,7 +193,7 @@ class Home:
     async def open(self, founding: Callable[[], Stored] | None) -> SimulatedStore:
         stored = self.disk.start()
         if stored == Stored() and founding is None:
-            stored = Stored(HardState(life=new_life()))
+            stored = Stored(HardState(life=new_log_epoch()))
         elif stored == Stored() and founding is not None:
             stored = founding()
             written = asyncio.get_running_loop().create_future()

@@ -11,8 +11,8 @@ import pytest
 
 from meshnode.errors import MeshError
 from meshnode.state.replication import restart, service, write_submission
-from meshnode.state.replication.linearizable_reads import Barriers
-from meshnode.state.replication.replica_status import Standing
+from meshnode.state.replication.linearizable_reads import ReadBarriers
+from meshnode.state.replication.replica_status import ReplacementDetector
 from tests.simulation.replication.world import live_through
 
 SEEDS = max(3, int(os.environ.get("SEEDS", "0")) // 50)  # each takes as long as fifty of the core alone
@@ -28,28 +28,28 @@ Patch = pytest.MonkeyPatch
 
 
 def never_ask_whether_one_was_replaced(patch: Patch) -> None:
-    async def run(self: Standing) -> None:
+    async def run(self: ReplacementDetector) -> None:
         await asyncio.Event().wait()
 
-    patch.setattr(Standing, "run", run)
+    patch.setattr(ReplacementDetector, "run", run)
 
 
 def look_for_a_leader_though_nobody_waits(patch: Patch) -> None:
-    def prepared(self: write_submission.Submission[Any, Any], task: asyncio.Task[None]) -> None:
+    def prepared(self: write_submission.WriteSubmitter[Any, Any], task: asyncio.Task[None]) -> None:
         self._finding = None
         if not task.cancelled() and self._queue:
-            self._soon()
+            self._schedule_flush()
 
-    patch.setattr(write_submission.Submission, "_prepared", prepared)
+    patch.setattr(write_submission.WriteSubmitter, "_prepared", prepared)
 
 
 def read_without_asking_anybody(patch: Patch) -> None:
-    def wait(self: Barriers, timeout_s: float) -> asyncio.Future[None]:
+    def wait(self: ReadBarriers, timeout_s: float) -> asyncio.Future[None]:
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         done.set_result(None)
         return done
 
-    patch.setattr(Barriers, "wait", wait)
+    patch.setattr(ReadBarriers, "wait", wait)
 
 
 def trust_the_snapshot_alone(patch: Patch) -> None:

@@ -118,7 +118,7 @@ class World:
             if all(
                 voter == node.name
                 or (progress[voter].match_index >= core.commit_index and progress[voter].life == life)
-                for voter, life in core.configuration.life_of.items()
+                for voter, life in core.configuration.epoch_of.items()
             ):
                 return True
         return False

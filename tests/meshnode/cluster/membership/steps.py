@@ -15,13 +15,13 @@ ME = make_record("me")
 A, B, C = make_record("a"), make_record("b"), make_record("c")
 
 
-def knowing(*others: Record, settings: Settings = LAN, seed: int = 1) -> Swim:
+def swim_with(*others: Record, settings: Settings = LAN, seed: int = 1) -> Swim:
     swim = Swim(ME, settings, random.Random(seed))
-    hear(swim, *(Alive(other) for other in others))
+    deliver(swim, *(Alive(other) for other in others))
     return swim
 
 
-def hear(swim: Swim, *claims: Claim, source: Record = A) -> list[Effect]:
+def deliver(swim: Swim, *claims: Claim, source: Record = A) -> list[Effect]:
     return swim.step(Gossip(source.node_id, [encode(claim) for claim in claims]), source.address)
 
 

@@ -96,10 +96,10 @@ def claims() -> st.SearchStrategy[Update]:
     )
 
 
-def believed_after(said: list[Update]) -> tuple[int, MemberState, object]:
+def state_after(said: list[Update]) -> tuple[int, MemberState, object]:
     swim = Swim(ME, LAN, random.Random(1))
     for claim in [Alive(OTHER), *said]:
-        swim._beliefs.learn(encode(claim))
+        swim._view.learn(encode(claim))
     member = swim.member(OTHER.node_id)
     assert member is not None
     return member.incarnation, member.state, swim.record(OTHER.node_id)
@@ -108,10 +108,10 @@ def believed_after(said: list[Update]) -> tuple[int, MemberState, object]:
 @settings(max_examples=60)
 @given(st.lists(claims(), max_size=4))
 def test_member_state_is_independent_of_claim_order(said: list[Update]) -> None:
-    assert len({believed_after(list(order))[:2] for order in permutations(said)}) <= 1
-    assert all(believed_after(list(order)) == believed_after(said) for order in permutations(said))
+    assert len({state_after(list(order))[:2] for order in permutations(said)}) <= 1
+    assert all(state_after(list(order)) == state_after(said) for order in permutations(said))
 
 
 @given(st.lists(claims(), max_size=6))
 def test_duplicate_claims_change_nothing(said: list[Update]) -> None:
-    assert believed_after(said) == believed_after(said + said)
+    assert state_after(said) == state_after(said + said)

@@ -7,7 +7,7 @@ import random
 from meshnode.cluster.membership.effects import Changed, Effect, Send
 from meshnode.cluster.membership.messages import Ack, Alive, Ping, encode
 from meshnode.cluster.membership.settings import LAN
-from meshnode.cluster.membership.suspicion import doubts_before_all_are_told
+from meshnode.cluster.membership.suspicion import reprobes_before_suspicion
 from meshnode.cluster.membership.swim import Swim
 from tests.simulation.membership import make_record
 
@@ -19,7 +19,7 @@ FEW = MANY[:4]
 def knowing(others: list) -> Swim:
     swim = Swim(make_record("me"), LAN, random.Random(1))
     for other in others:
-        swim.hear(encode(Alive(other)))
+        swim.submit_claim(encode(Alive(other)))
     return swim
 
 
@@ -36,13 +36,13 @@ def pings(effects: list[Effect]) -> list[Ping]:
 
 
 def test_large_mesh_reprobes_before_suspecting() -> None:
-    doubts = doubts_before_all_are_told(LAN, len(MANY) + 1)
+    doubts = reprobes_before_suspicion(LAN, len(MANY) + 1)
     assert doubts == 3
-    assert doubts_before_all_are_told(LAN, len(FEW) + 1) == 0
+    assert reprobes_before_suspicion(LAN, len(FEW) + 1) == 0
     for others, rounds in ((MANY, 1 + doubts), (FEW, 1)):
         swim = knowing(others)
         silent = others[0]
-        probes = pings(swim.doubt(silent.node_id))
+        probes = pings(swim.probe_on_hint(silent.node_id))
         while silent.name not in suspects(effects := swim.tick()):
             probes += [ping for ping in pings(effects) if ping.target == silent.node_id]
         assert len(probes) == rounds
@@ -50,7 +50,7 @@ def test_large_mesh_reprobes_before_suspecting() -> None:
 
 def test_late_ack_cancels_reprobing() -> None:
     swim = knowing(MANY)
-    (ping,) = pings(swim.doubt(MANY[0].node_id))
+    (ping,) = pings(swim.probe_on_hint(MANY[0].node_id))
     swim.tick(2 * INTERVAL)
     swim.step(Ack(ping.sequence, MANY[0].node_id, MANY[0].started, (0, 0, 0)), MANY[0].address)
     assert MANY[0].name not in suspects(swim.tick(3 * INTERVAL))
@@ -58,7 +58,7 @@ def test_late_ack_cancels_reprobing() -> None:
 
 def test_hinted_probes_are_limited() -> None:
     swim = knowing(MANY)
-    assert len([ping for other in MANY for ping in pings(swim.doubt(other.node_id))]) == 8
+    assert len([ping for other in MANY for ping in pings(swim.probe_on_hint(other.node_id))]) == 8
 
 
 def test_joiner_delays_probing_until_the_first_exchange() -> None:

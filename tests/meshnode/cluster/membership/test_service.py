@@ -21,10 +21,10 @@ from meshnode.cluster.membership.messages import (
     decode_datagram,
     encode,
 )
-from meshnode.cluster.membership.release_info import TAG, read_about
+from meshnode.cluster.membership.release_info import TAG, parse_release_info
 from meshnode.cluster.membership.settings import LAN
-from meshnode.cluster.membership.tcp_transport import Streams
-from meshnode.cluster.membership.udp_transport import Datagrams, Plain, open_socket
+from meshnode.cluster.membership.tcp_transport import TcpTransport
+from meshnode.cluster.membership.udp_transport import PlainEnvelope, UdpTransport, open_socket
 from meshnode.cluster.security.datagram_encryption import SealedEnvelope, now_ms
 from meshnode.cluster.security.keyfile import KeyFile, make_key
 from meshnode.cluster.security.keyring import KeyRing
@@ -57,9 +57,9 @@ async def test_exchange_survives_a_concurrent_failed_join() -> None:
     async with Mesh() as mesh:
         seed = await mesh.start("a")
         service = (await mesh.start("b", seed)).membership
-        before = set(service._asking)
-        service._ask(seed.node_id, service._swim.offer())
-        (asked,) = service._asking - before
+        before = set(service._in_flight)
+        service._start_request(seed.node_id, service._swim.offer())
+        (asked,) = service._in_flight - before
         mesh_id, service.mesh_id = service.mesh_id, None  # the state after a failed join
         await asked
         service.mesh_id = mesh_id
@@ -143,12 +143,12 @@ async def test_two_meshes_never_merge_by_a_wrong_seed() -> None:
 async def test_seed_rejects_a_node_from_another_mesh() -> None:
     async with Mesh() as mesh:
         seed = await mesh.start("a", mesh_id="1" * 32)
-        request = Plain().seal(encode(JoinRequest(b"n" * 16, "x" * 32, "x", "2" * 32, bytes(1000))), None)
+        request = PlainEnvelope().seal(encode(JoinRequest(b"n" * 16, "x" * 32, "x", "2" * 32, bytes(1000))), None)
         with open_socket("127.0.0.1", 0) as stranger:
             host, _, port = seed.address.rpartition(":")
             stranger.sendto(request, (host, int(port)))
             answer = await asyncio.get_running_loop().sock_recv(stranger, 2000)
-        refusal = decode_datagram(Plain().open(answer, None)[0])
+        refusal = decode_datagram(PlainEnvelope().open(answer, None)[0])
         assert isinstance(refusal, JoinRefusal)
         assert not refusal.retry
         assert "1" * 32 in refusal.reason
@@ -172,10 +172,10 @@ async def test_datagrams_of_another_mesh_are_ignored_and_counted() -> None:
     async with Mesh() as mesh:
         ours = await mesh.start("a", mesh_id="1" * 32)
         theirs = await mesh.start("b", mesh_id="2" * 32)
-        stray = Plain().seal(
+        stray = PlainEnvelope().seal(
             encode(Gossip("b", [encode(Alive(theirs.membership._swim.me))])), theirs.membership.mesh_id
         )
-        theirs.membership._carrier.send(ours.address, stray)
+        theirs.membership._transport.send(ours.address, stray)
         await until(lambda: ours.membership.statistics().get("dropped_other_mesh") == 1)
         assert ours.states() == {"a": "alive"}
 
@@ -257,7 +257,7 @@ async def test_join_reports_an_unreachable_advertised_address() -> None:
 @pytest.mark.parametrize("transport", ["udp", "tcp"])
 async def test_seed_unreachable_from_the_bind_address_is_rejected(transport: Any) -> None:
     with open_socket("127.0.0.1", 0, transport=transport) as bound:
-        carrier = (Datagrams if transport == "udp" else Streams)(bound, lambda *_: None)
+        carrier = (UdpTransport if transport == "udp" else TcpTransport)(bound, lambda *_: None)
         assert await carrier.resolve("127.0.0.1:7700") == [("127.0.0.1", 7700)]
         with pytest.raises(ConfigError, match=r"listens on 127\.0\.0\.1 only; start it with --bind 0\.0\.0\.0"):
             await carrier.resolve("192.0.2.7:7700")
@@ -307,7 +307,7 @@ async def test_joiner_advertises_its_slots_in_its_record() -> None:
         await joiner.membership.join([seed.address])
         record = seed.membership.record(joiner.membership.me.node_id)
         assert record is not None
-        assert read_about(record.tags[TAG]).slots == 8
+        assert parse_release_info(record.tags[TAG]).slots == 8
 
 
 async def test_metadata_above_the_cap_is_refused_and_the_cap_named() -> None:
@@ -321,11 +321,11 @@ async def test_metadata_above_the_cap_is_refused_and_the_cap_named() -> None:
 async def test_garbage_and_unpadded_joins_get_no_answer_and_leave_the_node_alive() -> None:
     async with Mesh() as mesh:
         seed = await mesh.start("a")
-        small = Plain().seal(encode(JoinRequest(b"n" * 16, "x" * 32, "x", "")), None)
+        small = PlainEnvelope().seal(encode(JoinRequest(b"n" * 16, "x" * 32, "x", "")), None)
         with open_socket("127.0.0.1", 0) as stranger:
             host, _, port = seed.address.rpartition(":")
             mesh_id = seed.membership.mesh_id
-            junk = [b"", b"mn\x01", b"\xff" * 1400, small, Plain().seal(b"\x91" * 900, mesh_id)]
+            junk = [b"", b"mn\x01", b"\xff" * 1400, small, PlainEnvelope().seal(b"\x91" * 900, mesh_id)]
             for datagram in junk:
                 stranger.sendto(datagram, (host, int(port)))
             await until(lambda: seed.membership.statistics().get("received") == len(junk))
@@ -341,12 +341,12 @@ async def test_garbage_and_unpadded_joins_get_no_answer_and_leave_the_node_alive
 async def test_the_answer_to_a_join_is_not_longer_than_the_request() -> None:
     async with Mesh() as mesh:
         seed = await mesh.start("a")
-        request = Plain().seal(encode(JoinRequest(b"n" * 16, "x" * 32, "x", "", bytes(1000))), None)
+        request = PlainEnvelope().seal(encode(JoinRequest(b"n" * 16, "x" * 32, "x", "", bytes(1000))), None)
         with open_socket("127.0.0.1", 0) as stranger:
             host, _, port = seed.address.rpartition(":")
             stranger.sendto(request, (host, int(port)))
             answer = await asyncio.get_running_loop().sock_recv(stranger, 2000)
-        assert isinstance(decode_datagram(Plain().open(answer, None)[0]), JoinAnswer)
+        assert isinstance(decode_datagram(PlainEnvelope().open(answer, None)[0]), JoinAnswer)
         assert len(answer) <= len(request)
 
 

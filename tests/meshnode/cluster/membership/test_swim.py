@@ -10,9 +10,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshnode.cluster.membership.broadcast_queue import Broadcasts, Queue
-from meshnode.cluster.membership.claim_authority import Unsigned
-from meshnode.cluster.membership.effects import Duplicated, Effect, Send, SendReliable
+from meshnode.cluster.membership.broadcast_queue import BroadcastQueue, Broadcasts
+from meshnode.cluster.membership.claim_authority import UnsignedAuthority
+from meshnode.cluster.membership.effects import DuplicateIdentity, Effect, Send, SendReliable
 from meshnode.cluster.membership.messages import (
     DATAGRAM_BYTES,
     NO_LOAD,
@@ -25,23 +25,23 @@ from meshnode.cluster.membership.messages import (
     Entry,
     Exchange,
     Gossip,
-    Holder,
+    IdentityConflict,
+    IdentityHolder,
     Left,
     Message,
     Nack,
     Ping,
     PingRequest,
     Record,
-    Shout,
-    Stranger,
     Suspect,
-    Twin,
+    UserEvent,
+    WrongTarget,
     encode,
 )
 from meshnode.cluster.membership.settings import LAN, PROFILES
 from meshnode.cluster.membership.suspicion import Suspicion, suspicion_ticks
 from meshnode.cluster.membership.swim import Swim
-from tests.meshnode.cluster.membership.steps import ME, A, B, C, changes, hear, knowing, run, sent, state
+from tests.meshnode.cluster.membership.steps import ME, A, B, C, changes, deliver, run, sent, state, swim_with
 from tests.simulation.membership import make_record
 
 
@@ -52,15 +52,15 @@ def answered(swim: Swim, ping: Send) -> list[Effect]:
 
 
 def test_new_member_is_published_and_gossiped() -> None:
-    swim = knowing(A)
-    assert changes(hear(swim, Alive(B))) == [("b", None, "alive")]
+    swim = swim_with(A)
+    assert changes(deliver(swim, Alive(B))) == [("b", None, "alive")]
     gossip = sent(run(swim, 4), Gossip)
     assert any(encode(Alive(B)) in send.message.updates for send in gossip)  # type: ignore[union-attr]  # all are Gossip
 
 
 def test_suspicion_of_self_is_refuted_immediately() -> None:
-    swim = knowing(A)
-    effects = hear(swim, Suspect(ME.node_id, ME.incarnation, A.node_id))
+    swim = swim_with(A)
+    effects = deliver(swim, Suspect(ME.node_id, ME.incarnation, A.node_id))
     assert swim.me.incarnation == ME.incarnation + 1
     (reply,) = sent(effects, Gossip)
     assert reply.address == A.address
@@ -68,40 +68,40 @@ def test_suspicion_of_self_is_refuted_immediately() -> None:
 
 
 def test_stale_suspicion_does_not_raise_incarnation() -> None:
-    swim = knowing(A)
-    hear(swim, Suspect(ME.node_id, ME.incarnation + 5, A.node_id))
+    swim = swim_with(A)
+    deliver(swim, Suspect(ME.node_id, ME.incarnation + 5, A.node_id))
     before = swim.me.incarnation
-    assert not changes(hear(swim, Suspect(ME.node_id, ME.incarnation + 1, A.node_id)))
+    assert not changes(deliver(swim, Suspect(ME.node_id, ME.incarnation + 1, A.node_id)))
     assert swim.me.incarnation == before
 
 
 def test_a_stale_suspicion_is_answered_with_the_present_incarnation() -> None:
-    swim = knowing(A)
-    effects = hear(swim, Suspect(ME.node_id, ME.incarnation - 1, A.node_id))
+    swim = swim_with(A)
+    effects = deliver(swim, Suspect(ME.node_id, ME.incarnation - 1, A.node_id))
     assert encode(Alive(swim.me)) in sent(effects, Gossip)[0].message.updates  # type: ignore[union-attr]  # all are Gossip
 
 
 def test_death_of_oneself_is_refuted_too() -> None:
-    swim = knowing(A)
-    hear(swim, Dead(ME.node_id, ME.incarnation + 7, A.node_id))
+    swim = swim_with(A)
+    deliver(swim, Dead(ME.node_id, ME.incarnation + 7, A.node_id))
     assert swim.me.incarnation == ME.incarnation + 8
     assert state(swim, ME) == "alive"
 
 
 def test_a_suspect_that_refutes_is_alive_again() -> None:
-    swim = knowing(A, B)
-    hear(swim, Suspect(B.node_id, B.incarnation, A.node_id))
-    assert changes(hear(swim, Alive(make_record("b", started=B.incarnation + 1)))) == [("b", "suspect", "alive")]
+    swim = swim_with(A, B)
+    deliver(swim, Suspect(B.node_id, B.incarnation, A.node_id))
+    assert changes(deliver(swim, Alive(make_record("b", started=B.incarnation + 1)))) == [("b", "suspect", "alive")]
 
 
 def test_claim_about_an_unknown_member_is_ignored() -> None:
-    swim = knowing(A)
-    assert not changes(hear(swim, Suspect(B.node_id, 1, A.node_id), Dead(B.node_id, 1, A.node_id)))
+    swim = swim_with(A)
+    assert not changes(deliver(swim, Suspect(B.node_id, 1, A.node_id), Dead(B.node_id, 1, A.node_id)))
     assert state(swim, B) is None
 
 
 def test_silent_member_is_probed_indirectly_then_suspected_then_dead() -> None:
-    swim = knowing(A, B, C)
+    swim = swim_with(A, B, C)
     effects: list[Effect] = []
     while state(swim, B) != "dead":
         for effect in (tick := swim.tick()):
@@ -120,70 +120,70 @@ def test_silent_member_is_probed_indirectly_then_suspected_then_dead() -> None:
 
 
 def test_missing_nacks_worsen_local_health() -> None:
-    swim = knowing(A, B, C)
+    swim = swim_with(A, B, C)
     run(swim, 25)
     assert swim.health.score > 0
 
 
 def test_refuting_worsens_local_health() -> None:
-    swim = knowing(A)
-    hear(swim, Suspect(ME.node_id, ME.incarnation, A.node_id))
+    swim = swim_with(A)
+    deliver(swim, Suspect(ME.node_id, ME.incarnation, A.node_id))
     assert swim.health.score == 1
 
 
 def test_successful_probe_improves_local_health() -> None:
-    swim = knowing(A)
-    swim.health.worse(3)
-    (ping,) = sent(swim.doubt(A.node_id), Ping)
+    swim = swim_with(A)
+    swim.health.record_failure(3)
+    (ping,) = sent(swim.probe_on_hint(A.node_id), Ping)
     answered(swim, ping)
     assert swim.health.score == 2
 
 
 def test_misaddressed_ping_gets_a_wrong_target_response() -> None:
-    swim = knowing(A)
-    (reply,) = sent(swim.step(Ping(7, "who was here before", A.node_id, (0, 0, 0)), A.address), Stranger)
+    swim = swim_with(A)
+    (reply,) = sent(swim.step(Ping(7, "who was here before", A.node_id, (0, 0, 0)), A.address), WrongTarget)
     assert reply.message.sequence == 7  # type: ignore[union-attr]  # it is a Stranger
 
 
 def test_wrong_target_response_causes_immediate_suspicion() -> None:
-    swim = knowing(A, B)
-    (ping,) = sent(swim.doubt(A.node_id), Ping)
+    swim = swim_with(A, B)
+    (ping,) = sent(swim.probe_on_hint(A.node_id), Ping)
     assert isinstance(ping.message, Ping)
-    assert changes(swim.step(Stranger(ping.message.sequence, "new"), A.address)) == [("a", "alive", "suspect")]
+    assert changes(swim.step(WrongTarget(ping.message.sequence, "new"), A.address)) == [("a", "alive", "suspect")]
 
 
 def test_older_duplicate_is_notified_of_the_newer_one() -> None:
-    swim = knowing(make_record("a", started=2000))
+    swim = swim_with(make_record("a", started=2000))
     effects = swim.step(Ping(7, ME.node_id, A.node_id, (1500, 0, 0)), "older:1")
-    (told,) = sent(effects, Twin)
-    assert told.address == "older:1"
-    assert told.message == Twin("a", A.address, 2000)
-    assert not sent(swim.step(Ping(8, ME.node_id, A.node_id, (2000, 0, 0)), "nat:1"), Twin)
+    (reported,) = sent(effects, IdentityConflict)
+    assert reported.address == "older:1"
+    assert reported.message == IdentityConflict("a", A.address, 2000)
+    assert not sent(swim.step(Ping(8, ME.node_id, A.node_id, (2000, 0, 0)), "nat:1"), IdentityConflict)
 
 
 def test_newer_duplicate_is_verified_and_asked_to_stop() -> None:
-    older, younger = knowing(A), Swim(make_record("me", started=5000, address="you:1"), LAN, random.Random(2))
-    messages: list[tuple[str, Message]] = [("me:7700", Twin("me", "you:1", 5000))]
+    older, younger = swim_with(A), Swim(make_record("me", started=5000, address="you:1"), LAN, random.Random(2))
+    messages: list[tuple[str, Message]] = [("me:7700", IdentityConflict("me", "you:1", 5000))]
     stopped: list[Effect] = []
     for address, message in messages:
         target, source = (older, "you:1") if address == "me:7700" else (younger, "me:7700")
         effects = target.step(message, source)
         messages += [(effect.address, effect.message) for effect in effects if isinstance(effect, Send)]
-        stopped += [effect for effect in effects if isinstance(effect, Duplicated) and target is younger]
+        stopped += [effect for effect in effects if isinstance(effect, DuplicateIdentity) and target is younger]
         assert len(messages) < 20
-    assert stopped == [Duplicated(Holder("me", "me:7700", ME.started))]
+    assert stopped == [DuplicateIdentity(IdentityHolder("me", "me:7700", ME.started))]
 
 
 def test_ping_to_a_suspect_carries_the_suspicion() -> None:
-    swim = knowing(A, B)
+    swim = swim_with(A, B)
     claim = Suspect(B.node_id, B.incarnation, A.node_id)
-    (ping,) = sent(hear(swim, claim), Ping)
+    (ping,) = sent(deliver(swim, claim), Ping)
     assert ping.address == B.address
     assert ping.message.updates[0] == encode(claim)  # type: ignore[union-attr]  # it is a Ping
 
 
 def test_indirect_ping_and_its_ack_are_relayed() -> None:
-    swim = knowing(A, B)
+    swim = swim_with(A, B)
     request = PingRequest(77, B.node_id, B.address, A.node_id)
     (ping,) = sent(swim.step(request, A.address), Ping)
     (back,) = sent(answered(swim, ping), Ack)
@@ -191,13 +191,13 @@ def test_indirect_ping_and_its_ack_are_relayed() -> None:
 
 
 def test_ping_request_for_an_unknown_member_is_ignored() -> None:
-    swim = knowing(A)
+    swim = swim_with(A)
     assert not swim.step(PingRequest(77, "unknown", "victim:53", A.node_id), A.address)
 
 
 def test_an_unproven_source_gets_no_large_answer() -> None:
-    swim = knowing(A)
-    hear(swim, *(Alive(make_record(f"m{at}")) for at in range(20)))
+    swim = swim_with(A)
+    deliver(swim, *(Alive(make_record(f"m{at}")) for at in range(20)))
     ping = Ping(1, ME.node_id, A.node_id, (0, 0, 0))
     (proven,) = sent(swim.step(ping, A.address), Ack)
     (forged,) = sent(swim.step(ping, "victim:53"), Ack)
@@ -206,59 +206,59 @@ def test_an_unproven_source_gets_no_large_answer() -> None:
 
 
 def test_a_relayed_ping_without_answer_is_nacked() -> None:
-    swim = knowing(A, B)
+    swim = swim_with(A, B)
     swim.step(PingRequest(77, B.node_id, B.address, A.node_id), A.address)
     nacks = sent(run(swim, LAN.probe_timeout_ticks), Nack)
     assert [(nack.address, nack.message) for nack in nacks] == [(A.address, Nack(77, ME.node_id))]
 
 
 def test_leaving_node_announces_it_and_stops_refuting() -> None:
-    swim = knowing(A, B)
+    swim = swim_with(A, B)
     effects = swim.leave()
     goodbyes = sent(effects, Ping)
     assert {goodbye.address for goodbye in goodbyes} == {A.address, B.address}
     for goodbye in goodbyes:
         assert {encode(Alive(ME)), encode(Left(ME.node_id, ME.incarnation))} <= set(goodbye.message.updates)  # type: ignore[union-attr]  # all are pings
-    hear(swim, Dead(ME.node_id, ME.incarnation, A.node_id))
+    deliver(swim, Dead(ME.node_id, ME.incarnation, A.node_id))
     assert state(swim, ME) == "left"
 
 
 def test_leave_completes_once_all_peers_ack() -> None:
-    swim = knowing(A, B)
+    swim = swim_with(A, B)
     first, second = sent(swim.leave(), Ping)
     answered(swim, first)
-    assert not swim.parted
+    assert not swim.leave_complete
     again = sent(run(swim, LAN.probe_timeout_ticks), Ping)
     assert [ping.address for ping in again] == [second.address]
     answered(swim, again[0])
-    assert swim.parted
+    assert swim.leave_complete
 
 
 def test_leave_from_a_large_mesh_completes_after_three_acks() -> None:
-    swim = knowing(*(make_record(f"m{at}") for at in range(20)))
+    swim = swim_with(*(make_record(f"m{at}") for at in range(20)))
     goodbyes = sent(swim.leave(), Ping)
     for goodbye in goodbyes[:2]:
         answered(swim, goodbye)
-    assert not swim.parted
+    assert not swim.leave_complete
     answered(swim, goodbyes[2])
-    assert swim.parted
+    assert swim.leave_complete
 
 
 def test_leave_waits_for_pending_user_events() -> None:
-    swim = knowing(A)
-    swim.shout("news", b"")
+    swim = swim_with(A)
+    swim.broadcast_event("news", b"")
     answered(swim, *sent(swim.leave(), Ping))
-    assert not swim.parted
+    assert not swim.leave_complete
     run(swim, 100)
-    assert swim.parted
+    assert swim.leave_complete
 
 
 def test_leave_completes_without_acks() -> None:
-    swim = knowing(A, B)
+    swim = swim_with(A, B)
     swim.leave()
-    assert not swim.parted
+    assert not swim.leave_complete
     run(swim, 100)
-    assert swim.parted
+    assert swim.leave_complete
 
 
 def test_leave_with_the_largest_record_fits_a_datagram() -> None:
@@ -267,15 +267,15 @@ def test_leave_with_the_largest_record_fits_a_datagram() -> None:
         msgspec.structs.replace(ME, name="x" * (RECORD_BYTES - 2 - len(encode(Alive(short))))), LAN, random.Random(1)
     )
     assert len(encode(Alive(swim.me))) > RECORD_BYTES - 8
-    hear(swim, Alive(A))
+    deliver(swim, Alive(A))
     (goodbye,) = sent(swim.leave(), Ping)
     assert encode(Left(swim.me.node_id, swim.me.incarnation)) in goodbye.message.updates  # type: ignore[union-attr]  # a ping
     assert len(encode(goodbye.message)) <= DATAGRAM_BYTES - SEAL_BYTES
 
 
 def test_departed_member_is_not_probed_or_declared_dead() -> None:
-    swim = knowing(A)
-    hear(swim, Left(A.node_id, A.incarnation))
+    swim = swim_with(A)
+    deliver(swim, Left(A.node_id, A.incarnation))
     effects = run(swim, 200)
     assert not sent(effects, Ping)
     assert state(swim, A) == "left"
@@ -283,8 +283,8 @@ def test_departed_member_is_not_probed_or_declared_dead() -> None:
 
 def test_departed_clients_are_removed_sooner_than_nodes() -> None:
     clients = [msgspec.structs.replace(make_record(f"client{number}"), role="client") for number in range(100)]
-    swim = knowing(A, B, *clients)
-    hear(swim, *(Left(one.node_id, one.incarnation) for one in (B, *clients)))
+    swim = swim_with(A, B, *clients)
+    deliver(swim, *(Left(one.node_id, one.incarnation) for one in (B, *clients)))
     assert {state(swim, one) for one in (B, *clients)} == {"left"}
     run(swim, 7 * 600)
     assert [state(swim, one) for one in (B, clients[0], clients[-1])] == ["left", None, None]
@@ -295,28 +295,28 @@ def test_departed_clients_are_removed_sooner_than_nodes() -> None:
 def test_expired_client_is_not_reintroduced_by_a_peer(age_s: int, believed: str | None) -> None:
     client = msgspec.structs.replace(B, role="client")
     entry = Entry(encode(Alive(client)), encode(Left(client.node_id, client.incarnation)), age_s, NO_LOAD)
-    swim = knowing(A)
+    swim = swim_with(A)
     swim.answer_exchange(Exchange(encode(Alive(A)), NO_LOAD, entries=[entry]))
     assert state(swim, client) == believed
 
 
 def test_dead_claim_in_an_exchange_becomes_a_suspicion() -> None:
-    giver, taker = knowing(A, B), knowing(A, B)
-    hear(giver, Dead(B.node_id, B.incarnation, A.node_id))
+    giver, taker = swim_with(A, B), swim_with(A, B)
+    deliver(giver, Dead(B.node_id, B.incarnation, A.node_id))
     answer, _ = giver.answer_exchange(taker.offer())
     taker.finish_exchange(A.node_id, answer)
     assert state(taker, B) == "suspect"
 
 
 def test_an_exchange_of_equal_tables_carries_no_members() -> None:
-    one, other = knowing(A, B, C), knowing(C, B, A)
+    one, other = swim_with(A, B, C), swim_with(C, B, A)
     answer, _ = one.answer_exchange(other.offer())
     assert not answer.entries
 
 
 def test_an_exchange_makes_both_tables_equal() -> None:
-    one, other = knowing(A, B), Swim(make_record("you"), LAN, random.Random(2))
-    hear(other, Alive(C))
+    one, other = swim_with(A, B), Swim(make_record("you"), LAN, random.Random(2))
+    deliver(other, Alive(C))
     answer, _ = one.answer_exchange(other.offer())
     for effect in other.finish_exchange(ME.node_id, answer):
         if isinstance(effect, SendReliable) and isinstance(effect.message, Exchange):
@@ -325,7 +325,7 @@ def test_an_exchange_makes_both_tables_equal() -> None:
 
 
 def test_load_goes_out_on_probes_and_by_gossip_at_a_limited_rate() -> None:
-    swim = knowing(A, B)
+    swim = swim_with(A, B)
     run(swim, 60)
     frames = []
     for busy in range(1, 200):
@@ -338,7 +338,7 @@ def test_load_goes_out_on_probes_and_by_gossip_at_a_limited_rate() -> None:
 
 
 def test_stale_load_report_is_ignored() -> None:
-    swim = knowing(A)
+    swim = swim_with(A)
     swim.step(Ping(1, ME.node_id, A.node_id, (9, 8, 2)), A.address)
     swim.step(Ping(2, ME.node_id, A.node_id, (7, 8, 5)), A.address)
     member = swim.member(A.node_id)
@@ -347,7 +347,7 @@ def test_stale_load_report_is_ignored() -> None:
 
 
 def test_malformed_updates_are_counted_and_skipped() -> None:
-    swim = knowing(A)
+    swim = swim_with(A)
     swim.step(Gossip(A.node_id, [b"", b"\xff\x00", encode(Alive(B)), bytes(2000)]), A.address)
     assert state(swim, B) == "alive"
     assert swim.statistics()["claims_refused"] == 3
@@ -355,22 +355,22 @@ def test_malformed_updates_are_counted_and_skipped() -> None:
 
 def test_member_table_size_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("meshnode.cluster.membership.member_view._MEMBERS_MAX", 5)
-    swim = knowing(*(make_record(f"m{at}") for at in range(20)))
+    swim = swim_with(*(make_record(f"m{at}") for at in range(20)))
     assert len(swim.members()) == 5
     assert swim.statistics()["claims_refused"] == 16
 
 
-class OnlyA(Unsigned):
+class OnlyA(UnsignedAuthority):
     """An authority that trusts only A."""
 
-    def genuine(self, claim: Claim) -> bool:
+    def is_authentic(self, claim: Claim) -> bool:
         said_by = claim.record.node_id if isinstance(claim, Alive) else getattr(claim, "accuser", claim.node_id)
         return said_by == A.node_id
 
 
 def test_unverified_claims_are_not_applied_or_gossiped() -> None:
     swim = Swim(ME, LAN, random.Random(1), OnlyA())
-    hear(swim, Alive(A), Alive(B), Suspect(A.node_id, A.incarnation, B.node_id), Dead(ME.node_id, 5000, B.node_id))
+    deliver(swim, Alive(A), Alive(B), Suspect(A.node_id, A.incarnation, B.node_id), Dead(ME.node_id, 5000, B.node_id))
     assert state(swim, A) == "alive"
     assert state(swim, B) is None
     assert swim.me.incarnation == ME.incarnation
@@ -396,7 +396,7 @@ def test_an_accuser_counts_once() -> None:
 def test_a_datagrams_updates_fit_in_the_room_there_is(sizes: list[int], room: int) -> None:
     broadcasts = Broadcasts()
     for at, size in enumerate(sizes):
-        (broadcasts.membership, broadcasts.load, broadcasts.shouts)[at % 3].put(at, bytes(size))
+        (broadcasts.membership, broadcasts.load, broadcasts.user_events)[at % 3].put(at, bytes(size))
     while len(broadcasts):
         taken = broadcasts.take(room, 4)
         assert sum(len(update) + 3 for update in taken) <= room
@@ -406,7 +406,7 @@ def test_a_datagrams_updates_fit_in_the_room_there_is(sizes: list[int], room: in
 
 @given(st.integers(1, 8), st.integers(1, 30))
 def test_each_update_is_sent_as_often_as_the_limit_says(limit: int, count: int) -> None:
-    queue = Queue()
+    queue = BroadcastQueue()
     for at in range(count):
         queue.put(at, at.to_bytes(4, "big"))
     given_out: list[bytes] = []
@@ -418,12 +418,12 @@ def test_each_update_is_sent_as_often_as_the_limit_says(limit: int, count: int) 
 
 
 def test_received_duplicates_reduce_retransmissions() -> None:
-    queue = Queue()
+    queue = BroadcastQueue()
     queue.put("a", b"news of a")
     queue.put("b", b"news of b")
     for _ in range(3):
-        queue.heard(b"news of a", 4)
-        queue.heard(b"older news", 4)
+        queue.count_duplicate(b"news of a", 4)
+        queue.count_duplicate(b"older news", 4)
     given_out: list[bytes] = []
     while len(queue):
         queue.take(50, 4, given_out)
@@ -436,7 +436,7 @@ def test_user_events_are_not_starved(size: int) -> None:
     for at in range(1000):
         broadcasts.membership.put(at, bytes(200))
         broadcasts.load.put(at, bytes(50))
-    broadcasts.shouts.put("event", b"e" * size)
+    broadcasts.user_events.put("event", b"e" * size)
     taken = broadcasts.take(1200, 4)
     assert b"e" * size in taken
     assert sum(len(update) + 3 for update in taken) <= 1200
@@ -458,8 +458,8 @@ def test_no_datagram_is_larger_than_allowed_under_a_flood_of_long_records(profil
             channels=base.channels,
             tags={"t": "x" * rng.randrange(480)},
         )
-        hear(swim, Alive(record), Suspect(record.node_id, 1, A.node_id))
-        swim.shout("event", bytes(512))
+        deliver(swim, Alive(record), Suspect(record.node_id, 1, A.node_id))
+        swim.broadcast_event("event", bytes(512))
         swim.set_load(9, at)
     effects = run(swim, 100) + swim.step(Ping(1, ME.node_id, "x" * 64, (2**40, 99, 99)), "a:1")
     sizes = [len(encode(effect.message)) for effect in effects if isinstance(effect, Send)]
@@ -468,17 +468,17 @@ def test_no_datagram_is_larger_than_allowed_under_a_flood_of_long_records(profil
 
 
 def test_duplicate_event_is_delivered_once() -> None:
-    swim = knowing(A)
-    shout = encode(Shout(A.node_id, 1, "deploy", b""))
+    swim = swim_with(A)
+    shout = encode(UserEvent(A.node_id, 1, "deploy", b""))
     first = swim.step(Gossip(A.node_id, [shout]), A.address)
-    swim._beliefs._seen.clear()
+    swim._view._seen.clear()
     assert len(first) == 1
     assert not swim.step(Gossip(A.node_id, [shout]), A.address)
 
 
 def test_core_is_deterministic_given_ticks_and_seed() -> None:
     def trace() -> list[Effect]:
-        swim = knowing(A, B, C, settings=msgspec.structs.replace(LAN), seed=5)
+        swim = swim_with(A, B, C, settings=msgspec.structs.replace(LAN), seed=5)
         return run(swim, 100)
 
     assert trace() == trace()
@@ -487,7 +487,7 @@ def test_core_is_deterministic_given_ticks_and_seed() -> None:
 @pytest.mark.parametrize("answers", [True, False])
 def test_skipping_idle_ticks_preserves_behaviour(answers: bool) -> None:
     def life(*, resting: bool) -> tuple[list[tuple[int, Effect]], int]:
-        swim, now, wakes = knowing(*(make_record(f"n{i}") for i in range(20))), 0, 0
+        swim, now, wakes = swim_with(*(make_record(f"n{i}") for i in range(20))), 0, 0
         done: list[tuple[int, Effect]] = []
         while now < 1200:
             ticks = swim.rest() if resting else 1

@@ -20,16 +20,16 @@ async def test_every_member_receives_an_event_once() -> None:
         for name in "bcd":
             await mesh.start(name, seed)
         await until(mesh.converged)
-        heard: list[tuple[str, str, bytes]] = []
+        received: list[tuple[str, str, bytes]] = []
         for peer in mesh.peers:
             peer.membership.events.on_event(
                 "deploy",
-                lambda source, payload, peer=peer: heard.append((peer.name, source, payload)),  # type: ignore[misc]
+                lambda source, payload, peer=peer: received.append((peer.name, source, payload)),  # type: ignore[misc]
             )
         seed.membership.events.send("deploy", b"v2")
-        await until(lambda: len(heard) == 4)
+        await until(lambda: len(received) == 4)
         await until(lambda: all(peer.membership.statistics()["queued"] == 0 for peer in mesh.peers))
-        assert sorted(heard) == [(name, seed.node_id, b"v2") for name in "abcd"]
+        assert sorted(received) == [(name, seed.node_id, b"v2") for name in "abcd"]
 
 
 async def test_a_query_gathers_an_answer_from_every_member() -> None:
@@ -92,7 +92,7 @@ async def test_query_does_not_wait_for_members_without_a_result() -> None:
 async def test_a_receiver_that_raises_does_not_stop_gossip() -> None:
     async with Mesh() as mesh:
         seed = await mesh.start("a")
-        heard: list[bytes] = []
+        received: list[bytes] = []
 
         def broken(source: str, payload: bytes) -> None:
             raise RuntimeError("a user's mistake")
@@ -100,9 +100,9 @@ async def test_a_receiver_that_raises_does_not_stop_gossip() -> None:
         stop = seed.membership.events.on_event("e", broken)
         seed.membership.events.send("e", b"1")
         stop()
-        seed.membership.events.on_event("e", lambda _, payload: heard.append(payload))
+        seed.membership.events.on_event("e", lambda _, payload: received.append(payload))
         seed.membership.events.send("e", b"2")
-        assert heard == [b"2"]
+        assert received == [b"2"]
         assert not seed.failures
 
 

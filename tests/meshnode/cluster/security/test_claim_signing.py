@@ -63,7 +63,7 @@ class Someone:
         return self.authority.sign(Alive(record(self.identity, "x", incarnation)))
 
     def hears(self, *claims: Claim) -> list[object]:
-        return [effect for claim in claims for effect in self.swim.hear(encode(claim))]
+        return [effect for claim in claims for effect in self.swim.submit_claim(encode(claim))]
 
     def believes(self, of: Someone) -> str | None:
         member = self.swim.member(of.node_id)
@@ -159,7 +159,7 @@ def test_duplicate_claims_are_verified_once() -> None:
     suspicion = c.authority.sign(Suspect(b.node_id, 1, c.node_id))
     for _ in range(5):
         a.hears(b.alive(), c.alive(), suspicion)
-        assert a.authority.genuine(suspicion)
+        assert a.authority.is_authentic(suspicion)
     assert a.authority.checks == 3
 
 
@@ -180,9 +180,9 @@ def test_certificate_expires() -> None:
     ca = new_authority()
     a, b = Someone("a", ca=ca), Someone("b", ca=ca)
     said = b.alive()
-    assert a.authority.genuine(said)
+    assert a.authority.is_authentic(said)
     a.authority._clock = lambda: NOW + 101
-    assert not a.authority.genuine(said)
+    assert not a.authority.is_authentic(said)
 
 
 def test_revocation_is_permanent_and_reaches_later_joiners() -> None:
@@ -209,16 +209,16 @@ def test_a_revocation_by_anyone_but_the_authority_is_refused() -> None:
     a, b, keyless = Someone("a", ca=ca), Someone("b", ca=ca), Someone("keyless")
     a.hears(b.alive())
     for forged in (new_authority().revoke(b.node_id), encode(Revoked(b.node_id, REVOKED))):
-        a.swim.hear(forged)
+        a.swim.submit_claim(forged)
     assert a.believes(b) == "alive"
     keyless.hears(b.alive())
-    keyless.swim.hear(ca.revoke(b.node_id))
+    keyless.swim.submit_claim(ca.revoke(b.node_id))
     assert keyless.believes(b) == "alive"  # a mesh without a CA ignores revocations
 
 
 def test_a_node_that_is_revoked_stops_and_does_not_refute() -> None:
     ca = new_authority()
     a = Someone("a", ca=ca)
-    effects = a.swim.hear(ca.revoke(a.node_id))
+    effects = a.swim.submit_claim(ca.revoke(a.node_id))
     assert any(isinstance(effect, Expelled) for effect in effects)
     assert a.swim.me.incarnation == 1

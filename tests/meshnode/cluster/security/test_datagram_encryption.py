@@ -9,11 +9,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from meshnode.cluster.membership.messages import SEAL_BYTES
-from meshnode.cluster.membership.udp_transport import Dropped, Plain
+from meshnode.cluster.membership.udp_transport import Dropped, PlainEnvelope
 from meshnode.cluster.security.datagram_encryption import SealedEnvelope
 from meshnode.cluster.security.keyfile import KeyFile, make_key
 from meshnode.cluster.security.keyring import KeyRing
-from meshnode.cluster.security.replay_protection import GRACE_S, SKEW_S, WINDOW, Lives, Window
+from meshnode.cluster.security.replay_protection import GRACE_S, SKEW_S, WINDOW, ReplayWindow, SenderEpochs
 
 KEY = make_key()
 MESH, OTHER_MESH = "1" * 32, "2" * 32
@@ -79,9 +79,9 @@ def test_a_datagram_to_one_node_does_nothing_at_another() -> None:
 
 
 def test_plain_and_encrypted_envelopes_reject_each_other() -> None:
-    assert reason(envelope(B), Plain().seal(b"body" * 20, MESH)) == "not_sealed"
+    assert reason(envelope(B), PlainEnvelope().seal(b"body" * 20, MESH)) == "not_sealed"
     with pytest.raises(Dropped):
-        Plain().open(envelope(A).seal(b"body", MESH), MESH)
+        PlainEnvelope().open(envelope(A).seal(b"body", MESH), MESH)
 
 
 def test_each_changed_byte_is_noticed() -> None:
@@ -100,7 +100,7 @@ def test_garbage_is_dropped(junk: bytes) -> None:
     for datagram in (junk, b"mn\x02" + junk, b"mn\x02" + bytes.fromhex(KEY.key_id) + junk):
         with pytest.raises(Dropped):
             receiver.open(datagram, MESH)
-    assert len(receiver._lives) == 0  # invalid datagrams create no state
+    assert len(receiver._epochs) == 0  # invalid datagrams create no state
 
 
 def test_restarted_sender_is_accepted_immediately() -> None:
@@ -163,7 +163,7 @@ def test_datagram_for_an_earlier_epoch_is_dropped() -> None:
 
 def test_evicted_epoch_cannot_be_reopened_by_an_echo() -> None:
     a, b = envelope(A), envelope(B)
-    b._lives._most = 1
+    b._epochs._capacity = 1
     a.open(b.seal(b"hello", MESH), MESH, "b:1")
     recorded = a.seal(b"x", MESH, address="b:1")
     b.open(recorded, MESH)
@@ -196,7 +196,7 @@ def test_no_datagram_counts_twice_however_clocks_differ_and_nodes_restart(
             nodes[at] = envelope((A, B, C)[at], clock=clocks[at])
         elif at != to:
             address = f"{to}:1"
-            named = address in nodes[at]._heard
+            named = address in nodes[at]._peer_epochs
             recorded.append((nodes[at].seal(b"body", MESH, (A, B, C)[to], address), to, named))
         for datagram, receiver, named in recorded:
             for other, node in enumerate(nodes):
@@ -229,11 +229,11 @@ def test_keys_are_rotated_without_a_datagram_lost() -> None:
 
 
 def test_window_accepts_each_sequence_once_in_any_order() -> None:
-    window = Window()
+    window = ReplayWindow()
     taken = [5, 1, WINDOW + 3, WINDOW + 2, 4]
     for sequence in taken:
         assert window.is_new(sequence)
-        window.take(sequence, 0)
+        window.mark_seen(sequence, 0)
     assert not any(window.is_new(sequence) for sequence in taken)
     assert not window.is_new(3)  # older than the window, so treated as seen
     assert window.is_new(WINDOW + 1)
@@ -241,22 +241,22 @@ def test_window_accepts_each_sequence_once_in_any_order() -> None:
 
 @given(st.lists(st.integers(0, 3 * WINDOW), max_size=60))
 def test_a_window_agrees_with_a_set(sequences: list[int]) -> None:
-    window, seen, highest = Window(), set(), -1
+    window, seen, highest = ReplayWindow(), set(), -1
     for sequence in sequences:
         expected = sequence not in seen and sequence > highest - WINDOW
         assert window.is_new(sequence) == expected
         if expected:
-            window.take(sequence, 0)
+            window.mark_seen(sequence, 0)
             seen.add(sequence)
             highest = max(highest, sequence)
 
 
 def test_evicted_epoch_cannot_be_replayed() -> None:
-    lives: Lives[None] = Lives(1_000_000, most=2)
+    lives: SenderEpochs[None] = SenderEpochs(1_000_000, most=2)
     for n in range(3):
-        window = Window()
-        window.take(1, 1_000_010 + n)
-        lives.keep(os.urandom(10), window, None)
+        window = ReplayWindow()
+        window.mark_seen(1, 1_000_010 + n)
+        lives.store(os.urandom(10), window, None)
     assert len(lives) == 2
     assert not lives.timely(1_000_010, 1_000_100)
     assert lives.timely(1_000_011, 1_000_100)

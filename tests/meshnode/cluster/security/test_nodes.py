@@ -17,7 +17,7 @@ from structlog.testing import capture_logs
 from channels.transport import CHANNEL_NAMES
 from meshnode import Config, Node
 from meshnode.cluster.membership.messages import JoinRequest, encode
-from meshnode.cluster.membership.udp_transport import Plain
+from meshnode.cluster.membership.udp_transport import PlainEnvelope
 from meshnode.cluster.security.certificates import CERTIFICATE_FILE
 from meshnode.cluster.security.factory import open_security, warn_if_open
 from meshnode.cluster.security.keyfile import KeyFile, load_keys, make_key, save_keys
@@ -49,7 +49,7 @@ def dropped(node: Node) -> int:
 
 def record_datagrams(node: Node) -> list[bytes]:
     """Record the raw datagrams that a node receives from now on."""
-    carrier: Any = membership(node)._carrier
+    carrier: Any = membership(node)._transport
     recorded: list[bytes] = []
     receive = carrier._receive
 
@@ -114,8 +114,8 @@ async def test_outsiders_get_no_gossip_response(nodes: Nodes) -> None:
         os.urandom(1400),
         b"mn\x03" + os.urandom(500),
         b"mn\x02" + bytes.fromhex(load_keys(nodes.key_file()).keys[0].key_id) + os.urandom(500),
-        Plain().seal(encode(JoinRequest(b"n" * 16, "x" * 32, "x", "", bytes(1200))), None),
-        Plain().seal(encode(JoinRequest(b"n" * 16, "x" * 32, "x", a.mesh_id, bytes(1200))), a.mesh_id),
+        PlainEnvelope().seal(encode(JoinRequest(b"n" * 16, "x" * 32, "x", "", bytes(1200))), None),
+        PlainEnvelope().seal(encode(JoinRequest(b"n" * 16, "x" * 32, "x", a.mesh_id, bytes(1200))), a.mesh_id),
     ]
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as stranger:
         stranger.bind(("127.0.0.1", 0))
@@ -286,12 +286,12 @@ async def test_only_certified_nodes_join_and_the_revoked_are_disconnected_at_onc
     assert a._parts is not None
     assert a._parts.secured is not None
     a._parts.secured.authority._clock = lambda: 4_050_000_000.0  # b's certificate has expired, c's has not
-    assert a._parts.secured.doors.review() == [b.node_id]
+    assert a._parts.secured.allowlist.review() == [b.node_id]
     with pytest.raises(MeshError):
         await a.call(b.node_id, "echo", 1, timeout_s=1)
     assert await a.call(c.node_id, "echo", 1, timeout_s=20) == 1
     a._parts.secured.authority._clock = time.time
-    assert a._parts.secured.doors.review() == []
+    assert a._parts.secured.allowlist.review() == []
     assert await a.call(b.node_id, "echo", 1, timeout_s=20) == 1
     assert a.revoke(ca.revoke(b.node_id)) == {"revoked": b.node_id}
     assert states(a)["b"] == "left"

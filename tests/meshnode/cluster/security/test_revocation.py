@@ -86,8 +86,8 @@ async def test_a_damaged_list_is_not_taken_for_an_empty_one(start, tmp_path, con
 
 def test_one_exchange_merges_the_lists_of_both_sides_of_a_partition():
     a, b = Someone("a", ca=CA), Someone("b", ca=CA)
-    a.swim.hear(CA.revoke("x"))
-    b.swim.hear(CA.revoke("y"))
+    a.swim.submit_claim(CA.revoke("x"))
+    b.swim.submit_claim(CA.revoke("y"))
     effects = a.swim.finish_exchange(b.node_id, b.swim.answer_exchange(a.swim.offer())[0])
     (push,) = (effect.message for effect in effects if isinstance(effect, SendReliable))
     assert a.swim.finish_exchange(b.node_id, b.swim.answer_exchange(push)[0]) == []
@@ -97,7 +97,7 @@ def test_one_exchange_merges_the_lists_of_both_sides_of_a_partition():
 
 def test_a_revoked_node_stops_when_it_probes_a_node_that_no_longer_lists_it():
     a, lost = Someone("a", ca=CA), Someone("lost", ca=CA)
-    a.swim.hear(CA.revoke(lost.node_id))
+    a.swim.submit_claim(CA.revoke(lost.node_id))
     effects = a.swim.step(Ping(1, a.node_id, lost.node_id, NO_LOAD), "127.0.0.1:1")
     (ack,) = (effect.message for effect in effects if isinstance(effect, Send))
     assert Expelled() in lost.swim.step(ack, "127.0.0.1:1")
@@ -105,5 +105,5 @@ def test_a_revoked_node_stops_when_it_probes_a_node_that_no_longer_lists_it():
 
 def test_an_unsigned_copy_of_a_known_revocation_is_invalid():
     a = Someone("a", ca=CA)
-    a.swim.hear(CA.revoke("x"))
-    assert not a.authority.genuine(Revoked("x", REVOKED))
+    a.swim.submit_claim(CA.revoke("x"))
+    assert not a.authority.is_authentic(Revoked("x", REVOKED))

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from meshnode import Config, ConfigError
-from meshnode.core.config.controllers import Settings, read
-from meshnode.node.controllers.parameters import Knob
+from meshnode.core.config.controllers import ControllerSettings, read
+from meshnode.node.controllers.parameters import TunableParameter
 
 
 def test_sections_are_read_from_a_file_and_from_the_environment(
@@ -18,9 +18,9 @@ def test_sections_are_read_from_a_file_and_from_the_environment(
     file = tmp_path / "mesh.toml"
     file.write_text('[controllers.workers]\nmode = "act"\nmax = 8\n[controllers.cache]\nmax = "64MiB"\n')
     found = read(Config.load(file).controllers)
-    assert found == {"workers": Settings(mode="act", max=8), "cache": Settings(max=64 * 2**20)}
+    assert found == {"workers": ControllerSettings(mode="act", max=8), "cache": ControllerSettings(max=64 * 2**20)}
     monkeypatch.setenv("MESHNODE_CONTROLLERS", '{"models": {"mode": "off"}}')
-    assert read(Config().controllers) == {"models": Settings(mode="off")}
+    assert read(Config().controllers) == {"models": ControllerSettings(mode="off")}
 
 
 @pytest.mark.parametrize(
@@ -45,13 +45,13 @@ def test_errors_name_the_invalid_setting(section: dict[str, Any], rule: str) -> 
 @pytest.mark.parametrize(
     ("settings", "bounds"),
     [
-        (Settings(), (1, 4)),
-        (Settings(max=9), (1, 9)),
-        (Settings(min=2), (2, 4)),
-        (Settings(min=6), (6, 6)),  # a configured bound overrides the default
+        (ControllerSettings(), (1, 4)),
+        (ControllerSettings(max=9), (1, 9)),
+        (ControllerSettings(min=2), (2, 4)),
+        (ControllerSettings(min=6), (6, 6)),  # a configured bound overrides the default
     ],
 )
-def test_missing_bounds_use_the_parameter_defaults(settings: Settings, bounds: tuple[int, int]) -> None:
-    knob = Knob(name="workers", kind="workers", fixed=1, read=lambda: 1, write=lambda _: None, most=4)
+def test_missing_bounds_use_the_parameter_defaults(settings: ControllerSettings, bounds: tuple[int, int]) -> None:
+    knob = TunableParameter(name="workers", kind="workers", fixed=1, read=lambda: 1, write=lambda _: None, most=4)
     assert knob.bounds(settings) == bounds
-    assert [knob.within(value, settings) for value in (0, 100)] == list(bounds)
+    assert [knob.clamp(value, settings) for value in (0, 100)] == list(bounds)

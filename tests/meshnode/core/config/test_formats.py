@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from meshnode import Config, ConfigError
-from meshnode.core.config.parsing import as_meant
+from meshnode.core.config.parsing import normalize_setting
 
 GOOD = 'port = 8800\r\nname = "büro"\r\nseeds = ["host-a:7700"]\r\n'
 
@@ -105,14 +105,14 @@ def test_container_variables_are_accepted(monkeypatch: pytest.MonkeyPatch) -> No
 )
 def test_values_are_normalized(name: str, written: Any, meant: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", "/home/anna")
-    found = as_meant(name, written)
+    found = normalize_setting(name, written)
     assert str(found).replace("/home/anna", "HOME") == str(meant)
 
 
 @pytest.mark.parametrize("size", ["1,5GiB", "64.000.000", "64 MiB or so", "many"])
 def test_ambiguous_sizes_are_rejected(size: str) -> None:
     with pytest.raises(ValueError, match="64MiB"):
-        as_meant("lm_cache", size)
+        normalize_setting("lm_cache", size)
 
 
 def test_settings_from_every_source_are_normalized(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

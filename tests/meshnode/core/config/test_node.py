@@ -18,8 +18,8 @@ def test_precedence_is_flags_then_environment_then_file_then_defaults(
     monkeypatch.setenv("MESHNODE_BIND", "127.0.0.3")
     config = Config.load(file, name="flag", port=None)
     assert (config.name, config.bind, config.workers, config.port) == ("flag", "127.0.0.3", 3, 7700)
-    told = config.sources
-    assert (told["name"], told["bind"], told["workers"], told["port"]) == (
+    sources = config.sources
+    assert (sources["name"], sources["bind"], sources["workers"], sources["port"]) == (
         "argument", "MESHNODE_BIND", f"{file}:3", "default",
     )  # fmt: skip
 

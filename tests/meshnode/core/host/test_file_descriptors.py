@@ -25,17 +25,17 @@ asyncio.run(main())
 """
 
 
-def told(hard: int) -> list[str]:
+def run_with_limit(hard: int) -> list[str]:
     done = subprocess.run([sys.executable, "-c", PROGRAM.format(hard=hard)], capture_output=True, text=True, check=True)
     return done.stdout.splitlines()
 
 
 def test_a_soft_limit_is_raised_at_the_start_and_when_it_was_lowered() -> None:
-    assert told(hard=200) == ["degraded", "ok (200, 200)"]
+    assert run_with_limit(hard=200) == ["degraded", "ok (200, 200)"]
 
 
 def test_nearing_the_hard_limit_warns_once() -> None:
-    first, *log, last = told(hard=64)
+    first, *log, last = run_with_limit(hard=64)
     assert (first, last) == ("degraded", "degraded (64, 64)")
     assert len(log) == 1
     assert "nearly all file descriptors are open" in log[0]

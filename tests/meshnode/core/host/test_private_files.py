@@ -7,7 +7,7 @@ import pytest
 
 from meshnode.core.node_identity import load_identity
 from meshnode.evaluation.store import open_runs
-from meshnode.models.limits.spend_database import Book
+from meshnode.models.limits.spend_database import SpendDatabase
 
 
 @pytest.fixture(autouse=True)
@@ -20,11 +20,11 @@ def permissive_umask():
 def test_new_data_is_owner_only(tmp_path):
     load_identity(tmp_path / "data")
     with (
-        closing(Book(tmp_path / "data")) as spending,
+        closing(SpendDatabase(tmp_path / "data")) as spending,
         closing(open_runs(f"sqlite:///{tmp_path}/runs.db")) as database,
         closing(open_runs(f"file://{tmp_path}/runs")) as directory,
     ):
-        spending.opened()
+        spending.connection()
         for store in (database, directory):
             store.append_metric(store.create_run("qa").run_id, "score", 1.0)
         created = list(tmp_path.rglob("*"))

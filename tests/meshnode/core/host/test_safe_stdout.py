@@ -7,14 +7,14 @@ import subprocess
 import sys
 from pathlib import Path
 
-from meshnode.core.host.safe_stdout import Printed
+from meshnode.core.host.safe_stdout import SafeTextStream
 
 ROOT = Path(__file__).parents[4]
 
 
 def test_printing_survives_surrogates_close_and_a_broken_pipe() -> None:
     reading, writing = os.pipe()
-    printed = Printed(writing)
+    printed = SafeTextStream(writing)
     print("half an emoji: \ud83d", "and more", file=printed)
     printed.close()
     print("still here", file=printed)

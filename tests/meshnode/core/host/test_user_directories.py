@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from meshnode.core.host.node_registry import runtime_dir
-from meshnode.core.host.socket_directories import door_directory
+from meshnode.core.host.socket_directories import require_socket_directory
 from meshnode.errors import ConfigError
 from meshnode.server.gateway.api_key import model_key
 
@@ -34,4 +34,4 @@ def test_no_writable_directory_is_reported(monkeypatch: pytest.MonkeyPatch) -> N
 
     monkeypatch.setattr(tempfile, "mkdtemp", refuse)
     with pytest.raises(ConfigError, match=r"cannot create the workers' socket \(Read-only file system\); .*TMPDIR"):
-        door_directory()
+        require_socket_directory()

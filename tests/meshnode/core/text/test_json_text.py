@@ -11,11 +11,11 @@ import pytest
 
 from meshnode.core.text.json_text import from_json, to_json
 
-HALF = "half an emoji: \ud83d"
+LONE_SURROGATE = "half an emoji: \ud83d"
 
 
 def test_lone_surrogates_round_trip() -> None:
-    value = {HALF: [HALF, "ganz: 🙂 ü"], "n": 1.5}
+    value = {LONE_SURROGATE: [LONE_SURROGATE, "ganz: 🙂 ü"], "n": 1.5}
     data = to_json(value)
     assert rb"half an emoji: \ud83d" in data
     assert from_json(data) == json.loads(data) == value
@@ -23,7 +23,10 @@ def test_lone_surrogates_round_trip() -> None:
 
 def test_the_surrogate_fallback_encodes_other_values_identically() -> None:
     value = {"day": date(2026, 1, 2), "bytes": b"abc", "nan": float("nan"), "odd": {1j}, 3: None}
-    assert json.loads(to_json({**value, "half": HALF}, str)) == {**json.loads(to_json(value, str)), "half": HALF}
+    assert json.loads(to_json({**value, "half": LONE_SURROGATE}, str)) == {
+        **json.loads(to_json(value, str)),
+        "half": LONE_SURROGATE,
+    }
 
 
 def test_wrong_types_and_invalid_json_are_rejected() -> None:

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from meshnode.core.text.parse_values import json_or_text, typed, typed_list
+from meshnode.core.text.parse_values import json_or_text, parse_typed, parse_typed_list
 from meshnode.errors import InvalidInput
 
 
@@ -27,7 +27,7 @@ from meshnode.errors import InvalidInput
     ],
 )
 def test_text_is_read_by_its_kind(kind: str, text: str, value: Any) -> None:
-    found = typed(text, kind, ["rich"])
+    found = parse_typed(text, kind, ["rich"])
     assert (found, type(found)) == (value, type(value))
 
 
@@ -42,7 +42,7 @@ def test_text_is_read_by_its_kind(kind: str, text: str, value: Any) -> None:
 )
 def test_invalid_values_are_rejected(kind: str, text: str, told: str) -> None:
     with pytest.raises(InvalidInput, match=told):
-        typed(text, kind)
+        parse_typed(text, kind)
 
 
 @pytest.mark.parametrize(
@@ -57,12 +57,12 @@ def test_invalid_values_are_rejected(kind: str, text: str, told: str) -> None:
     ],
 )
 def test_lists_are_split_or_read_as_json(kind: str, text: str, values: list[Any]) -> None:
-    assert typed_list(text, kind) == values
+    assert parse_typed_list(text, kind) == values
 
 
 def test_an_ambiguous_comma_is_rejected() -> None:
     with pytest.raises(InvalidInput, match=r'one string or several; write a JSON list: \["Be brief, please."\]'):
-        typed_list("Be brief, please.", "str")
+        parse_typed_list("Be brief, please.", "str")
 
 
 def test_an_argument_is_json_or_text() -> None:

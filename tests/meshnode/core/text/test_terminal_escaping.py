@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import meshnode.cli
-from meshnode.cli.output import print_json, print_pairs, print_table, print_value, say
+from meshnode.cli.output import print_json, print_pairs, print_status, print_table, print_value
 from meshnode.core.text.terminal_escaping import visible, visible_json
 
 
@@ -42,7 +42,7 @@ def test_a_value_cannot_hide_later_output(capsys: pytest.CaptureFixture[str]) ->
     print_table(("name", "value"), [("first", evil), ("second", 2)], title=evil)
     print_pairs({"one": evil, "two": 2})
     print_json([evil])
-    say(evil)
+    print_status(evil)
     out, err = capsys.readouterr()
     assert (out + err).replace("\n", "").isprintable()
     assert [line.split() for line in out.splitlines() if line.startswith((" second", "two"))] == [

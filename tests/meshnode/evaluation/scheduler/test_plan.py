@@ -13,8 +13,8 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from meshnode.errors import Overloaded, UnknownMethod, Unreachable, WorkerCrashed
 from meshnode.evaluation.scheduler.effects import Cancel, Count, Effect, Fail, Send, Starved, Stuck
-from meshnode.evaluation.scheduler.node_capacity import Capacity, choose
-from meshnode.evaluation.scheduler.plan import Failure, Limits, Plan
+from meshnode.evaluation.scheduler.node_capacity import NodeCapacity, choose
+from meshnode.evaluation.scheduler.plan import Failure, Plan, SchedulerLimits
 from tests.meshnode.evaluation.simulation import Faults, Simulation, Worker, fleet
 
 DOWN = Unreachable("link down")
@@ -24,7 +24,7 @@ EVERYTHING = Faults(death=0.02, pause=0.02, refusal=0.05, twice=0.1, lost=0.01, 
 
 
 def plan_of(*nodes: tuple[str, int], **limits: Any) -> Plan:
-    plan = Plan(Limits(**limits), random.Random(0))
+    plan = Plan(SchedulerLimits(**limits), random.Random(0))
     for name, slots in nodes:
         plan.see(name, slots)
     return plan
@@ -84,7 +84,7 @@ def test_same_seed_gives_the_same_run() -> None:
 def test_hedging_saves_the_run_from_a_paused_node() -> None:
     def duration(hedge_factor: float) -> float:
         workers = [*fleet(3), Worker("slow", 4, 6, 0.1, paused_until=50.0)]
-        limits = Limits(hedge_factor=hedge_factor, max_losses=1000)
+        limits = SchedulerLimits(hedge_factor=hedge_factor, max_losses=1000)
         simulation = Simulation(3, workers, 200, Faults(), limits=limits)
         simulation.run()
         assert set(simulation.outcomes) == set(range(200))
@@ -95,7 +95,7 @@ def test_hedging_saves_the_run_from_a_paused_node() -> None:
 
 
 def test_hedges_stay_within_their_share_while_work_waits() -> None:
-    limits = Limits(max_losses=1000, hedge_share=0.01)
+    limits = SchedulerLimits(max_losses=1000, hedge_share=0.01)
     simulation = Simulation(4, fleet(4), 2000, Faults(late=0.03), limits=limits)
     shares: list[float] = []
     tick = simulation.plan.tick
@@ -380,14 +380,14 @@ def test_suspect_node_keeps_its_calls_and_gets_no_more() -> None:
 def test_two_choices_prefer_the_faster_and_the_less_loaded() -> None:
     rng = random.Random(0)
 
-    def node(name: str, held: int, latency_s: float, busy: int = 0) -> Capacity:
-        made = Capacity(name)
+    def node(name: str, held: int, latency_s: float, busy: int = 0) -> NodeCapacity:
+        made = NodeCapacity(name)
         made.see(4, busy, ready=True)
         made.held = held
         made.observe(latency_s)
         return made
 
-    def favourite(*nodes: Capacity) -> str:
+    def favourite(*nodes: NodeCapacity) -> str:
         drawn = Counter(chosen.name for _ in range(300) if (chosen := choose(nodes, rng)))
         return drawn.most_common(1)[0][0]
 
@@ -411,7 +411,7 @@ class AnyOrder(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.plan = Plan(Limits(max_losses=10_000, hedge_samples=2, hedge_least_ticks=2), random.Random(0))
+        self.plan = Plan(SchedulerLimits(max_losses=10_000, hedge_samples=2, hedge_least_ticks=2), random.Random(0))
         self.added = 0
         self.known: dict[str, bool] = {}  # node -> may be given work
         self.sent: dict[int, Send] = {}

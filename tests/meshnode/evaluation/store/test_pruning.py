@@ -17,7 +17,7 @@ def runs(tmp_path):
 
 
 def keep(runs, tmp_path, name, *, days=0.0, size=1000, unasked=False, state="done"):
-    run = runs.create_run("qa", run_id=name, settings={pruning.UNASKED: True} if unasked else {})
+    run = runs.create_run("qa", run_id=name, settings={pruning.AUTOSAVED: True} if unasked else {})
     runs.add_finished(name, [Finished(0, b"d", 1.0, False, b"x" * size)])
     runs.end_run(name, state)
     aged = msgspec.structs.replace(run, created=time.time() - days * 86400, state=state, summary=None)
@@ -52,10 +52,10 @@ def test_only_autosaved_runs_are_pruned_automatically(runs, tmp_path, monkeypatc
     keep(runs, tmp_path, "asked", days=400)
     keep(runs, tmp_path, "unasked", days=400, unasked=True)
     keep(runs, tmp_path, "recent", days=1, unasked=True)
-    pruning.prune_unasked(runs)
+    pruning.prune_autosaved(runs)
     assert names(runs) == ["asked", "recent"]
     monkeypatch.setattr(pruning, "MAX_BYTES", 10)
-    pruning.prune_unasked(runs)
+    pruning.prune_autosaved(runs)
     assert names(runs) == ["asked"]
 
 
@@ -86,7 +86,7 @@ def test_runs_that_stay_are_not_even_loaded(tmp_path, monkeypatch):
     """Otherwise each evaluation's time and memory would grow with the number of stored runs."""
     store = open_runs(f"sqlite:///{tmp_path}/runs.db")
     for _ in range(3):
-        store.end_run(store.create_run("qa", settings={pruning.UNASKED: True}).run_id, "done")
+        store.end_run(store.create_run("qa", settings={pruning.AUTOSAVED: True}).run_id, "done")
     monkeypatch.setattr(sql, "_to_run", lambda _: pytest.fail("one was loaded"))
-    pruning.prune_unasked(store)
+    pruning.prune_autosaved(store)
     store.close()

@@ -8,30 +8,30 @@ import msgspec
 import pytest
 
 from meshnode.evaluation.store import run_liveness as module
-from meshnode.evaluation.store.run_liveness import SignsOfLife, how_to_go_on, may_go_on, standing
-from meshnode.evaluation.store.run_owner import WHO, run_by, run_by_us
+from meshnode.evaluation.store.run_liveness import RunHeartbeat, may_be_active, resume_hint, run_status
+from meshnode.evaluation.store.run_owner import OWNER_KEY, run_by, run_by_us
 from tests.waiting import wait_until
 
 
 def elsewhere(silent_s):
     """Return the summary of a run owned by another machine."""
-    return {WHO: {**run_by_us()[WHO], "place": "another", "at": time.time() - silent_s}}
+    return {OWNER_KEY: {**run_by_us()[OWNER_KEY], "place": "another", "at": time.time() - silent_s}}
 
 
 def test_a_killed_process_leaves_an_interrupted_run(tmp_path, runs):
     begun = runs.create_run("qa")
-    assert standing(runs.load_run(begun.run_id)) == "running"
-    assert how_to_go_on(begun) is None
+    assert run_status(runs.load_run(begun.run_id)) == "running"
+    assert resume_hint(begun) is None
     code = "import json, time; from meshnode.evaluation.store.run_owner import run_by_us as us; "
     code += "print(json.dumps(us()), flush=True)"
     other = subprocess.Popen([sys.executable, "-c", f"{code}; time.sleep(600)"], stdout=subprocess.PIPE)
     runs.end_run(begun.run_id, "running", msgspec.json.decode(other.stdout.readline()))
-    assert standing(runs.load_run(begun.run_id)) == "running"
+    assert run_status(runs.load_run(begun.run_id)) == "running"
     other.kill()
     other.communicate()
     found = runs.load_run(begun.run_id)
-    assert standing(found) == "interrupted"
-    assert how_to_go_on(found) == f"run the same command again, with --resume {begun.run_id}"
+    assert run_status(found) == "interrupted"
+    assert resume_hint(found) == f"run the same command again, with --resume {begun.run_id}"
 
 
 @pytest.mark.parametrize(
@@ -47,15 +47,15 @@ def test_a_killed_process_leaves_an_interrupted_run(tmp_path, runs):
 def test_remote_run_reports_only_its_heartbeat_age(runs, silent_s, told):
     begun = runs.create_run("qa")
     runs.end_run(begun.run_id, "running", elsewhere(silent_s))
-    assert standing(runs.load_run(begun.run_id)) == told
+    assert run_status(runs.load_run(begun.run_id)) == told
 
 
 def test_run_from_an_earlier_release_is_not_reported_as_running(runs):
     begun = runs.create_run("qa")
     runs.end_run(begun.run_id, "running")
-    assert standing(runs.load_run(begun.run_id)) == "not ended"
+    assert run_status(runs.load_run(begun.run_id)) == "not ended"
     runs.end_run(begun.run_id, "stopped")
-    assert standing(runs.load_run(begun.run_id)) == "stopped"
+    assert run_status(runs.load_run(begun.run_id)) == "stopped"
 
 
 def test_heartbeat_continues_until_the_run_ends_or_is_taken_over(runs, monkeypatch):
@@ -65,12 +65,12 @@ def test_heartbeat_continues_until_the_run_ends_or_is_taken_over(runs, monkeypat
     def heard():
         return run_by(runs.load_run(begun.run_id).summary).at
 
-    signs = SignsOfLife(runs, begun.run_id)
+    signs = RunHeartbeat(runs, begun.run_id)
     first = heard()
     wait_until(lambda: heard() > first, "a sign of life")
     signs.end()
     runs.end_run(begun.run_id, "running", taken := elsewhere(0))
-    signs = SignsOfLife(runs, begun.run_id)
+    signs = RunHeartbeat(runs, begun.run_id)
     signs._thread.join()
     assert runs.load_run(begun.run_id).summary == taken
     signs.end()
@@ -78,8 +78,8 @@ def test_heartbeat_continues_until_the_run_ends_or_is_taken_over(runs, monkeypat
 
 def test_long_running_run_is_not_presumed_dead():
     begun = msgspec.structs.replace(_run(), created=time.time() - 3 * 86400)
-    assert may_go_on(begun)
-    assert not may_go_on(msgspec.structs.replace(begun, summary=elsewhere(7200)))
+    assert may_be_active(begun)
+    assert not may_be_active(msgspec.structs.replace(begun, summary=elsewhere(7200)))
 
 
 def _run():

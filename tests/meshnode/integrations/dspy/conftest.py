@@ -21,14 +21,16 @@ os.environ["LITELLM_LOCAL_MODEL_COST_MAP"] = "true"
 import dspy
 
 import meshnode
-from meshnode.integrations.dspy.forward_scheduler import LIMITS, Forwards
+from meshnode.integrations.dspy.forward_scheduler import LIMITS, ForwardScheduler
 from tests.e2e.conftest import ROOT, Cluster, RunningNode
 from tests.meshnode.integrations.dspy.model import Model
 from tests.ports import HOST, free_base
 from tests.waiting import wait_until
 
 # A busy machine must not trigger hedging or local fallback, because tests count model requests.
-(Forwards.__init__.__kwdefaults__ or {})["limits"] = dataclasses.replace(LIMITS, hedge_factor=0.0, patience_ticks=6000)
+(ForwardScheduler.__init__.__kwdefaults__ or {})["limits"] = dataclasses.replace(
+    LIMITS, hedge_factor=0.0, patience_ticks=6000
+)
 
 APP = "tests.meshnode.integrations.dspy.app:app"
 

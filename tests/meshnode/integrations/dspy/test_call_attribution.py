@@ -13,9 +13,9 @@ import dspy
 import pytest
 
 from meshnode.integrations.dspy_provider import SETTING, _key
-from meshnode.models.gateway_address import Reach, running_here
+from meshnode.models.gateway_address import GatewayAddress, running_here
 
-REACH = Reach("http://127.0.0.1:1/v1", "key")
+REACH = GatewayAddress("http://127.0.0.1:1/v1", "key")
 
 
 def whose() -> dict[str, str]:

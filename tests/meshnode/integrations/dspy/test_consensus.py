@@ -14,7 +14,7 @@ import pytest
 
 import meshnode
 from meshnode.integrations.dspy import demos as on_a_worker
-from meshnode.integrations.dspy.worker import Served, adapt
+from meshnode.integrations.dspy.worker import ServedProgram, adapt
 from meshnode.models.cache import TAG
 from meshnode.optimisation.demos import RoundProgress, of_proof
 from meshnode.optimisation.demos.round_spec import BOOTSTRAP, BOOTSTRAPPED, TRACED
@@ -124,7 +124,7 @@ def test_killing_a_cache_node_mid_evaluation_does_not_change_the_score(
 def test_a_worker_bootstraps_what_dspys_own_optimizer_bootstraps(model: Model) -> None:
     program = app.programs["two_steps"]()
     served = adapt(program, app)
-    assert isinstance(served, Served)
+    assert isinstance(served, ServedProgram)
     labelled = [example.toDict() for example in TRAIN[6:]]
     state = {BOOTSTRAP: {"metric": "said_something", "threshold": None, "labelled": labelled}}
     bootstrapping = served.with_state(json.dumps(state).encode())

@@ -10,7 +10,7 @@ import pytest
 import meshnode
 from meshnode.core.serialization import pack, unpack
 from meshnode.errors import RemoteError
-from meshnode.integrations.dspy.failures import describe, is_trouble, place_of, rebuild
+from meshnode.integrations.dspy.failures import describe, endpoint_fingerprint, is_host_specific, rebuild
 from tests.meshnode.integrations.dspy.conftest import a_model
 from tests.meshnode.integrations.dspy.model import Model
 
@@ -57,14 +57,14 @@ def test_exceptions_are_sorted_by_what_they_mean_and_not_by_their_base() -> None
     trouble = (dspy.LMUnsupportedModelError, dspy.LMAuthError, dspy.LMRateLimitError, dspy.LMTransportError)
     own = (dspy.LMInvalidRequestError, dspy.LMUnsupportedFeatureError, dspy.CodeExecutionError, ValueError)
     assert issubclass(dspy.LMUnsupportedModelError, dspy.LMInvalidRequestError), "what misled"
-    assert all(is_trouble(kind("x")) for kind in trouble)
-    assert not any(is_trouble(kind("x")) for kind in own)
-    assert not is_trouble(dspy.ContextWindowExceededError(message="x"))
+    assert all(is_host_specific(kind("x")) for kind in trouble)
+    assert not any(is_host_specific(kind("x")) for kind in own)
+    assert not is_host_specific(dspy.ContextWindowExceededError(message="x"))
 
 
 def test_fingerprint_depends_on_model_endpoint_and_key(monkeypatch: pytest.MonkeyPatch) -> None:
     def place(**options: Any) -> str:
-        return place_of(
+        return endpoint_fingerprint(
             dspy.LM(**{"model": "openai/tiny", "api_base": "http://models:80/v1", "api_key": "a", **options})
         )
 
@@ -72,7 +72,7 @@ def test_fingerprint_depends_on_model_endpoint_and_key(monkeypatch: pytest.Monke
     others = {place(), place(model="openai/small"), place(api_base="http://127.0.0.1/v1"), place(api_key="b")}
     assert len(others) == 4
     monkeypatch.setenv("OPENAI_API_KEY", "c")
-    assert place_of(dspy.LM("openai/tiny")) not in others
+    assert endpoint_fingerprint(dspy.LM("openai/tiny")) not in others
 
 
 def test_failure_shared_by_all_hosts_is_raised_after_one_request(

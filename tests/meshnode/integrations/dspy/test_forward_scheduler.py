@@ -12,7 +12,7 @@ import pytest
 from meshnode.errors import MeshTimeout, Unreachable
 from meshnode.evaluation.scheduler import executor
 from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
-from meshnode.integrations.dspy.forward_scheduler import Forwards
+from meshnode.integrations.dspy.forward_scheduler import ForwardScheduler
 from meshnode.mesh import Member
 
 
@@ -38,7 +38,7 @@ class Nodes:
         self.known = [msgspec.structs.replace(member, **changes) for member in self.known]
 
 
-async def begun(nodes: Nodes, forwards: Forwards) -> asyncio.Task[TaskReply]:
+async def begun(nodes: Nodes, forwards: ForwardScheduler) -> asyncio.Task[TaskReply]:
     run = asyncio.create_task(forwards.run(b"", b""))
     await asyncio.sleep(0)
     assert nodes.asked
@@ -47,10 +47,10 @@ async def begun(nodes: Nodes, forwards: Forwards) -> asyncio.Task[TaskReply]:
 
 async def test_node_temporarily_without_slots_finishes_its_calls() -> None:
     nodes = Nodes("a", "b")
-    forwards = Forwards(nodes, "qa", timeout_s=3.0)  # type: ignore[arg-type]  # all of a mesh that it uses
+    forwards = ForwardScheduler(nodes, "qa", timeout_s=3.0)  # type: ignore[arg-type]  # all of a mesh that it uses
     run = await begun(nodes, forwards)
     nodes.change(slots=0)
-    forwards._look(forwards._looked_at + 1)
+    forwards._refresh_nodes(forwards._refreshed_at + 1)
     nodes.asked[0][1].set_result(TaskReply(b"done"))
     assert (await run).prediction == b"done"
     assert len(nodes.asked) == 1, "it was given up and asked again"
@@ -58,11 +58,11 @@ async def test_node_temporarily_without_slots_finishes_its_calls() -> None:
 
 async def test_a_dead_nodes_forwards_go_elsewhere() -> None:
     nodes = Nodes("a", "b")
-    forwards = Forwards(nodes, "qa", timeout_s=3.0)  # type: ignore[arg-type]  # as above
+    forwards = ForwardScheduler(nodes, "qa", timeout_s=3.0)  # type: ignore[arg-type]  # as above
     run = await begun(nodes, forwards)
     first = nodes.asked[0][0]
     nodes.known = [member for member in nodes.known if member.name != first]
-    forwards._look(forwards._looked_at + 1)
+    forwards._refresh_nodes(forwards._refreshed_at + 1)
     assert [name for name, _ in nodes.asked] in (["a", "b"], ["b", "a"])
     run.cancel()
     with contextlib.suppress(asyncio.CancelledError):
@@ -71,7 +71,7 @@ async def test_a_dead_nodes_forwards_go_elsewhere() -> None:
 
 async def test_timed_out_forward_is_not_retried() -> None:
     nodes = Nodes("a", "b")
-    forwards = Forwards(nodes, "qa", timeout_s=3.0)  # type: ignore[arg-type]  # as above
+    forwards = ForwardScheduler(nodes, "qa", timeout_s=3.0)  # type: ignore[arg-type]  # as above
     run = await begun(nodes, forwards)
     nodes.asked[0][1].set_exception(MeshTimeout("qa ran longer than 3 s"))
     with pytest.raises(MeshTimeout, match="longer"):
@@ -81,7 +81,7 @@ async def test_timed_out_forward_is_not_retried() -> None:
 
 async def test_cancelled_forward_frees_its_slot() -> None:
     nodes = Nodes("a")
-    forwards = Forwards(nodes, "qa", timeout_s=3.0)  # type: ignore[arg-type]  # as above
+    forwards = ForwardScheduler(nodes, "qa", timeout_s=3.0)  # type: ignore[arg-type]  # as above
     runs = [await begun(nodes, forwards) for _ in range(7)]
     given = len(nodes.asked)
     assert given < 7, "some wait for a slot"
@@ -101,7 +101,7 @@ async def test_cancelled_forward_frees_its_slot() -> None:
 async def test_unanswered_forward_falls_back_to_the_caller(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(executor, "WAY_S", -5.5)  # with 2 * 3 s: whatever takes half a second less is silence
     nodes = Nodes("a", "b", "c", "d")
-    forwards = Forwards(nodes, "qa", timeout_s=3.0)  # type: ignore[arg-type]  # as above
+    forwards = ForwardScheduler(nodes, "qa", timeout_s=3.0)  # type: ignore[arg-type]  # as above
     run = await begun(nodes, forwards)
     for number in range(4):
         nodes.asked[number][1].set_exception(MeshTimeout("no answer"))

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 import meshnode
 from meshnode.errors import MeshTimeout
-from meshnode.integrations.dspy.forward_scheduler import ONCE
+from meshnode.integrations.dspy.forward_scheduler import NO_HEDGING
 from meshnode.programs.isolation.copy_on_write_arrays import untouched
 from meshnode.programs.isolation.state_diff import differences, name_of
 from tests.meshnode.integrations.dspy.drawn import ODD, STEPS, Drawn, Note, Search
@@ -125,12 +125,12 @@ def test_unserializable_result_becomes_a_stand_in_without_a_rerun(
         prediction.lock.acquire()
     assert model.total - before == 1
     assert ran_on_the_mesh() == 1
-    assert any("lock: a lock (prediction.lock) is not serializable" in said for said in mesh._linked()._said)
+    assert any("lock: a lock (prediction.lock) is not serializable" in said for said in mesh._linked()._warnings)
 
 
 def test_program_with_tools_is_never_hedged(mesh: meshnode.BlockingMesh) -> None:
     assert mesh.remote("acting")(question="x").answer == "unknown"
-    assert mesh._linked()._forwards["acting"]._limits is ONCE
+    assert mesh._linked()._forwards["acting"]._limits is NO_HEDGING
 
 
 def test_finished_run_is_not_repeated_whatever_its_outcome(mesh: meshnode.BlockingMesh, model: Model) -> None:
@@ -155,14 +155,14 @@ def test_timeout_fails_one_call_without_affecting_others(
 
 def test_unserializable_change_is_logged_once_and_counted(mesh: meshnode.BlockingMesh) -> None:
     before = mesh.dspy_statistics().get("changed", 0)
-    mesh._linked()._told.clear()
-    said = len(mesh._linked()._said)
+    mesh._linked()._warned_keys.clear()
+    said = len(mesh._linked()._warnings)
     program = mesh.remote("drawn")
     program.search = Search("my own text")
     for _ in range(2):
         program(steps=[], log="")
     assert mesh.dspy_statistics()["changed"] - before == 2
-    assert len(mesh._linked()._said) == said + 1
+    assert len(mesh._linked()._warnings) == said + 1
 
 
 def test_attribute_read_by_an_external_function_counts_as_changed(mesh: meshnode.BlockingMesh) -> None:

@@ -18,7 +18,7 @@ from meshnode.core.serialization import pack
 from meshnode.errors import AppError, InvalidInput, RemoteError
 from meshnode.evaluation.scheduler.messages import TaskReply
 from meshnode.integrations.dspy import codec, failures, is_remote
-from meshnode.integrations.dspy.forward_scheduler import Forwards
+from meshnode.integrations.dspy.forward_scheduler import ForwardScheduler
 from meshnode.integrations.dspy.worker import REPLY
 from meshnode.runs import load
 from tests.e2e.conftest import Cluster
@@ -280,7 +280,7 @@ async def test_a_streamed_program_runs_here_and_says_why(mesh: meshnode.Blocking
         told = [part async for part in dspy.streamify(remote)(question="x")]
     assert told[-1].answer == "dummy"
     assert mesh.dspy_statistics()["here"] == before + 1
-    assert any("response or status stream" in said for said in mesh._linked()._said)
+    assert any("response or status stream" in said for said in mesh._linked()._warnings)
 
 
 def test_unreachable_model_on_nodes_falls_back_to_a_local_call(mesh: meshnode.BlockingMesh) -> None:
@@ -327,7 +327,7 @@ def test_malformed_reply_falls_back_to_a_local_call(
     async def garbage(self: Any, example: bytes, state: bytes) -> TaskReply:
         return TaskReply(pack({REPLY: GARBAGE[what]}))
 
-    monkeypatch.setattr(Forwards, "run", garbage)
+    monkeypatch.setattr(ForwardScheduler, "run", garbage)
     before = mesh.dspy_statistics().get("here", 0)
     assert mesh.remote("qa")(question="parse braces").answer == "unknown"
     assert mesh.dspy_statistics()["here"] == before + 1

@@ -15,7 +15,7 @@ from meshnode.integrations.dspy import codec, state
 from meshnode.integrations.dspy.codec import TAG, NotCarried, decode, encode
 from meshnode.integrations.dspy.signatures import signature_as_data, signature_from_data
 from meshnode.integrations.dspy.structure import classes_of, named_predictors
-from meshnode.integrations.dspy.worker import CALL, REPLY, Served
+from meshnode.integrations.dspy.worker import CALL, REPLY, ServedProgram
 from meshnode.workers.program_builder import Programs
 from tests.meshnode.integrations.dspy import app as programs
 
@@ -66,14 +66,16 @@ HOSTILE: Mapping[str, Callable[[dict[str, Any]], Any]] = {
 }
 
 
-def snapshot(served: Served) -> Any:
+def snapshot(served: ServedProgram) -> Any:
     return {
         name: (p.dump_state(), p.config, p.lm, vars(p).keys()) for name, p in named_predictors(served._module).items()
     }
 
 
-def served(build: Callable[[], Any] = programs.qa) -> Served:
-    return Served(build(), [dspy.LM("openai/tiny", api_base="http://127.0.0.1:9/v1", api_key="x", num_retries=0)])
+def served(build: Callable[[], Any] = programs.qa) -> ServedProgram:
+    return ServedProgram(
+        build(), [dspy.LM("openai/tiny", api_base="http://127.0.0.1:9/v1", api_key="x", num_retries=0)]
+    )
 
 
 @pytest.mark.parametrize("what", HOSTILE)

@@ -161,7 +161,7 @@ def test_typed_xml_field_defaults_to_a_valid_value(kind: str, placeholder: str, 
 
 
 def test_similarity_is_tf_idf_cosine() -> None:
-    likeness = Index(["a b", "a c c"]).likeness("a c")
+    likeness = Index(["a b", "a c c"]).similarities("a c")
     idf_a, idf_rare = 1.0, 1.0 + math.log(3 / 2)
     tf_c = 1.0 + math.log(2)
     question = math.hypot(idf_a, idf_rare)

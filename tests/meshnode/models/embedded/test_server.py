@@ -32,7 +32,9 @@ def body(content: Any = PROMPT, **more: Any) -> dict[str, Any]:
 
 
 @asynccontextmanager
-async def asked(settings: Settings | None = None, key: str = "") -> AsyncIterator[tuple[httpx.AsyncClient, Running]]:
+async def client_and_server(
+    settings: Settings | None = None, key: str = ""
+) -> AsyncIterator[tuple[httpx.AsyncClient, Running]]:
     headers = {"Authorization": f"Bearer {key}"} if key else {}
     # verify=False: loading the CA bundle takes longer than a test.
     async with (
@@ -43,7 +45,7 @@ async def asked(settings: Settings | None = None, key: str = "") -> AsyncIterato
 
 
 async def test_chat_completion_and_token_counts() -> None:
-    async with asked() as (client, server):
+    async with client_and_server() as (client, server):
         reply = (await client.post("/chat/completions", json=body())).raise_for_status().json()
         assert reply["object"] == "chat.completion"
         assert reply["choices"] == [
@@ -65,15 +67,20 @@ async def test_chat_completion_and_token_counts() -> None:
 
 async def test_responses_api() -> None:
     asks: dict[str, Any] = {"model": "tiny", "instructions": "You name modules.", "input": PROMPT}
-    async with asked() as (client, server):
+    async with client_and_server() as (client, server):
         reply = (await client.post("/responses", json=asks)).raise_for_status().json()
         assert reply["object"] == "response"
         assert [part["text"] for item in reply["output"] for part in item["content"]] == ["mail box"]
         assert reply["usage"]["output_tokens"] == 2
         streamed = (await client.post("/responses", json=asks | {"stream": True})).raise_for_status().text
-        told = [json.loads(line.removeprefix("data: ")) for line in streamed.splitlines() if line.startswith("data: ")]
-        assert "".join(event["delta"] for event in told if event["type"] == "response.output_text.delta") == "mail box"
-        assert told[-1]["type"] == "response.completed"
+        stream_events = [
+            json.loads(line.removeprefix("data: ")) for line in streamed.splitlines() if line.startswith("data: ")
+        ]
+        assert (
+            "".join(event["delta"] for event in stream_events if event["type"] == "response.output_text.delta")
+            == "mail box"
+        )
+        assert stream_events[-1]["type"] == "response.completed"
         refused = await client.post("/responses", json={"model": "tiny", "input": 7})
         assert refused.status_code == 400
         assert "a string or a list" in refused.json()["error"]["message"]
@@ -81,22 +88,22 @@ async def test_responses_api() -> None:
 
 
 async def test_a_stream_carries_the_same_answer_word_by_word() -> None:
-    async with asked() as (client, _):
-        asking = body(stream=True, stream_options={"include_usage": True})
-        reply = await client.post("/chat/completions", json=asking)
+    async with client_and_server() as (client, _):
+        request = body(stream=True, stream_options={"include_usage": True})
+        reply = await client.post("/chat/completions", json=request)
         assert reply.headers["content-type"].startswith("text/event-stream")
         *lines, done = [line.removeprefix("data: ") for line in reply.text.split("\n\n") if line]
         *chunks, last = [json.loads(line) for line in lines]
         assert done == "[DONE]"
-        said = [chunk["choices"][0]["delta"].get("content") for chunk in chunks]
-        assert said == ["", "mail", " box", None]
+        deltas = [chunk["choices"][0]["delta"].get("content") for chunk in chunks]
+        assert deltas == ["", "mail", " box", None]
         assert chunks[-1]["choices"][0]["finish_reason"] == "stop"
         assert last["choices"] == []
         assert last["usage"]["completion_tokens"] == 2
 
 
 async def test_embeddings_are_in_the_inputs_order_and_deterministic() -> None:
-    async with asked() as (client, _):
+    async with client_and_server() as (client, _):
         reply = (
             await client.post("/embeddings", json={"model": "tiny", "input": ["a b", "c"], "dimensions": 64})
         ).json()
@@ -114,7 +121,7 @@ async def test_invalid_body_gets_an_openai_error() -> None:
         (b'{"messages": [], "n": 99}', 400, "n must be from 1 to 16"),
         (b" " * (4 * 1024 * 1024 + 1), 413, "larger than"),
     ]
-    async with asked() as (client, server):
+    async with client_and_server() as (client, server):
         for content, status, named in bad:
             reply = await client.post("/chat/completions", content=content)
             assert reply.status_code == status
@@ -127,14 +134,14 @@ async def test_invalid_body_gets_an_openai_error() -> None:
 
 
 async def test_an_unknown_path_is_an_error_in_openai_shape() -> None:
-    async with asked() as (client, _):
+    async with client_and_server() as (client, _):
         reply = await client.post("/completions", json={})
         assert reply.status_code == 404
         assert "/v1/chat/completions" in reply.json()["error"]["message"]
 
 
 async def test_garbage_instead_of_http_leaves_the_server_serving() -> None:
-    async with asked() as (client, server):
+    async with client_and_server() as (client, server):
         host, port = server.base.removeprefix("http://").removesuffix("/v1").split(":")
         reader, writer = await asyncio.open_connection(host, int(port))
         writer.write(b"\x00\xff garbage\r\n\r\n" * 10)
@@ -145,7 +152,7 @@ async def test_garbage_instead_of_http_leaves_the_server_serving() -> None:
 
 
 async def test_api_key_is_required() -> None:
-    async with asked(Settings(key="secret"), key="wrong") as (client, server):
+    async with client_and_server(Settings(key="secret"), key="wrong") as (client, server):
         for given in ({}, {"Authorization": ""}, {"Authorization": "Bearer secret"}):
             reply = await client.post("/chat/completions", json=body(), headers=given)
             allowed = given.get("Authorization") == "Bearer secret"
@@ -158,7 +165,7 @@ async def test_api_key_is_required() -> None:
 
 
 async def test_rate_limit_returns_retry_after() -> None:
-    async with asked(Settings(rate=0.05, burst=2)) as (client, server):
+    async with client_and_server(Settings(rate=0.05, burst=2)) as (client, server):
         replies = [await client.post("/chat/completions", json=body()) for _ in range(4)]
         assert [reply.status_code for reply in replies] == [200, 200, 429, 429]
         assert 1 <= int(replies[-1].headers["retry-after"]) <= 20
@@ -174,13 +181,13 @@ async def test_concurrency_limit_rejects_excess_and_releases_slots(monkeypatch: 
         await go_on.wait()
 
     monkeypatch.setattr(api, "asyncio", SimpleNamespace(**{**vars(asyncio), "sleep": latency}))
-    async with asked(Settings(latency_s=0.2, max_concurrent=3)) as (client, server):
-        asking = [asyncio.create_task(client.post("/chat/completions", json=body())) for _ in range(8)]
+    async with client_and_server(Settings(latency_s=0.2, max_concurrent=3)) as (client, server):
+        request = [asyncio.create_task(client.post("/chat/completions", json=body())) for _ in range(8)]
         async with asyncio.timeout(60):
-            while sum(task.done() for task in asking) < 5:  # noqa: ASYNC110 - any five of them
+            while sum(task.done() for task in request) < 5:  # noqa: ASYNC110 - any five of them
                 await asyncio.sleep(0.005)
         go_on.set()
-        replies = await asyncio.gather(*asking)
+        replies = await asyncio.gather(*request)
         assert sorted(reply.status_code for reply in replies) == [200] * 3 + [429] * 5
         assert server.statistics.in_flight_max == 3
         assert server.statistics.in_flight == 0
@@ -189,7 +196,7 @@ async def test_concurrency_limit_rejects_excess_and_releases_slots(monkeypatch: 
 
 async def test_injected_failures_follow_rate_and_seed() -> None:
     async def statuses(seed: int) -> list[int]:
-        async with asked(Settings(failure_rate=0.5, seed=seed)) as (client, server):
+        async with client_and_server(Settings(failure_rate=0.5, seed=seed)) as (client, server):
             found = [(await client.post("/chat/completions", json=body())).status_code for _ in range(20)]
             assert server.statistics.failed == found.count(500)
             return found
@@ -200,7 +207,7 @@ async def test_injected_failures_follow_rate_and_seed() -> None:
 
 
 async def test_an_answer_takes_at_least_the_latency() -> None:
-    async with asked(Settings(latency_s=0.2, jitter_s=0.05)) as (client, _):
+    async with client_and_server(Settings(latency_s=0.2, jitter_s=0.05)) as (client, _):
         loop = asyncio.get_running_loop()
         began = loop.time()
         await asyncio.gather(*(client.post("/chat/completions", json=body()) for _ in range(5)))
@@ -225,9 +232,9 @@ def test_sigterm_drains_requests_and_exits_with_zero() -> None:
             base = process.stdout.readline().strip()
             host, port = base.removeprefix("http://").removesuffix("/v1").split(":")
             with socket.create_connection((host, int(port))) as connection:
-                asking = json.dumps(body()).encode()
-                head = f"POST /v1/chat/completions HTTP/1.1\r\nHost: x\r\nContent-Length: {len(asking)}\r\n\r\n"
-                connection.sendall(head.encode() + asking)
+                request = json.dumps(body()).encode()
+                head = f"POST /v1/chat/completions HTTP/1.1\r\nHost: x\r\nContent-Length: {len(request)}\r\n\r\n"
+                connection.sendall(head.encode() + request)
                 with httpx.Client(timeout=60, verify=False) as client:
                     while client.get(base.removesuffix("/v1") + "/statistics").json()["asked"] == 0:
                         pass

@@ -2,25 +2,25 @@
 
 from __future__ import annotations
 
-from meshnode.models.limits.budget_calendar import DAY_S, Days, next_s, number_of
+from meshnode.models.limits.budget_calendar import DAY_S, BudgetCalendar, next_s, number_of
 
 NOON_S = 20_000.5 * DAY_S
 
 
 def test_median_clock_determines_the_day() -> None:
-    days = Days()
+    days = BudgetCalendar()
     days.set(5.0, [NOON_S + 3 * DAY_S, NOON_S, NOON_S - 0.2])
     assert days.number(5.0, "day") == 20_000
     assert days.number(5.0 + DAY_S / 2 + 1, "day") == 20_001
     assert days.number(5.0, "ever") == 0
-    both = Days()
+    both = BudgetCalendar()
     both.set(5.0, [NOON_S + DAY_S, NOON_S])
     assert both.number(5.0, "day") == 20_000
 
 
 def test_current_day_lasts_until_midnight_after_a_clock_jump() -> None:
     for wrong_s in (-DAY_S, DAY_S, 400 * DAY_S):
-        days = Days()
+        days = BudgetCalendar()
         days.set(0.0, [NOON_S + wrong_s])
         before = days.number(0.0, "day")
         days.set(60.0, [NOON_S + 60.0])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from consensus.machines.ledger import NONE, Rules
-from meshnode.models.limits.learned_limits import GUESSED, Lessons, told_limits
+from meshnode.models.limits.learned_limits import GUESSED, RateLimitLearner, reported_limits
 
 
 @pytest.mark.parametrize(
@@ -34,7 +34,7 @@ from meshnode.models.limits.learned_limits import GUESSED, Lessons, told_limits
     ],
 )  # fmt: skip
 def test_parses_rate_limit_headers(headers: dict[str, str], told: tuple[Rules, bool] | None) -> None:
-    assert told_limits({f"x-ratelimit-{name}": value for name, value in headers.items()}) == told
+    assert reported_limits({f"x-ratelimit-{name}": value for name, value in headers.items()}) == told
 
 
 def test_parses_anthropic_rate_limit_headers() -> None:
@@ -45,24 +45,24 @@ def test_parses_anthropic_rate_limit_headers() -> None:
         "anthropic-ratelimit-tokens-limit": "96000",
         "anthropic-ratelimit-tokens-remaining": "30000",
     }
-    assert told_limits(headers) == (Rules(1000, 96_000), True)
+    assert reported_limits(headers) == (Rules(1000, 96_000), True)
 
 
 def test_limit_is_learned_when_near_and_updated_when_changed() -> None:
-    lessons, told = Lessons(), Rules(500)
-    assert lessons.hear(0, NONE, told, is_near=False) is None
-    assert lessons.hear(1, NONE, told, is_near=True) == told
-    assert lessons.hear(2, told, told, is_near=True) is None
-    assert lessons.hear(3, told, Rules(1000), is_near=False) is None  # servers may disagree
-    assert lessons.hear(100, told, Rules(1000), is_near=False) == Rules(1000)
+    learner, told = RateLimitLearner(), Rules(500)
+    assert learner.on_reported(0, NONE, told, is_near=False) is None
+    assert learner.on_reported(1, NONE, told, is_near=True) == told
+    assert learner.on_reported(2, told, told, is_near=True) is None
+    assert learner.on_reported(3, told, Rules(1000), is_near=False) is None  # servers may disagree
+    assert learner.on_reported(100, told, Rules(1000), is_near=False) == Rules(1000)
 
 
 def test_unconfirmed_limit_expires() -> None:
-    lessons = Lessons()
-    assert lessons.go_on(0, Rules(50)) is None
-    assert lessons.go_on(3599, Rules(50)) is None
-    assert lessons.go_on(3600, Rules(50)) == NONE
+    learner = RateLimitLearner()
+    assert learner.on_unreported(0, Rules(50)) is None
+    assert learner.on_unreported(3599, Rules(50)) is None
+    assert learner.on_unreported(3600, Rules(50)) == NONE
 
 
 def test_limit_guessed_by_an_earlier_release_is_cleared() -> None:
-    assert Lessons().go_on(0, Rules(6, per=GUESSED)) == NONE
+    assert RateLimitLearner().on_unreported(0, Rules(6, per=GUESSED)) == NONE

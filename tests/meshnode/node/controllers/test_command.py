@@ -12,15 +12,15 @@ import pytest
 
 import meshnode as package
 from meshnode.cli.advice import _effect
-from meshnode.core.config.controllers import Settings
+from meshnode.core.config.controllers import ControllerSettings
 from meshnode.core.host.node_registry import registered
 from tests.meshnode.cli.command import CommandLine
 from tests.meshnode.node.controllers.test_node import crowd
 
 
 def test_effects_are_rounded() -> None:
-    told = {"figure": "workers.pace", "was": 15.9998, "expected": 31.9997, "measured": 30.0412, "outcome": ""}
-    assert _effect(told) == "workers.pace: 16, 32 expected, 30 measured"
+    output = {"figure": "workers.pace", "was": 15.9998, "expected": 31.9997, "measured": 30.0412, "outcome": ""}
+    assert _effect(output) == "workers.pace: 16, 32 expected, 30 measured"
 
 
 async def test_advice_is_read_taken_and_undone(
@@ -32,9 +32,9 @@ async def test_advice_is_read_taken_and_undone(
         assert "no advice: no changes are needed" in (await meshnode.run("advice")).err
         assert "set on node-1" in (await meshnode.run("advice", "set", "workers", "advise", "--max", "2")).err
         crowd(node, busy=20)
-        told = (await meshnode.run("advice")).out
-        assert "1 to 2" in told
-        assert "20 tasks are here, and there is room for 2" in told
+        output = (await meshnode.run("advice")).out
+        assert "1 to 2" in output
+        assert "20 tasks are here, and there is room for 2" in output
         assert "workers is 2 now, was 1" in (await meshnode.run("advice", "take", "1")).err
         (one,) = (await meshnode.run("advice", "--json")).json
         assert (one["knobs"][0]["value"], one["knobs"][0]["max"]) == (2, 2)
@@ -61,9 +61,9 @@ async def test_decisions_are_watched_as_they_are_made(
         assert watching.stdout is not None
         line = asyncio.ensure_future(watching.stdout.readline())
         while not line.done():  # the command does not signal when it starts watching
-            engine.set("workers", Settings(mode="advise"), time.time())
+            engine.set("workers", ControllerSettings(mode="advise"), time.time())
             crowd(node, busy=20)
             await asyncio.wait([line], timeout=1.0)
-        told = json.loads(await line)
-        assert (told["knob"], told["before"], told["after"]) == ("workers", 1, 2)
+        output = json.loads(await line)
+        assert (output["knob"], output["before"], output["after"]) == ("workers", 1, 2)
         await meshnode.close()

@@ -9,7 +9,7 @@ import pytest
 
 import meshnode
 from meshnode.node.controllers import concurrency_limit
-from meshnode.node.controllers.concurrency_limit import Limits, fact
+from meshnode.node.controllers.concurrency_limit import ConcurrencyController, fact
 from meshnode.node.controllers.proposals import Proposal
 from tests.meshnode.models.stub import Stub
 from tests.meshnode.node.controllers.test_model_choice import slow
@@ -40,7 +40,7 @@ async def test_limit_grows_when_the_server_has_capacity(monkeypatch: pytest.Monk
 
 
 def test_unapplied_step_is_proposed_again() -> None:
-    control, facts = Limits("small"), {fact("small", "answers"): 10.0, fact("small", "waiting"): 5.0}
+    control, facts = ConcurrencyController("small"), {fact("small", "answers"): 10.0, fact("small", "waiting"): 5.0}
     for _ in range(20):
         control.answered(4, 1.0, 10, 100.0)
     first = control.observe(facts, 4, 100.0)

@@ -4,7 +4,7 @@ from statistics import median_low
 import pytest
 
 from meshnode.errors import ConfigError
-from meshnode.node.controllers.concurrency_search import Concurrency
+from meshnode.node.controllers.concurrency_search import ConcurrencySearch
 
 
 class Batches:
@@ -35,10 +35,10 @@ class Batches:
                 call[0] -= skip
                 if call[0] <= 0:
                     over.append(call)
-            at_once = len(self.running) + len(self.queue)
+            concurrent = len(self.running) + len(self.queue)
             self.running = [call for call in self.running if call[0] > 0]
             for _, asked_s, tokens, began in over:
-                told((at_once + began) / 2, self.now_s - asked_s, tokens, self.now_s)
+                told((concurrent + began) / 2, self.now_s - asked_s, tokens, self.now_s)
 
 
 def live(server, control, allowed, until_s):
@@ -57,12 +57,12 @@ def live(server, control, allowed, until_s):
 
 @pytest.mark.parametrize(("batch", "begin", "seed"), [(1, 8, 0), (4, 2, 1), (4, 40, 2), (24, 2, 3), (24, 100, 4)])
 def test_finds_the_server_batch_size(batch, begin, seed):
-    found = live(Batches(random.Random(seed), batch=batch), Concurrency(most=256), begin, 20_000 / batch**0.9)
+    found = live(Batches(random.Random(seed), batch=batch), ConcurrencySearch(most=256), begin, 20_000 / batch**0.9)
     assert 0.75 * batch <= found <= 1.3 * batch
 
 
 def test_adapts_when_the_server_changes():
-    server, control = Batches(random.Random(1), batch=24), Concurrency()
+    server, control = Batches(random.Random(1), batch=24), ConcurrencySearch()
     before = live(server, control, 16, 600)
     server.batch = 6
     during = live(server, control, before, 1500)
@@ -74,29 +74,29 @@ def test_adapts_when_the_server_changes():
 
 
 def test_it_never_leaves_its_bounds():
-    server, control = Batches(random.Random(2), batch=64), Concurrency(least=5, most=20)
+    server, control = Batches(random.Random(2), batch=64), ConcurrencySearch(least=5, most=20)
     assert 12 <= live(server, control, 6, 300) <= 20
 
 
 def test_passive_measurements_suffice_for_advice():
     """Concurrency varied naturally, and the server was no slower at 19 than at 12."""
-    server, control = Batches(random.Random(3), batch=64), Concurrency()
-    for at_once in (12, 15, 19, 15):
-        server.work(at_once, 20.0, control.answered)
+    server, control = Batches(random.Random(3), batch=64), ConcurrencySearch()
+    for concurrent in (12, 15, 19, 15):
+        server.work(concurrent, 20.0, control.answered)
     step = control.step(15, waiting=False, now_s=server.now_s)
     assert (step.before, step.after) == (15, 19)
     assert step.why.startswith("at concurrency 19 instead of 15 a call takes 1.0")
 
 
 def test_no_probe_without_queued_calls():
-    server, control = Batches(random.Random(4), batch=64), Concurrency()
+    server, control = Batches(random.Random(4), batch=64), ConcurrencySearch()
     server.work(10, 60.0, control.answered)
     assert control.step(10, waiting=False, now_s=server.now_s) is None
     assert control.step(10, waiting=True, now_s=server.now_s).after == 8
 
 
 def test_no_step_with_too_few_samples():
-    control = Concurrency()
+    control = ConcurrencySearch()
     for number in range(9):
         control.answered(4, 1.0, 10, float(number))
     assert control.step(4, waiting=True, now_s=10.0) is None
@@ -106,7 +106,7 @@ def test_no_step_with_too_few_samples():
     "nonsense", [(0, 1, 1), (4, 0, 1), (4, 1, 0), (4, -1, 1), (4, float("nan"), 1), (4, 1, float("inf"))]
 )
 def test_invalid_samples_are_ignored(nonsense):
-    control = Concurrency()
+    control = ConcurrencySearch()
     for number in range(100):
         control.answered(*nonsense, float(number))
     assert control.step(4, waiting=True, now_s=100.0) is None
@@ -115,4 +115,4 @@ def test_invalid_samples_are_ignored(nonsense):
 @pytest.mark.parametrize(("least", "most"), [(0, 4), (5, 4), (-1, -1)])
 def test_invalid_bounds_are_rejected(least, most):
     with pytest.raises(ConfigError, match=f"not {least} to {most}"):
-        Concurrency(least=least, most=most)
+        ConcurrencySearch(least=least, most=most)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import msgspec
 
-from meshnode.node.controllers.demand_forecast import BIN_S, DAY, Demand, Learned
+from meshnode.node.controllers.demand_forecast import BIN_S, DAY, DemandForecast, ForecastState
 
 TRACE = Path(__file__).parent / "azure_code_2024.csv"  # source: see azure_code_2024.txt
 SAMPLES = 3  # of one quarter of an hour
@@ -29,17 +29,17 @@ def days() -> list[list[tuple[float, list[int]]]]:
 
 def errors(ahead: int) -> dict[str, float]:
     """Return each method's mean error in requests per minute, `ahead` 15-minute bins ahead."""
-    demand, yesterday, count = Demand(), None, 0
+    demand, yesterday, count = DemandForecast(), None, 0
     off = {"forecast": 0.0, "last value": 0.0, "yesterday": 0.0}
     for day in days():
         means = [sum(counts) / SAMPLES for _, counts in day]
         for number, (at_s, counts) in enumerate(day):
             demand.learn(int(at_s // BIN_S), means[number], max(counts))
             if yesterday is not None and number + ahead < len(day):
-                came = means[number + ahead]
-                off["forecast"] += abs(demand.ahead(day[number + ahead][0]) - came)
-                off["last value"] += abs(means[number] - came)
-                off["yesterday"] += abs(yesterday[number + ahead] - came)
+                actual = means[number + ahead]
+                off["forecast"] += abs(demand.ahead(day[number + ahead][0]) - actual)
+                off["last value"] += abs(means[number] - actual)
+                off["yesterday"] += abs(yesterday[number + ahead] - actual)
                 count += 1
         yesterday = means
     return {name: total / count for name, total in off.items()}
@@ -62,7 +62,7 @@ def weeks(chance: random.Random, count: int) -> list[float]:
 
 
 def test_learns_weekdays_and_weekends() -> None:
-    demand = Demand()
+    demand = DemandForecast()
     for number, mean in enumerate(weeks(random.Random(1), 4)):
         demand.learn(number, mean, 1.3 * mean)
     begin = 4 * 7 * DAY
@@ -74,17 +74,17 @@ def test_learns_weekdays_and_weekends() -> None:
 
 
 def test_noise_without_a_pattern_is_not_trusted() -> None:
-    demand, chance, tasks = Demand(), random.Random(2), 20.0
+    demand, rng, tasks = DemandForecast(), random.Random(2), 20.0
     for number in range(10 * DAY):
-        tasks = min(100.0, max(1.0, tasks * chance.uniform(0.8, 1.25)))  # random walk
+        tasks = min(100.0, max(1.0, tasks * rng.uniform(0.8, 1.25)))  # random walk
         demand.learn(number, tasks, tasks)
     assert not demand.is_trusted
 
 
 def test_valid_state_survives_a_restart_and_invalid_state_is_dropped() -> None:
-    demand = Demand()
+    demand = DemandForecast()
     for number, mean in enumerate(weeks(random.Random(3), 1)):
         demand.learn(number, mean, mean)
-    again = Demand(msgspec.json.decode(msgspec.json.encode(demand.learned), type=Learned))
+    again = DemandForecast(msgspec.json.decode(msgspec.json.encode(demand.learned), type=ForecastState))
     assert again.ahead(9e5) == demand.ahead(9e5) > 0
-    assert Demand(Learned(day=[1.0], week=[])).ahead(9e5) == 0.0
+    assert DemandForecast(ForecastState(day=[1.0], week=[])).ahead(9e5) == 0.0

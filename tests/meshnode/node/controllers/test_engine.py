@@ -6,15 +6,15 @@ from pathlib import Path
 
 import pytest
 
-from meshnode.core.config.controllers import Settings
+from meshnode.core.config.controllers import ControllerSettings
 from meshnode.errors import InvalidInput, MeshError
-from meshnode.node.controllers.decision_log import FILE, KEPT, Book
-from meshnode.node.controllers.engine import ADVICE_S, DISAGREE_HOLD_S, PERSON_REST_S, REST_S, Engine
-from meshnode.node.controllers.parameters import Knob
+from meshnode.node.controllers.decision_log import FILE, MAX_DECISIONS, DecisionLog
+from meshnode.node.controllers.engine import ADVICE_S, COOLDOWN_S, DISAGREE_HOLD_S, OPERATOR_COOLDOWN_S, TuningEngine
+from meshnode.node.controllers.parameters import TunableParameter
 from meshnode.node.controllers.proposals import Facts, Hold, Proposal, Value
 
 
-class Says:
+class ScriptedController:
     """A controller that proposes what the test says."""
 
     def __init__(self, answer: Proposal | Hold | None = None) -> None:
@@ -31,12 +31,16 @@ def to(after: Value, *, worst: float | None = None) -> Proposal:
 class Bench:
     """An engine with one parameter (1 to 8, configured as 2) that steps every 5 s."""
 
-    def __init__(self, *says: Says, mode: str = "act", folder: Path | None = None, **bounds: float) -> None:
+    def __init__(
+        self, *says: ScriptedController, mode: str = "act", folder: Path | None = None, **bounds: float
+    ) -> None:
         self.value: Value = 2
         self.refuses = False
         self.now_s = 1_000_000.0
-        self.engine = Engine(Book(folder), {"workers": Settings(mode=mode, **bounds)})  # type: ignore[arg-type]
-        knob = Knob(name="workers", kind="workers", fixed=2, read=lambda: self.value, write=self.write, most=8)
+        self.engine = TuningEngine(DecisionLog(folder), {"workers": ControllerSettings(mode=mode, **bounds)})  # type: ignore[arg-type]
+        knob = TunableParameter(
+            name="workers", kind="workers", fixed=2, read=lambda: self.value, write=self.write, most=8
+        )
         self.engine.attach(knob, *says)
 
     def write(self, value: Value) -> None:
@@ -44,7 +48,7 @@ class Bench:
             raise MeshError("no room")
         self.value = value
 
-    def look(self, seconds: float = 5.0, **facts: float) -> None:
+    def advance(self, seconds: float = 5.0, **facts: float) -> None:
         """Step the engine for `seconds`."""
         end = self.now_s + seconds
         while self.now_s < end:
@@ -52,9 +56,9 @@ class Bench:
             self.engine.step(facts, self.now_s)
 
     @property
-    def told(self) -> list[tuple[Value, Value, str]]:
+    def decisions(self) -> list[tuple[Value, Value, str]]:
         """All decisions, the oldest first."""
-        return [(one.before, one.after, one.state) for one in reversed(list(self.engine.book))]
+        return [(one.before, one.after, one.state) for one in reversed(list(self.engine.decisions))]
 
     @property
     def note(self) -> str:
@@ -62,132 +66,132 @@ class Bench:
 
 
 def test_advice_changes_nothing_and_is_given_once() -> None:
-    says = Says(to(4))
-    bench = Bench(says, mode="advise")
-    bench.look(600)
-    assert (bench.value, bench.told) == (2, [(2, 4, "advised")])
-    says.answer = None
-    bench.look(ADVICE_S + 10)
-    assert bench.told == [(2, 4, "past")]
+    controller = ScriptedController(to(4))
+    bench = Bench(controller, mode="advise")
+    bench.advance(600)
+    assert (bench.value, bench.decisions) == (2, [(2, 4, "advised")])
+    controller.answer = None
+    bench.advance(ADVICE_S + 10)
+    assert bench.decisions == [(2, 4, "past")]
 
 
 def test_trials_are_applied_but_never_advised() -> None:
     trial = Proposal(after=4, reason="it may be better", figure="wait", was=5.0, expected=5.0, is_trial=True)
-    advised, done = Bench(Says(trial), mode="advise"), Bench(Says(trial))
+    advised, done = Bench(ScriptedController(trial), mode="advise"), Bench(ScriptedController(trial))
     for bench in (advised, done):
-        bench.look(5)
-    assert (advised.told, done.value) == ([], 4)
+        bench.advance(5)
+    assert (advised.decisions, done.value) == ([], 4)
 
 
 def test_disabled_controller_makes_no_decisions() -> None:
-    bench = Bench(Says(to(4)), mode="off")
-    bench.look(600)
-    assert bench.told == []
+    bench = Bench(ScriptedController(to(4)), mode="off")
+    bench.advance(600)
+    assert bench.decisions == []
 
 
 def test_successful_change_is_kept_with_its_measured_effect() -> None:
-    says = Says(to(4, worst=6.0))
-    bench = Bench(says)
-    bench.look(5, wait=5.0)
-    assert (bench.value, bench.told) == (4, [(2, 4, "measured")])
-    says.answer = None
-    bench.look(70, wait=1.5)
-    assert (bench.value, bench.told) == (4, [(2, 4, "kept")])
-    assert next(iter(bench.engine.book)).measured == 1.5
+    controller = ScriptedController(to(4, worst=6.0))
+    bench = Bench(controller)
+    bench.advance(5, wait=5.0)
+    assert (bench.value, bench.decisions) == (4, [(2, 4, "measured")])
+    controller.answer = None
+    bench.advance(70, wait=1.5)
+    assert (bench.value, bench.decisions) == (4, [(2, 4, "kept")])
+    assert next(iter(bench.engine.decisions)).measured == 1.5
 
 
 def test_regression_is_reverted_with_a_cooldown() -> None:
-    bench = Bench(Says(to(4, worst=6.0)))
-    bench.look(70, wait=9.0)
-    assert (bench.value, bench.told) == (2, [(2, 4, "undone")])
-    assert next(iter(bench.engine.book)).outcome == "wait was 9, not 1 as expected"
-    bench.look(REST_S - 80, wait=9.0)
-    assert len(bench.told) == 1
+    bench = Bench(ScriptedController(to(4, worst=6.0)))
+    bench.advance(70, wait=9.0)
+    assert (bench.value, bench.decisions) == (2, [(2, 4, "undone")])
+    assert next(iter(bench.engine.decisions)).outcome == "wait was 9, not 1 as expected"
+    bench.advance(COOLDOWN_S - 80, wait=9.0)
+    assert len(bench.decisions) == 1
     assert "2 to 4 was undone (decision 1); not again for" in bench.note
-    bench.look(90, wait=9.0)
-    assert len(bench.told) == 2
+    bench.advance(90, wait=9.0)
+    assert len(bench.decisions) == 2
 
 
 def test_only_reversals_are_allowed_during_measurement() -> None:
-    says = Says(to(4))
-    bench = Bench(says)
-    bench.look(5)
-    says.answer = to(6)
-    bench.look(30)
+    controller = ScriptedController(to(4))
+    bench = Bench(controller)
+    bench.advance(5)
+    controller.answer = to(6)
+    bench.advance(30)
     assert bench.value == 4
-    says.answer = to(3)
-    bench.look(5)
+    controller.answer = to(3)
+    bench.advance(5)
     assert bench.value == 3
 
 
 def test_proposals_are_clamped_with_a_note() -> None:
-    bench = Bench(Says(to(100)), max=5)
-    bench.look(600)
+    bench = Bench(ScriptedController(to(100)), max=5)
+    bench.advance(600)
     assert (bench.value, bench.note) == (5, "at its bound; without it, it would be 100")
 
 
 def test_new_settings_apply_immediately() -> None:
-    bench = Bench(Says(to(8)))
-    bench.look(5)
+    bench = Bench(ScriptedController(to(8)))
+    bench.advance(5)
     assert bench.value == 8
-    bench.engine.set("workers", Settings(mode="act", max=3), bench.now_s)
-    bench.look(5)
+    bench.engine.set("workers", ControllerSettings(mode="act", max=3), bench.now_s)
+    bench.advance(5)
     assert bench.value == 3
-    bench.engine.set("workers", Settings(mode="advise"), bench.now_s)
+    bench.engine.set("workers", ControllerSettings(mode="advise"), bench.now_s)
     assert bench.value == 2
-    assert next(iter(bench.engine.book)).reason == "the controller was set to advise"
+    assert next(iter(bench.engine.decisions)).reason == "the controller was set to advise"
 
 
 def test_conflict_restores_the_configured_value() -> None:
-    more, less = Says(to(5)), Says()
+    more, less = ScriptedController(to(5)), ScriptedController()
     bench = Bench(more, less)
-    bench.look(5)
+    bench.advance(5)
     assert bench.value == 5
     more.answer, less.answer = to(8), to(1)
-    bench.look(5)
+    bench.advance(5)
     assert bench.value == 2
     assert "controllers disagree: to 8, because 8 is better; to 1" in bench.note
     less.answer = None
-    bench.look(DISAGREE_HOLD_S - 10)
+    bench.advance(DISAGREE_HOLD_S - 10)
     assert bench.value == 2
-    bench.look(20)
+    bench.advance(20)
     assert bench.value == 8
 
 
 def test_hold_restores_the_configured_value() -> None:
-    says = Says(to(5))
-    bench = Bench(says)
-    bench.look(5)
-    says.answer = Hold("worker statistics are unavailable")
-    bench.look(5)
+    controller = ScriptedController(to(5))
+    bench = Bench(controller)
+    bench.advance(5)
+    controller.answer = Hold("worker statistics are unavailable")
+    bench.advance(5)
     assert (bench.value, bench.note) == (2, "the configured value holds: worker statistics are unavailable")
 
 
 @pytest.mark.parametrize("jump_s", [-3600.0, 86_400.0])
 def test_after_the_clock_has_jumped_the_configured_value_holds_for_a_minute(jump_s: float) -> None:
-    bench = Bench(Says(to(5)))
-    bench.look(5)
+    bench = Bench(ScriptedController(to(5)))
+    bench.advance(5)
     bench.now_s += jump_s
-    bench.look(5)
+    bench.advance(5)
     assert bench.value == 2
     assert "the clock jumped by" in bench.note
-    bench.look(65)
+    bench.advance(65)
     assert bench.value == 5
 
 
 def test_undo_also_reverts_later_changes() -> None:
-    says = Says(to(4))
-    bench = Bench(says)
-    bench.look(70)
-    says.answer = to(6)
-    bench.look(70)
+    controller = ScriptedController(to(4))
+    bench = Bench(controller)
+    bench.advance(70)
+    controller.answer = to(6)
+    bench.advance(70)
     assert bench.value == 6
     bench.engine.undo(1, bench.now_s)
-    assert (bench.value, bench.told) == (2, [(2, 4, "undone"), (4, 6, "undone")])
-    bench.look(PERSON_REST_S - 10)
+    assert (bench.value, bench.decisions) == (2, [(2, 4, "undone"), (4, 6, "undone")])
+    bench.advance(OPERATOR_COOLDOWN_S - 10)
     assert bench.value == 2
-    says.answer = to(1)
-    bench.look(5)
+    controller.answer = to(1)
+    bench.advance(5)
     assert bench.value == 1, "the other way is free"
     with pytest.raises(InvalidInput, match="decision 1 was already undone: undone by a person"):
         bench.engine.undo(1, bench.now_s)
@@ -196,52 +200,52 @@ def test_undo_also_reverts_later_changes() -> None:
 
 
 def test_operator_accepts_or_dismisses_advice() -> None:
-    bench = Bench(Says(to(4)), mode="advise")
-    bench.look(5)
+    bench = Bench(ScriptedController(to(4)), mode="advise")
+    bench.advance(5)
     bench.engine.take(1, bench.now_s)
-    bench.look(120, wait=1.0)
-    assert (bench.value, bench.told) == (4, [(2, 4, "kept")])
+    bench.advance(120, wait=1.0)
+    assert (bench.value, bench.decisions) == (4, [(2, 4, "kept")])
     with pytest.raises(InvalidInput, match="not open advice"):
         bench.engine.take(1, bench.now_s)
-    other = Bench(Says(to(4)), mode="advise")
-    other.look(5)
+    other = Bench(ScriptedController(to(4)), mode="advise")
+    other.advance(5)
     other.engine.undo(1, other.now_s)
-    other.look(600)
-    assert other.told == [(2, 4, "undone")]
+    other.advance(600)
+    assert other.decisions == [(2, 4, "undone")]
 
 
 def test_failure_to_apply_is_recorded() -> None:
-    bench = Bench(Says(to(4)))
+    bench = Bench(ScriptedController(to(4)))
     bench.refuses = True
-    bench.look(30)
-    assert (bench.value, bench.told) == (2, [(2, 4, "undone")])
-    assert next(iter(bench.engine.book)).outcome == "it could not be done: no room"
+    bench.advance(30)
+    assert (bench.value, bench.decisions) == (2, [(2, 4, "undone")])
+    assert next(iter(bench.engine.decisions)).outcome == "it could not be done: no room"
 
 
 def test_decisions_and_undos_survive_a_restart(tmp_path: Path) -> None:
-    bench = Bench(Says(to(4)), folder=tmp_path)
-    bench.look(5)
+    bench = Bench(ScriptedController(to(4)), folder=tmp_path)
+    bench.advance(5)
     bench.engine.undo(1, bench.now_s)
     with (tmp_path / FILE).open("ab") as file:
         file.write(b'{"number": 2, "at"')  # the process was killed here
-    after = Bench(Says(to(4)), folder=tmp_path)
-    after.look(600)
-    assert (after.value, after.told) == (2, [(2, 4, "undone")])
-    after.look(PERSON_REST_S)
-    assert after.told[1:] == [(2, 4, "kept")]
-    assert [one.number for one in Book(tmp_path)] == [2, 1]
+    after = Bench(ScriptedController(to(4)), folder=tmp_path)
+    after.advance(600)
+    assert (after.value, after.decisions) == (2, [(2, 4, "undone")])
+    after.advance(OPERATOR_COOLDOWN_S)
+    assert after.decisions[1:] == [(2, 4, "kept")]
+    assert [one.number for one in DecisionLog(tmp_path)] == [2, 1]
 
 
 def test_decision_log_is_bounded_and_tolerates_write_errors(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    bench = Bench(Says(to(4)), folder=tmp_path)
-    bench.look(5)
-    book, decision = bench.engine.book, next(iter(bench.engine.book))
-    for number in range(2, 5 * KEPT):
+    bench = Bench(ScriptedController(to(4)), folder=tmp_path)
+    bench.advance(5)
+    book, decision = bench.engine.decisions, next(iter(bench.engine.decisions))
+    for number in range(2, 5 * MAX_DECISIONS):
         decision.number = number
         book.write(type(decision)(**{name: getattr(decision, name) for name in decision.__struct_fields__}))
-    assert len(list(book)) == KEPT
-    assert len((tmp_path / FILE).read_bytes().splitlines()) <= 4 * KEPT
+    assert len(list(book)) == MAX_DECISIONS
+    assert len((tmp_path / FILE).read_bytes().splitlines()) <= 4 * MAX_DECISIONS
     monkeypatch.setattr(book, "_path", tmp_path / "gone" / FILE)
-    decision.number = 5 * KEPT
+    decision.number = 5 * MAX_DECISIONS
     book.write(decision)
-    assert book.get(5 * KEPT) is decision
+    assert book.get(5 * MAX_DECISIONS) is decision

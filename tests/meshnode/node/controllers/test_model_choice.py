@@ -16,9 +16,9 @@ import meshnode
 from meshnode.core.config.models import checked
 from meshnode.errors import ConfigError, UnknownMethod
 from meshnode.models import model_groups
-from meshnode.node.controllers.model_choice import Choice, fact
+from meshnode.node.controllers.model_choice import ModelChoiceController, fact
 from meshnode.node.controllers.proposals import Hold, Proposal
-from tests.meshnode.models.stub import Asked, Stub, said, whole
+from tests.meshnode.models.stub import RecordedRequest, Stub, completion, whole
 from tests.meshnode.models.test_mesh import mesh
 from tests.waiting import until
 
@@ -34,7 +34,9 @@ def facts(**models: tuple[float, float, float | None]) -> dict[str, float]:
 
 
 def observed(floor: float | None, value: str = "small", **models: tuple[float, float, float | None]) -> Any:
-    return Choice("best", tuple(models), floor=floor, second_usd=0.001).observe(facts(**models), value, 0.0)
+    return ModelChoiceController("best", tuple(models), floor=floor, second_usd=0.001).observe(
+        facts(**models), value, 0.0
+    )
 
 
 def test_the_cheapest_and_quickest_above_the_floor_is_chosen() -> None:
@@ -57,7 +59,7 @@ def test_models_below_the_floor_or_unmeasured_are_not_chosen() -> None:
 
 def test_fast_but_failing_model_is_dropped() -> None:
     told = {**facts(small=(0.001, 0.0, None), large=(5.0, 0.01, None)), fact("best", "small", "failed"): 0.9}
-    choice = Choice("best", ("small", "large"), floor=None, second_usd=0.001)
+    choice = ModelChoiceController("best", ("small", "large"), floor=None, second_usd=0.001)
     chosen = choice.observe(told, "small", 0.0)
     assert isinstance(chosen, Proposal)
     assert (chosen.after, "small takes 0.001 s, fails 90%" in chosen.reason) == ("large", True)
@@ -80,10 +82,10 @@ def test_invalid_settings_are_rejected(section: dict[str, Any], rule: str) -> No
         checked("best", section)
 
 
-def slow(text: str, pause_s: float) -> Callable[[Asked, Callable[[bytes], Awaitable[None]]], Awaitable[None]]:
-    async def answer(asked: Asked, write: Callable[[bytes], Awaitable[None]]) -> None:
+def slow(text: str, pause_s: float) -> Callable[[RecordedRequest, Callable[[bytes], Awaitable[None]]], Awaitable[None]]:
+    async def answer(asked: RecordedRequest, write: Callable[[bytes], Awaitable[None]]) -> None:
         await asyncio.sleep(pause_s)
-        await said(text)(asked, write)
+        await completion(text)(asked, write)
 
     return answer
 
@@ -112,16 +114,16 @@ class Served:
 
 
 async def test_a_slowed_model_loses_its_calls_within_twenty_and_gets_them_back(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(model_groups, "TRY_S", 0.05)
+    monkeypatch.setattr(model_groups, "EXPLORE_INTERVAL_S", 0.05)
     monkeypatch.setattr("meshnode.node.controllers.model_choice.MEASURE_S", 0.1)
-    async with Stub(said("one")) as one, Stub(slow("two", 0.02)) as two, Served(one, two) as served:
+    async with Stub(completion("one")) as one, Stub(slow("two", 0.02)) as two, Served(one, two) as served:
         asked = [await served.ask() for _ in range(100)]
         assert asked.count("one") > 90, "the other is only tried"
         assert "two" in asked
         one.answer_by(slow("one", 0.3))
         asked = [await served.ask() for _ in range(20)]
         assert asked[10:].count("one") <= 1, "but for one that finds out whether it is slow still"
-        one.answer_by(said("one"))
+        one.answer_by(completion("one"))
         async with asyncio.timeout(30):
             while [await served.ask() for _ in range(10)].count("one") < 9:
                 pass
@@ -130,7 +132,7 @@ async def test_a_slowed_model_loses_its_calls_within_twenty_and_gets_them_back(m
 async def test_group_fails_over_immediately(monkeypatch: pytest.MonkeyPatch) -> None:
     async with (
         Stub(whole(429, {"error": {"message": "later"}}, {"retry-after": "30"})) as one,
-        Stub(said("two")) as two,
+        Stub(completion("two")) as two,
         Served(one, two) as served,
     ):
         began = time.monotonic()
@@ -143,7 +145,7 @@ async def test_group_fails_over_immediately(monkeypatch: pytest.MonkeyPatch) -> 
 
 async def test_group_fails_over_on_an_expired_key() -> None:
     refusal = whole(401, {"error": {"message": "this key has expired"}})
-    async with Stub(refusal) as one, Stub(said("two")) as two, Served(one, two) as served:
+    async with Stub(refusal) as one, Stub(completion("two")) as two, Served(one, two) as served:
         assert await served.ask() == "two"
         assert len(one.asked) == 1
 
@@ -156,11 +158,11 @@ async def test_nested_model_group_is_rejected() -> None:
 
 
 async def test_quality_is_measured_with_examples(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("meshnode.node.controllers.model_quality.HURRY_S", 0.001)
+    monkeypatch.setattr("meshnode.node.controllers.model_quality.WARMUP_INTERVAL_S", 0.001)
     examples = tmp_path / "dev.jsonl"
     examples.write_text("".join(json.dumps({"question": f"{n}?", "answer": "forty two"}) + "\n" for n in range(5)))
     async with AsyncExitStack() as stack:
-        one, two = [await stack.enter_async_context(Stub(said(text))) for text in ("no idea", "It is forty two.")]
+        one, two = [await stack.enter_async_context(Stub(completion(text))) for text in ("no idea", "It is forty two.")]
         served = await stack.enter_async_context(Served(one, two, floor=0.8, examples=str(examples)))
         engine = served.node._parts.controllers.engine
         served.look()
@@ -178,7 +180,7 @@ async def test_quality_is_measured_with_examples(tmp_path: Path, monkeypatch: py
 
 
 async def test_group_members_may_be_remote_but_not_groups() -> None:
-    async with Stub(said("hello")) as stub:
+    async with Stub(completion("hello")) as stub:
         small = {"base": stub.base, "price_input": 1000.0, "price_output": 1000.0}
         first = {"small": small, "a": {"any_of": ["b"]}}
         second = {"best": {"any_of": ["small"]}, "b": {"any_of": ["a"]}}

@@ -2,7 +2,7 @@
 
 from types import SimpleNamespace
 
-from meshnode.node.controllers.node_bindings import turn_workers
+from meshnode.node.controllers.node_bindings import tune_workers
 from meshnode.node.controllers.worker_count import BUSY, THREADS, WAITING
 
 
@@ -12,7 +12,7 @@ def test_workers_are_tuned_after_a_late_app_push():
     controllers = SimpleNamespace(engine=engine, gather=sources.append, demand=None)
     pool = {"status": "degraded"}  # as reported by a node that awaits its app
     work = SimpleNamespace(may_resize=False, workers=1, statistics=lambda: pool)
-    turn_workers(controllers, work, 8)
+    tune_workers(controllers, work, 8)
     (look,) = sources
     assert (look(), knobs) == ({}, [])
     work.may_resize = True

@@ -4,20 +4,20 @@ from __future__ import annotations
 
 import pytest
 
-from meshnode.core.config.controllers import Settings
-from meshnode.node.controllers.decision_log import Book
-from meshnode.node.controllers.demand_forecast import BIN_S, DAY, Demand
-from meshnode.node.controllers.engine import Engine
-from meshnode.node.controllers.parameters import Knob
+from meshnode.core.config.controllers import ControllerSettings
+from meshnode.node.controllers.decision_log import DecisionLog
+from meshnode.node.controllers.demand_forecast import BIN_S, DAY, DemandForecast
+from meshnode.node.controllers.engine import TuningEngine
+from meshnode.node.controllers.parameters import TunableParameter
 from meshnode.node.controllers.proposals import Hold, Proposal
-from meshnode.node.controllers.worker_count import BUSY, PACE, QUIET_S, THREADS, WAITING, Workers
+from meshnode.node.controllers.worker_count import BUSY, PACE, QUIET_S, THREADS, WAITING, WorkerCountController
 
 NINE = 20_000 * 86_400.0 + 9 * 3600
 
 
-def used_to_mornings() -> Demand:
+def used_to_mornings() -> DemandForecast:
     """Two tasks at once all day, and 30 from nine to twelve."""
-    demand = Demand()
+    demand = DemandForecast()
     for number in range(int(NINE // BIN_S) - 5 * DAY, int(NINE // BIN_S) - 4):
         tasks = 30.0 if 36 <= number % DAY < 48 else 2.0
         demand.learn(number, tasks, tasks)
@@ -25,7 +25,7 @@ def used_to_mornings() -> Demand:
 
 
 def test_workers_are_added_before_the_usual_peak() -> None:
-    controller = Workers(used_to_mornings())
+    controller = WorkerCountController(used_to_mornings())
     quiet = {THREADS: 8.0, BUSY: 2.0, WAITING: 0.0}
     assert controller.observe(quiet, 1, NINE - 45 * 60) is None
     chosen = controller.observe(quiet, 1, NINE - 10 * 60)
@@ -35,7 +35,7 @@ def test_workers_are_added_before_the_usual_peak() -> None:
 
 
 def test_scales_down_only_after_a_quiet_period() -> None:
-    controller = Workers()
+    controller = WorkerCountController()
     facts = {THREADS: 8.0, BUSY: 3.0, WAITING: 0.0}
     for seconds in range(0, int(QUIET_S), 5):
         assert controller.observe(facts, 4, float(seconds)) is None
@@ -47,9 +47,11 @@ def test_scales_down_only_after_a_quiet_period() -> None:
 @pytest.mark.parametrize(("gain", "stays"), [(2.0, 2), (1.05, 1)])
 def test_extra_worker_must_raise_throughput(gain: float, stays: int) -> None:
     workers = [1]
-    knob = Knob(name="workers", kind="workers", fixed=1, read=lambda: workers[-1], write=workers.append, most=2)
-    engine = Engine(Book(None), {"workers": Settings(mode="act")})
-    engine.attach(knob, Workers())
+    knob = TunableParameter(
+        name="workers", kind="workers", fixed=1, read=lambda: workers[-1], write=workers.append, most=2
+    )
+    engine = TuningEngine(DecisionLog(None), {"workers": ControllerSettings(mode="act")})
+    engine.attach(knob, WorkerCountController())
     for look in range(12):
         pace = 10.0 * (gain if workers[-1] == 2 else 1.0)
         engine.step({THREADS: 8.0, BUSY: 40.0, WAITING: 20.0, PACE: pace}, 5.0 * look)
@@ -58,4 +60,4 @@ def test_extra_worker_must_raise_throughput(gain: float, stays: int) -> None:
 
 
 def test_holds_without_statistics() -> None:
-    assert Workers().observe({THREADS: 8.0}, 1, 0.0) == Hold("worker statistics are unavailable")
+    assert WorkerCountController().observe({THREADS: 8.0}, 1, 0.0) == Hold("worker statistics are unavailable")

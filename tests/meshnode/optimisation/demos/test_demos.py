@@ -24,7 +24,7 @@ from consensus.selection.choice import Weights
 from consensus.selection.scores import SCALE
 from meshnode.cli.demos import demos
 from meshnode.optimisation.demos import RoundProgress, Selection, of_proof
-from meshnode.optimisation.demos.journal import Kept, Signed
+from meshnode.optimisation.demos.journal import SignedMessageLog, SignedMessages
 from meshnode.optimisation.demos.progress import describe
 from meshnode.optimisation.demos.round_spec import split
 from meshnode.optimisation.demos.validator import Validator
@@ -42,12 +42,12 @@ class Liar(Validator):
     async def score(self, merged: Sequence[Merged], k: int) -> tuple[int, ...]:
         return tuple(SCALE - score for score in await super().score(merged, k))
 
-    async def say(self, peer: str, message: Message) -> None:
+    async def send(self, peer: str, message: Message) -> None:
         state = self.state
         if isinstance(message, Vote) and message.phase != Phase.DUMMY and state is not None and peer > self.me:
             ballot = state.round.ballot(message.iteration, message.phase, b"\xee" * 32)
             message = Vote(message.iteration, message.phase, b"\xee" * 32, self.me, self.sign(ballot.encode()))
-        await super().say(peer, message)
+        await super().send(peer, message)
 
 
 def _programs_are_known(node: meshnode.Node, count: int) -> bool:
@@ -195,17 +195,17 @@ async def test_a_mesh_too_small_to_outvote_a_liar_says_so(nodes: Nodes) -> None:
 
 def test_signed_messages_are_recovered_and_a_torn_line_is_dropped(tmp_path: Path) -> None:
     path = tmp_path / "demos" / "round.signed"
-    kept = Kept(path)
+    kept = SignedMessageLog(path)
     kept.add(Persist(1, Phase.NOTARIZE, b"\xaa" * 32, b"voted for"))
     kept.add(Persist(2, Phase.DUMMY, bytes(32)))
     with path.open("ab") as file:
         file.write(b"[3, 2")
     both = [Persist(1, Phase.NOTARIZE, b"\xaa" * 32), Persist(2, Phase.DUMMY, bytes(32))]
-    assert Kept(path).read().ballots == both
-    assert [ballot.value for ballot in Kept(path).read().ballots] == [b"voted for", b""]
+    assert SignedMessageLog(path).read().ballots == both
+    assert [ballot.value for ballot in SignedMessageLog(path).read().ballots] == [b"voted for", b""]
     kept.add(Persist(3, Phase.DUMMY, bytes(32)))
-    assert Kept(path).read().ballots == [*both, Persist(3, Phase.DUMMY, bytes(32))], "the torn line is gone"
-    assert Kept(None).read() == Signed()
+    assert SignedMessageLog(path).read().ballots == [*both, Persist(3, Phase.DUMMY, bytes(32))], "the torn line is gone"
+    assert SignedMessageLog(None).read() == SignedMessages()
 
 
 @pytest.mark.parametrize("count", [1, 2, 5, 40])

@@ -16,12 +16,12 @@ from meshnode.core.serialization import pack, unpack
 from meshnode.errors import Overloaded, WorkerCrashed
 from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
 from meshnode.mesh import Member
-from meshnode.optimisation.demos.journal import Kept
-from meshnode.optimisation.demos.program_runner import Bench
-from meshnode.optimisation.demos.provenance import written
-from meshnode.optimisation.demos.round_spec import BOOTSTRAP, BOOTSTRAPPED, Task
+from meshnode.optimisation.demos.journal import SignedMessageLog
+from meshnode.optimisation.demos.program_runner import CandidateRunner
+from meshnode.optimisation.demos.provenance import encode_demo
+from meshnode.optimisation.demos.round_spec import BOOTSTRAP, BOOTSTRAPPED, RoundSpec
 from meshnode.optimisation.demos.trace import steps_of
-from meshnode.optimisation.demos.validator import UNHEARD, Validator
+from meshnode.optimisation.demos.validator import MAX_IN_FLIGHT, Validator
 
 Answer = Callable[[Mapping[str, Any], Mapping[str, Any]], Any]  # (example, state) -> prediction with its score
 
@@ -48,14 +48,14 @@ class Workers:
         return TaskReply(pack(prediction), score if message.metric is not None else None)
 
 
-def bench(workers: Workers, count: int = 12, **options: Any) -> Bench:
+def bench(workers: Workers, count: int = 12, **options: Any) -> CandidateRunner:
     examples = [{"text": f"t{number}", "answer": f"a{number}"} for number in range(count)]
-    return Bench(workers, Task("r1", "p", "exact", pack(examples), 60.0, **options))  # type: ignore[arg-type] # a stand-in
+    return CandidateRunner(workers, RoundSpec("r1", "p", "exact", pack(examples), 60.0, **options))  # type: ignore[arg-type] # a stand-in
 
 
 def plain(number: int) -> bytes:
     """An example of the training set as a demo."""
-    return written({"text": f"t{number}", "answer": f"a{number}"})
+    return encode_demo({"text": f"t{number}", "answer": f"a{number}"})
 
 
 def soon(seconds: float = 60.0) -> float:
@@ -174,14 +174,14 @@ class Deaf(Workers):
 
 async def test_vote_sends_do_not_block_and_are_bounded_per_peer() -> None:
     mesh = Deaf()
-    task = Task("r1", "p", "exact", pack([{"text": "t"}]), 60.0)
-    validator = Validator(mesh, task, lambda _: b"", Kept(None))  # type: ignore[arg-type] # a stand-in
+    task = RoundSpec("r1", "p", "exact", pack([{"text": "t"}]), 60.0)
+    validator = Validator(mesh, task, lambda _: b"", SignedMessageLog(None))  # type: ignore[arg-type] # a stand-in
     async with asyncio.timeout(30):
-        for number in range(UNHEARD + 10):
-            await validator.say("deaf", Status(number))
-        await validator.say("other", Status(1))
+        for number in range(MAX_IN_FLIGHT + 10):
+            await validator.send("deaf", Status(number))
+        await validator.send("other", Status(1))
         await mesh.other.wait()
-    assert mesh.casts == UNHEARD + 1
-    for saying in list(validator._saying):
+    assert mesh.casts == MAX_IN_FLIGHT + 1
+    for saying in list(validator._send_tasks):
         saying.cancel()
-    await asyncio.gather(*validator._saying, return_exceptions=True)
+    await asyncio.gather(*validator._send_tasks, return_exceptions=True)

@@ -17,8 +17,8 @@ from consensus.bft.node import Persist
 from consensus.machines.rounds import RoundState
 from consensus.selection.agreement import Proof, read
 from meshnode.core.serialization import pack
-from meshnode.optimisation.demos.journal import KEPT_ROUNDS, Journal, Kept, Signed
-from meshnode.optimisation.demos.round_spec import Task
+from meshnode.optimisation.demos.journal import KEPT_ROUNDS, RoundJournal, SignedMessageLog, SignedMessages
+from meshnode.optimisation.demos.round_spec import RoundSpec
 from meshnode.optimisation.demos.validator import Validator
 from meshnode.programs.app import load_app
 from tests.commands import ROOT
@@ -42,10 +42,10 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
         cluster.close()
 
 
-def signed_in(data_dir: Path) -> Signed:
+def signed_in(data_dir: Path) -> SignedMessages:
     """Return the messages that a node signed in its only round."""
     (path,) = (data_dir / "demos").glob("*.signed")
-    return Kept(path).read()
+    return SignedMessageLog(path).read()
 
 
 def check_consistent(ballots: list[Persist]) -> None:
@@ -103,7 +103,7 @@ def test_restarted_validator_reveals_the_scores_it_committed_to(cluster: Cluster
 class Mute(Validator):
     """Scores, and takes no part in the vote: all the others are needed."""
 
-    async def _vote(self, state: RoundState, signed: Signed) -> None:
+    async def _vote(self, state: RoundState, signed: SignedMessages) -> None:
         await self._wait(self._is_decided, self.end)
 
 
@@ -112,7 +112,7 @@ class Dying(Validator):
 
     signed = asyncio.Event()
 
-    async def say(self, peer: str, message: Message) -> None:
+    async def send(self, peer: str, message: Message) -> None:
         if isinstance(message, Status):  # an unsigned status message
             return
         Dying.signed.set()
@@ -148,30 +148,30 @@ async def test_validator_killed_between_signing_and_sending_reuses_its_vote(node
     check_consistent(after.ballots)
 
 
-def a_task(number: int, deadline_s: float = 60.0) -> Task:
-    return Task(f"r{number:04}", "colour", "exact", pack([{"text": "x"}]), deadline_s)
+def a_task(number: int, deadline_s: float = 60.0) -> RoundSpec:
+    return RoundSpec(f"r{number:04}", "colour", "exact", pack([{"text": "x"}]), deadline_s)
 
 
 def test_interrupted_round_resumes_with_its_remaining_time(tmp_path: Path) -> None:
-    journal = Journal(tmp_path)
+    journal = RoundJournal(tmp_path)
     assert journal.unfinished() == []
     journal.begin(a_task(1))
     journal.begin(a_task(2, deadline_s=-1.0))
     journal.begin(a_task(3))
     journal.end("r0003")
     (tmp_path / "torn.task").write_bytes(b"\x92")
-    (left,) = Journal(tmp_path).unfinished()
+    (left,) = RoundJournal(tmp_path).unfinished()
     assert (left.round_id, left.train) == ("r0001", a_task(1).train)
     assert 0 < left.deadline_s <= 60
     assert [path.name for path in tmp_path.glob("*.task")] == ["r0001.task"], "what is over is gone"
-    assert Journal(None).unfinished() == []
+    assert RoundJournal(None).unfinished() == []
 
 
 def test_finalization_stores_its_certificate_and_the_old_format_is_readable(tmp_path: Path) -> None:
     digest = bytes(range(32))
     answered = Certificate(1, Phase.NOTARIZE, digest, (("a", bytes(64)), ("b", bytes(64))))
     signed = [Persist(1, Phase.NOTARIZE, digest, b"value"), Persist(1, Phase.FINALIZE, digest, certificate=answered)]
-    kept = Journal(tmp_path).kept("r1")
+    kept = RoundJournal(tmp_path).signed_log("r1")
     for one in signed:
         kept.add(one)
     with (tmp_path / "r1.signed").open("ab") as file:
@@ -182,10 +182,10 @@ def test_finalization_stores_its_certificate_and_the_old_format_is_readable(tmp_
 
 
 def test_old_round_files_are_pruned_and_active_ones_kept(tmp_path: Path) -> None:
-    journal = Journal(tmp_path)
+    journal = RoundJournal(tmp_path)
     for number in range(KEPT_ROUNDS + 5):
         journal.begin(a_task(number))
-        journal.kept(f"r{number:04}").add(Persist(1, Phase.DUMMY, bytes(32)))
+        journal.signed_log(f"r{number:04}").add(Persist(1, Phase.DUMMY, bytes(32)))
         if number != 1:
             journal.end(f"r{number:04}")
     journal.begin(a_task(9999))

@@ -16,7 +16,7 @@ import pytest
 
 from meshnode.programs.isolation.copy_on_write_arrays import untouched
 from meshnode.programs.isolation.program_copies import LARGE, Built
-from meshnode.programs.isolation.state_diff import differences, name_of, put, told
+from meshnode.programs.isolation.state_diff import differences, name_of, operation_for, put
 
 
 class Memory:
@@ -163,7 +163,7 @@ def as_it_was_told(before: Any, now: Any) -> list[str]:
     names = []
     for way, was, is_now in list(differences(before, now, lambda *_: frozenset())):
         names.append(name_of(way))
-        put(before, way, told(was, is_now))
+        put(before, way, operation_for(was, is_now))
     return names
 
 

@@ -101,7 +101,7 @@ async def test_caller_may_be_discovered_during_the_run(mesh: tuple[WorkerPool, W
 async def test_undiscovered_caller_is_unreachable(
     mesh: tuple[WorkerPool, Wire], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(tool_calls, "INTRODUCED_S", 0.01)
+    monkeypatch.setattr(tool_calls, "DISCOVERY_TIMEOUT_S", 0.01)
     pool, wire = mesh
     wire.strangers.add("owner")
     error = (await pool.run(asked_by("owner", "shout", text="hi"))).error

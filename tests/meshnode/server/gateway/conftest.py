@@ -9,11 +9,11 @@ from collections.abc import Iterator
 import pytest
 
 from meshnode import Config
-from meshnode.models.gateway_address import Reach
-from meshnode.models.middleware.retry import Patience
+from meshnode.models.gateway_address import GatewayAddress
+from meshnode.models.middleware.retry import ModelRetryPolicy
 from meshnode.node.blocking_client import BlockingMesh
 from tests.meshnode.models.stub import Stub
-from tests.meshnode.server.gateway.vendors import speak
+from tests.meshnode.server.gateway.vendors import vendor_response
 
 HURRIED = 10
 
@@ -24,12 +24,12 @@ class Served:
     def __init__(self, mesh: BlockingMesh, server: Stub) -> None:
         node = mesh._node
         self.mesh, self.server = mesh, server
-        self.reach = Reach.at(node.ready["http"], node.model_key or "")
+        self.reach = GatewayAddress.at(node.ready["http"], node.model_key or "")
 
 
 @pytest.fixture(scope="package")
 def served() -> Iterator[Served]:
-    loop, server = asyncio.new_event_loop(), Stub(speak)
+    loop, server = asyncio.new_event_loop(), Stub(vendor_response)
     thread = threading.Thread(target=loop.run_forever)
     thread.start()
     asyncio.run_coroutine_threadsafe(server.__aenter__(), loop).result()
@@ -40,7 +40,7 @@ def served() -> Iterator[Served]:
         hurried = {f"hurried-{number}": {**small, **hurry} for number in range(HURRIED)}
         with BlockingMesh(Config(port=0, models={"small": small, **hurried})) as mesh:
             # Fail fast instead of waiting for the server to recover.
-            mesh._node.models._ways.patience = Patience(attempts=2, outage_s=0.2, first_pause_s=0.01)
+            mesh._node.models._ways.patience = ModelRetryPolicy(attempts=2, outage_s=0.2, first_pause_s=0.01)
             yield Served(mesh, server)
     finally:
         asyncio.run_coroutine_threadsafe(server.die(), loop).result()

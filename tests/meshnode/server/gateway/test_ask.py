@@ -10,12 +10,12 @@ import pytest
 
 from consensus.machines.ledger import NONE, Rules
 from meshnode.errors import UnknownMethod
-from meshnode.models.middleware.retry import Patience
+from meshnode.models.middleware.retry import ModelRetryPolicy
 from tests.meshnode.cli.command import CommandLine
 from tests.meshnode.models.stub import chunk, events, whole
 from tests.meshnode.server.gateway.conftest import Served
 from tests.meshnode.server.gateway.test_commands import meshnode as meshnode
-from tests.meshnode.server.gateway.vendors import TEXT, speak
+from tests.meshnode.server.gateway.vendors import TEXT, vendor_response
 
 
 @pytest.mark.parametrize(
@@ -62,7 +62,7 @@ async def test_reports_wait_reason_and_retry_time(
     meshnode: CommandLine, served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node = served.mesh._node
-    monkeypatch.setattr(node.models._ways, "patience", Patience(total_s=4))
+    monkeypatch.setattr(node.models._ways, "patience", ModelRetryPolicy(total_s=4))
     served.server.answer_by(whole(429, {"error": {"message": "Rate limit reached"}}))
     waiting, error = (await meshnode.run("ask", "small", "Hi")).err.splitlines()
     assert waiting == f"waiting: small on {node.name} refuses calls (429: Rate limit reached)"
@@ -71,7 +71,7 @@ async def test_reports_wait_reason_and_retry_time(
 
 async def test_reports_the_limit_it_waits_for(meshnode: CommandLine, served: Served) -> None:
     node = served.mesh._node
-    served.server.answer_by(speak)
+    served.server.answer_by(vendor_response)
     served.mesh._run(node.models.limits.set("model small", Rules(requests=1)))
     try:
         assert (await meshnode.run("ask", "small", "Hi")).code == 0

@@ -7,11 +7,11 @@ from collections.abc import Iterator
 import pytest
 
 from tests.lazy import anthropic, openai
-from tests.meshnode.models.stub import Way, chunk, events, raw, silence, whole
+from tests.meshnode.models.stub import StubHandler, chunk, events, raw, silence, whole
 from tests.meshnode.server.gateway.conftest import HURRIED, Served
-from tests.meshnode.server.gateway.vendors import STREAMED_MESSAGE, TEXT, named, speak
+from tests.meshnode.server.gateway.vendors import STREAMED_MESSAGE, TEXT, named, vendor_response
 
-ASKED = [{"role": "user", "content": "Say hello."}]
+MESSAGES = [{"role": "user", "content": "Say hello."}]
 HTML = {"content-type": "text/html"}
 SECRET = "sk-of-the-endpoint-1234"
 
@@ -19,7 +19,7 @@ SECRET = "sk-of-the-endpoint-1234"
 @pytest.fixture
 def server(served: Served) -> Iterator[Served]:
     yield served
-    served.server.answer_by(speak)
+    served.server.answer_by(vendor_response)
 
 
 @pytest.fixture
@@ -59,15 +59,20 @@ def of_anthropic(served: Served) -> Iterator[anthropic.Anthropic]:
     ids=["HTML", "HTML with a status", "nothing", "half an answer", "no HTTP", "for ever"],
 )
 def test_invalid_response_raises_a_clear_error(
-    server: Served, of_openai: openai.OpenAI, of_anthropic: anthropic.Anthropic, hurried: str, way: Way, told: str
+    server: Served,
+    of_openai: openai.OpenAI,
+    of_anthropic: anthropic.Anthropic,
+    hurried: str,
+    way: StubHandler,
+    told: str,
 ) -> None:
     server.server.answer_by(way)
     with pytest.raises(openai.InternalServerError, match=told):
-        of_openai.chat.completions.create(model=hurried, messages=ASKED)
+        of_openai.chat.completions.create(model=hurried, messages=MESSAGES)
     with pytest.raises(anthropic.InternalServerError, match=told):
-        of_anthropic.messages.create(model=hurried, messages=ASKED, max_tokens=9)
-    server.server.answer_by(speak)
-    assert of_openai.chat.completions.create(model="small", messages=ASKED).choices[0].message.content == TEXT
+        of_anthropic.messages.create(model=hurried, messages=MESSAGES, max_tokens=9)
+    server.server.answer_by(vendor_response)
+    assert of_openai.chat.completions.create(model="small", messages=MESSAGES).choices[0].message.content == TEXT
 
 
 @pytest.mark.parametrize("end", [b"", None], ids=["breaks off", "stops for ever"])
@@ -83,7 +88,7 @@ def test_truncated_openai_stream_raises(
         server.server.answer_by(stall)
     else:
         server.server.answer_by(events(chunk("Hel"), end=end))
-    stream = of_openai.chat.completions.create(model=hurried, messages=ASKED, stream=True)
+    stream = of_openai.chat.completions.create(model=hurried, messages=MESSAGES, stream=True)
     assert next(stream).choices[0].delta.content == "Hel"
     with pytest.raises(openai.APIError):
         next(stream)
@@ -92,7 +97,7 @@ def test_truncated_openai_stream_raises(
 def test_truncated_anthropic_stream_raises(server: Served, of_anthropic: anthropic.Anthropic, hurried: str) -> None:
     start, block, word, *_ = STREAMED_MESSAGE
     server.server.answer_by(named(start, block, word, end=b""))
-    with of_anthropic.messages.stream(model=hurried, messages=ASKED, max_tokens=9) as stream:
+    with of_anthropic.messages.stream(model=hurried, messages=MESSAGES, max_tokens=9) as stream:
         texts = stream.text_stream
         assert next(texts) == "Hel"
         with pytest.raises(anthropic.APIStatusError, match=r"hung up|broke off"):
@@ -105,7 +110,7 @@ def test_upstream_key_is_never_leaked(
     refusal = {"error": {"message": f"Incorrect API key provided: {SECRET}", "code": "invalid_api_key"}}
     server.server.answer_by(whole(401, refusal))
     with pytest.raises(openai.InternalServerError, match="refuses the node's key") as refused:
-        of_openai.chat.completions.create(model="small", messages=ASKED)
+        of_openai.chat.completions.create(model="small", messages=MESSAGES)
     assert SECRET not in str(refused.value.body)
     spans = server.mesh._node.spans
     assert spans is not None

@@ -15,7 +15,7 @@ from tests.lazy import anthropic, openai
 from tests.meshnode.server.gateway.conftest import Served
 from tests.meshnode.server.gateway.vendors import TEXT, WORDS
 
-ASKED = [{"role": "user", "content": "Say hello."}]
+MESSAGES = [{"role": "user", "content": "Say hello."}]
 
 
 @pytest.fixture(scope="module")
@@ -32,16 +32,18 @@ def of_anthropic(served: Served) -> Iterator[anthropic.Anthropic]:
 
 
 def test_openai_chats(of_openai: openai.OpenAI, served: Served) -> None:
-    answer = of_openai.chat.completions.create(model="small", messages=ASKED, extra_body={"never_heard_of": 1})
+    answer = of_openai.chat.completions.create(model="small", messages=MESSAGES, extra_body={"never_heard_of": 1})
     assert answer.choices[0].message.content == TEXT
     assert answer.usage.total_tokens == 11
-    assert served.server.asked[-1].json == {"model": "org/tiny", "messages": ASKED, "never_heard_of": 1}
+    assert served.server.asked[-1].json == {"model": "org/tiny", "messages": MESSAGES, "never_heard_of": 1}
     assert served.reach.key not in str(served.server.asked[-1].headers)
 
 
 def test_openai_streams(of_openai: openai.OpenAI) -> None:
     options = {"include_usage": True}
-    chunks = list(of_openai.chat.completions.create(model="small", messages=ASKED, stream=True, stream_options=options))
+    chunks = list(
+        of_openai.chat.completions.create(model="small", messages=MESSAGES, stream=True, stream_options=options)
+    )
     assert [chunk.choices[0].delta.content for chunk in chunks[:2]] == list(WORDS)
     assert chunks[-1].usage.total_tokens == 11
 
@@ -57,9 +59,9 @@ def test_openai_embeddings_responses_and_model_list(of_openai: openai.OpenAI) ->
 
 
 def test_anthropic_chats_streams_and_lists_models(of_anthropic: anthropic.Anthropic) -> None:
-    answer = of_anthropic.messages.create(model="small", messages=ASKED, max_tokens=9)
+    answer = of_anthropic.messages.create(model="small", messages=MESSAGES, max_tokens=9)
     assert (answer.content[0].text, answer.usage.output_tokens) == (TEXT, 2)
-    with of_anthropic.messages.stream(model="small", messages=ASKED, max_tokens=9) as stream:
+    with of_anthropic.messages.stream(model="small", messages=MESSAGES, max_tokens=9) as stream:
         assert list(stream.text_stream) == list(WORDS)
     assert [model.id for model in of_anthropic.models.list()][-1:] == ["small"]
 
@@ -68,10 +70,10 @@ def test_clients_raise_their_native_errors(
     of_openai: openai.OpenAI, of_anthropic: anthropic.Anthropic, served: Served
 ) -> None:
     with pytest.raises(openai.NotFoundError, match=r"did you mean 'small'\?.* available: hurried-0") as unknown:
-        of_openai.chat.completions.create(model="smal", messages=ASKED)
+        of_openai.chat.completions.create(model="smal", messages=MESSAGES)
     assert unknown.value.code == "model_not_found"
     with pytest.raises(anthropic.NotFoundError, match="did you mean 'small'"):
-        of_anthropic.messages.create(model="smal", messages=ASKED, max_tokens=9)
+        of_anthropic.messages.create(model="smal", messages=MESSAGES, max_tokens=9)
     for client, refused in ((of_openai, openai.AuthenticationError), (of_anthropic, anthropic.AuthenticationError)):
         with pytest.raises(refused, match="meshnode models env"):
             client.with_options(api_key="wrong").models.list()
@@ -79,7 +81,7 @@ def test_clients_raise_their_native_errors(
 
 def test_curl_needs_nothing_but_the_address_and_the_key(served: Served) -> None:
     def curl(**more: object) -> str:
-        body = json.dumps({"model": "small", "messages": ASKED, **more})
+        body = json.dumps({"model": "small", "messages": MESSAGES, **more})
         command = ["curl", "-sSN", f"{served.reach.base}/chat/completions", "-d", body]
         key = ["-H", f"Authorization: Bearer {served.reach.key}"]
         return subprocess.run([*command, *key], capture_output=True, text=True, check=True, timeout=60).stdout

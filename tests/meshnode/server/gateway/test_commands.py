@@ -14,9 +14,9 @@ from meshnode import Config, Node
 from meshnode.core.host.node_registry import registered
 from meshnode.models.advertisements import Offer
 from tests.meshnode.cli.command import CommandLine
-from tests.meshnode.models.stub import Asked, Stub, Write, chunk, events, whole
+from tests.meshnode.models.stub import RecordedRequest, Stub, Write, chunk, events, whole
 from tests.meshnode.server.gateway.conftest import Served
-from tests.meshnode.server.gateway.vendors import TEXT, speak
+from tests.meshnode.server.gateway.vendors import TEXT, vendor_response
 
 
 @pytest.fixture
@@ -26,7 +26,7 @@ def meshnode(served: Served, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
     node = served.mesh._node
     with registered({**node.ready, "pid": os.getpid()}, node.token, node.model_key):
         yield command_line
-    served.server.answer_by(speak)
+    served.server.answer_by(vendor_response)
 
 
 def variables_of(lines: str) -> dict[str, str]:
@@ -88,7 +88,7 @@ async def test_doctor_probes_each_model_with_one_token(meshnode: CommandLine, se
     assert "key_file" in str(refused["advice"])
     assert "sk-real" not in json.dumps(refused)
 
-    async def refuse(asked: Asked, write: Write) -> None:
+    async def refuse(asked: RecordedRequest, write: Write) -> None:
         message = "no embeddings here" if asked.path.endswith("/embeddings") else "no GPU"
         await whole(400, {"error": {"message": message}})(asked, write)
 
@@ -101,7 +101,7 @@ async def test_reload_reports_changes_and_doctor_reports_missing_prices(
 ) -> None:
     command_line, file = CommandLine(tmp_path), tmp_path / "models.toml"
     monkeypatch.setenv("MESHNODE_RUNTIME_DIR", command_line.environment["MESHNODE_RUNTIME_DIR"])
-    async with Stub(speak) as server:
+    async with Stub(vendor_response) as server:
         small = f'[models.small]\nbase = "{server.base}"\n'
         file.write_text(small)
         async with Node(Config(port=0, models_file=file)) as node:

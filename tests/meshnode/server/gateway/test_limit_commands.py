@@ -13,7 +13,7 @@ from meshnode import Config, Node
 from meshnode.core.host.node_registry import registered
 from meshnode.errors import InvalidInput
 from meshnode.models.advertisements import Offer
-from meshnode.server.routes.limits import refuse_choice
+from meshnode.server.routes.limits import reject_model_group
 from tests.meshnode.cli.command import CommandLine
 from tests.meshnode.server.gateway.conftest import Served
 from tests.meshnode.server.gateway.test_commands import meshnode as meshnode
@@ -70,9 +70,9 @@ async def test_small_budget_is_not_rounded(meshnode: CommandLine) -> None:
 
 def test_model_group_cannot_be_limited() -> None:
     offers = [Offer("best", 1, chooses=True), Offer("small", 1)]
-    refuse_choice("small", offers)
+    reject_model_group("small", offers)
     with pytest.raises(InvalidInput, match="best is a model group"):
-        refuse_choice("best", offers)
+        reject_model_group("best", offers)
 
 
 async def test_learned_limit_is_marked(meshnode: CommandLine, served: Served) -> None:

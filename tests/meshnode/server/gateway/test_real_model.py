@@ -16,14 +16,14 @@ from huggingface_hub import HfApi
 
 from examples import llama
 from meshnode import Config, Node
-from meshnode.models.gateway_address import Reach
+from meshnode.models.gateway_address import GatewayAddress
 from meshnode.node.blocking_client import BlockingMesh
 from tests.e2e.conftest import ROOT
 from tests.lazy import anthropic, openai
 from tests.waiting import until, wait_until
 
 KEY = "the-servers-own-key"
-ASKED = [{"role": "user", "content": "Write one sentence about the sea."}]
+MESSAGES = [{"role": "user", "content": "Write one sentence about the sea."}]
 SHORT = {"max_tokens": 12, "temperature": 0.0}
 
 
@@ -58,16 +58,16 @@ def mesh(served: dict[str, str]) -> Iterator[BlockingMesh]:
 
 
 @pytest.fixture
-def reach(mesh: BlockingMesh) -> Reach:
-    return Reach.at(mesh._node.ready["http"], mesh._node.model_key or "")
+def reach(mesh: BlockingMesh) -> GatewayAddress:
+    return GatewayAddress.at(mesh._node.ready["http"], mesh._node.model_key or "")
 
 
-def test_openais_client_chats_and_embeds(reach: Reach) -> None:
+def test_openais_client_chats_and_embeds(reach: GatewayAddress) -> None:
     with openai.OpenAI(base_url=reach.base, api_key=reach.key) as client:
-        whole = client.chat.completions.create(model="small", messages=ASKED, **SHORT)
+        whole = client.chat.completions.create(model="small", messages=MESSAGES, **SHORT)
         streamed = [
             chunk.choices[0].delta.content or ""
-            for chunk in client.chat.completions.create(model="small", messages=ASKED, stream=True, **SHORT)
+            for chunk in client.chat.completions.create(model="small", messages=MESSAGES, stream=True, **SHORT)
             if chunk.choices
         ]
         vector = client.embeddings.create(model="small", input="the sea").data[0].embedding
@@ -78,8 +78,8 @@ def test_openais_client_chats_and_embeds(reach: Reach) -> None:
     assert len(vector) == 576
 
 
-def test_openai_responses_api(reach: Reach) -> None:
-    asked = {"model": "small", "input": ASKED[0]["content"], "max_output_tokens": 12, "temperature": 0.0}
+def test_openai_responses_api(reach: GatewayAddress) -> None:
+    asked = {"model": "small", "input": MESSAGES[0]["content"], "max_output_tokens": 12, "temperature": 0.0}
     with openai.OpenAI(base_url=reach.base, api_key=reach.key) as client:
         whole = client.responses.create(**asked)
         events = list(client.responses.create(**asked, stream=True))
@@ -89,18 +89,18 @@ def test_openai_responses_api(reach: Reach) -> None:
     assert events[-1].type in ("response.completed", "response.incomplete")
 
 
-def test_anthropics_client_streams(reach: Reach) -> None:
+def test_anthropics_client_streams(reach: GatewayAddress) -> None:
     with (
         anthropic.Anthropic(base_url=reach.base.removesuffix("/v1"), api_key=reach.key) as client,
-        client.messages.stream(model="small", messages=ASKED, max_tokens=12) as stream,
+        client.messages.stream(model="small", messages=MESSAGES, max_tokens=12) as stream,
     ):
         assert len(list(stream.text_stream)) > 5
 
 
-def test_dspy_calls_by_mesh_name_and_by_gateway_url(mesh: BlockingMesh, reach: Reach) -> None:
+def test_dspy_calls_by_mesh_name_and_by_gateway_url(mesh: BlockingMesh, reach: GatewayAddress) -> None:
     options = {"cache": False, "max_tokens": 12, "temperature": 0.0}
-    by_name = dspy.LM("mesh/small", **options)(ASKED[0]["content"])
-    by_address = dspy.LM("openai/small", api_base=reach.base, api_key=reach.key, **options)(ASKED[0]["content"])
+    by_name = dspy.LM("mesh/small", **options)(MESSAGES[0]["content"])
+    by_address = dspy.LM("openai/small", api_base=reach.base, api_key=reach.key, **options)(MESSAGES[0]["content"])
     assert _begins_as(_text(by_name), _text(by_address))
 
 

@@ -7,20 +7,20 @@ import json
 import struct
 from typing import Any
 
-from tests.meshnode.models.stub import Asked, Write, events, said, streamed, whole
+from tests.meshnode.models.stub import RecordedRequest, Write, completion, events, streamed, whole
 
 WORDS = ("Hel", "lo!")
 TEXT = "".join(WORDS)
 
 
-async def speak(asked: Asked, write: Write) -> None:
+async def vendor_response(asked: RecordedRequest, write: Write) -> None:
     """Respond in the requested API format."""
     form = asked.path.removeprefix("/v1/")
     whole_answer, stream = ANSWERS[form]
     await (stream if asked.json.get("stream") else whole_answer)(asked, write)
 
 
-async def _embed(asked: Asked, write: Write) -> None:
+async def _embed(asked: RecordedRequest, write: Write) -> None:
     texts = asked.json["input"]
     texts = [texts] if isinstance(texts, str) else texts
     vectors: list[Any] = [[float(len(text)), 1.0] for text in texts]
@@ -65,7 +65,7 @@ STREAMED_MESSAGE: list[dict[str, Any]] = [
 ]
 
 ANSWERS: dict[str, tuple[Any, Any]] = {
-    "chat/completions": (said(TEXT), streamed(*WORDS)),
+    "chat/completions": (completion(TEXT), streamed(*WORDS)),
     "embeddings": (_embed, None),
     "responses": (
         whole(200, _RESPONSE),

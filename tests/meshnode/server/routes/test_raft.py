@@ -6,7 +6,7 @@ import pytest
 
 from meshnode.errors import InvalidInput
 from meshnode.mesh import Member, MemberState
-from meshnode.server.routes.raft import Change, one_meant
+from meshnode.server.routes.raft import RaftChangeBody, resolve_target
 
 
 def member(name: str, node_id: str, state: MemberState = "alive") -> Member:
@@ -19,15 +19,15 @@ DECIDING = ("id-a", "id-old", "gone-for-long")
 
 def test_unknown_node_is_rejected() -> None:
     with pytest.raises(InvalidInput, match=r"no node is called 'b2', so nothing was changed; known nodes: a, b, c"):
-        one_meant(Change("remove", "b2"), MEMBERS, DECIDING)
+        resolve_target(RaftChangeBody("remove", "b2"), MEMBERS, DECIDING)
     with pytest.raises(InvalidInput, match="c is neither a voter nor a learner"):
-        one_meant(Change("remove", "c"), MEMBERS, DECIDING)
+        resolve_target(RaftChangeBody("remove", "c"), MEMBERS, DECIDING)
 
 
 def test_duplicate_name_resolves_by_operation() -> None:
-    assert one_meant(Change("remove", "b"), MEMBERS, DECIDING) == "id-old"
-    assert one_meant(Change("add", "b"), MEMBERS, DECIDING) == "id-new"
-    assert one_meant(Change("remove", "gone-for-long"), MEMBERS, DECIDING) == "gone-for-long"
+    assert resolve_target(RaftChangeBody("remove", "b"), MEMBERS, DECIDING) == "id-old"
+    assert resolve_target(RaftChangeBody("add", "b"), MEMBERS, DECIDING) == "id-new"
+    assert resolve_target(RaftChangeBody("remove", "gone-for-long"), MEMBERS, DECIDING) == "gone-for-long"
     twice = [member("a", "id-1"), member("a", "id-2")]
     with pytest.raises(InvalidInput, match="2 nodes are called 'a'; specify one by its id: id-1, id-2"):
-        one_meant(Change("add", "a"), twice, ())
+        resolve_target(RaftChangeBody("add", "a"), twice, ())

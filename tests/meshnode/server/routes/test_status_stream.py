@@ -13,10 +13,10 @@ import pytest
 from consensus.machines.values import MAX_TEXT_LENGTH
 from meshnode.errors import Unreachable
 from meshnode.mesh import Member
-from meshnode.models.limits.spend_records import Spent, Sum
+from meshnode.models.limits.spend_records import SpendTotal, Spent
 from meshnode.server.http_server import HttpServer
 from meshnode.server.status import mesh_status
-from meshnode.server.status.mesh_status import Picture
+from meshnode.server.status.mesh_status import LiveMeshStatus
 from meshnode.server.status.node_status import Look
 from tests.meshnode.server.standin import PATIENCE_S, TOKEN, StandIn, serve
 
@@ -49,10 +49,10 @@ async def test_first_event_has_all_sections(node: StandIn, client: httpx.AsyncCl
 async def test_changes_are_pushed(node: StandIn, client: httpx.AsyncClient) -> None:
     await node.variables.register("retries", int, 3)
     async with client.stream("GET", "/events") as response:
-        told = events(response)
-        await anext(told)
+        received = events(response)
+        await anext(received)
         await node.variables.set("retries", 4)
-        async for sections in told:
+        async for sections in received:
             if "variables" in sections:
                 break
     assert sections["variables"][0]["value"] == 4
@@ -61,7 +61,7 @@ async def test_changes_are_pushed(node: StandIn, client: httpx.AsyncClient) -> N
 
 
 async def test_slow_viewer_gets_only_the_latest_value(node: StandIn) -> None:
-    shown = Picture(node)
+    shown = LiveMeshStatus(node)
     viewer = shown.join()
     viewer.take()
     for value in range(100):
@@ -72,7 +72,7 @@ async def test_slow_viewer_gets_only_the_latest_value(node: StandIn) -> None:
 
 
 async def test_removed_node_is_sent_as_null(node: StandIn) -> None:
-    shown = Picture(node)
+    shown = LiveMeshStatus(node)
     viewer = shown.join()
     shown._put("node:zz", {})
     viewer.take()
@@ -82,7 +82,7 @@ async def test_removed_node_is_sent_as_null(node: StandIn) -> None:
 
 
 async def test_dead_or_unresponsive_node_is_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(mesh_status, "LOOK_EVERY_S", 0.01)
+    monkeypatch.setattr(mesh_status, "POLL_INTERVAL_S", 0.01)
     states: dict[str, Any] = {"dies": "alive", "hangs": "alive"}
     silent: set[str] = set()
 
@@ -97,7 +97,7 @@ async def test_dead_or_unresponsive_node_is_dropped(monkeypatch: pytest.MonkeyPa
 
     node = Three()
     node.mesh.request = request
-    shown = Picture(node)
+    shown = LiveMeshStatus(node)
     viewer = shown.join()
 
     async def until(names: set[str]) -> None:
@@ -119,13 +119,13 @@ async def test_dead_or_unresponsive_node_is_dropped(monkeypatch: pytest.MonkeyPa
 async def test_later_viewers_see_member_history(node: StandIn) -> None:
     states: dict[str, Any] = {"old": "dead", "beta": "alive"}
     node.members = lambda: [Member(name=name, node_id=name, state=is_, address="h:1") for name, is_ in states.items()]
-    shown = Picture(node)
+    shown = LiveMeshStatus(node)
 
     async def moves() -> list[tuple[str, str, str | None, bool]]:
         viewer = shown.join()
-        told = json.loads(viewer.take())["moves"]
+        received = json.loads(viewer.take())["moves"]
         await shown.leave(viewer)
-        return [(one["name"], one["state"], one["before"], one["late"]) for one in told]
+        return [(one["name"], one["state"], one["before"], one["late"]) for one in received]
 
     assert await moves() == [("old", "dead", None, True)]
     viewer = shown.join()
@@ -150,7 +150,7 @@ async def test_nothing_runs_once_the_last_viewer_is_gone(node: StandIn, client: 
 
 
 async def test_large_mesh_is_polled_round_robin(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(mesh_status, "LOOK_EVERY_S", 0.01)
+    monkeypatch.setattr(mesh_status, "POLL_INTERVAL_S", 0.01)
     names = [f"n{number}" for number in range(300)]
     asked: list[str] = []
     everybody = asyncio.Event()
@@ -168,7 +168,7 @@ async def test_large_mesh_is_polled_round_robin(monkeypatch: pytest.MonkeyPatch)
 
     node = Large()
     node.mesh.request = request
-    shown = Picture(node)
+    shown = LiveMeshStatus(node)
     viewer = shown.join()
     async with asyncio.timeout(PATIENCE_S):
         await everybody.wait()
@@ -233,8 +233,11 @@ async def test_spend_can_be_filtered_by_run(node: StandIn, client: httpx.AsyncCl
     async def request(peer: str, message: Any, *, timeout_s: float) -> Any:
         assert isinstance(message, Spent)
         assert (message.by, message.only) == ("run", "mine")
-        return [Sum("mine", 3, 9, 9, 0, unpriced=3), Sum("another", 1)]  # older releases ignore the filter
+        return [
+            SpendTotal("mine", 3, 9, 9, 0, unpriced=3),
+            SpendTotal("another", 1),
+        ]  # older releases ignore the filter
 
     node.mesh.request = request
-    (told,) = (await client.get("/models/spent", params={"by": "run", "only": "mine"})).json()
-    assert (told["run"], told["calls"], told["unpriced_calls"]) == ("mine", 3, 3)
+    (received,) = (await client.get("/models/spent", params={"by": "run", "only": "mine"})).json()
+    assert (received["run"], received["calls"], received["unpriced_calls"]) == ("mine", 3, 3)

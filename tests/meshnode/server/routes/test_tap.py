@@ -11,7 +11,7 @@ from meshnode.cli.tap import readable
 from meshnode.core.tracing import Span
 from meshnode.errors import InvalidInput
 from meshnode.server.routes.tap import TapRoutes
-from meshnode.server.status.peer_handlers import WAITING, matcher, own_spans
+from meshnode.server.status.peer_handlers import MAX_BUFFERED_SPANS, matcher, own_spans
 from meshnode.state import watch
 from tests.meshnode.server.standin import PATIENCE_S, StandIn
 
@@ -42,10 +42,10 @@ async def test_slow_reader_gets_a_dropped_count() -> None:
     await asyncio.sleep(0)
     span = node.spans.begin("x")
     assert span is not None
-    for _ in range(WAITING + 5):
-        node.spans.keep(span, 0.0, "")
+    for _ in range(MAX_BUFFERED_SPANS + 5):
+        node.spans.record(span, 0.0, "")
     batch = await first
-    assert (len(batch.spans), batch.dropped) == (WAITING, 5)
+    assert (len(batch.spans), batch.dropped) == (MAX_BUFFERED_SPANS, 5)
     await stream.aclose()
     assert node.spans._listeners == []
 

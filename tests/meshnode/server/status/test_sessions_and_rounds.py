@@ -7,18 +7,18 @@ from typing import Any
 from consensus.machines.rounds import Settle
 from consensus.machines.sessions import Start
 from meshnode.optimisation.demos import RoundProgress
-from meshnode.server.status.sessions_and_rounds import MAX_ROUNDS, Rounds, describe_sessions
-from tests.consensus.machines.test_rounds import NAMES, OPEN, Held, certificate, submit
+from meshnode.server.status.sessions_and_rounds import MAX_ROUNDS, RoundReports, describe_sessions
+from tests.consensus.machines.test_rounds import NAMES, OPEN, RoundHarness, certificate, submit
 from tests.meshnode.instant_state import InstantState
 
 
-def with_rounds(held: Held) -> Any:
+def with_rounds(held: RoundHarness) -> Any:
     state = InstantState()
     state.machine.rounds = held.rounds
     return state.machine
 
 
-def told(phase: Any, **more: Any) -> RoundProgress:
+def progress(phase: Any, **more: Any) -> RoundProgress:
     return RoundProgress(round_id="round", program="qa", phase=phase, quorum=3, **more)
 
 
@@ -31,17 +31,17 @@ async def test_a_session_is_shown_without_its_id() -> None:
 
 
 def test_round_shows_participants_votes_and_certificate() -> None:
-    first, rounds = Held(), Rounds()
+    first, rounds = RoundHarness(), RoundReports()
     first.do(OPEN)
     first.do(submit(NAMES[0], "one"))
     (shown,) = rounds.describe(with_rounds(first))
     assert (shown["phase"], shown["program"], shown["quorum"], shown["candidates"]) == ("candidates", "qa", 3, 1)
     assert [one["id"] for one in shown["validators"] if one["said"] == ["candidates"]] == [NAMES[0]]
 
-    held = Held()
+    held = RoundHarness()
     value, machine = held.to_value(), with_rounds(held)
-    rounds.hear(NAMES[0], told("vote", spoken=2, iteration=1, best=0.5))
-    rounds.hear(NAMES[1], told("reveals"))
+    rounds.record(NAMES[0], progress("vote", spoken=2, iteration=1, best=0.5))
+    rounds.record(NAMES[1], progress("reveals"))
     (shown,) = rounds.describe(machine)
     assert (shown["phase"], shown["votes"], shown["iteration"], shown["best"]) == ("vote", 2, 1, 0.5)
     assert [one["votes"] for one in shown["validators"]] == [2, None, None, None]
@@ -54,17 +54,17 @@ def test_round_shows_participants_votes_and_certificate() -> None:
 
 
 def test_uncommitted_round_shows_its_reason() -> None:
-    rounds = Rounds()
-    rounds.hear("aa", told("invited", spoken=2, validators=2))
-    rounds.hear("aa", told("local", reason="2 validators answered, 4 are needed to outvote a liar"))
+    rounds = RoundReports()
+    rounds.record("aa", progress("invited", spoken=2, validators=2))
+    rounds.record("aa", progress("local", reason="2 validators answered, 4 are needed to outvote a liar"))
     (shown,) = rounds.describe(InstantState().machine)
     assert (shown["phase"], shown["certificate"]) == ("local", None)
     assert "4 are needed" in shown["reason"]
 
 
 def test_only_the_last_rounds_are_kept() -> None:
-    rounds = Rounds()
+    rounds = RoundReports()
     for number in range(MAX_ROUNDS + 3):
-        rounds.hear("aa", RoundProgress(round_id=f"round{number}", program="qa", phase="invited"))
+        rounds.record("aa", RoundProgress(round_id=f"round{number}", program="qa", phase="invited"))
     shown = rounds.describe(InstantState().machine)
     assert [one["id"] for one in shown] == [f"round{number}" for number in range(MAX_ROUNDS + 2, 2, -1)]

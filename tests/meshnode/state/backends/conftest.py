@@ -10,7 +10,7 @@ import pytest
 import pytest_asyncio
 
 from meshnode.mesh import State
-from meshnode.node.standalone_variables import open_home
+from meshnode.node.standalone_variables import open_backend
 from meshnode.state.backends.log_backed_state import LogState
 from meshnode.state.sessions import Session, Sessions
 from meshnode.state.variables import Variables
@@ -49,7 +49,7 @@ async def users(request: pytest.FixtureRequest) -> AsyncIterator[tuple[User, Use
     url = f"memory:{name}"
     if request.param == "redis":
         url = f"{request.getfixturevalue('redis_server').url}?prefix={name}"
-    states = open_home(url), open_home(url)
+    states = open_backend(url), open_backend(url)
     try:
         for state in states:
             await state.synced()

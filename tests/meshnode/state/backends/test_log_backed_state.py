@@ -64,8 +64,8 @@ class Lab:
 
 @pytest.fixture
 async def lab(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Lab]:
-    monkeypatch.setattr(states, "PAUSE_S", 0.001)
-    monkeypatch.setattr(states, "PAUSE_MAX_S", 0.005)
+    monkeypatch.setattr(states, "BACKOFF_S", 0.001)
+    monkeypatch.setattr(states, "BACKOFF_MAX_S", 0.005)
     lab = Lab()
     yield lab
     for state in lab.opened:
@@ -94,7 +94,7 @@ async def test_a_write_whose_answer_was_lost_applies_once(lab: Lab) -> None:
 
 
 async def test_lagging_copy_restores_a_snapshot_and_reports_the_gap(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(states, "KEEP_EVERY", 20)
+    monkeypatch.setattr(states, "SNAPSHOT_EVERY", 20)
     link = Link(lab.log, random.Random(0))
     sleeper, others = await lab.open("sleeper", link), await lab.open("others")
     await others.register("n", int, 0)
@@ -113,7 +113,7 @@ async def test_lagging_copy_restores_a_snapshot_and_reports_the_gap(lab: Lab, mo
 
 
 async def test_late_joiner_loads_the_snapshot(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(states, "KEEP_EVERY", 10)
+    monkeypatch.setattr(states, "SNAPSHOT_EVERY", 10)
     first = await lab.open("first")
     await first.register("n", int, 0)
     for value in range(40):

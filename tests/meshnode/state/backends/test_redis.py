@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 import meshnode
-from meshnode.node.standalone_variables import open_home
+from meshnode.node.standalone_variables import open_backend
 from meshnode.state.backends import log_backed_state as states
 from meshnode.state.backends.log_backed_state import LogState
 from meshnode.state.variables import Variables
@@ -29,11 +29,11 @@ Open = Callable[..., Awaitable[Variables]]
 
 @pytest.fixture
 async def connect(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Open]:
-    monkeypatch.setattr(states, "PAUSE_MAX_S", 0.1)
+    monkeypatch.setattr(states, "BACKOFF_MAX_S", 0.1)
     opened: list[LogState] = []
 
     async def open_one(url: str, name: str = "anna") -> Variables:
-        state = open_home(url)
+        state = open_backend(url)
         opened.append(state)
         await state.synced()
         return Variables(state, {}, name)
@@ -259,7 +259,7 @@ async def test_partly_evicted_log_is_not_treated_as_empty(
         with pytest.raises(meshnode.ConfigError, match="is missing part of the variables' log; disable eviction"):
             await connect(url, "late")
         assert await variables.set("n", value) > 0
-    monkeypatch.setattr(states, "KEEP_EVERY", 1)
+    monkeypatch.setattr(states, "SNAPSHOT_EVERY", 1)
     await variables.set("n", 3)
     async with asyncio.timeout(60):  # the next snapshot repairs it
         while True:

@@ -13,7 +13,7 @@ from tests.meshnode.nodes import PATIENCE_S
 @pytest.fixture(autouse=True)
 def looked_at_often(monkeypatch: pytest.MonkeyPatch) -> None:
     """Reconcile often, since promoting a joiner takes several rounds."""
-    monkeypatch.setattr(voter_manager, "PLACE_EVERY_S", 0.05)
+    monkeypatch.setattr(voter_manager, "RECONCILE_INTERVAL_S", 0.05)
 
 
 @pytest.fixture(autouse=True)

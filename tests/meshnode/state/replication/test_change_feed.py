@@ -10,16 +10,16 @@ import pytest
 
 from consensus.machines.composite import Machine
 from meshnode.state.replication import change_feed as module
-from meshnode.state.replication.change_feed import Feed
-from meshnode.state.replication.messages import Part, Reached
+from meshnode.state.replication.change_feed import ChangeFeed
+from meshnode.state.replication.messages import FeedPart, Reached
 
 
-def indexes(parts: list[Part]) -> list[int]:
+def indexes(parts: list[FeedPart]) -> list[int]:
     return [first + at for part in parts for first, commands in part.stretches for at in range(len(commands))]
 
 
 async def test_everything_comes_once_in_order_and_no_part_is_too_large() -> None:
-    feed = Feed(Machine(), lambda: "leader")
+    feed = ChangeFeed(Machine(), lambda: "leader")
     # Non-command entries, such as a new leader's no-op at 1501, leave a gap.
     feed.add(1500, [(1, [b"x"] * 1500)])
     feed.add(4000, [(1502, [b"y"] * 2499)])
@@ -30,11 +30,11 @@ async def test_everything_comes_once_in_order_and_no_part_is_too_large() -> None
             break
     await stream.aclose()  # type: ignore[attr-defined]  # a generator
     assert indexes(parts) == [*range(8, 1501), *range(1502, 4001)]
-    assert max(sum(len(commands) for _, commands in part.stretches) for part in parts) <= module.COMMANDS_A_PART
+    assert max(sum(len(commands) for _, commands in part.stretches) for part in parts) <= module.COMMANDS_PER_PART
 
 
 async def test_feed_without_followers_buffers_nothing() -> None:
-    feed = Feed(Machine(), lambda: "leader")
+    feed = ChangeFeed(Machine(), lambda: "leader")
     feed.is_followed = False
     feed.add(1500, [(1, [b"x"] * 1500)])
     assert not feed._recent
@@ -44,7 +44,7 @@ async def test_feed_without_followers_buffers_nothing() -> None:
 
 
 async def test_single_commands_are_grouped_to_save_memory() -> None:
-    feed = Feed(Machine(), lambda: "leader")
+    feed = ChangeFeed(Machine(), lambda: "leader")
     given = [(index, [b"x"]) for index in range(1, 1001)]
     for index, commands in given:
         feed.add(index, [(index, commands)])
@@ -56,7 +56,7 @@ async def test_single_commands_are_grouped_to_save_memory() -> None:
 
 
 async def test_groups_respect_the_byte_limit() -> None:
-    feed = Feed(Machine(), lambda: "leader")
+    feed = ChangeFeed(Machine(), lambda: "leader")
     for index in range(1, 11):
         feed.add(index, [(index, [bytes(module.GROUPED_BYTES // 2)])])
     feed.add(12, [(12, [b"after a gap"])])
@@ -71,7 +71,7 @@ async def test_groups_respect_the_byte_limit() -> None:
 
 
 async def test_large_commands_are_split_across_parts() -> None:
-    feed = Feed(Machine(), lambda: "leader")
+    feed = ChangeFeed(Machine(), lambda: "leader")
     feed.add(5, [(1, [bytes(module.PART_BYTES // 2 + 1)] * 5)])
     parts, stream = [], feed.stream(0)
     async for part in stream:
@@ -84,14 +84,14 @@ async def test_large_commands_are_split_across_parts() -> None:
 
 async def test_waiting_reader_ends_the_batching_delay(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "PAUSE_S", 3600.0)
-    feed = Feed(Machine(), lambda: "leader")
+    feed = ChangeFeed(Machine(), lambda: "leader")
     feed.add(1, [(1, [b"x"])])
     stream = feed.stream(0)
     assert indexes([await anext(stream)]) == [1]
     feed.add(2, [(2, [b"y"])])
     coming = asyncio.ensure_future(anext(stream))
     while not coming.done():
-        feed.hurry()
+        feed.flush()
         await asyncio.sleep(0)
     assert indexes([coming.result()]) == [2]
     await stream.aclose()  # type: ignore[attr-defined]  # a generator
@@ -101,7 +101,7 @@ async def test_commands_evicted_during_a_delay_arrive_by_snapshot(monkeypatch: p
     monkeypatch.setattr(module, "PAUSE_S", 3600.0)
     monkeypatch.setattr(module, "KEPT", 4)
     monkeypatch.setattr(module, "GROUPED", 1)
-    feed = Feed(Machine(), lambda: "leader")
+    feed = ChangeFeed(Machine(), lambda: "leader")
     feed.add(1, [(1, [b"x"])])
     stream = feed.stream(0)
     assert indexes([await anext(stream)]) == [1]
@@ -111,17 +111,17 @@ async def test_commands_evicted_during_a_delay_arrive_by_snapshot(monkeypatch: p
         await asyncio.sleep(0)
     for index in range(3, 9):
         feed.add(index, [(index, [b"z"])])
-    feed.hurry()
+    feed.flush()
     assert (await coming).done
     await stream.aclose()  # type: ignore[attr-defined]  # a generator
 
 
-def reached(feed: Feed, index: int, number: int = 3) -> None:
+def reached(feed: ChangeFeed, index: int, number: int = 3) -> None:
     feed.reached("me", msgspec.msgpack.encode(Reached(number, index)))
 
 
 async def test_entries_the_follower_has_are_skipped() -> None:
-    feed = Feed(Machine(), lambda: "leader")
+    feed = ChangeFeed(Machine(), lambda: "leader")
     stream = feed.stream(0, ("me", 3))
     feed.add(2, [(1, [b"x", b"y"])])
     assert indexes([await anext(stream)]) == [1, 2]
@@ -132,7 +132,7 @@ async def test_entries_the_follower_has_are_skipped() -> None:
 
 
 async def test_foreign_and_malformed_progress_reports_are_ignored() -> None:
-    feed = Feed(Machine(), lambda: "leader")
+    feed = ChangeFeed(Machine(), lambda: "leader")
     stream = feed.stream(0, ("me", 3))
     feed.add(1, [(1, [b"x"])])
     assert indexes([await anext(stream)]) == [1]
@@ -144,7 +144,7 @@ async def test_foreign_and_malformed_progress_reports_are_ignored() -> None:
 
 
 async def test_follower_ahead_of_its_source_resumes_later() -> None:
-    feed = Feed(Machine(), lambda: "leader")
+    feed = ChangeFeed(Machine(), lambda: "leader")
     stream = feed.stream(0, ("me", 3))
     feed.add(1, [(1, [b"x"])])
     assert indexes([await anext(stream)]) == [1]

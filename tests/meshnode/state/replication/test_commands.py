@@ -10,7 +10,7 @@ import pytest
 from consensus.machines.values import refuse
 from consensus.machines.variables import Set, Written, WrittenAll
 from meshnode.errors import InvalidInput, OutcomeUnknown
-from meshnode.state.replication.commands import OwnCommands
+from meshnode.state.replication.commands import MachineCommandCodec
 
 encode = msgspec.msgpack.encode
 
@@ -18,7 +18,7 @@ encode = msgspec.msgpack.encode
 def settled(answer: bytes) -> tuple[asyncio.Future[object], list[tuple[int, int]]]:
     wrote: list[tuple[int, int]] = []
     future: asyncio.Future[object] = asyncio.get_running_loop().create_future()
-    commands = OwnCommands(lambda index, version: wrote.append((index, version)))
+    commands = MachineCommandCodec(lambda index, version: wrote.append((index, version)))
     commands.settle(future, 9, answer)  # type: ignore[arg-type]  # of results
     return future, wrote
 
@@ -42,7 +42,7 @@ async def test_malformed_response_fails_the_write(answer: bytes) -> None:
 
 
 def test_only_plain_sets_are_packed() -> None:
-    commands = OwnCommands(lambda *_: None)
+    commands = MachineCommandCodec(lambda *_: None)
     for value in (1, 0.5, True, "text", 1 - (1 << 63)):
         assert commands.size(Set("n", value, {}, "me", 1)) is not None
     odd = [Set("n", 1 << 63), Set("n", "ü"), Set("n", 1, {"a": "b"}), Set("n", 1, version=3), Set("n", 1, writer="ü")]

@@ -10,15 +10,15 @@ import pytest
 from consensus.machines.composite import Machine
 from consensus.raft import client_sessions as clients
 from meshnode.state.replication import feed_follower as module
-from meshnode.state.replication.feed_follower import Following
-from meshnode.state.replication.messages import Part, Reached
+from meshnode.state.replication.feed_follower import FeedFollower
+from meshnode.state.replication.messages import FeedPart, Reached
 
 OPEN = clients.encode(clients.Open())
 
 
-def following(told: list[Reached], applied: list[int]) -> Following:
+def following(told: list[Reached], applied: list[int]) -> FeedFollower:
     mesh: Any = None
-    return Following(
+    return FeedFollower(
         mesh,
         Machine(),
         sources=mesh,
@@ -32,29 +32,29 @@ def following(told: list[Reached], applied: list[int]) -> Following:
 
 
 async def test_local_writes_apply_after_their_predecessors() -> None:
-    told: list[Reached] = []
+    reports: list[Reached] = []
     applied: list[int] = []
-    follower = following(told, applied)
+    follower = following(reports, applied)
     follower.wrote(3, [OPEN] * 2)
     follower.wrote(5, [OPEN])
     assert applied == []
-    follower._apply(Part(2, "leader", stretches=[(1, [OPEN] * 2)]))
+    follower._apply(FeedPart(2, "leader", stretches=[(1, [OPEN] * 2)]))
     assert applied == [2, 4, 5]
     follower.wrote(5, [OPEN])
-    follower._apply(Part(5, "leader", stretches=[(3, [OPEN] * 3)]))
+    follower._apply(FeedPart(5, "leader", stretches=[(3, [OPEN] * 3)]))
     assert applied == [2, 4, 5, 5]
-    assert told == []  # no source yet
+    assert reports == []  # no source yet
 
 
 async def test_progress_reports_are_rate_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "OWN_PAUSE_S", 3600.0)
-    told: list[Reached] = []
-    follower = following(told, [])
+    reports: list[Reached] = []
+    follower = following(reports, [])
     follower._source, follower._number = "source", 9
     assert follower.source is None
     for index in range(1, 6):
         follower.wrote(index, [OPEN])
-    assert told == [Reached(9, 1)]
+    assert reports == [Reached(9, 1)]
     assert follower.source == "source"
 
 
@@ -65,9 +65,9 @@ async def test_local_write_buffer_is_bounded(monkeypatch: pytest.MonkeyPatch, li
     follower = following([], applied)
     for index in (2, 2, 3, 4, 5):
         follower.wrote(index, [OPEN])
-    follower._apply(Part(1, "leader", stretches=[(1, [OPEN])]))
+    follower._apply(FeedPart(1, "leader", stretches=[(1, [OPEN])]))
     assert applied == [1, 2, 3]
     for index in (5, 6, 7):  # there is room again
         follower.wrote(index, [OPEN])
-    follower._apply(Part(4, "leader", stretches=[(4, [OPEN])]))
+    follower._apply(FeedPart(4, "leader", stretches=[(4, [OPEN])]))
     assert applied == [1, 2, 3, 4, 5, 6]

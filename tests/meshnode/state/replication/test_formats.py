@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from consensus.machines import formats
-from meshnode.cluster.membership.release_info import About
+from meshnode.cluster.membership.release_info import ReleaseInfo
 from meshnode.node import listeners
 from tests.meshnode.nodes import Nodes, sees_voters
 from tests.waiting import until
@@ -20,7 +20,7 @@ async def test_format_upgrades_with_the_last_voter_and_excludes_older_nodes(
 
     async def start_old(name: str) -> None:
         with monkeypatch.context() as patch:
-            patch.setattr(listeners, "About", lambda **_: About(format=OLD))
+            patch.setattr(listeners, "ReleaseInfo", lambda **_: ReleaseInfo(format=OLD))
             await nodes.start(name)
 
     await start_old("old")

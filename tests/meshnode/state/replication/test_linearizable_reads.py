@@ -9,17 +9,17 @@ import msgspec
 import pytest
 
 from meshnode.errors import Closed, NoLeader
-from meshnode.state.replication.linearizable_reads import FEW, Barriers, Questions
+from meshnode.state.replication.linearizable_reads import FEW, ReadBarriers, ReadIndexRequests
 from meshnode.state.replication.messages import SUBMIT, Submit, Submitted
 
 
-class Asking:
+class ReadHarness:
     """Read barriers whose index requests the test answers."""
 
     def __init__(self) -> None:
         self.questions: list[asyncio.Future[int | None]] = []
         self.applied = 0
-        self.barriers = Barriers(ask=self.ask, applied=lambda: self.applied)
+        self.barriers = ReadBarriers(ask=self.ask, applied=lambda: self.applied)
 
     def ask(self) -> asyncio.Future[int | None]:
         self.questions.append(asyncio.get_running_loop().create_future())
@@ -31,13 +31,13 @@ class Asking:
 
 
 @pytest.fixture
-async def asking() -> AsyncIterator[Asking]:
-    asking = Asking()
-    yield asking
-    await asking.barriers.close()
+async def asking() -> AsyncIterator[ReadHarness]:
+    harness = ReadHarness()
+    yield harness
+    await harness.barriers.close()
 
 
-async def test_reads_that_come_during_a_round_wait_for_the_next(asking: Asking) -> None:
+async def test_reads_that_come_during_a_round_wait_for_the_next(asking: ReadHarness) -> None:
     early = [asking.barriers.wait(60), asking.barriers.wait(60)]
     await asking.asked(1)
     late = asking.barriers.wait(60)
@@ -49,7 +49,7 @@ async def test_reads_that_come_during_a_round_wait_for_the_next(asking: Asking) 
     await late
 
 
-async def test_rounds_are_pipelined_under_load(asking: Asking) -> None:
+async def test_rounds_are_pipelined_under_load(asking: ReadHarness) -> None:
     first = [asking.barriers.wait(60) for _ in range(FEW)]
     assert len(asking.questions) == 1, "it leaves at once"
     second = [asking.barriers.wait(60) for _ in range(FEW)]
@@ -67,18 +67,18 @@ async def test_rounds_are_pipelined_under_load(asking: Asking) -> None:
     await asyncio.gather(*first)
 
 
-async def test_a_read_waits_until_its_index_is_applied(asking: Asking) -> None:
+async def test_a_read_waits_until_its_index_is_applied(asking: ReadHarness) -> None:
     read = asking.barriers.wait(60)
     await asking.asked(1)
     asking.questions[0].set_result(5)
     for asking.applied in (4, 5):
         await asyncio.sleep(0)
         assert not read.done()
-        asking.barriers.moved()
+        asking.barriers.on_applied()
     await read
 
 
-async def test_each_read_fails_when_its_own_time_is_up(asking: Asking) -> None:
+async def test_each_read_fails_when_its_own_time_is_up(asking: ReadHarness) -> None:
     patient, hasty = asking.barriers.wait(60), asking.barriers.wait(0.01)
     await asking.asked(1)
     behind = asking.barriers.wait(0.01)  # still queued
@@ -93,7 +93,7 @@ async def test_each_read_fails_when_its_own_time_is_up(asking: Asking) -> None:
     await patient
 
 
-async def test_close_fails_pending_and_later_reads(asking: Asking) -> None:
+async def test_close_fails_pending_and_later_reads(asking: ReadHarness) -> None:
     waiting = [asking.barriers.wait(60), asking.barriers.reach(9, 60)]
     await asking.asked(1)
     waiting.append(asking.barriers.wait(60))
@@ -108,7 +108,7 @@ class Peer:
 
     def __init__(self) -> None:
         self.asked: list[int] = []
-        self.questions = Questions(self._tell)
+        self.questions = ReadIndexRequests(self._tell)
 
     def _tell(self, peer: str, command: str, raw: bytes) -> bool:
         question = msgspec.msgpack.decode(raw, type=Submit)
@@ -117,12 +117,12 @@ class Peer:
         return True
 
     def answer(self, number: int, index: int, source: str = "leader") -> None:
-        self.questions.answered(source, Submitted(number, [], "leader", index))
+        self.questions.on_response(source, Submitted(number, [], "leader", index))
 
 
 async def test_response_must_match_the_request_and_peer() -> None:
     peer = Peer()
-    first, second = peer.questions.ask("leader"), peer.questions.ask("leader")
+    first, second = peer.questions.request("leader"), peer.questions.request("leader")
     assert first is not None
     assert second is not None
     assert len(set(peer.asked)) == 2
@@ -138,7 +138,7 @@ async def test_response_must_match_the_request_and_peer() -> None:
 @pytest.mark.parametrize("how", ["an earlier release", "lost", "silent"])
 async def test_peer_without_an_index_gets_a_cooldown(how: str) -> None:
     peer = Peer()
-    asked = peer.questions.ask("leader")
+    asked = peer.questions.request("leader")
     assert asked is not None
     if how == "lost":
         peer.questions.lost("another")
@@ -150,11 +150,11 @@ async def test_peer_without_an_index_gets_a_cooldown(how: str) -> None:
         peer.answer(peer.asked[0], 0)
     await asyncio.wait([asked])
     assert asked.cancelled() or asked.result() == 0
-    assert peer.questions.ask("leader") is None
+    assert peer.questions.request("leader") is None
     assert len(peer.asked) == 1
 
 
-async def test_reads_of_a_failed_round_are_retried(asking: Asking) -> None:
+async def test_reads_of_a_failed_round_are_retried(asking: ReadHarness) -> None:
     read = asking.barriers.wait(60)
     await asking.asked(1)
     asking.questions[0].cancel()

@@ -7,23 +7,23 @@ import asyncio
 from consensus.raft.effects import Accepted, Apply
 from consensus.raft.messages import Entry, Snapshot
 from meshnode.state.replication.messages import LOST, UNKNOWN, Outcome
-from meshnode.state.replication.proposal_batches import Batch, Batches
+from meshnode.state.replication.proposal_batches import PendingProposals, ProposalBatch
 
 
-def accepted(batches: Batches, first: int, count: int, term: int) -> asyncio.Future[list[Outcome]]:
+def accepted(batches: PendingProposals, first: int, count: int, term: int) -> asyncio.Future[list[Outcome]]:
     future: asyncio.Future[list[Outcome]] = asyncio.get_running_loop().create_future()
-    batches.accepted(Accepted(first, first + count - 1, term), [Batch([b"x"] * count, future)])
+    batches.accepted(Accepted(first, first + count - 1, term), [ProposalBatch([b"x"] * count, future)])
     return future
 
 
-def apply(batches: Batches, first: int, *terms: int) -> None:
+def apply(batches: PendingProposals, first: int, *terms: int) -> None:
     batches.applied(
         Apply(first, [Entry(term, b"x") for term in terms]), [b"%d" % (first + at) for at in range(len(terms))]
     )
 
 
 async def test_a_batch_is_answered_once_all_of_it_is_applied() -> None:
-    batches = Batches()
+    batches = PendingProposals()
     future = accepted(batches, 5, 3, 2)
     apply(batches, 4, 2, 2, 2)
     assert not future.done()
@@ -34,21 +34,21 @@ async def test_a_batch_is_answered_once_all_of_it_is_applied() -> None:
 
 
 async def test_entries_overwritten_by_a_later_term_are_lost() -> None:
-    batches = Batches()
+    batches = PendingProposals()
     future = accepted(batches, 5, 3, 2)
     apply(batches, 5, 2, 3, 3)
     assert future.result() == [b"5", LOST, LOST]
 
 
 async def test_entries_not_reached_are_lost_once_a_later_term_is_applied_before_them() -> None:
-    batches = Batches()
+    batches = PendingProposals()
     future = accepted(batches, 9, 1, 2)
     apply(batches, 5, 2, 3)
     assert future.result() == [LOST]
 
 
 async def test_entries_skipped_by_a_snapshot_are_unknown() -> None:
-    batches = Batches()
+    batches = PendingProposals()
     future = accepted(batches, 5, 3, 2)
     batches.restored(Snapshot(6, 2))
     assert not future.done()
@@ -57,7 +57,7 @@ async def test_entries_skipped_by_a_snapshot_are_unknown() -> None:
 
 
 async def test_closing_answers_all_as_unknown() -> None:
-    batches = Batches()
+    batches = PendingProposals()
     first, second = accepted(batches, 1, 1, 1), accepted(batches, 2, 2, 1)
     apply(batches, 1, 1, 1)
     batches.close()
@@ -66,7 +66,7 @@ async def test_closing_answers_all_as_unknown() -> None:
 
 
 async def test_later_term_loses_only_batches_of_earlier_terms() -> None:
-    batches = Batches()
+    batches = PendingProposals()
     first, second, third = accepted(batches, 3, 3, 2), accepted(batches, 6, 1, 2), accepted(batches, 5, 1, 4)
     apply(batches, 3, 2, 3)
     assert (first.result(), second.result()) == ([b"3", LOST, LOST], [LOST])
@@ -76,7 +76,7 @@ async def test_later_term_loses_only_batches_of_earlier_terms() -> None:
 
 
 async def test_beyond_a_snapshot_an_older_term_is_lost() -> None:
-    batches = Batches()
+    batches = PendingProposals()
     future = accepted(batches, 3, 3, 2)
     batches.restored(Snapshot(4, 3))
     assert future.result() == [UNKNOWN, UNKNOWN, LOST]

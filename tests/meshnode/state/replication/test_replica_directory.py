@@ -7,8 +7,8 @@ from types import SimpleNamespace
 from typing import Any
 
 from meshnode.errors import Unreachable
-from meshnode.state.replication.messages import Locate, Located
-from meshnode.state.replication.replica_directory import ASKED, Keepers
+from meshnode.state.replication.messages import Locate, RaftView
+from meshnode.state.replication.replica_directory import MAX_LOOKUPS, ReplicaDirectory
 
 NODES = [f"n{number}" for number in range(300)]
 VOTERS = ("n1", "n2", "n3")
@@ -17,21 +17,21 @@ VOTERS = ("n1", "n2", "n3")
 class Others:
     """A mesh of 300 nodes that all know its three replicas."""
 
-    def __init__(self, *, told: Located | None = None, silent: tuple[str, ...] = ()) -> None:
+    def __init__(self, *, told: RaftView | None = None, silent: tuple[str, ...] = ()) -> None:
         self.me = SimpleNamespace(node_id="me")
-        self.told = told or Located("n1", 1, 5, 5, VOTERS)
+        self.told = told or RaftView("n1", 1, 5, 5, VOTERS)
         self.silent = silent
         self.doubted: tuple[str, ...] = ()
         self.asked: list[str] = []
         self.leaders: list[str | None] = []
         mesh: Any = self
-        self.keepers = Keepers(mesh, heard=self.leaders.append, is_linked=lambda node: node == "n7")
+        self.keepers = ReplicaDirectory(mesh, heard=self.leaders.append, is_linked=lambda node: node == "n7")
 
     def members(self) -> list[Any]:
         doubted = dict.fromkeys(self.doubted, "suspect")
         return [SimpleNamespace(node_id=node, state=doubted.get(node, "alive"), role="node") for node in (*NODES, "me")]
 
-    async def request(self, node: str, _message: Locate, *, timeout_s: float) -> Located:
+    async def request(self, node: str, _message: Locate, *, timeout_s: float) -> RaftView:
         self.asked.append(node)
         if node in self.silent:
             raise Unreachable("it is silent")
@@ -55,7 +55,7 @@ async def test_lookup_repeats_only_after_all_replicas_fail() -> None:
     assert (await mesh.keepers.find())[0] == "n3"
     assert len(mesh.asked) == 1
     mesh.keepers.avoid("n3")
-    mesh.told = Located("n9", 2, 5, 5, ("n8", "n9"), ("n5",))
+    mesh.told = RaftView("n9", 2, 5, 5, ("n8", "n9"), ("n5",))
     assert set((await mesh.keepers.find())[:3]) == {"n5", "n8", "n9"}
 
 
@@ -77,4 +77,4 @@ async def test_lookup_attempts_are_bounded() -> None:
     mesh = Others(silent=tuple(NODES))
     async with asyncio.timeout(5):
         assert len(await mesh.keepers.find()) == 300
-    assert len(mesh.asked) == ASKED
+    assert len(mesh.asked) == MAX_LOOKUPS

@@ -16,7 +16,7 @@ from meshnode.core import state_freshness
 from meshnode.core.serialization import pack
 from meshnode.evaluation.scheduler.messages import RunTask
 from meshnode.state.replication.commit_hint import CommitHintFile
-from tests.meshnode.models.stub import Stub, said
+from tests.meshnode.models.stub import Stub, completion
 from tests.meshnode.nodes import PATIENCE_S, Nodes
 from tests.redis_server import RedisServer
 from tests.waiting import until
@@ -64,7 +64,7 @@ async def restart(nodes: Nodes, folder: Path, stub: Stub) -> meshnode.Node:
 async def test_recovered_state_is_used_and_reported_stale(
     nodes: Nodes, folder: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    async with Stub(said("hello")) as stub:
+    async with Stub(completion("hello")) as stub:
         node = await restart(nodes, folder, stub)
         assert (await node.variables.get("n"), node.variables.freshness) == (7, "stale")
         assert (await evaluate(node)).score == 100
@@ -87,7 +87,7 @@ async def test_recovered_state_is_used_and_reported_stale(
 
 async def test_unknown_state_fails_closed_until_a_leader_is_back(nodes: Nodes, folder: Path) -> None:
     (folder / "n1" / "raft" / "commit-hint").unlink()  # as in a directory of an earlier release
-    async with Stub(said("hello")) as stub:
+    async with Stub(completion("hello")) as stub:
         node = await restart(nodes, folder, stub)
         guest = await nodes.start("guest", role="client")
         for read in (
@@ -116,7 +116,7 @@ async def test_unknown_state_fails_closed_until_a_leader_is_back(nodes: Nodes, f
 async def test_while_redis_is_down_only_programs_that_read_no_variable_succeed(
     own_redis: RedisServer, nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshnode.node.state_backend.REACH_S", 0.1)
+    monkeypatch.setattr("meshnode.node.state_backend.CONNECT_TIMEOUT_S", 0.1)
     monkeypatch.setattr(state_freshness, "GRACE_S", 0.0)
     await asyncio.to_thread(own_redis.kill)
     node = await nodes.start("one", app=reading_app(declares=False), variables_url=own_redis.url, http=True)

@@ -10,8 +10,15 @@ import pytest
 
 from consensus.machines.composite import Machine
 from meshnode.errors import Unreachable
-from meshnode.state.replication.feed_follower import AGAIN_MAX_S, ASKED, HURRY_S, LEADERLESS_S, SILENCE_S, Following
-from meshnode.state.replication.messages import Part
+from meshnode.state.replication.feed_follower import (
+    AGAIN_MAX_S,
+    HURRY_S,
+    LEADERLESS_S,
+    MAX_STREAMS,
+    SILENCE_S,
+    FeedFollower,
+)
+from meshnode.state.replication.messages import FeedPart
 from tests.simulation.replication.loop import VirtualLoop, run
 
 #: A source's messages as (delay in seconds, leader). A final None disconnects; otherwise it goes silent.
@@ -27,7 +34,7 @@ class Sources:
         self.left: list[tuple[str, float]] = []
         self.lost: list[str] = []
         self.looked = 0
-        self.following = Following(
+        self.following = FeedFollower(
             self,  # type: ignore[arg-type]  # as much of a mesh as it takes
             Machine(),
             sources=self.sources,
@@ -43,7 +50,7 @@ class Sources:
         self.looked += 1
         return sorted(self.words, key=self.lost.count)
 
-    async def stream(self, source: str, _follow: Any, *, timeout_s: float) -> AsyncIterator[Part]:
+    async def stream(self, source: str, _follow: Any, *, timeout_s: float) -> AsyncIterator[FeedPart]:
         now = asyncio.get_running_loop().time
         self.asked.append((source, round(now() - 1000)))
         try:
@@ -51,7 +58,7 @@ class Sources:
                 if word is None:
                     raise Unreachable(f"{source} is gone")
                 await asyncio.sleep(word[0])
-                yield Part(0, word[1])
+                yield FeedPart(0, word[1])
             await asyncio.Event().wait()
         finally:
             self.left.append((source, round(now() - 1000)))
@@ -114,7 +121,7 @@ def test_silent_streams_are_limited() -> None:
     mesh = Sources({name: [] for name in "abcdefgh"})
     running: list[int] = []
     mesh.follow(100, lambda: running.append(len(mesh.asked) - len(mesh.left)))
-    assert running == [ASKED]
+    assert running == [MAX_STREAMS]
     assert [name for name, _ in mesh.asked[:8]] == list("abcdefgh")
     assert mesh.asked[7][1] == 7 * SILENCE_S
 

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from consensus.raft.configuration import Configuration
-from meshnode.state.replication.voter_policy import place
+from meshnode.state.replication.voter_policy import next_configuration
 
 NODES = [f"n{number}" for number in range(8)]
 
@@ -21,7 +21,7 @@ def decide(
     target: int = 5,
 ) -> tuple[str, str] | None:
     """Each letter is a node; the leader is the first voter."""
-    wanted = place(
+    wanted = next_configuration(
         Configuration(tuple(sorted(voters)), tuple(sorted(learners))),
         me=voters[0],
         living=set(living),
@@ -70,7 +70,7 @@ def test_the_last_voter_hands_over_before_it_leaves() -> None:
 
 def test_nothing_changes_during_a_configuration_change() -> None:
     joint = Configuration(("a", "b", "c"), (), ("a",))
-    assert place(joint, me="a", living={"a"}, dead=set(), leaving=set(), level=set(), target=5) is None
+    assert next_configuration(joint, me="a", living={"a"}, dead=set(), leaving=set(), level=set(), target=5) is None
 
 
 @given(
@@ -89,7 +89,7 @@ def test_policy_converges_to_an_odd_number_of_voters(
     living = set(NODES) - dead
     now = Configuration(tuple(ordered), tuple(sorted(learners - voters)))
     for _ in range(6):
-        wanted = place(
+        wanted = next_configuration(
             now, me=me, living=living | {me}, dead=dead - {me}, leaving=leaving - {me}, level=level, target=target
         )
         if wanted is None:

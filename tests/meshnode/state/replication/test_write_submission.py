@@ -27,16 +27,16 @@ from meshnode.state.replication.messages import (
     Submit,
     Submitted,
 )
-from meshnode.state.replication.write_submission import FEW, Submission
+from meshnode.state.replication.write_submission import MIN_BATCH, WriteSubmitter
 
 LEADER = "leader"
 
 
-class Asking:
+class SubmitHarness:
     """A write submitter with a fake leader that records unanswered requests."""
 
     def __init__(self) -> None:
-        self.told: list[Submit] = []
+        self.requests: list[Submit] = []
         self.applied: list[int] = []
         self.echo = Echo()
         self.has_link = True
@@ -44,7 +44,7 @@ class Asking:
         self.is_silent = False  # requests get no answer
         self.asked: list[Propose] = []
         mesh: Any = SimpleNamespace(me=SimpleNamespace(node_id="me"), request=self._request)
-        self.submission: Submission[bytes, bytes] = Submission(
+        self.submission: WriteSubmitter[bytes, bytes] = WriteSubmitter(
             mesh,
             self.echo,
             leader=lambda: self.leader,
@@ -66,16 +66,16 @@ class Asking:
         return self.submission.submit(command, 60.0)
 
     async def until_told(self, count: int) -> None:
-        while len(self.told) < count:  # noqa: ASYNC110 - it tells by a call, whenever it likes
+        while len(self.requests) < count:  # noqa: ASYNC110 - it tells by a call, whenever it likes
             await asyncio.sleep(0.001)
 
     def commands(self) -> list[list[bytes]]:
         """Return the pending commands, grouped by request."""
-        return [list(chain.from_iterable(map(told, each.entries))) for each in self.told]
+        return [list(chain.from_iterable(map(told, each.entries))) for each in self.requests]
 
     def answer(self, outcomes: list[Any] | None = None, *, source: str = LEADER, fault: Fault | None = None) -> None:
         """Respond to the oldest request, echoing each command by default."""
-        asked = self.told.pop(0)
+        asked = self.requests.pop(0)
         outcomes = list(map(echo, asked.entries)) if outcomes is None else outcomes
         answer = Submitted(asked.number, outcomes, LEADER, 5, fault)
         self.submission.answered(source, msgspec.msgpack.encode(answer))
@@ -83,7 +83,7 @@ class Asking:
     def _tell(self, peer: str, command: str, raw: bytes) -> bool:
         assert (peer, command) == (self.leader, SUBMIT)
         if self.has_link:
-            self.told.append(msgspec.msgpack.decode(raw, type=Submit))
+            self.requests.append(msgspec.msgpack.decode(raw, type=Submit))
         return self.has_link
 
     async def _request(self, _peer: str, message: Propose, **_: Any) -> Proposed:
@@ -149,13 +149,13 @@ def told(entry: bytes) -> list[bytes]:
 
 @pytest.fixture
 async def asking() -> Any:
-    asking = Asking()
-    await asking.open()
-    yield asking
-    await asking.submission.close()
+    harness = SubmitHarness()
+    await harness.open()
+    yield harness
+    await harness.submission.close()
 
 
-async def test_single_write_is_sent_immediately(asking: Asking) -> None:
+async def test_single_write_is_sent_immediately(asking: SubmitHarness) -> None:
     future = asking.submit(b"a")
     assert asking.commands() == [[b"a"]]
     asking.answer()
@@ -164,7 +164,7 @@ async def test_single_write_is_sent_immediately(asking: Asking) -> None:
     assert asking.applied == [5, 5]
 
 
-async def test_caller_resumes_before_the_local_apply(asking: Asking) -> None:
+async def test_caller_resumes_before_the_local_apply(asking: SubmitHarness) -> None:
     seen: list[list[int]] = []
 
     async def writer() -> None:
@@ -180,7 +180,7 @@ async def test_caller_resumes_before_the_local_apply(asking: Asking) -> None:
     assert asking.applied == [5, 5]
 
 
-async def test_continuous_writes_do_not_starve_the_local_apply(asking: Asking) -> None:
+async def test_continuous_writes_do_not_starve_the_local_apply(asking: SubmitHarness) -> None:
     first = asking.submit(b"a")
     asking.answer()
     assert await first == b"a"
@@ -191,7 +191,7 @@ async def test_continuous_writes_do_not_starve_the_local_apply(asking: Asking) -
     assert asking.applied == [5, 5]
 
 
-async def test_writes_are_batched_while_a_request_is_in_flight(asking: Asking) -> None:
+async def test_writes_are_batched_while_a_request_is_in_flight(asking: SubmitHarness) -> None:
     first, *others = [asking.submit(b"%d" % number) for number in range(4)]
     await asyncio.sleep(0)
     assert asking.commands() == [[b"0"]]
@@ -202,7 +202,7 @@ async def test_writes_are_batched_while_a_request_is_in_flight(asking: Asking) -
     assert await asyncio.gather(first, *others) == [b"%d" % number for number in range(4)]
 
 
-async def test_many_writes_use_concurrent_requests(asking: Asking) -> None:
+async def test_many_writes_use_concurrent_requests(asking: SubmitHarness) -> None:
     futures = [asking.submit(b"%d" % number) for number in range(600)]
     await asking.until_told(3)
     while not all(future.done() for future in futures):
@@ -211,26 +211,28 @@ async def test_many_writes_use_concurrent_requests(asking: Asking) -> None:
     assert [await future for future in futures] == [b"%d" % number for number in range(600)]
 
 
-async def test_batch_size_counts_recently_answered_writers(asking: Asking) -> None:
+async def test_batch_size_counts_recently_answered_writers(asking: SubmitHarness) -> None:
     await asking.open()
-    for number in range(1 + 4 * FEW):
+    for number in range(1 + 4 * MIN_BATCH):
         asking.submit(b"%d" % number)
     await asyncio.sleep(0)
     asking.answer()  # the first write was sent alone
-    assert sum(map(len, asking.commands())) == 4 * FEW
+    assert sum(map(len, asking.commands())) == 4 * MIN_BATCH
     first = len(asking.commands()[0])
     asking.answer()
     again = [asking.submit(b"again") for _ in range(first)]
-    while asking.told:
+    while asking.requests:
         asking.answer()
     await asking.until_told(1)
-    assert len(asking.commands()[0]) == 2 * FEW
+    assert len(asking.commands()[0]) == 2 * MIN_BATCH
     while not all(future.done() for future in again):
         await asking.until_told(1)
         asking.answer()
 
 
-async def test_writes_move_to_a_new_leader_without_backoff(asking: Asking, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_writes_move_to_a_new_leader_without_backoff(
+    asking: SubmitHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(write_submission, "PAUSE_S", 1000.0)
     monkeypatch.setattr(write_submission, "PAUSE_MAX_S", 1000.0)
     asking.has_link, asking.is_silent = False, True
@@ -244,41 +246,41 @@ async def test_writes_move_to_a_new_leader_without_backoff(asking: Asking, monke
     assert await write == b"x"
 
 
-async def test_write_is_resent_unchanged_after_a_lost_link(asking: Asking) -> None:
+async def test_write_is_resent_unchanged_after_a_lost_link(asking: SubmitHarness) -> None:
     future = asking.submit(b"a")
-    before = asking.told.pop()
+    before = asking.requests.pop()
     asking.submission.lost("somebody else")
     asking.submission.lost(LEADER)
     await asking.until_told(1)
-    assert asking.told[0].entries == before.entries
-    assert asking.told[0].number != before.number
+    assert asking.requests[0].entries == before.entries
+    assert asking.requests[0].number != before.number
     asking.answer()
     assert await future == b"a"
 
 
-async def test_write_is_resent_after_a_timeout(asking: Asking, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_write_is_resent_after_a_timeout(asking: SubmitHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(write_submission, "TRY_S", 0.0)
     future = asking.submit(b"a")
     await asking.until_told(2)
-    asking.told.reverse()  # only the newest request is pending
+    asking.requests.reverse()  # only the newest request is pending
     asking.answer()
     assert await future == b"a"
 
 
-async def test_foreign_and_duplicate_responses_are_ignored(asking: Asking) -> None:
+async def test_foreign_and_duplicate_responses_are_ignored(asking: SubmitHarness) -> None:
     future = asking.submit(b"a")
-    asked = asking.told[0]
+    asked = asking.requests[0]
     asking.answer([b"a lie"], source="somebody else")
     asking.submission.answered(LEADER, b"garbage")
     assert not future.done()
-    asking.told.append(asked)
+    asking.requests.append(asked)
     asking.answer()
-    asking.told.append(asked)
+    asking.requests.append(asked)
     asking.answer([b"too late"])
     assert await future == b"a"
 
 
-async def test_lost_writes_retry_and_rejected_writes_fail(asking: Asking) -> None:
+async def test_lost_writes_retry_and_rejected_writes_fail(asking: SubmitHarness) -> None:
     lost = asking.submit(b"a")
     asking.answer([LOST])
     await asking.until_told(1)
@@ -291,13 +293,13 @@ async def test_lost_writes_retry_and_rejected_writes_fail(asking: Asking) -> Non
         await refused
 
 
-async def test_write_falls_back_to_a_request_without_a_link(asking: Asking) -> None:
+async def test_write_falls_back_to_a_request_without_a_link(asking: SubmitHarness) -> None:
     asking.has_link = False
     assert await asking.submit(b"a") == b"a"
     assert list(map(told, asking.asked[0].entries)) == [[b"a"]]
 
 
-async def pack(asking: Asking, *commands: bytes) -> list[asyncio.Future[bytes]]:
+async def pack(asking: SubmitHarness, *commands: bytes) -> list[asyncio.Future[bytes]]:
     """Writes that go out as one entry."""
     ahead = asking.submit(b"ahead")
     futures = [asking.submit(command) for command in commands]
@@ -307,9 +309,9 @@ async def pack(asking: Asking, *commands: bytes) -> list[asyncio.Future[bytes]]:
     return futures
 
 
-async def test_several_writes_are_one_entry_and_have_one_answer(asking: Asking) -> None:
+async def test_several_writes_are_one_entry_and_have_one_answer(asking: SubmitHarness) -> None:
     futures = await pack(asking, b"a", b"b", b"c")
-    (entry,) = asking.told[0].entries
+    (entry,) = asking.requests[0].entries
     held = command_of(entry)
     assert isinstance(held, clients.Runs)
     assert (held.session, held.sequence, held.acknowledged, held.count) == (7, 3, 2, 3)
@@ -317,25 +319,25 @@ async def test_several_writes_are_one_entry_and_have_one_answer(asking: Asking) 
     assert await asyncio.gather(*futures) == [b"a", b"b", b"c"]
 
 
-async def test_unpackable_write_splits_the_packed_entries(asking: Asking) -> None:
+async def test_unpackable_write_splits_the_packed_entries(asking: SubmitHarness) -> None:
     futures = await pack(asking, b"a", b"b", b"alone", b"c", b"alone again", b"d", b"e")
-    assert list(map(told, asking.told[0].entries)) == [
+    assert list(map(told, asking.requests[0].entries)) == [
         [b"a", b"b"],
         [b"alone"],
         [b"c"],
         [b"alone again"],
         [b"d", b"e"],
     ]
-    numbers = [command_of(entry).sequence for entry in asking.told[0].entries]
+    numbers = [command_of(entry).sequence for entry in asking.requests[0].entries]
     assert numbers == [3, 5, 6, 7, 8]
     asking.answer()
     assert await asyncio.gather(*futures) == [b"a", b"b", b"alone", b"c", b"alone again", b"d", b"e"]
 
 
-async def test_packed_entry_size_is_bounded(asking: Asking) -> None:
+async def test_packed_entry_size_is_bounded(asking: SubmitHarness) -> None:
     large = [bytes([at]) * (100 << 10) for at in range(5)]
     futures = await pack(asking, *large)
-    assert [len(told(entry)) for entry in asking.told[0].entries] == [2, 2, 1]
+    assert [len(told(entry)) for entry in asking.requests[0].entries] == [2, 2, 1]
     asking.answer()
     assert await asyncio.gather(*futures) == large
 
@@ -343,39 +345,39 @@ async def test_packed_entry_size_is_bounded(asking: Asking) -> None:
 @pytest.mark.parametrize(
     "outcome", [LOST, UNKNOWN, [LOST, UNKNOWN, UNACKNOWLEDGED], b"\xc1", [b"one"], b"\x91\xc4\x01x"]
 )
-async def test_packed_writes_are_retried_individually(asking: Asking, outcome: Any) -> None:
+async def test_packed_writes_are_retried_individually(asking: SubmitHarness, outcome: Any) -> None:
     futures = await pack(asking, b"a", b"b", b"c")
     asking.answer([outcome])
     await asking.until_told(1)
-    assert list(map(told, asking.told[0].entries)) == [[b"a"], [b"b"], [b"c"]]
-    assert [command_of(entry).sequence for entry in asking.told[0].entries] == [3, 4, 5]
+    assert list(map(told, asking.requests[0].entries)) == [[b"a"], [b"b"], [b"c"]]
+    assert [command_of(entry).sequence for entry in asking.requests[0].entries] == [3, 4, 5]
     asking.answer()
     assert await asyncio.gather(*futures) == [b"a", b"b", b"c"]
 
 
-async def test_partly_malformed_response_counts_nothing_twice(asking: Asking) -> None:
+async def test_partly_malformed_response_counts_nothing_twice(asking: SubmitHarness) -> None:
     futures = await pack(asking, b"a", b"b", b"alone", b"c", b"d")
-    first, alone, _ = map(echo, asking.told[0].entries)
+    first, alone, _ = map(echo, asking.requests[0].entries)
     asking.answer([first, alone, b"\xc1"])
     await asking.until_told(1)
-    assert list(map(told, asking.told[0].entries)) == [[b"c"], [b"d"]]
+    assert list(map(told, asking.requests[0].entries)) == [[b"c"], [b"d"]]
     asking.answer()
     assert await asyncio.gather(*futures) == [b"a", b"b", b"alone", b"c", b"d"]
     assert asking.echo.settled_results == []  # each was settled by itself
 
 
-async def test_packed_writes_may_have_different_outcomes(asking: Asking) -> None:
+async def test_packed_writes_may_have_different_outcomes(asking: SubmitHarness) -> None:
     futures = await pack(asking, b"a", b"b", b"c")
     asking.answer([[b"a", LOST, b"c"]])
     assert await futures[0] == b"a"
     assert await futures[2] == b"c"
     await asking.until_told(1)
-    assert list(map(told, asking.told[0].entries)) == [[b"b"]]
+    assert list(map(told, asking.requests[0].entries)) == [[b"b"]]
     asking.answer()
     assert await futures[1] == b"b"
 
 
-async def test_abandoning_one_packed_write_spares_the_others(asking: Asking) -> None:
+async def test_abandoning_one_packed_write_spares_the_others(asking: SubmitHarness) -> None:
     futures = await pack(asking, b"a", b"b", b"c")
     futures[1].cancel()
     asking.answer()
@@ -383,12 +385,12 @@ async def test_abandoning_one_packed_write_spares_the_others(asking: Asking) -> 
     assert await futures[2] == b"c"
     last = asking.submit(b"d")
     await asking.until_told(1)
-    assert command_of(asking.told[0].entries[0]).acknowledged == 5
+    assert command_of(asking.requests[0].entries[0]).acknowledged == 5
     asking.answer()
     assert await last == b"d"
 
 
-async def test_in_doubt_write_does_not_move_to_a_new_session(asking: Asking) -> None:
+async def test_in_doubt_write_does_not_move_to_a_new_session(asking: SubmitHarness) -> None:
     futures = await pack(asking, b"a", b"b")
     asking.answer([[UNKNOWN, LOST]])
     await asking.until_told(1)
@@ -396,12 +398,12 @@ async def test_in_doubt_write_does_not_move_to_a_new_session(asking: Asking) -> 
     with pytest.raises(OutcomeUnknown):
         await futures[0]
     await asking.until_told(1)
-    assert list(map(told, asking.told[0].entries)) == [[b"b"]]
+    assert list(map(told, asking.requests[0].entries)) == [[b"b"]]
     asking.answer()
     assert await futures[1] == b"b"
 
 
-async def test_write_the_leader_cannot_decode_fails(asking: Asking) -> None:
+async def test_write_the_leader_cannot_decode_fails(asking: SubmitHarness) -> None:
     write = asking.submit(b"x")
     asking.answer([MALFORMED])
     with pytest.raises(MeshError, match="run one version of meshnode on all nodes"):

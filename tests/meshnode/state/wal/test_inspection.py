@@ -17,7 +17,7 @@ from consensus.raft import messages
 from consensus.raft.client_sessions import Close, Open, Run, Runs, encode
 from consensus.raft.configuration import Configuration
 from meshnode.state.wal.errors import DirectoryUnusable
-from meshnode.state.wal.inspection import Line, describe, inspect
+from meshnode.state.wal.inspection import LogDumpLine, describe, inspect
 from meshnode.state.wal.log import open_log
 
 CONFIGURATION = messages.configuration_entry(1, Configuration()).data
@@ -116,7 +116,7 @@ def test_command_prints_text_or_json(directory: Path) -> None:
     assert "temperature" in outcome.stdout
     outcome = meshnode(str(directory), "--json", "--from", "4")
     assert outcome.returncode == 0
-    lines = msgspec.convert(json.loads(outcome.stdout), list[Line])
+    lines = msgspec.convert(json.loads(outcome.stdout), list[LogDumpLine])
     assert [line.index for line in lines if line.what == "entry"] == [4, 4, 5]
 
 

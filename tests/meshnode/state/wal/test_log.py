@@ -17,21 +17,21 @@ from meshnode.state.wal.errors import (
     LogDamaged,
 )
 from meshnode.state.wal.format import Entry, HardState
-from meshnode.state.wal.log import Log, open_log
-from meshnode.state.wal.recovery import Recovered, segment_numbers
+from meshnode.state.wal.log import WriteAheadLog, open_log
+from meshnode.state.wal.recovery import RecoveredLog, segment_numbers
 
 
 def entries(first: int, last: int, term: int = 1, data: bytes = b"x") -> list[Entry]:
     return [(index, term, 0, data + str(index).encode()) for index in range(first, last + 1)]
 
 
-async def reopen(directory: Path, snapshot_index: int = 0) -> Recovered:
+async def reopen(directory: Path, snapshot_index: int = 0) -> RecoveredLog:
     log, recovered = open_log(directory, "mesh", "node", snapshot_index=snapshot_index)
     await log.close()
     return recovered
 
 
-async def write(log: Log, *batches: Sequence[Entry]) -> None:
+async def write(log: WriteAheadLog, *batches: Sequence[Entry]) -> None:
     for batch in batches:
         log.append(batch)
         await log.sync()

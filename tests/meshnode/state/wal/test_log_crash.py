@@ -22,8 +22,8 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 from meshnode.state.wal.disk import OsDisk
 from meshnode.state.wal.errors import DirectoryUnusable, WriteFailed
 from meshnode.state.wal.format import Entry, HardState
-from meshnode.state.wal.log import Log, open_log
-from meshnode.state.wal.recovery import Recovered, recover
+from meshnode.state.wal.log import WriteAheadLog, open_log
+from meshnode.state.wal.recovery import RecoveredLog, recover
 from tests.meshnode.state.wal.simulated_disk import PowerLoss, SimulatedDisk
 
 CHILD = """
@@ -107,7 +107,7 @@ class LogUnderPowerLoss(RuleBasedStateMachine):
         self.snapshot_index = 0
         self.log = self.open()[0]
 
-    def open(self) -> tuple[Log, Recovered]:
+    def open(self) -> tuple[WriteAheadLog, RecoveredLog]:
         return open_log(
             self.directory, "mesh", "node", snapshot_index=self.snapshot_index, segment_bytes=1500, disk=self.disk
         )
@@ -215,7 +215,7 @@ class LogUnderPowerLoss(RuleBasedStateMachine):
         log._thread.join()
         log._lock.release()
 
-    def check(self, recovered: Recovered, allowed: list[Model]) -> None:
+    def check(self, recovered: RecoveredLog, allowed: list[Model]) -> None:
         found = (recovered.entries, recovered.hard_state)
         assert found in [model.holds_after(self.snapshot_index) for model in allowed]
         assert recovered.first_index == self.snapshot_index + 1

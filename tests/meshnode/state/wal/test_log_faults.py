@@ -23,8 +23,8 @@ from structlog.testing import capture_logs
 from meshnode.state.wal.disk import Disk, OsDisk, OsFile
 from meshnode.state.wal.errors import DirectoryUnusable, LogDamaged, StorageFull, WriteFailed
 from meshnode.state.wal.format import Batch, Entry, HardState
-from meshnode.state.wal.log import Log, open_log
-from meshnode.state.wal.recovery import Recovered, recover, segment_path
+from meshnode.state.wal.log import WriteAheadLog, open_log
+from meshnode.state.wal.recovery import RecoveredLog, recover, segment_path
 from meshnode.state.wal.segments import LogFiles
 from tests.meshnode.state.wal.simulated_disk import PowerLoss, SimulatedDisk
 
@@ -49,11 +49,11 @@ def write_batches(
     return ends
 
 
-def indexes(recovered: Recovered) -> list[int]:
+def indexes(recovered: RecoveredLog) -> list[int]:
     return [entry[0] for entry in recovered.entries]
 
 
-def reopen(directory: Path, disk: Disk | None = None) -> Recovered:
+def reopen(directory: Path, disk: Disk | None = None) -> RecoveredLog:
     """Open the log as a node would, truncating a torn tail."""
     disk = disk or OsDisk()
     recovered = recover(disk, directory, OWNER)
@@ -71,7 +71,7 @@ class Three:
         self.ends = write_batches(self.path.parent, batch(1, 2), batch(3, 4), batch(5, 6, data=long), disk=self.disk)
         self.whole = self.disk.read(self.path)
 
-    def reopen(self, data: bytes | bytearray) -> Recovered:
+    def reopen(self, data: bytes | bytearray) -> RecoveredLog:
         """Open as a node would, with this content."""
         self.disk.overwrite(self.path, bytes(data))
         return reopen(self.path.parent, self.disk)
@@ -297,7 +297,7 @@ def failing() -> Iterator[type[FailingFile]]:
     FailingFile.error = FailingFile.gate = None
 
 
-async def start(directory: Path) -> Log:
+async def start(directory: Path) -> WriteAheadLog:
     log, _ = open_log(directory, *OWNER, disk=FailingDisk())
     log.append([(1, 1, 0, b"first")])
     await log.sync()

@@ -15,10 +15,10 @@ from consensus.raft.configuration import Configuration
 from consensus.raft.effects import Persist
 from consensus.raft.messages import Entry, HardState, Snapshot, configuration_entry
 from consensus.raft.state import Stored
-from meshnode.core.node_identity import keep_mesh_id, load_identity
+from meshnode.core.node_identity import load_identity, save_mesh_id
 from meshnode.state.wal import LogDamaged, open_or_repair
 from meshnode.state.wal.raft_store import open_raft_store
-from meshnode.state.wal.repair import look, repair
+from meshnode.state.wal.repair import repair, salvage_state
 
 THREE = Configuration(("a", "b", "c"))
 
@@ -78,7 +78,7 @@ async def test_a_removed_log_behind_a_snapshot_is_noticed_and_the_snapshot_kept(
     await store.save(snapshot, [b"state"])
     await store.close()
     path.unlink()
-    assert look(tmp_path, "mesh", "a").damage is not None
+    assert salvage_state(tmp_path, "mesh", "a").damage is not None
     store = open_or_repair(tmp_path, "mesh", "a", others=False, is_first=False)
     await store.close()
     assert store.stored == Stored(HardState(6, None, store.stored.hard_state.life), snapshot)
@@ -123,7 +123,7 @@ def meshnode(*words: str) -> subprocess.CompletedProcess[str]:
 
 async def test_sole_voter_reports_the_loss_and_the_repair_command(tmp_path: Path) -> None:
     node = load_identity(tmp_path).node_id
-    keep_mesh_id(tmp_path, "mesh")
+    save_mesh_id(tmp_path, "mesh")
     path = await write(tmp_path / "raft", Configuration((node,)), node)
     cut(path, 3)
     with pytest.raises(LogDamaged, match=r"all entries after 7.*meshnode raft repair") as caught:

@@ -5,7 +5,7 @@ import pytest
 
 from meshnode.errors import ConfigError, InvalidInput, MeshError
 from meshnode.workers.deploy import app_store as keeping
-from meshnode.workers.deploy.app_store import Changes, KeptApps, State
+from meshnode.workers.deploy.app_store import AppStore, AppStoreState, FileChanges
 from meshnode.workers.deploy.bundle import File, file_of
 
 
@@ -20,18 +20,18 @@ def names(root):
 
 
 def test_app_survives_a_restart(tmp_path):
-    kept = KeptApps(tmp_path / "apps")
+    kept = AppStore(tmp_path / "apps")
     assert kept.folder is None
-    assert take(kept, a="1", b="2") == Changes(["a", "b"])
-    assert take(kept, a="1", b="3", c="4") == Changes(["c"], ["b"])
-    again = KeptApps(tmp_path / "apps")
+    assert take(kept, a="1", b="2") == FileChanges(["a", "b"])
+    assert take(kept, a="1", b="3", c="4") == FileChanges(["c"], ["b"])
+    again = AppStore(tmp_path / "apps")
     assert again.folder == kept.folder
     assert {path.name: path.read_text() for path in again.folder.iterdir()} == {"a": "1", "b": "3", "c": "4"}
     assert again.state.previous.sender == "host-a"
 
 
 def test_unmodified_files_need_not_be_resent(tmp_path):
-    kept = KeptApps(tmp_path)
+    kept = AppStore(tmp_path)
     take(kept, a="1", b="2")
     known = {one.path: one for one in kept.files()}
     arrived, _ = kept.write([known["a"], file_of("b", b"3")], "")
@@ -44,7 +44,7 @@ def test_unmodified_files_need_not_be_resent(tmp_path):
 
 
 def test_incomplete_push_leaves_nothing(tmp_path, monkeypatch):
-    kept = KeptApps(tmp_path)
+    kept = AppStore(tmp_path)
     take(kept, a="1")
     there = names(tmp_path)
     good = file_of("x/y", b"1")
@@ -60,19 +60,19 @@ def test_incomplete_push_leaves_nothing(tmp_path, monkeypatch):
     with pytest.raises(MeshError, match="No space left"):
         kept.write([good], "")
     assert names(tmp_path) == there
-    assert KeptApps(tmp_path).folder == kept.folder
+    assert AppStore(tmp_path).folder == kept.folder
 
 
 def test_pruning_keeps_current_previous_and_active_apps(tmp_path):
-    kept = KeptApps(tmp_path)
+    kept = AppStore(tmp_path)
     (tmp_path / "notes.txt").write_text("not ours")
     folders = []
     for number in range(4):
         take(kept, a=str(number))
         folders.append(kept.folder)
-    kept.tidy(in_use=[folders[0]])
+    kept.prune(in_use=[folders[0]])
     assert [folder.exists() for folder in folders] == [True, False, True, True]
-    kept.tidy()
+    kept.prune()
     assert [folder.exists() for folder in folders] == [False, False, True, True]
     assert len(names(tmp_path)) == 2 * 2 + 2
 
@@ -88,39 +88,39 @@ def test_files_of_the_user_are_never_deleted_or_overwritten(tmp_path):
     for name in own:
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text("[]")
-    kept = KeptApps(tmp_path)
-    kept.hold()
+    kept = AppStore(tmp_path)
+    kept.lock()
     for content in "1123":
         take(kept, a=content)
-    kept.tidy()
+    kept.prune()
     kept.release()
     assert {(tmp_path / name).read_text() for name in own} == {"[]"}
     assert len(list(tmp_path.glob("*/a"))) == 2
     (tmp_path / "state.json").write_text('{"instructions": "mine"}')
     with pytest.raises(ConfigError, match="not written by a node"):
-        KeptApps(tmp_path)
+        AppStore(tmp_path)
 
 
 def test_identical_stored_rollback_target_is_ignored(tmp_path):
-    kept = KeptApps(tmp_path)
+    kept = AppStore(tmp_path)
     take(kept, a="1")
     first = kept.state.current
     take(kept, a="1")
     second = kept.state.current
-    (tmp_path / "state.json").write_bytes(msgspec.json.encode(State(second, first)))  # as older nodes did
-    assert KeptApps(tmp_path).state == State(second)
+    (tmp_path / "state.json").write_bytes(msgspec.json.encode(AppStoreState(second, first)))  # as older nodes did
+    assert AppStore(tmp_path).state == AppStoreState(second)
 
 
 def test_store_is_exclusive_and_cleans_up_after_a_crash(tmp_path):
-    first, second = KeptApps(tmp_path), KeptApps(tmp_path)
-    first.hold()
+    first, second = AppStore(tmp_path), AppStore(tmp_path)
+    first.lock()
     with pytest.raises(ConfigError, match="another node keeps its apps there"):
-        second.hold()
+        second.lock()
     take(first, a="1")
     first.write([file_of("a", b"2")], "")  # and there it died
     first.release()
-    again = KeptApps(tmp_path)
-    again.hold()
+    again = AppStore(tmp_path)
+    again.lock()
     assert [path.name for path in tmp_path.glob("0*") if path.is_dir()] == [again.folder.name]
     again.release()
 
@@ -128,15 +128,15 @@ def test_store_is_exclusive_and_cleans_up_after_a_crash(tmp_path):
 def test_directory_writable_by_others_is_rejected(tmp_path):
     tmp_path.chmod(0o777)
     with pytest.raises(ConfigError, match="others may write there"):
-        KeptApps(tmp_path)
+        AppStore(tmp_path)
 
 
 def test_corrupt_state_or_missing_folder_is_reported(tmp_path):
-    kept = KeptApps(tmp_path)
+    kept = AppStore(tmp_path)
     take(kept, a="1")
     kept.folder.rename(tmp_path / "elsewhere")
     with pytest.raises(ConfigError, match="is gone"):
-        KeptApps(tmp_path)
+        AppStore(tmp_path)
     (tmp_path / "state.json").write_text("{")
     with pytest.raises(ConfigError, match="can't be read"):
-        KeptApps(tmp_path)
+        AppStore(tmp_path)

@@ -7,9 +7,9 @@ import pytest
 from meshnode import Config
 from meshnode.errors import AppError, ConfigError, InvalidInput, MeshError, Overloaded
 from meshnode.mesh import Caller
-from meshnode.workers.deploy.app_store import Changes, KeptApps
+from meshnode.workers.deploy.app_store import AppStore, FileChanges
 from meshnode.workers.deploy.bundle import file_of
-from meshnode.workers.deploy.receiver import AskHeld, GoBack, Hosting, TakeApp, open_kept
+from meshnode.workers.deploy.receiver import AppReceiver, AskHeld, GoBack, TakeApp, open_app_store
 from meshnode.workers.deploy.reload import Reloaded
 
 CALLER = Caller("a" * 32, 0.0)
@@ -22,7 +22,7 @@ class Host:
         self.answers = {}
         self.loaded = []
         self.loads = lambda folder: None
-        self.hosting = Hosting(self, kept, self._load, set)
+        self.hosting = AppReceiver(self, kept, self._load, set)
         self.hosting.serve()
 
     def serve(self, kind, responder):
@@ -43,7 +43,7 @@ class Host:
 
 @pytest.fixture
 async def host(tmp_path):
-    host = Host(KeptApps(tmp_path / "apps"))
+    host = Host(AppStore(tmp_path / "apps"))
     yield host
     await host.hosting.close()
 
@@ -66,13 +66,13 @@ def app(text):
 )
 def test_invalid_accept_apps_config_is_rejected(tmp_path, settings, why):
     good = {"accept_apps": tmp_path / "apps", "key_file": tmp_path / "mesh.key", "app": "app:app"}
-    assert open_kept(Config(**good)) is not None
+    assert open_app_store(Config(**good)) is not None
     with pytest.raises(ConfigError, match=why):
-        open_kept(Config(**{**good, **settings}))
+        open_app_store(Config(**{**good, **settings}))
 
 
 async def test_pushes_are_disabled_by_default():
-    assert open_kept(Config()) is None
+    assert open_app_store(Config()) is None
     host = Host(None)
     assert not (await host.ask(AskHeld())).accepts
     for message in (app("1"), GoBack()):
@@ -102,7 +102,7 @@ async def test_workers_roll_back_on_a_disk_error(host, monkeypatch):
     def full(self, arrived):
         raise MeshError("no space")
 
-    monkeypatch.setattr(KeptApps, "switch", full)
+    monkeypatch.setattr(AppStore, "switch", full)
     with pytest.raises(MeshError, match="no space"):
         await host.ask(app("2"))
     first, second, last = host.loaded
@@ -112,7 +112,7 @@ async def test_workers_roll_back_on_a_disk_error(host, monkeypatch):
 async def test_deployment_is_exclusive_and_survives_a_disconnect(host):
     asked = asyncio.create_task(host.ask(app("1")))
     await asyncio.sleep(0)  # it has begun
-    taking = host.hosting._taking
+    taking = host.hosting._deploying
     with pytest.raises(Overloaded, match="already deploying another app"):
         await host.ask(app("2"))
     asked.cancel()
@@ -134,8 +134,8 @@ async def test_second_rollback_undoes_the_first(host):
 async def test_rollback_reports_changes_after_an_identical_push(host):
     await host.ask(app("1"))
     await host.ask(app("2"))
-    assert (await host.ask(app("2"))).changes == Changes()
-    assert (await host.ask(GoBack())).changes == Changes(changed=["app.py"])
+    assert (await host.ask(app("2"))).changes == FileChanges()
+    assert (await host.ask(GoBack())).changes == FileChanges(changed=["app.py"])
     assert host.loaded[-1] == host.loaded[0]
 
 

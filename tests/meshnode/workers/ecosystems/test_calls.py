@@ -23,7 +23,7 @@ from meshnode.evaluation.scheduler.messages import RunTask, TaskError, TaskReply
 from meshnode.mesh import Caller, Member
 from meshnode.programs.roles import ecosystem, group_of, role
 from meshnode.usage import Use
-from meshnode.workers.ecosystems.calls import Calls
+from meshnode.workers.ecosystems.calls import EcosystemCalls
 from meshnode.workers.ecosystems.messages import AskRole, RunRole
 
 
@@ -51,7 +51,7 @@ class Mesh:
         self.roles = roles
         self.members = members or [member(name) for name in names or ("a",)]
         self.ran = []  # (node, role's name)
-        self.calls = Calls(self, lambda _: self.members, None)
+        self.calls = EcosystemCalls(self, lambda _: self.members, None)
 
     async def request(self, node, message, *, timeout_s):
         assert isinstance(message, RunRole)
@@ -321,7 +321,7 @@ async def test_a_role_that_does_not_exist_and_a_call_that_is_over_are_refused():
     mesh = Mesh({"e.coordinator": ask_nobody})
     await answered(mesh, PLAIN, {})
     with pytest.raises(Closed):
-        await mesh.calls.ask(AskRole(parts[0], "cache", pack({}), 0), Caller("", 0.0))
+        await mesh.calls.call_role(AskRole(parts[0], "cache", pack({}), 0), Caller("", 0.0))
 
 
 async def test_infinite_role_recursion_is_aborted():

@@ -11,14 +11,14 @@ import pytest
 
 from meshnode.programs.roles import Group, Role, leaves
 from meshnode.workers.ecosystems.supervisor import (
-    FIRST_REST_S,
-    LONGEST_REST_S,
-    Again,
+    MAX_COOLDOWN_S,
+    MIN_COOLDOWN_S,
     Ended,
+    RestartRequested,
+    RoleSupervisor,
     Start,
     Started,
     Stop,
-    Supervisor,
 )
 
 
@@ -29,7 +29,7 @@ def group(*names, spared=(), **settings):
 
 def running(tree):
     """A supervisor all of whose roles are up at 0."""
-    supervisor = Supervisor(tree)
+    supervisor = RoleSupervisor(tree)
     waiting = deque(supervisor.step(0.0, None))
     while waiting:
         waiting += supervisor.step(0.0, Started(waiting.popleft().role))
@@ -62,10 +62,10 @@ def test_one_for_all_ends_all_others_first():
 
 
 def test_with_an_order_a_role_waits_until_those_before_it_are_up():
-    supervisor = Supervisor(group("a", "b", strategy="rest_for_one"))
+    supervisor = RoleSupervisor(group("a", "b", strategy="rest_for_one"))
     assert supervisor.step(0.0, None) == starts("a")
     assert supervisor.step(0.1, Started("e.a")) == starts("b")
-    assert Supervisor(group("a", "b")).step(0.0, None) == starts("a", "b")  # none depends on another
+    assert RoleSupervisor(group("a", "b")).step(0.0, None) == starts("a", "b")  # none depends on another
 
 
 def test_exceeding_the_restart_limit_starts_a_cooldown():
@@ -76,9 +76,9 @@ def test_exceeding_the_restart_limit_starts_a_cooldown():
         supervisor.step(now + 0.5, Started("e.a"))
     assert supervisor.step(3.0, Ended("e.a", "killed")) == [Stop("e.b")]
     assert supervisor.step(3.1, Ended("e.b", "asked to")) == []
-    assert supervisor.standing("e.b").state == "resting"
-    assert "3 times within 10 s" in supervisor.standing("e.b").trouble
-    assert supervisor.due == 3.1 + FIRST_REST_S
+    assert supervisor.status("e.b").state == "resting"
+    assert "3 times within 10 s" in supervisor.status("e.b").trouble
+    assert supervisor.due == 3.1 + MIN_COOLDOWN_S
     assert supervisor.step(supervisor.due, None) == starts("a", "b")
 
 
@@ -94,9 +94,9 @@ def test_optional_role_cools_down_alone():
     supervisor = running(group("a", "cache", "c", spared=["cache"], restarts=1, strategy="one_for_all"))
     supervisor.step(1.0, Ended("e.cache", "killed"))
     assert supervisor.step(1.1, Ended("e.cache", "did not come up")) == []
-    assert supervisor.standing("e.cache").state == "resting"
-    assert [supervisor.standing(f"e.{name}").state for name in "ac"] == ["up", "up"]
-    assert supervisor.step(1.1 + FIRST_REST_S, None) == starts("cache")
+    assert supervisor.status("e.cache").state == "resting"
+    assert [supervisor.status(f"e.{name}").state for name in "ac"] == ["up", "up"]
+    assert supervisor.step(1.1 + MIN_COOLDOWN_S, None) == starts("cache")
 
 
 def test_failed_ecosystem_escalates_to_its_parent():
@@ -106,17 +106,17 @@ def test_failed_ecosystem_escalates_to_its_parent():
     assert supervisor.step(1.0, Ended("e.b.x", "killed")) == [Stop("e.b.y")]
     assert supervisor.step(1.1, Ended("e.b.y", "asked to")) == [Stop("e.c")]
     assert supervisor.step(1.2, Ended("e.c", "asked to")) == [Start("e.b.x"), Start("e.b.y")]
-    assert supervisor.standing("e.a").state == "up"
+    assert supervisor.status("e.a").state == "up"
 
 
 def test_manual_restart_clears_cooldown_and_replaces_roles():
     supervisor = running(group("a", "b", restarts=0))
     supervisor.step(1.0, Ended("e.a", "killed"))
     supervisor.step(1.0, Ended("e.b", "asked to"))
-    assert supervisor.standing("e.a").state == "resting"
-    assert supervisor.step(1.5, Again("e")) == starts("a", "b")
+    assert supervisor.status("e.a").state == "resting"
+    assert supervisor.step(1.5, RestartRequested("e")) == starts("a", "b")
     supervisor.step(1.6, Started("e.a"))
-    assert supervisor.step(1.7, Again("e.a")) == [Stop("e.a")]
+    assert supervisor.step(1.7, RestartRequested("e.a")) == [Stop("e.a")]
     assert supervisor.step(1.8, Ended("e.a", "asked to")) == starts("a")  # and nothing is counted against it
 
 
@@ -134,7 +134,7 @@ def random_group(rng, name="e", depth=0):
 def test_invariants_hold_under_random_exits(seed):
     rng = random.Random(seed)
     tree = random_group(rng)
-    supervisor = Supervisor(tree)
+    supervisor = RoleSupervisor(tree)
     alive = {}  # role: whether it is up, of those that have a process
     under_way = []  # (when, event) of what was asked for
     now, calm_from = 0.0, 120.0
@@ -152,7 +152,7 @@ def test_invariants_hold_under_random_exits(seed):
             under_way.append((now + rng.uniform(0.0, 1.0), event))
 
     perform(supervisor.step(now, None))
-    while now < calm_from + 2 * LONGEST_REST_S:
+    while now < calm_from + 2 * MAX_COOLDOWN_S:
         next_end = now + rng.expovariate(0.5) if now < calm_from else math.inf
         due = min([supervisor.due, next_end, *(when for when, _ in under_way)])
         if due == math.inf:
