@@ -34,7 +34,7 @@ def test_roles_are_shown_and_started_anew_with_the_token(
     expect(page.locator("#restart-title")).to_have_text("Restart inference.cache on node-1?")
     page.fill("#restart-token", "a wrong one")
     page.keyboard.press("Enter")
-    expect(page.locator("#restart-error")).to_have_text("That is not this node's token.")
+    expect(page.locator("#restart-error")).to_have_text("Invalid token for this node.")
     page.fill("#restart-token", cluster.meshnode("page", "--token").stdout.split()[-1])
     page.keyboard.press("Enter")
     expect(page.locator("#restart")).to_be_hidden()

@@ -105,7 +105,7 @@ def test_a_model_is_tried_from_the_page(
     # The first word is there while the server still thinks about the second, and the picture shows who asks whom.
     expect(page.locator("#ask-answer")).to_have_text("Because ")
     expect(row).to_contain_text("1/4")
-    expect(page.locator("#mesh .link.models title")).to_contain_text("asks, models: calls under way 1")
+    expect(page.locator("#mesh .link.models title")).to_contain_text("asks, models: calls in flight 1")
     environment = {**os.environ, "COLUMNS": "120"}
     top = COMMANDS.run("top", "--once", "--node", node.ready["http"], env=environment, cwd=ROOT, timeout_s=PATIENCE_S)
     assert re.search(r"small +with-model +ok +1/4 ", top.stdout), top.stdout + top.stderr
@@ -130,4 +130,4 @@ def test_a_model_is_tried_from_the_page(
 
     page.fill("#ask-key", "wrong")
     page.get_by_role("button", name="Ask", exact=True).click()
-    expect(page.locator("#ask-error")).to_have_text("That is not this node's model key.")
+    expect(page.locator("#ask-error")).to_have_text("Invalid model key for this node.")

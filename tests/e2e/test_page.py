@@ -131,7 +131,7 @@ def test_a_variable_is_edited_with_the_token_only(mesh: Cluster, page: Page) -> 
     page.fill("#editor-value", "0.5")
     page.fill("#editor-token", "wrong")
     page.get_by_role("button", name="Set for all nodes").click()
-    expect(page.locator("#editor-error")).to_contain_text("not this node's token", timeout=PATIENCE_MS)
+    expect(page.locator("#editor-error")).to_contain_text("Invalid token for this node", timeout=PATIENCE_MS)
     page.fill("#editor-token", token)
     page.get_by_role("button", name="Set for all nodes").click()
     expect(page.locator("#editor")).not_to_be_visible(timeout=PATIENCE_MS)
@@ -200,7 +200,7 @@ def test_what_happens_in_the_mesh_appears_without_a_reload(mesh: Cluster, page: 
 
     with meshnode.connect(mesh.nodes[0].seed) as client, client.session(ttl_s=60) as session:
         session.variables.register("attempt", int, 1)
-        expect(page.locator("#sessions li")).to_contain_text("has attempt", timeout=PATIENCE_MS)
+        expect(page.locator("#sessions li")).to_contain_text("variables: attempt", timeout=PATIENCE_MS)
     expect(page.locator("#sessions li")).to_have_count(0, timeout=PATIENCE_MS)
 
     assert page.evaluate("window.loaded")
@@ -210,13 +210,13 @@ def test_what_happens_in_the_mesh_appears_without_a_reload(mesh: Cluster, page: 
     page.evaluate("window.loaded = true")
     leader = page.locator("#raft-figures dd").first
     expect(leader).to_have_text(re.compile("^node-[123]$"), timeout=PATIENCE_MS)
-    expect(page.locator("#raft-state")).to_have_text("3 of 3 vote", timeout=PATIENCE_MS)
+    expect(page.locator("#raft-state")).to_have_text("3 of 3 voters up", timeout=PATIENCE_MS)
     old = leader.inner_text()
     next(node for node in mesh.nodes if node.ready["name"] == old).kill()
     expect(row(page, old)).to_contain_text("dead", timeout=PATIENCE_MS)
     expect(page.locator("#lately")).to_contain_text(f"{old} is dead")
     expect(leader).to_have_text(re.compile(f"^(?!{old})node-[123]$"), timeout=PATIENCE_MS)
-    expect(page.locator("#lately")).to_contain_text(f"{leader.inner_text()} leads", timeout=PATIENCE_MS)
+    expect(page.locator("#lately")).to_contain_text(f"{leader.inner_text()} is the leader", timeout=PATIENCE_MS)
     expect(page.locator("#mesh .node.leader")).to_have_count(1, timeout=PATIENCE_MS)
     assert page.evaluate("window.loaded")
     assert complaints == []

@@ -110,7 +110,7 @@ def test_a_refused_model_key_leaves_in_sight_where_the_right_one_is(page: Page) 
     page.fill("#ask-key", "wrong")
     page.fill("#ask-question", "Why?")
     page.get_by_role("button", name="Ask", exact=True).click()
-    expect(page.locator("#ask-error")).to_have_text("That is not this node's model key.")
+    expect(page.locator("#ask-error")).to_have_text("Invalid model key for this node.")
     expect(page.locator("#ask-form").get_by_text("meshnode models env")).to_be_visible()
 
 
@@ -206,8 +206,8 @@ def test_headings_and_origins_are_read_on_a_phone(page: Page) -> None:  # noqa: 
 @pytest.mark.parametrize(
     ("usd", "unpriced", "said"),
     [
-        (0, 3, "price not known"),
-        (0, None, "price not known"),
+        (0, 3, "price unknown"),
+        (0, None, "price unknown"),
         (0, 0, "$0"),
         (1.5, 1, "$1.50, and 1 call of unknown price"),
         (1.5, 0, "$1.50"),

@@ -150,7 +150,7 @@ def test_runs_that_differ_in_more_than_their_state_are_not_judged(address, page,
 
     for before, after, why in (
         ("first", "judged", "program (qa and judge) and metric (exact and f1), so their scores can't be compared"),
-        ("judged", "other-data", "differ in data (they have no example in common)"),
+        ("judged", "other-data", "differ in data (no examples in common)"),
     ):
         page.goto(f"{address}/runs/{before}/beside/{after}")
         expect(page.locator("#versus-why")).to_contain_text(why)
@@ -162,7 +162,7 @@ def test_runs_that_differ_in_more_than_their_state_are_not_judged(address, page,
     page.goto(f"{address}/runs/first/beside/judged")
     expect(page.locator("#versus-diff")).not_to_contain_text("both runs had the same state")
     page.goto(f"{address}/runs/judged/beside/judged-again")
-    expect(page.locator("#versus-changed")).to_have_text("No row changed.")
+    expect(page.locator("#versus-changed")).to_have_text("No rows changed.")
     expect(page.locator("#versus-diff")).to_contain_text("both runs had the same state")
     expect(page.locator("#rows")).to_be_hidden()
     assert complaints == []

@@ -56,7 +56,7 @@ def test_variables_in_redis_are_shown_followed_and_edited(
 
         expect(page.locator("#lately")).not_to_contain_text("missing")
         page.evaluate(AFTER_A_GAP)
-        expect(page.locator("#lately .warn")).to_contain_text("changes before it are missing")
+        expect(page.locator("#lately .warn")).to_contain_text("some earlier changes are missing")
         variables.unregister("temperature")
         expect(page.locator("#variables tr", has_text="temperature")).to_have_count(0, timeout=PATIENCE_MS)
     assert complaints == []

@@ -1,45 +1,45 @@
-// What the mesh's models have cost, what they may cost, and what calls wait for.
+// Costs panel: model spending, limits and queued calls.
 "use strict";
 
 const COSTS_MS = 5000;
 
-// "500 a minute, $50 a day, $12.31 of it spent"
-function allowed(one) {
-  const parts = [[one.requests_per_minute, "a minute"], [one.tokens_per_minute, "tokens a minute"], [one.parallel, "at once"]];
-  const told = parts.filter(([amount]) => amount).map(([amount, what]) => `${whole(amount)} ${what}`);
-  if (one.budget_usd) told.push(`${usd(one.budget_usd)}${one.budget_per === "ever" ? "" : ` a ${one.budget_per}`}, ${usd(one.spent_usd ?? 0)} of it spent`);
-  return `${told.join(", ")}${one.learned ? " (learned from its server)" : ""}`;
+// Format a limit, e.g. "500 requests/min, $50 per day, $12.31 spent".
+function formatLimit(one) {
+  const parts = [[one.requests_per_minute, "requests/min"], [one.tokens_per_minute, "tokens/min"], [one.parallel, "concurrent"]];
+  const displayed = parts.filter(([amount]) => amount).map(([amount, what]) => `${formatNumber(amount)} ${what}`);
+  if (one.budget_usd) displayed.push(`${usd(one.budget_usd)}${one.budget_per === "ever" ? "" : ` per ${one.budget_per}`}, ${usd(one.spent_usd ?? 0)} spent`);
+  return `${displayed.join(", ")}${one.learned ? " (learned from the server)" : ""}`;
 }
 
 function drawCosts(spent, { limits, waiting }) {
   const rows = new Map(spent.map((one) => [`model ${one.model}`, { name: one.model, ...one }]));
   for (const one of limits) {
     const key = `${one.for} ${one.name}`;
-    rows.set(key, { name: one.for === "model" ? one.name : key, ...rows.get(key), limit: allowed(one) });
+    rows.set(key, { name: one.for === "model" ? one.name : key, ...rows.get(key), limit: formatLimit(one) });
   }
   $("costs").hidden = !rows.size;
   sync($("cost-rows"), [...rows.values()], (one) => one.name,
     () => make("tr", {}, ...["name", "n", "n", "n optional", "soft"].map((name) => make("td", { class: name }))),
     (row, one) => {
       const [name, money, calls, tokens, limit] = row.children;
-      say(name, one.name);
+      setText(name, one.name);
       set(name, "title", one.name);
-      say(money, one.calls && one.unpriced_calls < one.calls ? usd(one.usd) : "–");
-      set(money, "title", one.unpriced_calls ? `the price of ${whole(one.unpriced_calls)} calls is not known` : null);
-      say(calls, one.calls ? whole(one.calls) : "–");
-      say(tokens, one.calls ? `${count(one.prompt_tokens)} + ${count(one.completion_tokens)}` : "–");
-      say(limit, one.limit ?? "");
+      setText(money, one.calls && one.unpriced_calls < one.calls ? usd(one.usd) : "–");
+      set(money, "title", one.unpriced_calls ? `the price of ${formatNumber(one.unpriced_calls)} calls is unknown` : null);
+      setText(calls, one.calls ? formatNumber(one.calls) : "–");
+      setText(tokens, one.calls ? `${count(one.prompt_tokens)} + ${count(one.completion_tokens)}` : "–");
+      setText(limit, one.limit ?? "");
     });
-  say($("costs-waiting"), Object.entries(waiting).map(([what, calls]) => `${whole(calls)} ${calls === 1 ? "call waits" : "calls wait"} for ${own(what)}`).join("; "));
+  setText($("costs-waiting"), Object.entries(waiting).map(([what, calls]) => `${formatNumber(calls)} ${calls === 1 ? "call" : "calls"} waiting for ${isolate(what)}`).join("; "));
 }
 
-async function keepCosts() {
+async function pollCosts() {
   for (;;) {
     if (!document.hidden && state.models.length) {
       try {
-        const answers = await Promise.all(["/models/spent", "/models/limits"].map((path) => fetch(path)));
-        if (answers.every((one) => one.ok)) drawCosts(...(await Promise.all(answers.map((one) => one.json()))));
-      } catch { /* the node is away: the page says so, and what was known stays */ }
+        const responses = await Promise.all(["/models/spent", "/models/limits"].map((path) => fetch(path)));
+        if (responses.every((one) => one.ok)) drawCosts(...(await Promise.all(responses.map((one) => one.json()))));
+      } catch { /* node unreachable: keep showing the last values */ }
     }
     await new Promise((wake) => setTimeout(wake, state.models.length ? COSTS_MS : 500));
   }

@@ -1,17 +1,17 @@
-// The editor of a variable: a field that fits its type, and a write that overwrites nothing unseen.
+// Variable editor: an input for the variable's type, saved with compare-and-set.
 "use strict";
 
 function fieldFor(one) {
   const choices = one.choices.length ? one.choices : one.type === "bool" ? ["true", "false"] : null;
   if (choices) return make("select", { id: "editor-value" }, ...choices.map((each) => make("option", { value: each }, each)));
   if (one.type !== "str") return make("input", { id: "editor-value", required: "" });
-  // A field of one line would drop the line breaks.
+  // A single-line input would drop line breaks.
   const field = make("textarea", { id: "editor-value", rows: 3, spellcheck: "false" });
   field.addEventListener("input", () => grow(field));
   return field;
 }
 
-// As high as its text; the style sheet says how high at most.
+// Resize the field to fit its text, up to the style sheet's max-height.
 function grow(field) {
   field.style.height = "auto";
   field.style.height = `${field.scrollHeight + field.offsetHeight - field.clientHeight}px`;
@@ -22,12 +22,12 @@ function openEditor(name) {
   if (!one) return;
   const field = fieldFor(one), before = plain(one.value);
   field.value = before;
-  // A field has line ends of its own: an unchanged text is told by them, and a changed one gets its old ones back.
+  // A textarea normalizes line endings: detect edits against the normalized value and restore the endings on save.
   const shown = field.value, ends = /\r\n/.test(before) && !/(?<!\r)\n/.test(before) ? "\r\n" : "\n";
   $("editor-field").replaceChildren(field);
-  say($("editor-title"), name);
-  say($("editor-about"), [own(one.description), brief(allowedOf(one))].filter(Boolean).join(" · "));
-  say($("editor-error"), "");
+  setText($("editor-title"), name);
+  setText($("editor-about"), [isolate(one.description), truncate(allowedOf(one))].filter(Boolean).join(" · "));
+  setText($("editor-error"), "");
   $("editor-token").value = token;
   $("editor-form").onsubmit = (event) => {
     event.preventDefault();
@@ -43,18 +43,18 @@ function openEditor(name) {
   }
 }
 
-// Compare and set: what somebody else changed meanwhile is not overwritten unseen.
+// Use compare-and-set so that a concurrent change is not overwritten.
 async function write(name, value, expected) {
   token = $("editor-token").value.trim();
   try {
-    const answer = await fetch(`/variables/${encodeURIComponent(name)}`, { method: "POST", headers: { authorization: `Bearer ${token}`, "content-type": "application/json" }, body: JSON.stringify({ op: "cas", expected, value }) });
-    const said = await answer.json();
-    if (!answer.ok) {
-      if (answer.status === 401) token = "";
-      say($("editor-error"), answer.status === 401 ? "That is not this node's token." : said.error.message);
-    } else if (!said.swapped) say($("editor-error"), "The value was changed meanwhile. Close this, look at it, and try again.");
+    const response = await fetch(`/variables/${encodeURIComponent(name)}`, { method: "POST", headers: { authorization: `Bearer ${token}`, "content-type": "application/json" }, body: JSON.stringify({ op: "cas", expected, value }) });
+    const reported = await response.json();
+    if (!response.ok) {
+      if (response.status === 401) token = "";
+      setText($("editor-error"), response.status === 401 ? "Invalid token for this node." : reported.error.message);
+    } else if (!reported.swapped) setText($("editor-error"), "The value changed while you were editing. Close this dialog, check the new value and try again.");
     else $("editor").close();
   } catch {
-    say($("editor-error"), "The node does not answer.");
+    setText($("editor-error"), "The node is not responding.");
   }
 }

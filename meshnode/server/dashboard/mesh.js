@@ -1,16 +1,16 @@
-// The picture of nodes and links, and the details of the one that is picked.
+// The graph of nodes and links, and the details of the selected node.
 "use strict";
 
-const TEXTS_HEIGHT = 48; // what stands above or below a node
+const TEXTS_HEIGHT = 48; // height of the labels above or below a node
 
-const room = () => (narrow.matches ? { width: 400, height: 400 } : { width: 720, height: 450 });
+const graphSize = () => (narrow.matches ? { width: 400, height: 400 } : { width: 720, height: 450 });
 
-function places(members) {
+function layoutNodes(members) {
   const place = new Map();
-  const { width, height } = room(), centre = { x: width / 2, y: height / 2 };
+  const { width, height } = graphSize(), centre = { x: width / 2, y: height / 2 };
   if (members.length === 1) place.set(members[0].node_id, centre);
   else {
-    // As many rings as it takes to leave every node room for itself; the inner ones are turned by half a step.
+    // Use enough rings that nodes do not overlap; each inner ring is rotated by half a step.
     const rings = Math.ceil(members.length / 44);
     let from = 0;
     for (let ring = 0; ring < rings; ring++) {
@@ -27,13 +27,13 @@ function places(members) {
   return place;
 }
 
-// One entry for each pair of nodes and channel; both ends tell of a link, the busier report counts. A link stays up a
-// while after its other end has died: only those between nodes that work are drawn.
+// Return one link per node pair and channel. Both ends report a link; the higher rate wins. A link stays open
+// for a while after its peer dies, so only links between responsive nodes are drawn.
 function links(working) {
   const found = new Map();
-  for (const [id, glance] of state.nodes) {
+  for (const [id, status] of state.nodes) {
     if (!working.has(id)) continue;
-    const rates = state.rates.get(id)?.links ?? glance.links.map(([peer, channel, , , rtt]) => ({ peer, channel, rtt, messages: 0, bytes: 0 }));
+    const rates = state.rates.get(id)?.links ?? status.links.map(([peer, channel, , , rtt]) => ({ peer, channel, rtt, messages: 0, bytes: 0 }));
     for (const link of rates) {
       if (!working.has(link.peer) || link.peer === id || !shown.has(link.channel)) continue;
       const [a, b] = id < link.peer ? [id, link.peer] : [link.peer, id];
@@ -47,31 +47,31 @@ function links(working) {
 }
 
 function curve(link, place) {
-  const { width, height } = room();
+  const { width, height } = graphSize();
   const a = place.get(link.a), b = place.get(link.b);
   // Each channel bends a little differently, so that all four between two nodes can be told apart.
   const bend = (CHANNELS.indexOf(link.channel) - 1.5) * 0.075;
   const x = (a.x + b.x) / 2 + (b.y - a.y) * bend + (width / 2 - (a.x + b.x) / 2) * 0.12;
   const y = (a.y + b.y) / 2 - (b.x - a.x) * bend + (height / 2 - (a.y + b.y) / 2) * 0.12;
-  // The label's place on the curve, another one for each channel.
+  // Each channel has a different label position along the curve.
   const t = 0.35 + CHANNELS.indexOf(link.channel) * 0.1, on = (from, by, to) => (1 - t) ** 2 * from + 2 * t * (1 - t) * by + t ** 2 * to;
   return { path: `M${a.x.toFixed(1)} ${a.y.toFixed(1)}Q${x.toFixed(1)} ${y.toFixed(1)} ${b.x.toFixed(1)} ${b.y.toFixed(1)}`, label: { x: on(a.x, x, b.x), y: on(a.y, y, b.y) } };
 }
 
 const ruler = document.createElement("canvas").getContext("2d");
 
-// A text of the picture, short enough for so much room.
+// Truncate a label to `width` pixels.
 function fit(text, width, size) {
   ruler.font = `${size}px ${getComputedStyle(document.documentElement).fontFamily}`;
   if (ruler.measureText(text).width <= width) return text;
   let most = text.length - 1;
-  while (most > 2 && ruler.measureText(brief(text, most)).width > width) most--;
-  return brief(text, most);
+  while (most > 2 && ruler.measureText(truncate(text, most)).width > width) most--;
+  return truncate(text, most);
 }
 
-// How wide the texts at a node may be: up to the picture's edge, and to the texts of nodes at the same height.
+// Return each node's maximum label width, bounded by the graph's edge and by labels at the same height.
 function widths(place, named) {
-  const found = new Map(), { width } = room();
+  const found = new Map(), { width } = graphSize();
   for (const [id, at] of place) {
     let most = 2 * Math.min(at.x, width - at.x);
     if (named) for (const [other, there] of place) if (other !== id && Math.abs(there.y - at.y) < TEXTS_HEIGHT) most = Math.min(most, Math.abs(there.x - at.x));
@@ -84,10 +84,10 @@ function drawMesh(raft) {
   const svg = $("mesh");
   if (!svg.firstChild) svg.append(make("g", { "aria-hidden": "true" }), make("g", { "aria-hidden": "true" }), make("g", { "aria-hidden": "true" }), make("g"));
   const [lines, flows, labels, nodes] = svg.children;
-  set(svg, "viewBox", `0 0 ${room().width} ${room().height}`);
+  set(svg, "viewBox", `0 0 ${graphSize().width} ${graphSize().height}`);
   const members = state.members.filter((one) => one.state !== "left" || state.members.length < LABELLED);
-  const place = places(members);
-  const working = new Set(members.filter(works).map((one) => one.node_id));
+  const place = layoutNodes(members);
+  const working = new Set(members.filter(isResponsive).map((one) => one.node_id));
   const all = [...links(working), ...calls(working)];
   const near = (link) => (picked && (link.a === picked || link.b === picked) ? " near" : "");
   svg.classList.toggle("picked", Boolean(picked && place.has(picked)));
@@ -99,7 +99,7 @@ function drawMesh(raft) {
     set(element, "d", curve(link, place).path);
     element.style.strokeWidth = (1 + Math.log2(1 + link.messages) * 0.35).toFixed(2);
     const ends = `${nameOf(link.a)} – ${nameOf(link.b)}, ${link.channel}`;
-    say(element.firstChild, link.channel === "models" ? `${ends}: calls under way ${link.messages}` : `${ends}: ${seconds(link.rtt)}, ${count(link.messages)}/s`);
+    setText(element.firstChild, link.channel === "models" ? `${ends}: calls in flight ${link.messages}` : `${ends}: ${seconds(link.rtt)}, ${count(link.messages)}/s`);
   });
   const busy = all.filter((link) => link.messages >= 0.5);
   sync(flows, busy.length <= FLOWING ? busy : [], (link) => link.key, (link) => make("path", { class: "flow" }), (element, link) => {
@@ -108,7 +108,7 @@ function drawMesh(raft) {
     const pace = `${(2.6 / (1 + Math.log10(1 + link.messages))).toFixed(1)}s`;
     if (element.style.animationDuration !== pace) element.style.animationDuration = pace;
   });
-  // One round trip for each neighbour, that of the busiest channel; the table below has them all.
+  // Label each neighbour with the round-trip time of its busiest channel; the table lists all channels.
   const trips = new Map();
   for (const link of picked ? all.filter((one) => near(one) && one.rtt > 0) : []) {
     const peer = link.a === picked ? link.b : link.a;
@@ -119,7 +119,7 @@ function drawMesh(raft) {
     const at = curve(link, place).label;
     set(element, "x", at.x.toFixed(1));
     set(element, "y", at.y.toFixed(1));
-    say(element, seconds(link.rtt));
+    setText(element, seconds(link.rtt));
   });
 
   const widest = widths(place, members.length <= LABELLED), size = narrow.matches ? 14 : 13;
@@ -130,28 +130,28 @@ function drawMesh(raft) {
     set(element, "class", `node ${one.state}${leads ? " leader" : ""}`);
     set(element, "aria-pressed", String(one.node_id === picked));
     set(element, "tabindex", one.node_id === tabbed ? 0 : -1);
-    const offers = isHere(one) ? offersOf(one.node_id) : "";
-    set(element, "aria-label", `${one.name}, ${one.state}, ${roleOf(one, raft)}${offers && `, offers ${offers}`}`);
+    const offers = isPresent(one) ? modelLabelOf(one.node_id) : "";
+    set(element, "aria-label", `${one.name}, ${one.state}, ${roleOf(one, raft)}${offers && `, serves ${offers}`}`);
     element.style.transform = `translate(${at.x.toFixed(1)}px, ${at.y.toFixed(1)}px)`;
     const [whole, halo, body, work, gem, name, sub, models] = element.children, wide = widest.get(one.node_id);
-    say(whole, offers ? `${nameOf(one.node_id)}: ${offers}` : nameOf(one.node_id));
+    setText(whole, offers ? `${nameOf(one.node_id)}: ${offers}` : nameOf(one.node_id));
     set(halo, "r", radius * 2);
     set(body, "r", radius);
     const around = 2 * Math.PI * (radius + 5), load = loadOf(one), share = load.slots ? Math.min(1, load.busy / load.slots) : 0;
     set(work, "r", radius + 5);
     work.style.strokeDasharray = `${(around * share).toFixed(1)} ${around.toFixed(1)}`;
     work.style.opacity = share ? 1 : 0;
-    const answers = endpointsOf(one.node_id).some((each) => each.in_flight);
-    set(gem, "class", `gem${answers ? " busy" : ""}`);
+    const responses = endpointsOf(one.node_id).some((each) => each.in_flight);
+    set(gem, "class", `gem${responses ? " busy" : ""}`);
     set(gem, "d", offers ? `M0 ${-radius * 0.5}L${radius * 0.5} 0L0 ${radius * 0.5}L${-radius * 0.5} 0Z` : "");
-    // On the outer side, where no links pass.
-    const above = at.y < room().height / 2 - 1;
+    // Put labels on the outside of the ring, away from the links.
+    const above = at.y < graphSize().height / 2 - 1;
     set(name, "y", above ? -radius - 25 : radius + 21);
-    say(name, fit(one.name, wide, size));
+    setText(name, fit(one.name, wide, size));
     set(sub, "y", above ? -radius - 11 : radius + 35);
-    say(sub, one.state === "alive" ? (members.length <= LABELLED ? roleOf(one, raft) : "") : one.state);
+    setText(sub, one.state === "alive" ? (members.length <= LABELLED ? roleOf(one, raft) : "") : one.state);
     set(models, "y", above ? -radius - 41 : radius + 49);
-    say(models, fit(offers, wide, 11));
+    setText(models, fit(offers, wide, 11));
   });
 }
 
@@ -180,30 +180,30 @@ function roleOf(member, raft) {
   if (member.node_id === raft.leader) return "leader";
   if (raft.voters.includes(member.node_id)) return "voter";
   if (raft.learners.includes(member.node_id)) return "learner";
-  return member.role === "client" ? "client" : "follows";
+  return member.role === "client" ? "client" : "follower";
 }
 
 function drawDetails(raft) {
   const member = state.members.find((one) => one.node_id === picked);
   $("details").hidden = !member;
   if (!member) return;
-  const glance = glanceOf(member), rates = glance && state.rates.get(picked);
-  say($("details-title"), `${own(member.name)}, ${roleOf(member, raft)}`);
-  const ill = Object.entries(glance?.health ?? {}).filter(([, is]) => is !== "ok" && is !== "off").map(([part, is]) => `${part} ${is}`);
-  figures($("details-figures"), [
-    ["state", member.state], ["health", glance ? ill.join(", ") || "ok" : "–"], ["applied", count(glance?.applied_index)],
-    ["tasks", loadOf(member).slots ? `${loadOf(member).busy} of ${loadOf(member).slots}` : "–"], ["memory", bytes(glance?.memory_bytes)], ["cpu", rates ? `${(rates.cpu * 100).toFixed(1)} %` : "–"],
-    ["release", member.release], ["app", member.app || "–"], ...Object.entries(glance?.unbuilt ?? {}).map(([program, why]) => [`can't build ${program}`, why]),
+  const status = nodeStatusOf(member), rates = status && state.rates.get(picked);
+  setText($("details-title"), `${isolate(member.name)}, ${roleOf(member, raft)}`);
+  const unhealthy = Object.entries(status?.health ?? {}).filter(([, is]) => is !== "ok" && is !== "off").map(([part, is]) => `${part} ${is}`);
+  drawStats($("details-figures"), [
+    ["state", member.state], ["health", status ? unhealthy.join(", ") || "ok" : "–"], ["applied", count(status?.applied_index)],
+    ["tasks", loadOf(member).slots ? `${loadOf(member).busy} of ${loadOf(member).slots}` : "–"], ["memory", bytes(status?.memory_bytes)], ["cpu", rates ? `${(rates.cpu * 100).toFixed(1)} %` : "–"],
+    ["release", member.release], ["app", member.app || "–"], ...Object.entries(status?.unbuilt ?? {}).map(([program, why]) => [`can't build ${program}`, why]),
   ]);
   const rows = (rates?.links ?? []).filter((link) => shown.has(link.channel)).sort((a, b) => natural(nameOf(a.peer), nameOf(b.peer)) || CHANNELS.indexOf(a.channel) - CHANNELS.indexOf(b.channel)).slice(0, 200);
   sync($("details-links"), rows, (link) => link.peer + link.channel,
     () => make("tr", {}, make("td", { class: "name" }), make("td", { class: "nowrap" }), make("td", { class: "n" }), make("td", { class: "n" }), make("td", { class: "n" })),
-    (row, link) => [nameOf(link.peer), link.channel.replace("_", " "), seconds(link.rtt), count(link.messages), bytes(link.bytes)].forEach((text, i) => (i ? say : sayWhole)(row.children[i], text)));
+    (row, link) => [nameOf(link.peer), link.channel.replace("_", " "), seconds(link.rtt), count(link.messages), bytes(link.bytes)].forEach((text, i) => (i ? setText : setTextAndTitle)(row.children[i], text)));
 }
 
 function drawTotals() {
   let messages = 0, size = 0, busy = 0, slots = 0;
-  for (const member of state.members.filter(isHere)) {
+  for (const member of state.members.filter(isPresent)) {
     for (const one of Object.values(state.rates.get(member.node_id)?.channels ?? {})) {
       messages += one.sent;
       size += one.bytes;
@@ -213,5 +213,5 @@ function drawTotals() {
     slots += load.slots;
   }
   const alive = state.members.filter((one) => one.state === "alive").length;
-  figures($("totals"), [["nodes alive", `${alive}`], ["messages", `${count(messages)}/s`], ["traffic", `${bytes(size)}/s`], ["tasks running", `${busy} of ${slots}`], ...(state.models.length ? [["calls to models", count(state.models.reduce((sum, one) => sum + one.in_flight, 0))]] : [])]);
+  drawStats($("totals"), [["nodes alive", `${alive}`], ["messages", `${count(messages)}/s`], ["traffic", `${bytes(size)}/s`], ["tasks running", `${busy} of ${slots}`], ...(state.models.length ? [["model calls", count(state.models.reduce((sum, one) => sum + one.in_flight, 0))]] : [])]);
 }

@@ -1,8 +1,8 @@
-// What all pages share: making and updating elements, telling figures, and the colours.
-// Names and values come from other nodes and users: they only ever become text, never markup.
+// Helpers shared by all pages: DOM updates, number formatting and the theme.
+// Names and values from other nodes and users are untrusted: render them as text, never as markup.
 "use strict";
 
-const BRIEF = 160; // characters of a text among others
+const BRIEF = 160; // maximum length of inline text, in characters
 
 const $ = (id) => document.getElementById(id);
 
@@ -19,17 +19,17 @@ function set(element, name, value) {
   else if (element.getAttribute(name) !== String(value)) element.setAttribute(name, value);
 }
 
-function say(element, text) {
+function setText(element, text) {
   if (element.textContent !== text) element.textContent = text;
 }
 
-// A text that the style sheet may cut off where there is little room: whole in its title.
-function sayWhole(element, text) {
-  say(element, text);
+// Set the text and repeat it as a tooltip, because the style sheet may clip it.
+function setTextAndTitle(element, text) {
+  setText(element, text);
   set(element, "title", text || null);
 }
 
-// One child of `parent` for each item, kept by key, so that focus, selection and transitions live through updates.
+// Render one child of `parent` per item. Elements are reused by key to preserve focus, selection and transitions.
 function sync(parent, items, key, create, update) {
   const old = parent.kept ?? (parent.kept = new Map());
   const kept = new Map();
@@ -46,13 +46,13 @@ function sync(parent, items, key, create, update) {
   parent.kept = kept;
 }
 
-function figures(list, pairs) {
+function drawStats(list, pairs) {
   sync(list, pairs, ([name]) => name,
     ([name]) => make("div", {}, make("dt", {}, name), make("dd")),
-    (element, [, value]) => say(element.lastChild, value));
+    (element, [, value]) => setText(element.lastChild, value));
 }
 
-// A chart as wide as its place, so that its texts keep their size; drawn anew when that changes.
+// Match the viewBox to the rendered width so that labels are not scaled. Callers redraw on resize.
 function widthOf(chart, height) {
   const width = Math.max(280, Math.round(chart.getBoundingClientRect().width));
   set(chart, "viewBox", `0 0 ${width} ${height}`);
@@ -74,7 +74,7 @@ function count(value) {
   return value >= 10 || Number.isInteger(value) ? String(Math.round(value)) : value.toFixed(1);
 }
 
-const whole = new Intl.NumberFormat().format;
+const formatNumber = new Intl.NumberFormat().format;
 const usd = (value) => (value === 0 ? "$0" : `$${value >= 0.1 ? value.toFixed(2) : value.toPrecision(2)}`);
 
 function bytes(value) {
@@ -90,27 +90,27 @@ function plain(value) {
   return typeof value === "string" ? value : JSON.stringify(value);
 }
 
-// The beginning of a text that may be long.
-const brief = (text, most = BRIEF) => (text.length > most ? `${text.slice(0, most - 1).replace(/[\ud800-\udbff]$/, "")}…` : text);
+// Truncate text with an ellipsis, without splitting a surrogate pair.
+const truncate = (text, most = BRIEF) => (text.length > most ? `${text.slice(0, most - 1).replace(/[\ud800-\udbff]$/, "")}…` : text);
 
-// A name or value within a sentence. Marks of direction in it, and letters that run from right to left, would turn round
-// what stands after it: an isolate holds them (Unicode Standard Annex 9), and none within may end that.
-const TURNS = /[\u0590-\u08ff\u200f\u202a-\u202e\u2066-\u2069\ufb1d-\ufdff\ufe70-\ufefc]/;
-const own = (text) => (TURNS.test(text) ? `\u2068${text.replace(/[\u2066-\u2069]/g, "")}\u2069` : text);
+// Right-to-left letters and direction marks in a value would reorder the text after it. Wrap such values in a
+// bidi isolate (Unicode Standard Annex 9) and strip any controls that could close it early.
+const BIDI_CHARS = /[\u0590-\u08ff\u200f\u202a-\u202e\u2066-\u2069\ufb1d-\ufdff\ufe70-\ufefc]/;
+const isolate = (text) => (BIDI_CHARS.test(text) ? `\u2068${text.replace(/[\u2066-\u2069]/g, "")}\u2069` : text);
 
-// A user's text; of one that is long, or has lines, the beginning, and the whole on demand.
-function showText(element, text, lead = brief(text)) {
-  if (element.told === text) return;
-  element.told = text;
+// Show user text. Long or multi-line text gets a preview and an expand button.
+function showText(element, text, lead = truncate(text)) {
+  if (element.displayed === text) return;
+  element.displayed = text;
   element.replaceChildren(make("bdi", {}, lead));
   if (text.length <= BRIEF && !text.includes("\n")) return;
-  const all = `all ${whole(text.length)} characters`, button = make("button", { type: "button", class: "quiet more", "aria-expanded": "false" }, all);
-  const inside = make("div", { class: "whole", tabindex: 0, role: "region", "aria-label": "The whole text", hidden: "" });
+  const all = `show all ${formatNumber(text.length)} characters`, button = make("button", { type: "button", class: "quiet more", "aria-expanded": "false" }, all);
+  const inside = make("div", { class: "whole", tabindex: 0, role: "region", "aria-label": "Full text", hidden: "" });
   button.addEventListener("click", () => {
     const opens = inside.hidden;
     inside.hidden = !opens;
-    say(inside, opens ? text : "");
-    say(button, opens ? "less" : all);
+    setText(inside, opens ? text : "");
+    setText(button, opens ? "show less" : all);
     set(button, "aria-expanded", String(opens));
   });
   element.append(" ", button, inside);
@@ -125,12 +125,12 @@ function ago(ms) {
 
 function showTheme(theme) {
   set(document.documentElement, "data-theme", theme || null);
-  set($("theme"), "aria-label", `Colours: ${theme || "as the system has them"}`);
-  say($("theme"), { light: "☀", dark: "☾" }[theme] ?? "◐");
+  set($("theme"), "aria-label", `Theme: ${theme || "system"}`);
+  setText($("theme"), { light: "☀", dark: "☾" }[theme] ?? "◐");
 }
 
-// The button that all pages have: as the system, light, dark.
-function offerTheme() {
+// Set up the theme button, which cycles through system, light and dark.
+function initTheme() {
   let theme = localStorage.getItem("theme") ?? "";
   showTheme(theme);
   $("theme").addEventListener("click", () => {

@@ -1,17 +1,17 @@
-// Rows of a run, a hundred thousand as well as ten: the scores are all here, the texts come for what is in sight.
+// Virtualized list of a run's rows: all scores are loaded, but text is fetched only for visible rows.
 "use strict";
 
-const KEPT_ROWS = 3000; // texts that are held
+const CACHED_ROWS = 3000; // size of the row cache
 
 class Rows {
-  // `ask(indexes)` gives rows; `columns` draws one into an element.
-  constructor(ask, label) {
-    this.ask = ask;
+  // `request(indexes)` fetches rows; `label` renders one into an element.
+  constructor(request, label) {
+    this.request = request;
     this.label = label;
-    this.order = []; // indexes, as they are shown
+    this.order = []; // row indexes in display order
     this.known = new Map();
     this.at = 0;
-    this.asked = new Set();
+    this.requested = new Set();
     this.pending = 0;
     this.onOpen = () => {};
     $("grid").onscroll = () => this.draw();
@@ -51,20 +51,20 @@ class Rows {
       this.label(row, this.order[place], this.known.get(this.order[place]));
     });
     set(grid, "aria-activedescendant", this.order.length ? `row-${this.at}` : null);
-    this.fetch(places.map((place) => this.order[place]).filter((index) => !this.known.has(index) && !this.asked.has(index)));
+    this.fetch(places.map((place) => this.order[place]).filter((index) => !this.known.has(index) && !this.requested.has(index)));
   }
 
-  // Waits a moment: who scrolls past a thousand rows does not ask for them.
+  // Debounced, so that rows the user scrolls past are not fetched.
   fetch(missing) {
     clearTimeout(this.pending);
     if (!missing.length) return;
     this.pending = setTimeout(async () => {
-      for (const index of missing) this.asked.add(index);
+      for (const index of missing) this.requested.add(index);
       try {
-        for (const row of await this.ask(missing)) this.known.set(row.index, row);
-        while (this.known.size > KEPT_ROWS) this.known.delete(this.known.keys().next().value);
+        for (const row of await this.request(missing)) this.known.set(row.index, row);
+        while (this.known.size > CACHED_ROWS) this.known.delete(this.known.keys().next().value);
       } finally {
-        for (const index of missing) this.asked.delete(index);
+        for (const index of missing) this.requested.delete(index);
       }
       this.draw();
     }, 60);
@@ -98,8 +98,8 @@ function scoreText(score) {
   return Number.isInteger(score) ? String(score) : score.toFixed(3).replace(/0+$/, "");
 }
 
-// How many examples have which score: twenty parts of the range, or each value where there are few.
-function spreadOf(scores) {
+// Build a score histogram: 20 bins, or one per value if there are at most 12 distinct values.
+function histogramOf(scores) {
   let low = Infinity, high = -Infinity;
   const values = new Map();
   for (const score of scores) {
@@ -114,11 +114,11 @@ function spreadOf(scores) {
   return bars;
 }
 
-function drawSpread(bars, chosen, choose) {
+function drawHistogram(bars, chosen, choose) {
   const most = Math.max(...bars.map((bar) => bar.n), 1);
   sync($("bars"), bars, (bar) => bar.text, () => make("button", { type: "button", class: "bar" }, make("span", { class: "column" }, make("i")), make("span", { class: "name" })), (button, bar) => {
     button.firstChild.firstChild.style.height = `${(100 * bar.n) / most}%`;
-    say(button.lastChild, bar.text);
+    setText(button.lastChild, bar.text);
     set(button, "aria-pressed", String(chosen === bar.text));
     set(button, "aria-label", `${bar.n} examples with score ${bar.text}`);
     set(button, "title", `${bar.n} examples with score ${bar.text}`);
@@ -126,10 +126,10 @@ function drawSpread(bars, chosen, choose) {
   });
 }
 
-// One row, whole, in a dialog; its values stay text whatever they hold.
+// Show a full row in a dialog. Values are always rendered as text.
 function showRow(title, figuresOf, parts) {
-  say($("row-title"), title);
-  figures($("row-figures"), figuresOf);
+  setText($("row-title"), title);
+  drawStats($("row-figures"), figuresOf);
   $("row-parts").replaceChildren(...parts.flatMap(([name, value]) => [make("h4", {}, name), fieldsOf(value)]));
   if (!$("row").open) $("row").showModal();
   $("row-parts").scrollTop = 0;

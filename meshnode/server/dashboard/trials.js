@@ -1,4 +1,4 @@
-// An optimisation: the score over trials, what went with high scores, and each candidate's state.
+// Optimisation view: score per trial, parameter importance and each candidate's state.
 "use strict";
 
 function drawTrials(run, pick) {
@@ -23,10 +23,10 @@ function drawTrials(run, pick) {
   set(chart, "aria-label", `Score of ${scored.length} trials, from ${least} to ${most}`);
   $("importance-none").hidden = run.importance.length > 0;
   sync($("importance"), run.importance, (one) => one.setting, () => make("li", {}, make("b"), make("progress", { max: 1 }), make("span", { class: "aside" })), (item, one) => {
-    say(item.children[0], one.setting);
+    setText(item.children[0], one.setting);
     item.children[1].value = one.share;
     set(item.children[1], "aria-label", `${one.setting}: ${Math.round(100 * one.share)} % of the variance`);
-    say(item.children[2], `${Math.round(100 * one.share)} % · best ${own(brief(plain(one.best), 60))} (mean ${one.mean})`);
+    setText(item.children[2], `${Math.round(100 * one.share)} % · best ${isolate(truncate(plain(one.best), 60))} (mean ${one.mean})`);
   });
   const ranked = [...scored].sort((a, b) => b.score - a.score || a.number - b.number).slice(0, 200);
   sync($("trial-rows"), ranked, (one) => one.number, (one) => {
@@ -35,11 +35,11 @@ function drawTrials(run, pick) {
     return make("tr", {}, make("td", { class: "n" }, button), make("td", { class: "n" }), make("td", { class: "n" }), make("td", { class: "value" }), make("td", { class: "soft" }));
   }, (row, one) => {
     const [number, score, demos, settings, from] = row.children;
-    say(number.firstChild, String(one.number));
-    say(score, one.score.toFixed(2));
-    say(demos, String(one.demos));
-    say(settings, [...Object.entries(one.variables ?? {}).map(([name, value]) => `${name}=${own(brief(plain(value), 60))}`), own(brief(one.instructions ?? "", 120))].filter(Boolean).join(" · "));
-    say(from, one.error ?? one.note);
+    setText(number.firstChild, String(one.number));
+    setText(score, one.score.toFixed(2));
+    setText(demos, String(one.demos));
+    setText(settings, [...Object.entries(one.variables ?? {}).map(([name, value]) => `${name}=${isolate(truncate(plain(value), 60))}`), isolate(truncate(one.instructions ?? "", 120))].filter(Boolean).join(" · "));
+    setText(from, one.error ?? one.note);
     set(row, "class", one.error ? "gone" : null);
   });
 }
@@ -47,6 +47,6 @@ function drawTrials(run, pick) {
 function showCandidate(run, number) {
   const one = run.trials.find((each) => each.number === number);
   if (!one) return;
-  say($("candidate-title"), `Trial ${number}, score ${one.score}`);
-  say($("candidate"), pretty(one.state));
+  setText($("candidate-title"), `Trial ${number}, score ${one.score}`);
+  setText($("candidate"), pretty(one.state));
 }
