@@ -1,1 +1,1 @@
-"""Programs a user would write; `make demo` runs one of them over a mesh."""
+"""Example programs; `make demo` runs one of them on a mesh."""

@@ -1,13 +1,13 @@
-"""The example program: name the module of Python's standard library that a docstring comes from.
+"""Example program: predict which standard library module a docstring comes from.
 
     meshnode start --app examples.app:app
 
-It shows a model a few solved examples of each module and the docstring, and takes its answer. The model is the one that
-the mesh calls LM_MODEL (default tiny), offered by any node with `--model tiny=URL`; or, past the mesh, what LM_BASE,
-LM_KEY and LM_MODEL name. With the embedded one (`meshnode lm serve`) the score rises with the number of examples shown
-per module, DEMOS_PER_MODULE (default 5). Of 663 dev examples in 32 modules (Python 3.11; chance is 4 %):
+The program sends a few-shot prompt to the mesh model named by LM_MODEL (default: tiny), which any node can serve with
+`--model tiny=URL`. If LM_BASE is set, it calls that endpoint directly, using LM_KEY and LM_MODEL. With the embedded
+model (`meshnode lm serve`), the score rises with DEMOS_PER_MODULE (default: 5). Scores on 663 dev examples from 32
+modules (Python 3.11; chance is 4 %):
 
-    shown   0     1     2     5     10    20    all
+    demos   0     1     2     5     10    20    all
     score   0 %   27 %  33 %  46 %  55 %  61 %  69 %
 """
 
@@ -30,9 +30,9 @@ INSTRUCTION = "Name the module of Python's standard library that the docstring c
 
 @app.program("module_of")
 def module_of() -> Callable[..., dict[str, str]]:
-    """{"docstring"} to {"answer"}. Reads the train examples once; they come from DOCSTRINGS, if that is set.
+    """Map {"docstring"} to {"answer"}. Training examples are loaded once, from DOCSTRINGS if set.
 
-    Its state, as `meshnode optimize` finds it, may hold "demos" to show in their place, and "instructions".
+    State produced by `meshnode optimize` may override the "demos" and "instructions".
     """
     train, _ = docstrings.load()
     shown = choose(train, int(os.environ.get("DEMOS_PER_MODULE", "5")))
@@ -56,13 +56,13 @@ def module_of() -> Callable[..., dict[str, str]]:
 
 @app.program("reverse")
 def reverse() -> Callable[..., dict[str, str]]:
-    """{"text"} to {"answer"}: the smallest program there is; needs no model."""
+    """Reverse {"text"} into {"answer"}: a minimal program that needs no model."""
     return lambda inputs, session=None: {"answer": inputs["text"][::-1]}  # noqa: ARG005 (every program gets one)
 
 
 @app.metric("exact")
 def exact(example: Mapping[str, Any], prediction: Mapping[str, Any], trace: object = None) -> bool:  # noqa: ARG001 (as DSPy calls it)
-    """Whether the answer is the expected one, to the letter."""
+    """Return whether the answer matches exactly."""
     return bool(example["answer"] == prediction["answer"])
 
 
@@ -72,12 +72,12 @@ if dspy_app.is_here():
 
 @app.handler("echo")
 async def echo(args: Any, context: object) -> Any:  # noqa: ARG001 (every handler gets one)
-    """What `meshnode call echo '{"a": 1}'` gives back."""
+    """Return the arguments; try `meshnode call echo '{"a": 1}'`."""
     return args
 
 
 def choose(train: Iterable[Example], per_module: int) -> list[Example]:
-    """The first `per_module` examples of each module, in the train set's (shuffled) order: the same on every node."""
+    """Return the first `per_module` examples of each module; the result is the same on every node."""
     taken: Counter[str] = Counter()
     chosen = []
     for example in train:
@@ -88,8 +88,6 @@ def choose(train: Iterable[Example], per_module: int) -> list[Example]:
 
 
 def prompt(shown: Iterable[Example], docstring: str, instruction: str = INSTRUCTION) -> str:
-    """The plain few-shot form (meshnode/models/embedded/prompt_parsing.py): instruction, solved examples, the
-    question.
-    """
+    """Build a few-shot prompt in the format of meshnode/models/embedded/prompt_parsing.py."""
     blocks = [f"Docstring: {example['docstring']}\nModule: {example['answer']}" for example in shown]
     return "\n\n".join([instruction, *blocks, f"Docstring: {docstring}\nModule:"])

@@ -1,16 +1,14 @@
-"""`make demo`: five nodes evaluate a real program together; one is killed on the way, and nothing is lost.
+"""`make demo`: five nodes evaluate a program together; one is killed mid-run and no work is lost.
 
-What happens, all of it on this machine and over real sockets:
+Everything runs on this machine over real sockets:
 
-1. The docstrings of this Python's standard library become a data set (docstrings.py).
-2. The embedded model serves OpenAI's interface over HTTP, 150 ms an answer; LM_BASE, LM_KEY, LM_MODEL name another.
-3. Five nodes start as processes with app.py; four are told the first one's address and nothing else.
-4. A sixth, a client, evaluates "module_of" over them. At 40 % the first, which all others joined by, gets SIGKILL.
-5. The same evaluation runs in the client alone. The scores must be equal; if they are not, the exit code is 1.
-6. Where DSPy is installed, another node takes the killed one's place, and a DSPy program runs over the five: evaluated,
-   given demos by `mesh.BootstrapFewShot`, evaluated again, saved, and loaded by plain DSPy (dspy_demo.py).
-7. Two nodes with a model server each join; OpenAI's client asks through a third, and one server is killed on the way
-   (models_demo.py).
+1. Build a dataset from the standard library's docstrings (docstrings.py).
+2. Serve the embedded model over the OpenAI API with 150 ms latency, or use LM_BASE, LM_KEY and LM_MODEL.
+3. Start five node processes with app.py, using the first as the seed.
+4. Evaluate "module_of" from a client node, and kill the seed node with SIGKILL at 40 %.
+5. Repeat the evaluation locally. Exit with code 1 if the scores differ.
+6. If DSPy is installed, replace the killed node, then evaluate, compile and save a DSPy program (dspy_demo.py).
+7. Call two model servers through the gateway and kill one of them mid-run (models_demo.py).
 """
 
 from __future__ import annotations
@@ -46,17 +44,17 @@ APP = "examples.app:app"
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run the demo; 0 if both ways gave the same score."""
+    """Run the demo; return 0 if the distributed and local scores match."""
     options = _options(arguments)
     leave_on_signals()
     for name in [name for name in os.environ if name.startswith("MESHNODE_")]:
-        del os.environ[name]  # settings of the user's own nodes are not for these
-    os.environ["MESHNODE_CONFIG_FILE"] = ""  # nor is a file of them
-    os.environ.update(past_proxies())  # all that is asked here is on this machine
+        del os.environ[name]  # ignore the user's node settings
+    os.environ["MESHNODE_CONFIG_FILE"] = ""  # and the user's config file
+    os.environ.update(past_proxies())  # all requests are local
     configure_logs("error")
     report = Report()
     with tempfile.TemporaryDirectory(prefix="meshnode-demo-") as directory:
-        # Its own runtime directory, so that the command line's other uses don't see these nodes, nor these the others.
+        # A separate runtime directory hides the demo's nodes and the user's nodes from each other.
         os.environ["MESHNODE_RUNTIME_DIR"] = directory + "/run"
         os.environ["TMPDIR"] = directory  # a killed node can't remove its sockets
         try:
@@ -75,14 +73,14 @@ def main(arguments: list[str] | None = None) -> int:
 
 def _options(arguments: list[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m examples.demo", description=(__doc__ or "").split("\n")[0])
-    parser.add_argument("--nodes", type=int, default=5, metavar="N", help="how many nodes, at least 2 [5]")
+    parser.add_argument("--nodes", type=int, default=5, metavar="N", help="number of nodes, at least 2 [5]")
     parser.add_argument("--examples", type=int, metavar="N", help="only the first N examples [all]")
     parser.add_argument(
-        "--latency", type=float, default=0.15, metavar="S", help="of the embedded model, seconds [0.15]"
+        "--latency", type=float, default=0.15, metavar="S", help="latency of the embedded model in seconds [0.15]"
     )
     options = parser.parse_args(arguments)
     if options.nodes < 2 or (options.examples is not None and options.examples < 10):
-        parser.error("the demo kills a node on the way: it needs at least 2 nodes and 10 examples")
+        parser.error("the demo kills a node mid-run, so it needs at least 2 nodes and 10 examples")
     return options
 
 
@@ -108,7 +106,7 @@ async def _run(
     first = nodes[0]
 
     def kill_at_40_percent(progress: Progress) -> None:
-        is_due = progress.done >= KILL_AT * len(dev) and first.name in progress.nodes  # it dies at work
+        is_due = progress.done >= KILL_AT * len(dev) and first.name in progress.nodes  # kill it while it is busy
         if is_due and first.popen.poll() is None:
             first.kill()
             report.killed(first.name, first.popen.pid, progress.done)
@@ -140,7 +138,7 @@ async def _run(
 
 
 def _data(directory: Path, limit: int | None, report: Report) -> list[Example]:
-    """The dev examples, written where the nodes find the train examples, unless DOCSTRINGS names such a place."""
+    """Return the dev examples. Unless DOCSTRINGS is set, first write the dataset for the nodes to load."""
     if "DOCSTRINGS" not in os.environ:
         docstrings.write(directory)
         os.environ["DOCSTRINGS"] = str(directory)
@@ -151,11 +149,11 @@ def _data(directory: Path, limit: int | None, report: Report) -> list[Example]:
 
 
 async def _start_model(processes: Processes, latency_s: float, report: Report) -> None:
-    """Let LM_BASE name the embedded model, unless it names another already."""
+    """Start the embedded model and point LM_BASE at it, unless LM_BASE is already set."""
     if given := os.environ.get("LM_BASE"):
         model = Model()
         try:
-            # One question now, rather than a thousand failed rows later.
+            # Fail fast if the endpoint does not work.
             await asyncio.to_thread(model.ask, prompt([], "Return a JSON document's value."))
         except ModelError as error:
             raise Failed(str(error)) from None
@@ -183,7 +181,7 @@ async def _start_node(processes: Processes, number: int, *more: str) -> Process:
 
 
 async def _wait_alive(nodes: list[Process]) -> None:
-    """Until the last node's `meshnode members` lists all as alive; the command line is what a user would look with."""
+    """Wait until `meshnode members` on the last node lists every node as alive."""
     deadline = time.monotonic() + 120.0
     seen: list[dict[str, Any]] = []
     while time.monotonic() < deadline:
@@ -204,7 +202,7 @@ async def _wait_alive(nodes: list[Process]) -> None:
 
 
 def _differing(mesh: EvaluationResult, local: EvaluationResult) -> int:
-    """How many examples were scored or predicted differently."""
+    """Count the examples whose score or prediction differs."""
     pairs = zip(mesh.results, local.results, strict=True)
     return sum((one.score, one.prediction) != (other.score, other.prediction) for one, other in pairs)
 

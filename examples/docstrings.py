@@ -1,22 +1,21 @@
-"""Real input that every machine has: the docstrings of its Python's standard library. The task: name the module.
+"""Builds a dataset of standard library docstrings, each labelled with its module.
 
     python -m examples.docstrings --out data      writes data/train.jsonl and data/dev.jsonl
 
-Each line is one example: {"docstring": "…", "answer": "json"}. How they are made:
+Each line is one example: {"docstring": "…", "answer": "json"}.
 
-- The library's source files are parsed, never imported. Public functions, classes and methods of public modules count;
-  a package's modules count as the package (`email.header` is `email`). Left out are tests, and what distributions
-  ship apart (IDLE, tkinter, distutils).
-- A docstring becomes one line (white space runs become one space), at most 400 characters, cut at a word. Doctest
-  prompts are dropped, at least 6 words must remain.
-- The module's own name would give the answer away, so it is masked as ___ wherever it stands as a word or as a part of
-  an identifier, in upper or lower case: "EmailMessage" becomes "___Message". Other modules' names stay.
-- A text that occurs in two modules is dropped, one that occurs twice in a module counts once.
-- The 32 modules with most docstrings remain, each with at most 60 of them, so that no module rules the score.
-- 40 % of each module, drawn by a fixed seed, are dev; the rest is train.
+- Source files are parsed, never imported. Only public functions, classes and methods of public modules are used.
+- Submodules are labelled with their package (`email.header` is `email`).
+- Tests and separately packaged modules (IDLE, tkinter, distutils) are excluded.
+- Whitespace is collapsed and doctest prompts are removed; at least 6 words must remain.
+- Text is truncated to 400 characters at a word boundary.
+- The module's own name is masked in any case, even inside identifiers: "EmailMessage" becomes "___Message".
+- A docstring found in two modules is dropped; duplicates within a module count once.
+- The 32 modules with the most docstrings are used, capped at 60 each so that none dominates the score.
+- A seeded sample of 40 % of each module is the dev set; the rest is the training set.
 
-The same Python gives the same two files, byte for byte; another version of Python gives other ones. So nodes on
-different machines should share one directory's files (DOCSTRINGS names it), if their scores are to be equal.
+The output is byte-identical for a given Python version but differs between versions. To get equal scores on different
+machines, point DOCSTRINGS at the same files.
 """
 
 from __future__ import annotations
@@ -49,14 +48,14 @@ _LEFT_OUT = _TESTS | _SHIPPED_APART | _NOT_THE_LIBRARY
 
 
 class Example(TypedDict):
-    """One line of the data: a docstring and the module it stands in."""
+    """A docstring and the module it comes from."""
 
     docstring: str
     answer: str
 
 
 def load(directory: Path | None = None) -> tuple[list[Example], list[Example]]:
-    """(train, dev) from a directory this module wrote, by default the one DOCSTRINGS names; without one, made anew."""
+    """Load (train, dev) from `directory` or DOCSTRINGS; generate them if neither is set."""
     if directory is None and "DOCSTRINGS" in os.environ:
         directory = Path(os.environ["DOCSTRINGS"])
     if directory is None:
@@ -69,8 +68,8 @@ def load(directory: Path | None = None) -> tuple[list[Example], list[Example]]:
 
 
 def collect(library: Path) -> dict[str, list[str]]:
-    """Each module's distinct docstrings, cleaned and masked, in the order of its sorted files."""
-    found: dict[str, dict[str, None]] = defaultdict(dict)  # a dict for its order: module -> text -> None
+    """Return each module's unique docstrings, cleaned and masked, in sorted file order."""
+    found: dict[str, dict[str, None]] = defaultdict(dict)  # module -> ordered set of docstrings
     for path in _public_files(library):
         module = path.relative_to(library).with_suffix("").parts[0]
         for docstring in _docstrings(path):
@@ -85,17 +84,17 @@ def collect(library: Path) -> dict[str, list[str]]:
 
 
 def clean(docstring: str, module: str) -> str:
-    """A docstring as one line of bounded length, without doctest prompts and without its module's name."""
+    """Collapse a docstring to one truncated line, remove doctest prompts and mask the module name."""
     text = " ".join(word for word in docstring.split() if word not in (">>>", "..."))
     if len(text) > MAX_CHARACTERS:
         text = text[:MAX_CHARACTERS].rpartition(" ")[0]
-    # As a word or an identifier's part: not inside a longer word ("ast" in "fast"), but before a capital or "_".
+    # Match whole words and identifier parts, but not substrings such as "ast" in "fast".
     whole, part = re.escape(module), re.escape(module.capitalize())
     return re.sub(rf"(?<![A-Za-z])(?i:{whole})(?![a-z])|(?<=[a-z]){part}(?![a-z])", "___", text)
 
 
 def split(texts: dict[str, list[str]]) -> tuple[list[Example], list[Example]]:
-    """(train, dev), each shuffled by the seed; raises SystemExit if this Python has too few docstrings."""
+    """Return a seeded (train, dev) split. Raises SystemExit if there are too few docstrings."""
     populous = sorted(texts, key=lambda module: (-len(texts[module]), module))[:MODULES]
     chance = random.Random(SEED)
     train: list[Example] = []
@@ -139,7 +138,7 @@ def _docstrings(path: Path) -> Iterator[str]:
     try:
         tree = ast.parse(path.read_bytes())
     except (SyntaxError, ValueError):
-        return  # the library keeps some files that are not meant to parse
+        return  # some library files are deliberately invalid
     pending: list[ast.AST] = [tree]
     while pending:
         node = pending.pop(0)
@@ -156,9 +155,9 @@ def _docstrings(path: Path) -> Iterator[str]:
 
 
 def main(arguments: list[str] | None = None) -> None:
-    """The command line."""
+    """Run the command-line interface."""
     parser = argparse.ArgumentParser(prog="python -m examples.docstrings", description=(__doc__ or "").split("\n")[0])
-    parser.add_argument("--out", type=Path, required=True, metavar="DIR", help="where train.jsonl and dev.jsonl go")
+    parser.add_argument("--out", type=Path, required=True, metavar="DIR", help="output directory for the dataset")
     for path in write(parser.parse_args(arguments).out):
         lines = path.read_text().splitlines()
         modules = {json.loads(line)["answer"] for line in lines}

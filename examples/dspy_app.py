@@ -1,11 +1,11 @@
-"""The same task as a DSPy program: name the module that a docstring comes from. Declared with the app where DSPy is.
+"""The docstring task as a DSPy program, added to the example app if DSPy is installed.
 
     from examples.app import app                # meshnode start --app examples.app:app, on every node
 
     with meshnode.connect("host-a:7700", app=app) as mesh:
         program = mesh.remote("dspy_module_of")
 
-Nothing here imports DSPy before a program is built: a node that never runs one starts as fast as without it.
+DSPy is imported only when the program is built, so it does not slow down node startup.
 """
 
 from __future__ import annotations
@@ -39,11 +39,11 @@ def declare(app: meshnode.App) -> None:
 
 
 def lm() -> Any:
-    """The mesh's model of the name in LM_MODEL, or what LM_BASE, LM_KEY and LM_MODEL name."""
+    """Return the mesh model named by LM_MODEL, or a direct client if LM_BASE is set."""
     import dspy
 
     name, key = os.environ.get("LM_MODEL", "tiny"), os.environ.get("LM_KEY", "none")
-    # Without DSPy's cache, for the demo compares runs; a program of your own keeps it.
+    # The demo compares runs, so it disables DSPy's cache. Leave it on in your own programs.
     if "LM_BASE" not in os.environ:
         return dspy.LM(f"mesh/{name}", cache=False)
     return dspy.LM(f"openai/{name}", api_base=os.environ["LM_BASE"], api_key=key, cache=False)

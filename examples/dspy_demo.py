@@ -1,4 +1,4 @@
-"""The demo's last act: a DSPy program over the mesh, improved by `mesh.BootstrapFewShot`, and saved for plain DSPy."""
+"""DSPy part of the demo: compile a program with `mesh.BootstrapFewShot` and load it in plain DSPy."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ LABELED = 64
 
 
 def prepare(directory: Path) -> None:
-    """Before nodes start: DSPy's cache is the demo's own, and it looks up no prices."""
+    """Isolate DSPy's cache and disable price downloads. Call this before starting nodes."""
     os.environ["DSPY_CACHEDIR"] = str(directory / "dspy")
     os.environ["LITELLM_LOCAL_MODEL_COST_MAP"] = "true"
 
@@ -73,6 +73,6 @@ def run(seed: str, train: list[Example], dev: list[Example], saved: Path, report
 
 @contextlib.contextmanager
 def _quiet() -> Iterator[None]:
-    """DSPy prints as it goes."""
+    """Suppress DSPy's progress output."""
     with contextlib.redirect_stdout(io.StringIO()), contextlib.redirect_stderr(io.StringIO()):
         yield

@@ -1,15 +1,15 @@
-"""A question's way through six roles: checked, looked up, answered by a model, checked again, kept, and watched.
+"""An ecosystem of six roles: coordinator, validator, cache, processor, checker and monitor.
 
     meshnode start --model tiny=http://127.0.0.1:8000/v1 --app examples.inference:app
     python -m examples.inference 500 > dev.jsonl
     meshnode eval inference dev.jsonl --metric exact
     meshnode ecosystems
 
-Where the model is a small real one (llama.py), start the node with DEMOS_PER_MODULE=0: by default a question shows 160
-examples, some 7,000 tokens.
+With a small real model (llama.py), start the node with DEMOS_PER_MODULE=0: the default prompt has 160 demos, about
+7,000 tokens.
 
-The question is a docstring of Python's standard library, the answer its module; examples/app.py has the program that
-asks the model. Each role is a process of its own: kill one, and no call is lost.
+The processor is the docstring classifier from examples/app.py. Each role runs in its own process, and no call is lost
+if one is killed.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ app.metric("exact")(exact)
 
 
 async def answer(inputs: Mapping[str, Any], session: Any) -> dict[str, Any]:
-    """The coordinator: {"docstring"} to {"answer"}."""
+    """Coordinate the roles to map {"docstring"} to {"answer"}."""
     roles = session.roles
     question = await roles.validator(docstring=inputs["docstring"])
     if kept := await roles.cache(**question):
@@ -49,22 +49,22 @@ async def answer(inputs: Mapping[str, Any], session: Any) -> dict[str, Any]:
 
 
 def validate(inputs: Mapping[str, Any]) -> dict[str, Any]:
-    """One line of a bearable length; anything else costs no call to a model."""
+    """Normalize whitespace and reject empty or oversized input before it costs a model call."""
     text = " ".join(str(inputs["docstring"]).split())
     if not text or len(text.split()) > MAX_WORDS:
-        raise ValueError(f"a docstring has 1 to {MAX_WORDS} words, this one {len(text.split())}")
+        raise ValueError(f"a docstring must have 1 to {MAX_WORDS} words, got {len(text.split())}")
     return {"docstring": text}
 
 
 def check(inputs: Mapping[str, Any]) -> dict[str, Any]:
-    """The module that a model named, whatever it said around it; empty if it named none that exists."""
+    """Extract the first standard library module name from the response; empty if there is none."""
     names = re.findall(r"\w+", str(inputs["answer"]))
     return {"answer": next((name for name in names if name in sys.stdlib_module_names), "")}
 
 
 @app.program("memory", keeps="worker")
 def memory() -> Callable[[Mapping[str, Any]], dict[str, Any]]:
-    """With an answer it keeps it, without one it gives what it has: nothing, perhaps."""
+    """Build a cache that stores the input's answer, if any, and returns the cached answer or {}."""
     kept: OrderedDict[str, str] = OrderedDict()
 
     def run(inputs: Mapping[str, Any]) -> dict[str, Any]:
@@ -79,7 +79,7 @@ def memory() -> Callable[[Mapping[str, Any]], dict[str, Any]]:
 
 
 def watch(seen: Mapping[str, Any]) -> dict[str, Any]:
-    """Put into the node's log what took long, was dear, or failed."""
+    """Log slow, expensive and failed calls."""
     if seen["seconds"] > SLOW_S or seen["usd"] > DEAR_USD or seen["error"]:
         slowest = max(seen["roles"], key=lambda one: one["seconds"] if not one["role"].endswith("coordinator") else 0)
         logging.getLogger("inference").warning(

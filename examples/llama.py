@@ -1,12 +1,12 @@
-"""A real language model on this machine: SmolLM2, 135 million parameters, served by llama.cpp's own server.
+"""Serves SmolLM2 (135 million parameters) locally with llama.cpp.
 
-    pip install '.[llama]'                   # and llama.cpp: brew, winget, conda-forge and Nix have it
-    python -m examples.llama --port 8000     # prints http://127.0.0.1:8000/v1 once it serves; needs no GPU
+    pip install '.[llama]'                   # get llama.cpp from brew, winget, conda-forge or Nix
+    python -m examples.llama --port 8000     # prints http://127.0.0.1:8000/v1 when ready; needs no GPU
     meshnode start --model small=http://127.0.0.1:8000/v1
 
-The first start fetches the model from Hugging Face's hub, 270 MB. --model names another one there, a folder, or a .gguf
-file. The server speaks the interfaces of OpenAI and Anthropic, and streams some 25 words a second or more. What it says
-is English, and often untrue: it is there to try the mesh with, not to ask.
+The first start downloads 270 MB from the Hugging Face Hub. --model accepts another Hub model, a folder or a .gguf file.
+The server supports the OpenAI and Anthropic APIs and streams about 25 words per second or more. The model is often
+wrong; use it only to try out the mesh.
 """
 
 from __future__ import annotations
@@ -33,29 +33,29 @@ MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 NO_SERVER = "llama.cpp is not installed; see https://github.com/ggml-org/llama.cpp/blob/master/docs/install.md"
 START_S = 60.0
 ATTEMPTS = 5
-#: Four calls at once, of 4,096 tokens each. More threads than one would spin against each other on a busy machine.
+#: Four concurrent requests of 4,096 tokens each. One thread, because more would contend on a busy machine.
 SETTINGS = ["--parallel", "4", "--ctx-size", "16384", "--threads", "1", "--embeddings", "--pooling", "mean"]
 
 
 class Failed(Exception):
-    """There is no model, or it does not serve; the message says what to do."""
+    """The model is unavailable or its server failed to start."""
 
 
 def missing(model: str = MODEL) -> str | None:
-    """What this machine lacks to serve the model at once; None if nothing. Asks nobody."""
+    """Return why the model cannot be served yet, or None if it can. Does not use the network."""
     if _program() is None:
         return NO_SERVER
     if not _file(model).exists():
-        return "SmolLM2 is not here; `python -m examples.llama --fetch` fetches it"
+        return "SmolLM2 is not downloaded; run `python -m examples.llama --fetch`"
     return None
 
 
 def fetch(model: str = MODEL) -> Path:
-    """The model's file; fetched and converted if it was not yet, a folder each time. Raises Failed."""
+    """Return the GGUF file, downloading it if needed. A folder is always reconverted. Raises Failed."""
     file = _file(model)
     if not file.exists() or Path(model).is_dir():
         if importlib.util.find_spec("gguf") is None or importlib.util.find_spec("huggingface_hub") is None:
-            raise Failed("what reads models is not installed: pip install '.[llama]'")
+            raise Failed("model conversion dependencies are missing: pip install '.[llama]'")
         from examples import weights
 
         try:
@@ -66,9 +66,9 @@ def fetch(model: str = MODEL) -> Path:
 
 
 def serve(file: Path, port: int, *, key: str | None = None, ready_file: Path | None = None) -> None:
-    """Serve until SIGTERM or Ctrl-C; print the address once the model is loaded. Raises Failed.
+    """Serve until SIGTERM or Ctrl-C; print the URL once the model is loaded. Raises Failed.
 
-    ready_file: written, whole, at the same time: {"base": the address}.
+    ready_file: receives {"base": URL} atomically when the server is ready.
     """
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: sys.exit())
@@ -84,12 +84,12 @@ def serve(file: Path, port: int, *, key: str | None = None, ready_file: Path | N
 
 
 def _program() -> str | None:
-    """The server; `make llm` puts one beside Python where there is no other."""
+    """Find llama-server on PATH or next to the interpreter, where `make llm` installs it."""
     return shutil.which("llama-server") or shutil.which("llama-server", path=str(Path(sys.executable).parent))
 
 
 def _file(model: str) -> Path:
-    """Where the model lies, or will."""
+    """Return the model's GGUF path, which may not exist yet."""
     if model.endswith(".gguf"):
         return Path(model)
     name = Path(model).resolve().name if Path(model).is_dir() else model.replace("/", "--")
@@ -98,13 +98,13 @@ def _file(model: str) -> Path:
 
 @contextlib.contextmanager
 def _server(file: Path, port: int, key: str | None) -> Iterator[str]:
-    """The server at the address that this gives, while the block lasts."""
+    """Run the server for the duration of the block and yield its address."""
     program = _program()
     if program is None:
         raise Failed(NO_SERVER)
     command = [program, "--model", str(file), "--alias", file.stem, *SETTINGS, *(["--api-key", key] if key else [])]
     with tempfile.TemporaryFile() as log:
-        for _ in range(1 if port else ATTEMPTS):  # a free port may be taken before the server has it
+        for _ in range(1 if port else ATTEMPTS):  # another process may bind the port first
             chosen = port or _free_port()
             server = subprocess.Popen(
                 [*command, "--host", "127.0.0.1", "--port", str(chosen)],
@@ -121,13 +121,13 @@ def _server(file: Path, port: int, key: str | None) -> Iterator[str]:
                 server.wait()
         log.seek(0)
         said = log.read().decode(errors="replace").strip().splitlines()
-        # It may end before all it had to say is written; what it complained of in an earlier attempt tells more.
+        # The server may exit before flushing its log, so prefer error lines from any attempt.
         said = [line for line in said if " E " in line] or said
-        raise Failed("\n".join(["llama.cpp's server does not serve; it said last:", *said[-5:]]))
+        raise Failed("\n".join(["llama-server failed to start; last output:", *said[-5:]]))
 
 
 def _answers(server: subprocess.Popen[bytes], address: str) -> bool:
-    """Whether it does, once it has loaded the model."""
+    """Wait for the server to load the model; return whether it became healthy."""
     deadline = time.monotonic() + START_S
     while server.poll() is None and time.monotonic() < deadline:
         with contextlib.suppress(httpx.TransportError):
@@ -144,13 +144,13 @@ def _free_port() -> int:
 
 
 def main() -> None:
-    """As the command line says."""
+    """Run the command-line interface."""
     parser = argparse.ArgumentParser(description="Serve a small language model to try the mesh with.")
-    parser.add_argument("--port", type=int, default=0, help="0 takes a free one [0]")
-    parser.add_argument("--key", help="what requests must bear")
+    parser.add_argument("--port", type=int, default=0, help="port to listen on; 0 picks a free one [0]")
+    parser.add_argument("--key", help="API key that clients must send")
     parser.add_argument("--model", default=MODEL, help=f"a name on the hub, a folder, or a .gguf file [{MODEL}]")
-    parser.add_argument("--fetch", action="store_true", help="only fetch the model, for later")
-    parser.add_argument("--ready-file", type=Path, metavar="FILE", help="written once it serves, with its address")
+    parser.add_argument("--fetch", action="store_true", help="download the model and exit")
+    parser.add_argument("--ready-file", type=Path, metavar="FILE", help="write the URL to this file when ready")
     arguments = parser.parse_args()
     try:
         if _program() is None:

@@ -1,4 +1,4 @@
-"""Asks an OpenAI-compatible model over HTTP: one pooled client for all of a worker's threads, with retries."""
+"""Client for an OpenAI-compatible endpoint, with retries and a connection pool shared between threads."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ MAX_WAIT_S = 10.0
 
 
 class ModelError(Exception):
-    """The endpoint did not answer; the message says which, how, and what to check."""
+    """A model request failed."""
 
 
 class Model:
@@ -31,7 +31,7 @@ class Model:
     def __init__(self, base: str | None = None, *, key: str | None = None, name: str | None = None) -> None:
         given = base or os.environ.get("LM_BASE")
         if not given:
-            raise ModelError("no model to ask: start one with `meshnode lm serve` and set LM_BASE to what it prints")
+            raise ModelError("no model configured: start one with `meshnode lm serve` and set LM_BASE to its URL")
         self._url = given.rstrip("/") + "/chat/completions"
         self._name = name or os.environ.get("LM_MODEL", "tiny")
         self._client = httpx.Client(
@@ -41,10 +41,10 @@ class Model:
         )
 
     def ask(self, prompt: str) -> str:
-        """The answer to one user message, at temperature 0.
+        """Send one user message at temperature 0 and return the response text.
 
-        Waits and asks again on 429 (as long as Retry-After says), on 5xx and on a broken connection (backing off);
-        raises ModelError on any other status, after ATTEMPTS tries, and for an answer without text.
+        Retries 429 responses after Retry-After, and 5xx and connection errors with backoff. Raises ModelError on any
+        other error status, after ATTEMPTS attempts, or if the response has no text.
         """
         body = {"model": self._name, "messages": [{"role": "user", "content": prompt}], "temperature": 0}
         said, wait_s = "", 0.0
@@ -65,9 +65,9 @@ class Model:
                 wait_s = min(MAX_WAIT_S, _retry_after_s(reply, wait_s))
             elif reply.status_code < 500:
                 usage.count(self._name, error=said)
-                raise ModelError(f"{self._url} refused with {said}; check LM_BASE, LM_KEY and LM_MODEL")
+                raise ModelError(f"{self._url} returned {said}; check LM_BASE, LM_KEY and LM_MODEL")
         usage.count(self._name, error=said)
-        raise ModelError(f"{self._url} did not answer in {ATTEMPTS} tries, the last with {said}")
+        raise ModelError(f"{self._url} failed after {ATTEMPTS} attempts; last error: {said}")
 
     def close(self) -> None:
         """Close the pooled connections."""
@@ -75,15 +75,15 @@ class Model:
 
 
 def _content(reply: httpx.Response) -> str:
-    """The answer's text. Raises ModelError if there is none: a refusal, or a length that was used up before it."""
+    """Return the response text. Raises ModelError if there is none, e.g. after a refusal."""
     try:
         choice = reply.json()["choices"][0]
         message = choice["message"]
         content = message["content"]
-        if isinstance(content, list):  # some endpoints answer in parts
+        if isinstance(content, list):  # some endpoints return content parts
             content = "".join(part.get("text") or "" for part in content)
     except (ValueError, KeyError, IndexError, TypeError, AttributeError):
-        raise ModelError(f"{reply.url} answered 200, but not with a chat completion: {reply.text[:200]!r}") from None
+        raise ModelError(f"{reply.url} returned 200 without a chat completion: {reply.text[:200]!r}") from None
     if message.get("refusal"):
         raise ModelError(f"the model refused: {message['refusal']}")
     if content:
@@ -91,14 +91,14 @@ def _content(reply: httpx.Response) -> str:
     match choice.get("finish_reason"):
         case "length":
             raise ModelError(
-                "the model's answer was cut off before it began; allow more tokens, or ask for less thought"
+                "the model hit the token limit before producing text; raise the limit or lower the reasoning effort"
             )
         case "content_filter":
-            raise ModelError("the endpoint's filter held the answer back")
+            raise ModelError("the endpoint's content filter blocked the response")
         case "tool_calls" | "function_call":
             raise ModelError("the model called a tool instead of answering")
     if content is None:
-        raise ModelError("the model answered nothing; ask it again, or another")
+        raise ModelError("the model returned no content; retry or use another model")
     return ""
 
 
@@ -107,7 +107,7 @@ def _tokens(reply: httpx.Response) -> tuple[int, int]:
         told = reply.json()["usage"]
         return int(told["prompt_tokens"]), int(told["completion_tokens"])
     except (ValueError, KeyError, TypeError):
-        return 0, 0  # not all endpoints tell
+        return 0, 0  # not all endpoints report usage
 
 
 def _message(reply: httpx.Response) -> str:
@@ -118,7 +118,7 @@ def _message(reply: httpx.Response) -> str:
 
 
 def _retry_after_s(reply: httpx.Response, default_s: float) -> float:
-    """What the endpoint asks for: milliseconds, seconds, or a date (RFC 9110, 10.2.3)."""
+    """Return the retry delay from a header in milliseconds, seconds or date form (RFC 9110, 10.2.3)."""
     exact, told = reply.headers.get("retry-after-ms"), reply.headers.get("retry-after", "")
     try:
         if exact:

@@ -1,8 +1,7 @@
-"""The demo's second part: two nodes offer one model, a third is asked for it; one model server is killed on the way.
+"""Failover demo: two nodes serve a model behind a third node's gateway, and one server is killed mid-run.
 
-The servers are llama.cpp's own with a small language model where that is installed (llama.py), else the embedded one.
-The client is OpenAI's, told an address and a key and nothing else; it tries nothing twice, so what a dead server costs
-is the mesh's to make good.
+Uses llama.cpp if installed (llama.py), otherwise the embedded model. The OpenAI client has retries disabled, so the
+mesh alone must handle the failure.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ def is_here() -> bool:
 
 
 async def run(processes: Processes, seed: str, report: Report) -> bool:
-    """Ask, kill, ask on; True if no call failed."""
+    """Send requests while killing one server; return True if none failed."""
     missing = llama.missing()
     servers = [_start_server(processes, f"{name}-server", real=missing is None) for name in NAMES]
     bases = [(await server.wait_ready(120.0))["base"] for server in servers]
@@ -61,8 +60,8 @@ async def run(processes: Processes, seed: str, report: Report) -> bool:
 
 
 async def _ask(base: str, key: str, answered: Callable[[int], None]) -> tuple[Counter[str], int, list[str]]:
-    """So many questions, some at once: calls by the node that answered, all tokens, and what went wrong."""
-    openai = await asyncio.to_thread(importlib.import_module, "openai")  # it takes a second, and the node goes on
+    """Send CALLS requests concurrently; return the calls per node, the token count and any errors."""
+    openai = await asyncio.to_thread(importlib.import_module, "openai")  # slow import; don't block the loop
     client = openai.AsyncOpenAI(base_url=base, api_key=key, max_retries=0)
     free = asyncio.Semaphore(AT_ONCE)
     calls: Counter[str] = Counter()

@@ -1,4 +1,4 @@
-"""Starts the demo's processes, waits until they serve, and leaves none behind."""
+"""Starts the demo's processes, waits until they are ready, and cleans them up."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ GRACE_S = 5.0
 
 
 class Failed(Exception):
-    """A process ended or did not get ready; the message says which, and holds the last lines of its log."""
+    """A process exited or never became ready. The message includes the end of its log."""
 
 
 @dataclass
 class Process:
-    """One `python -m MODULE …`, in a session of its own; its log is a file. `ready` is what its ready file held."""
+    """A `python -m MODULE` process in its own session. `ready` holds the contents of its ready file."""
 
     name: str
     popen: subprocess.Popen[bytes]
@@ -39,30 +39,30 @@ class Process:
         deadline = time.monotonic() + timeout_s
         while not self.ready_file.exists():
             if self.popen.poll() is not None:
-                raise Failed(f"{self.name} ended with {self.popen.returncode} before it served:\n{self._last_lines()}")
+                raise Failed(f"{self.name} exited with {self.popen.returncode} during startup:\n{self._last_lines()}")
             if time.monotonic() > deadline:
-                raise Failed(f"{self.name} did not serve within {timeout_s:g} s:\n{self._last_lines()}")
+                raise Failed(f"{self.name} was not ready within {timeout_s:g} s:\n{self._last_lines()}")
             await asyncio.sleep(0.02)
         self.ready = json.loads(self.ready_file.read_text())
         return self.ready
 
     def kill(self) -> None:
-        """SIGKILL, to this process alone: what it started must see to itself, as after any crash."""
+        """Send SIGKILL to this process but not its children, to simulate a crash."""
         self.popen.kill()
         self.popen.wait()
 
     def kill_all(self) -> None:
-        """SIGKILL, to this process and to all that it started."""
+        """Send SIGKILL to the whole process group."""
         os.killpg(self.popen.pid, signal.SIGKILL)
         self.popen.wait()
 
     def _last_lines(self) -> str:
         lines = self.log.read_text(errors="replace").splitlines()[-8:]
-        return "\n".join(f"    {line}" for line in lines) or "    (it wrote nothing)"
+        return "\n".join(f"    {line}" for line in lines) or "    (no output)"
 
 
 class Processes:
-    """`with Processes(directory) as processes`: at the end of the block, however it ends, all are gone."""
+    """A context manager that starts processes and stops them all on exit."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -78,14 +78,14 @@ class Processes:
                 stdin=subprocess.DEVNULL,
                 stdout=out,
                 stderr=subprocess.STDOUT,
-                start_new_session=True,  # Ctrl-C reaches the demo alone, which then stops them in order
+                start_new_session=True,  # only the demo receives Ctrl-C, so it can shut down cleanly
             )
         process = Process(name, popen, log, ready_file)
         self._started.append(process)
         return process
 
     def stop(self) -> None:
-        """SIGTERM to all that still run, then, after GRACE_S, SIGKILL to whatever is left of their sessions."""
+        """Send SIGTERM to every process, then SIGKILL to their groups after at most GRACE_S."""
         for process in self._started:
             if process.popen.poll() is None:
                 process.popen.terminate()
@@ -99,12 +99,12 @@ class Processes:
             self._kill_sessions()
 
     def _kill_sessions(self) -> None:
-        # The group outlives its leader: so also workers of a node that was killed are reached.
+        # A process group outlives its leader, so this also reaches the workers of a killed node.
         for process in self._started:
             try:
                 os.killpg(process.popen.pid, signal.SIGKILL)
             except (ProcessLookupError, PermissionError):
-                continue  # none left; macOS says it may not signal a group of zombies
+                continue  # already gone; macOS raises PermissionError for a group of zombies
             process.popen.wait()
 
     def __enter__(self) -> Processes:

@@ -1,4 +1,4 @@
-"""What the demo says: calm in a terminal, plain lines where there is none."""
+"""Demo output: progress bars on a terminal, plain lines otherwise."""
 
 from __future__ import annotations
 
@@ -27,35 +27,35 @@ class Report:
         self._console = console or Console(highlight=False)
 
     def title(self, nodes: int) -> None:
-        """Say what is to be seen."""
-        self._console.print(f"\n[bold]meshnode[/bold]: {nodes} nodes evaluate one program; one is killed on the way\n")
+        """Print the heading."""
+        self._console.print(f"\n[bold]meshnode[/bold]: {nodes} nodes evaluate one program; one is killed mid-run\n")
 
     def data(self, examples: int, modules: int, chance: float) -> None:
-        """Say what the task is. chance: the score of always naming the most frequent module."""
+        """Describe the task. `chance` is the score of always predicting the most frequent module."""
         version = ".".join(map(str, sys.version_info[:3]))
         self._line("task", "name the standard library's module that a docstring comes from")
         self._line("data", f"{examples} docstrings of Python {version}, {modules} modules; chance is {chance:.1f} %")
 
     def model(self, base: str, latency_s: float | None) -> None:
-        """Say who answers. latency_s: the embedded model's; None if it is another."""
+        """Describe the model. `latency_s` is None unless it is the embedded model."""
         if latency_s is None:
             self._line("model", base)
         else:
-            self._line("model", f"the embedded one, {base}, {latency_s * 1000:.0f} ms an answer")
-            self._line("", "no LLM: it repeats the label of the nearest example in the prompt")
+            self._line("model", f"embedded model at {base}, {latency_s * 1000:.0f} ms per response")
+            self._line("", "not an LLM: it returns the label of the nearest example in the prompt")
 
     def mesh(self, nodes: int, seconds: float, seed: str) -> None:
-        """Say that the nodes found each other."""
-        said = f"{nodes} nodes, each a process; the others were told only {seed}; all alive after {seconds:.1f} s\n"
+        """Report that the mesh has formed."""
+        said = f"{nodes} node processes with seed {seed}; all alive after {seconds:.1f} s\n"
         self._line("mesh", said)
 
     def killed(self, name: str, pid: int, done: int) -> None:
-        """Say who was killed, and when."""
-        self._line("", f"[red]{name} (pid {pid}) got SIGKILL[/red] after {done} examples; all others had joined by it")
+        """Report which node was killed, and when."""
+        self._line("", f"[red]{name} (pid {pid}) got SIGKILL[/red] after {done} examples; it was the seed node")
 
     @contextlib.contextmanager
     def progress(self, label: str, total: int) -> Iterator[Callable[[Progress], None]]:
-        """A progress bar, or without a terminal a line at each fifth; yields what takes each step."""
+        """Yield a progress callback that draws a bar, or prints a line every 20 % without a terminal."""
         if not self._console.is_terminal:
             yield self._fifths(label, total)
             return
@@ -76,7 +76,7 @@ class Report:
             yield step
 
     def shares(self, result: EvaluationResult, names: Iterable[str], *, killed: str) -> None:
-        """How many examples each node did."""
+        """Print the number of examples each node evaluated."""
         table = Table(box=box.SIMPLE_HEAD, pad_edge=False)
         table.add_column("  node")
         table.add_column("examples", justify="right")
@@ -89,7 +89,7 @@ class Report:
         self._console.print(table)
 
     def results(self, mesh: EvaluationResult, local: EvaluationResult) -> None:
-        """Both ways, one a row."""
+        """Print a table of the distributed and local results."""
         table = Table(box=box.SIMPLE_HEAD, pad_edge=False)
         table.add_column("  evaluated")
         for column in ("score", "examples", "failed", "retries", "rate", "time"):
@@ -105,17 +105,17 @@ class Report:
         self._console.print(table)
 
     def verdict(self, mesh: EvaluationResult, local: EvaluationResult, *, differing: int) -> bool:
-        """Say whether both ways gave the same; True if no example failed and the scores are equal."""
+        """Print the comparison; return True if no example failed and the scores are equal."""
         for result in (mesh, local):
             if result.failed:
                 error = next(row.error for row in result.results if row.error is not None)
-                self.note(f"{result.failed} of {result.examples} examples failed; the first with {error.message}")
+                self.note(f"{result.failed} of {result.examples} examples failed; first error: {error.message}")
                 return False
         if mesh.score != local.score:
             said = (
-                f"  [red]The scores differ: {mesh.score:.2f} and {local.score:.2f}[/red], in {differing} of "
-                f"{mesh.examples} predictions. The embedded model never does that; another may answer one question in "
-                "two ways.\n"
+                f"  [red]The scores differ: {mesh.score:.2f} and {local.score:.2f}[/red], in "
+                f"{differing} of {mesh.examples} predictions. The embedded model is deterministic, but "
+                "other models may not be.\n"
             )
             self._console.print(said, soft_wrap=True)
             return False
@@ -125,15 +125,15 @@ class Report:
         return True
 
     def dspy_score(self, label: str, program: str, score: float, examples: int, seconds: float) -> None:
-        """A DSPy program's score over the mesh."""
+        """Print a DSPy program's score."""
         self._line(label, f"{program:<14} score {score:5.2f}  of {examples} examples, {seconds:.1f} s")
 
     def dspy_compiled(self, demos: int, train: int, seconds: float) -> None:
-        """What `mesh.BootstrapFewShot` did."""
+        """Print the result of `mesh.BootstrapFewShot`."""
         self._line("", f"mesh.BootstrapFewShot chose {demos} demos from {train} examples in {seconds:.1f} s")
 
     def dspy_verdict(self, figures: Mapping[str, int], saved: str, checked: int, *, same: bool, rose: bool) -> None:
-        """Say where the forwards ran, and whether plain DSPy agrees."""
+        """Report where the forward calls ran and whether plain DSPy agrees."""
         ran = f"{figures.get('mesh', 0)} forwards ran on the nodes, {figures.get('here', 0)} here"
         self._line("", f"{ran}; saved as {saved}")
         if not rose:
@@ -145,35 +145,35 @@ class Report:
             self._console.print(said, soft_wrap=True)
 
     def models(self, model: str, nodes: Sequence[str], base: str, missing: str | None) -> None:
-        """Say what the second part shows. missing: why no language model answers; None if one does."""
-        self._console.print("[bold]meshnode[/bold]: two nodes offer one model; one server is killed on the way\n")
+        """Introduce the failover demo. `missing` is the reason no real model is available, or None."""
+        self._console.print("[bold]meshnode[/bold]: two nodes serve one model; one server is killed mid-run\n")
         if missing is None:
-            self._line("model", "SmolLM2, a real language model and a small one; a llama.cpp server at each node")
+            self._line("model", "SmolLM2, a small language model, served by llama.cpp on each node")
         else:
-            self._line("model", f"the embedded one, no LLM, at each node (`make demo-llm` uses a real one): {missing}")
-        self._line("nodes", f"{' and '.join(nodes)} offer it as {model!r}; a third has none, and is asked")
+            self._line("model", f"embedded model on each node (`make demo-llm` uses a real LLM): {missing}")
+        self._line("nodes", f"{' and '.join(nodes)} serve it as {model!r}; a third node is the gateway")
         self._line("client", f"openai.AsyncOpenAI(base_url={base!r}), without retries")
 
     def server_killed(self, node: str, pid: int, done: int) -> None:
-        """Say which model server was killed, and when."""
+        """Report which model server was killed, and when."""
         self._line("", f"[red]{node}'s server (pid {pid}) got SIGKILL[/red] after {done} answers")
 
     def calls(self, by_node: Mapping[str, int], tokens: int, seconds: float, errors: Sequence[str]) -> None:
-        """Say who answered, and whether a call failed."""
+        """Print the calls per node and any failures."""
         shares = ", ".join(f"{node} {calls}" for node, calls in sorted(by_node.items()))
         total = sum(by_node.values())
         self._line("answers", f"{shares}; {tokens} tokens in {seconds:.1f} s")
         if errors:
-            self.note(f"{len(errors)} of {total + len(errors)} calls failed; the first with {errors[0]}")
+            self.note(f"{len(errors)} of {total + len(errors)} calls failed; first error: {errors[0]}")
         else:
             self._console.print(f"  [green]No call failed[/green]: {total} of {total} were answered.\n")
 
     def note(self, why: str) -> None:
-        """Say why the demo ends early."""
+        """Print the reason the demo is stopping early."""
         self._console.print(f"  [red]{escape(why)}[/red]", soft_wrap=True)
 
     def _line(self, label: str, text: str) -> None:
-        # soft_wrap: whoever reads a pipe gets whole lines, a terminal breaks them itself.
+        # soft_wrap keeps lines intact in a pipe; a terminal wraps them itself.
         self._console.print(f"  [dim]{label:<{LABEL}}[/dim]{text}", soft_wrap=True)
 
     def _fifths(self, label: str, total: int) -> Callable[[Progress], None]:

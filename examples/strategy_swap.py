@@ -1,10 +1,9 @@
-"""A module-typed variable swaps a program's strategy while it runs: the next run uses it, nothing is restarted.
+"""Swaps a program's strategy at runtime through a module-typed variable, without a restart.
 
     meshnode start --app examples.strategy_swap:app
     meshnode vars set strategy reason
 
-With DSPy the builders would be `dspy.Predict` and `dspy.ChainOfThought`; here they need no model: one answers at once,
-the other writes its steps down first.
+The two builders stand in for `dspy.Predict` and `dspy.ChainOfThought` and need no model.
 """
 
 from __future__ import annotations
@@ -20,12 +19,12 @@ Strategy = Callable[[Mapping[str, Any]], dict[str, Any]]
 
 
 def predict() -> Strategy:
-    """{"numbers"} to {"answer"}, at once."""
+    """Build a strategy that returns the sum directly."""
     return lambda inputs: {"answer": sum(inputs["numbers"]), "strategy": "predict"}
 
 
 def chain_of_thought() -> Strategy:
-    """{"numbers"} to {"answer"} and the {"reasoning"} that leads to it."""
+    """Build a strategy that returns the sum and its reasoning steps."""
 
     def run(inputs: Mapping[str, Any]) -> dict[str, Any]:
         steps, total = [], 0
@@ -42,14 +41,14 @@ strategy = app.variable("strategy", "module", "predict", choices={"predict": pre
 
 @app.program("add")
 class Add:
-    """{"numbers"} to {"answer"}, by the strategy that is chosen when the run begins."""
+    """Sums {"numbers"} using the strategy selected when the run starts."""
 
     def init(self, session: Any) -> None:  # noqa: ARG002 (the variable knows its value in this session)
-        """Build the strategy, once for each that is ever chosen, not for each run."""
+        """Build the strategy. Called once per selected strategy, not once per run."""
         self.strategy = strategy.build()
 
     def forward(self, inputs: Mapping[str, Any]) -> dict[str, Any]:
-        """Run it."""
+        """Apply the strategy."""
         result: dict[str, Any] = self.strategy(inputs)
         return result
 

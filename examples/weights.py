@@ -1,7 +1,7 @@
-"""A small language model from Hugging Face's hub or a folder, as the one file that llama.cpp serves.
+"""Converts a model from the Hugging Face Hub or a folder to GGUF for llama.cpp.
 
-For models built as SmolLM2 is: Llama's architecture, weights in bfloat16 in one file. They are kept in 8 bits, which
-halves them and answers twice as fast.
+Supports SmolLM2-style models: Llama architecture with bfloat16 weights in one file. Weights are quantized to 8 bits,
+which halves their size and doubles inference speed.
 
 Formats: https://github.com/ggml-org/ggml/blob/master/docs/gguf.md, https://huggingface.co/docs/safetensors
 """
@@ -20,12 +20,12 @@ from huggingface_hub import snapshot_download
 from huggingface_hub.utils import disable_progress_bars
 
 FILES = ("config.json", "tokenizer.json", "tokenizer_config.json", "model.safetensors")
-#: How SmolLM2 cuts text before it looks for tokens, in the words of tokenizer.json.
+#: SmolLM2's pre-tokenizers, as named in tokenizer.json.
 CUTS = ["Digits", "ByteLevel"]
 
 
 class Unfit(Exception):
-    """The model can't be had, or is none of this kind; the message says why."""
+    """The model is unavailable or unsupported."""
 
 
 def fetch(model: str, file: Path) -> None:
@@ -36,11 +36,11 @@ def fetch(model: str, file: Path) -> None:
             disable_progress_bars()
         try:
             folder = Path(snapshot_download(model, allow_patterns=FILES))
-        except (OSError, ValueError) as error:  # what the hub's errors are, and those of a name that can be none
+        except (OSError, ValueError) as error:  # Hub errors and invalid model names
             why = str(error).strip().partition("\n")[0].removeprefix("Got: ")
             raise Unfit(f"{model} can't be fetched from the hub: {why}") from None
     if missing := [name for name in FILES if not (folder / name).exists()]:
-        raise Unfit(f"{model} has no {' and no '.join(missing)}; name a model built as SmolLM2 is, or a .gguf file")
+        raise Unfit(f"{model} has no {' and no '.join(missing)}; use a SmolLM2-style model or a .gguf file")
     file.parent.mkdir(parents=True, exist_ok=True)
     partial = file.with_name(file.name + ".partial")
     _convert(folder, partial)
@@ -51,7 +51,7 @@ def _convert(folder: Path, file: Path) -> None:
     config, tokenizer, chat = (json.loads((folder / name).read_text()) for name in FILES[:3])
     cuts = [step["type"] for step in (tokenizer["pre_tokenizer"] or {}).get("pretokenizers", [])]
     if config["architectures"] != ["LlamaForCausalLM"] or cuts != CUTS:
-        raise Unfit(f"{folder} is not built as SmolLM2 is; name such a model, or a .gguf file of any")
+        raise Unfit(f"{folder} has an unsupported architecture; use a SmolLM2-style model or a .gguf file")
     writer = gguf.GGUFWriter(file, "llama")
     _describe(writer, config)
     _add_tokens(writer, tokenizer, config, chat["chat_template"])
@@ -99,20 +99,20 @@ def _add_tokens(writer: gguf.GGUFWriter, tokenizer: dict[str, Any], config: dict
 
 
 def _tensors(file: Path) -> Iterator[tuple[str, np.ndarray[Any, Any]]]:
-    """Name and values of each, as 32-bit floats."""
+    """Yield each tensor's name and float32 values."""
     data = np.memmap(file, np.uint8, "r")
     begin = 8 + int(data[:8].view("<u8")[0])
     for name, told in json.loads(data[8:begin].tobytes()).items():
         if name == "__metadata__":
             continue
         if told["dtype"] != "BF16":
-            raise Unfit(f"{file} holds {told['dtype']}, not BF16; name another model, or a .gguf file")
+            raise Unfit(f"{file} contains {told['dtype']}, not BF16; use another model or a .gguf file")
         first, end = told["data_offsets"]
         halves = np.frombuffer(data[begin + first : begin + end].tobytes(), "<u2")
         yield name, (halves.astype("<u4") << 16).view("<f4").reshape(told["shape"])
 
 
 def _interleave(weights: np.ndarray[Any, Any], heads: int) -> np.ndarray[Any, Any]:
-    """Rows in the order of llama.cpp, which turns neighbours by a position's angle; the hub's turn the two halves."""
+    """Reorder rows for RoPE: llama.cpp rotates adjacent pairs, while Hugging Face pairs the two halves."""
     rows, columns = weights.shape
     return weights.reshape(heads, 2, rows // heads // 2, columns).swapaxes(1, 2).reshape(rows, columns)

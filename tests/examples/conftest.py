@@ -12,12 +12,12 @@ from examples.docstrings import Example
 
 @pytest.fixture(scope="session")
 def written(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The directory that `python -m examples.docstrings --out` wrote, from the Python that runs the tests."""
+    """The dataset directory, generated from the running Python's standard library."""
     directory = tmp_path_factory.mktemp("docstrings") / "data"
     if "PYTEST_XDIST_WORKER" not in os.environ:
         docstrings.main(["--out", str(directory)])
         return directory
-    # Seconds of parsing, and the same for every worker: whoever is first has it for all.
+    # Parsing takes seconds, so the first xdist worker generates the dataset for all.
     shared = tmp_path_factory.getbasetemp().parent / "docstrings"
     with shared.with_suffix(".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
@@ -29,5 +29,5 @@ def written(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="session")
 def real(written: Path) -> tuple[list[Example], list[Example]]:
-    """(train, dev)."""
+    """The (train, dev) split of the generated dataset."""
     return docstrings.load(written)

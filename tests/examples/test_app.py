@@ -42,9 +42,7 @@ def test_more_demonstrations_raise_the_score_far_above_chance(real: tuple[list[E
     assert more > 10 * chance
 
 
-async def test_the_program_answers_from_many_threads_the_same_as_alone(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_program_is_thread_safe(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     train = [Example(docstring=f"Word{n} word{n} does it", answer=f"m{n}") for n in range(20)]
     for name in ("train.jsonl", "dev.jsonl"):
         (tmp_path / name).write_text("".join(json.dumps(example) + "\n" for example in train))
@@ -66,7 +64,7 @@ async def test_the_program_answers_from_many_threads_the_same_as_alone(
         model.close()
 
 
-async def test_the_small_declarations_do_what_they_say() -> None:
+async def test_reverse_exact_and_echo() -> None:
     assert app.programs["reverse"]()({"text": "abc"}) == {"answer": "cba"}
     assert app.metrics["exact"]({"answer": "a"}, {"answer": "a"}) is True
     assert app.metrics["exact"]({"answer": "a"}, {"answer": "A"}) is False
@@ -74,7 +72,7 @@ async def test_the_small_declarations_do_what_they_say() -> None:
     assert app.location == "examples.app:app"
 
 
-async def test_a_refused_question_is_asked_again_when_the_server_said() -> None:
+async def test_rate_limited_request_is_retried() -> None:
     async with running(Settings(rate=4.0, burst=1)) as server:
         model = Model(server.base)
         assert await asyncio.gather(*(asyncio.to_thread(model.ask, ASKED) for _ in range(3))) == ["json"] * 3
@@ -82,7 +80,7 @@ async def test_a_refused_question_is_asked_again_when_the_server_said() -> None:
         model.close()
 
 
-async def test_a_failing_server_is_asked_again() -> None:
+async def test_server_error_is_retried() -> None:
     async with running(Settings(failure_rate=0.5, seed=3)) as server:
         model = Model(server.base)
         assert [await asyncio.to_thread(model.ask, ASKED) for _ in range(4)] == ["json"] * 4
@@ -90,7 +88,7 @@ async def test_a_failing_server_is_asked_again() -> None:
         model.close()
 
 
-async def test_a_wrong_key_is_not_tried_again_and_says_what_to_check() -> None:
+async def test_wrong_api_key_is_not_retried() -> None:
     async with running(Settings(key="right")) as server:
         model = Model(server.base, key="wrong")
         with pytest.raises(ModelError, match=r"401: the API key is wrong; check LM_BASE, LM_KEY"):
@@ -99,15 +97,15 @@ async def test_a_wrong_key_is_not_tried_again_and_says_what_to_check() -> None:
         model.close()
 
 
-def test_an_endpoint_that_is_not_there_is_one_clear_error(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unreachable_endpoint_gives_a_clear_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("time.sleep", lambda _: None)
     model = Model("http://127.0.0.1:9/v1")
-    with pytest.raises(ModelError, match=r"127\.0\.0\.1:9/v1.* did not answer in 8 tries, the last with ConnectError"):
+    with pytest.raises(ModelError, match=r"127\.0\.0\.1:9/v1.* failed after 8 attempts; last error: ConnectError"):
         model.ask(ASKED)
     model.close()
 
 
-def test_without_an_endpoint_it_says_how_to_get_one(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_endpoint_error_explains_setup(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("LM_BASE", raising=False)
     with pytest.raises(ModelError, match="start one with `meshnode lm serve` and set LM_BASE"):
         Model()
@@ -117,21 +115,21 @@ def test_without_an_endpoint_it_says_how_to_get_one(monkeypatch: pytest.MonkeyPa
     ("message", "finish", "said"),
     [
         ({"content": None, "refusal": "I can't help with that."}, "stop", "the model refused: I can't help with that."),
-        ({"content": None}, "length", "cut off before it began"),
-        ({"content": ""}, "content_filter", "filter held the answer back"),
-        ({"content": None}, "stop", "answered nothing"),
+        ({"content": None}, "length", "token limit before producing text"),
+        ({"content": ""}, "content_filter", "content filter blocked the response"),
+        ({"content": None}, "stop", "returned no content"),
         ({"content": None, "tool_calls": [{}]}, "tool_calls", "called a tool instead"),
-        ({}, "stop", "not with a chat completion"),
+        ({}, "stop", "without a chat completion"),
     ],
 )
-def test_an_answer_without_text_is_an_error_and_no_text(message: dict[str, Any], finish: str, said: str) -> None:
+def test_response_without_text_raises(message: dict[str, Any], finish: str, said: str) -> None:
     reply = httpx.Response(200, json={"choices": [{"message": message, "finish_reason": finish}]})
     with pytest.raises(ModelError, match=said):
         model_of(reply).ask("?")
 
 
 @pytest.mark.parametrize("content", ["a b", [{"type": "text", "text": "a "}, {"type": "text", "text": "b"}]])
-def test_an_answer_is_read_whole_or_in_parts(content: Any) -> None:
+def test_content_may_be_a_string_or_parts(content: Any) -> None:
     assert model_of(httpx.Response(200, json={"choices": [{"message": {"content": content}}]})).ask("?") == "a b"
 
 

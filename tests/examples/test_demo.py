@@ -30,7 +30,7 @@ def place() -> Iterator[Path]:
         yield Path(directory)
 
 
-def test_the_demo_loses_a_node_and_no_example_and_leaves_nothing_behind(written: Path, place: Path) -> None:
+def test_demo_survives_a_killed_node_and_cleans_up(written: Path, place: Path) -> None:
     command = [sys.executable, "-m", "examples.demo", "--nodes", "3", "--examples", "80", "--latency", "0.1"]
     environment = {**os.environ, "DOCSTRINGS": str(written), "TMPDIR": str(place), "MESHNODE_PORT": "1"}
     environment.pop("LM_BASE", None)
@@ -57,7 +57,7 @@ def test_the_demo_loses_a_node_and_no_example_and_leaves_nothing_behind(written:
     assert list(place.iterdir()) == []
 
 
-def test_a_model_that_refuses_is_told_before_any_node_starts(
+def test_unreachable_model_is_reported_before_nodes_start(
     written: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     # The demo takes the settings of the user's own nodes out of the environment.
@@ -71,11 +71,11 @@ def test_a_model_that_refuses_is_told_before_any_node_starts(
         patch.setenv("TMPDIR", "/tmp")
         assert demo.main([]) == 1
     said = " ".join(capsys.readouterr().out.split())
-    assert "the demo failed: http://127.0.0.1:9/v1/chat/completions did not answer in 8 tries" in said
+    assert "the demo failed: http://127.0.0.1:9/v1/chat/completions failed after 8 attempts" in said
     assert "all alive" not in said
 
 
-def test_too_few_nodes_are_wrong_usage(capsys: pytest.CaptureFixture[str]) -> None:
+def test_too_few_nodes_is_a_usage_error(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit, match="2"):
         demo.main(["--nodes", "1"])
     assert "at least 2 nodes" in capsys.readouterr().err

@@ -49,7 +49,7 @@ def test_no_example_names_its_own_module(real: tuple[list[Example], list[Example
         (">>> parseEmail(x)\n... y", "email", "parse___(x) y"),
     ],
 )
-def test_the_modules_own_name_is_masked_as_word_and_as_part(docstring: str, module: str, cleaned: str) -> None:
+def test_module_name_is_masked_in_words_and_identifiers(docstring: str, module: str, cleaned: str) -> None:
     assert clean(docstring, module).replace("____X", "___X") == cleaned
 
 
@@ -78,7 +78,7 @@ def test_only_public_documented_names_of_public_modules_count(tmp_path: Path) ->
     assert {module: texts for module, texts in found.items() if texts} == {"alpha": [one, two], "beta": [five]}
 
 
-def test_a_text_of_two_modules_is_dropped_and_a_repeated_one_counts_once(tmp_path: Path) -> None:
+def test_shared_docstrings_are_dropped_and_repeats_deduplicated(tmp_path: Path) -> None:
     shared, own = "Both of the modules say just this.", "Only one of the modules says this."
     found = collect(
         library(tmp_path, a=function("f", shared) + function("g", own) + function("h", own), b=function("f", shared))
@@ -86,7 +86,7 @@ def test_a_text_of_two_modules_is_dropped_and_a_repeated_one_counts_once(tmp_pat
     assert found == {"a": [own], "b": []}
 
 
-def test_the_split_depends_on_the_texts_alone() -> None:
+def test_split_is_independent_of_module_order() -> None:
     texts = {f"m{number}": [f"{number} {place}" for place in range(40)] for number in range(40)}
     train, dev = split(texts)
     assert (train, dev) == split(dict(reversed(texts.items())))
@@ -100,7 +100,7 @@ def test_a_library_without_docstrings_is_one_clear_error() -> None:
         split({})
 
 
-def test_the_written_files_are_one_example_a_line_and_found_by_the_environment(
+def test_dataset_is_jsonl_and_loads_from_the_environment(
     written: Path, real: tuple[list[Example], list[Example]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lines = [json.loads(line) for line in (written / "dev.jsonl").read_text().splitlines()]

@@ -1,4 +1,4 @@
-"""The example ecosystem on a real node, asking the embedded model over real HTTP."""
+"""The example ecosystem on a real node, calling the embedded model over HTTP."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.waiting import until
 ROOT = Path(__file__).parents[2]
 
 
-async def test_a_question_is_validated_answered_checked_and_found_again(
+async def test_request_is_validated_answered_checked_and_cached(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(ROOT)
@@ -35,21 +35,21 @@ async def test_a_question_is_validated_answered_checked_and_found_again(
             node.spans.listen(spans.append)
             for _ in range(2):
                 assert (await node.evaluate("inference", dev, metric="exact")).score == 100.0
-            assert server.statistics.answered == 3, "the second time the cache knows"
+            assert server.statistics.answered == 3, "the second run should hit the cache"
             roles = {one["role"]: one for one in node.ecosystems.describe()}
             assert (roles["inference.processor"]["calls"], roles["inference.cache"]["calls"]) == (3, 9)
             (told,) = node.health()["model"]["models"]
             assert (told["model"], told["answered"]) == ("tiny", 3)
 
-            # A call is one trace, from who asks to the role that asks the model.
+            # One trace covers the call from the caller to the processor role.
             asked = next(span for span in spans if span.name == "role inference.processor")
             trace = {span.name for span in spans if span.trace == asked.trace}
             assert {"ecosystem inference", "role inference.coordinator", "run inference.processor"} <= trace
-            with pytest.raises(RemoteError, match="1 to 500 words, this one 0"):
+            with pytest.raises(RemoteError, match="1 to 500 words, got 0"):
                 await node.ecosystems.call("inference", {"docstring": " \n"})
 
 
-def test_the_roles_do_what_they_say() -> None:
+def test_validator_checker_and_cache_roles() -> None:
     assert validate({"docstring": " a\n b "}) == {"docstring": "a b"}
     assert check({"answer": "The module is json, I think."}) == {"answer": "json"}
     assert check({"answer": "No idea."}) == {"answer": ""}

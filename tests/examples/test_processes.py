@@ -17,7 +17,7 @@ from examples.processes import Failed, Processes
 SERVE = ["lm", "serve"]
 
 
-async def test_a_process_is_ready_when_it_serves_and_gone_after_the_block(tmp_path: Path) -> None:
+async def test_process_becomes_ready_and_stops_on_exit(tmp_path: Path) -> None:
     with Processes(tmp_path) as processes:
         process = processes.start("lm", SERVE)
         base = (await process.wait_ready(150.0))["base"]
@@ -27,10 +27,10 @@ async def test_a_process_is_ready_when_it_serves_and_gone_after_the_block(tmp_pa
     assert process.popen.returncode == 0
 
 
-async def test_a_process_that_ends_before_it_serves_is_named_with_its_last_words(tmp_path: Path) -> None:
+async def test_startup_failure_reports_name_and_log(tmp_path: Path) -> None:
     with Processes(tmp_path) as processes:
         process = processes.start("lm", [*SERVE, "--latency", "-1"])
-        with pytest.raises(Failed, match=r"lm ended with 2 before it served:\n(.|\n)*latency_s must be 0 or more"):
+        with pytest.raises(Failed, match=r"lm exited with 2 during startup:\n(.|\n)*latency_s must be 0 or more"):
             await process.wait_ready(150.0)
 
 

@@ -31,7 +31,7 @@ def report(out: io.StringIO) -> Report:
     return Report(Console(file=out, highlight=False, width=80))
 
 
-def test_without_a_terminal_progress_is_a_line_at_each_fifth() -> None:
+def test_progress_prints_every_20_percent_without_a_terminal() -> None:
     out = io.StringIO()
     with report(out).progress("on the mesh", 10) as step:
         for done in (1, 2, 3, 7, 7, 10):
@@ -63,7 +63,7 @@ def test_the_tables_show_shares_the_killed_node_retries_rate_and_score() -> None
     assert "locally 51.81 10 0 0 5/s 2.0 s" in said(out)
 
 
-def test_equal_scores_are_said_and_true_different_ones_are_said_and_false() -> None:
+def test_verdict_reports_whether_scores_match() -> None:
     out = io.StringIO()
     one, other = result(51.81, {}, 0), result(51.82, {}, 0)
     assert report(out).verdict(one, one, differing=0)
@@ -73,9 +73,9 @@ def test_equal_scores_are_said_and_true_different_ones_are_said_and_false() -> N
     assert differ.startswith("The scores differ: 51.81 and 51.82, in 1 of 10 predictions.")
 
 
-def test_failed_examples_are_told_with_their_reason_even_if_the_scores_are_equal() -> None:
+def test_failures_are_reported_even_if_scores_match() -> None:
     out = io.StringIO()
     rows = [Row(index=0, score=1.0), Row(index=1, score=0.0, error=TaskError("ModelError", "the key is wrong"))]
     failed = msgspec.structs.replace(result(0.0, {}, 0), failed=1, results=rows)
     assert not report(out).verdict(failed, failed, differing=0)
-    assert said(out) == ["1 of 10 examples failed; the first with the key is wrong"]
+    assert said(out) == ["1 of 10 examples failed; first error: the key is wrong"]
