@@ -1,4 +1,4 @@
-"""Nodes as real processes, found by what they print, and ended whatever happens."""
+"""Fixtures that run nodes as real processes and always clean them up."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ APP = "tests.e2e.app:app"
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Give tests of real processes the time a busy machine takes; what they wait for has deadlines of its own."""
+    """Give multi-process tests a generous timeout; each wait also has its own deadline."""
     for item in items:
         if {"e2e", "netns"} & set(item.path.parts) and item.get_closest_marker("timeout") is None:
             item.add_marker(pytest.mark.timeout(600))
 
 
 def get(address: str, path: str) -> Any:
-    """What a node answers over HTTP, its JSON read."""
+    """Send a GET request to a node and return the parsed JSON."""
     connection = http.client.HTTPConnection(address, timeout=PATIENCE_S)
     try:
         connection.request("GET", path)
@@ -44,7 +44,7 @@ def get(address: str, path: str) -> Any:
 
 
 def processes_with(variable: str, value: str) -> list[int]:
-    """The ids of those that were started with it in their environment; only Linux tells."""
+    """Return the PIDs of processes started with this environment value (Linux only)."""
     found = []
     for path in Path("/proc").glob("[0-9]*/environ"):
         with contextlib.suppress(OSError):  # it has ended, or is another user's
@@ -83,7 +83,7 @@ class Cluster:
         self.folder = folder
         self.nodes: list[RunningNode] = []
         self._starting: list[tuple[Process, Path, Path]] = []
-        # Not below `folder`: its name is too long for sockets, which a node that is killed leaves behind.
+        # Not under `folder`, whose path is too long for Unix sockets. Killed nodes leave theirs behind.
         self._temporary = tempfile.mkdtemp(prefix="mn-")
         self.environment = {
             **os.environ,
@@ -96,7 +96,7 @@ class Cluster:
     def launch(self, name: str, *seeds: str, app: str | None = APP, arguments: tuple[str, ...] = ()) -> None:
         """Start a node without waiting for it; `collect` waits."""
         ready, log = self.folder / f"{name}.ready", self.folder / f"{name}.log"
-        ready.unlink(missing_ok=True)  # of an earlier life
+        ready.unlink(missing_ok=True)  # left by a previous run
         log.unlink(missing_ok=True)  # not truncated: NODE_LOGS still reads the previous process's log
         command = ["start", "--name", name, "--port", "0", "--ready-file", str(ready)]
         command += ["--join-timeout", str(PATIENCE_S)]
@@ -129,7 +129,7 @@ class Cluster:
         return self.collect()[0]
 
     def start_many(self, count: int, *arguments: str) -> list[RunningNode]:
-        """A founder and `count - 1` joiners that know only the founder's address, all seen alive by the founder."""
+        """Start a founder and `count - 1` nodes seeded with its address; wait until all see each other alive."""
         founder = self.start("node-1", arguments=arguments)
         for number in range(2, count + 1):
             self.launch(f"node-{number}", founder.seed, arguments=arguments)
@@ -161,7 +161,7 @@ class Cluster:
             return get(node.http, path)
         except OSError as error:
             try:
-                code = node.process.wait(5.0)  # what ended it is told a moment later
+                code = node.process.wait(5.0)  # the exit code arrives slightly later
             except subprocess.TimeoutExpired:
                 raise error from None
             raise AssertionError(f"{node.ready['name']} ended with {code}:\n{node.log.read_text()}") from error
@@ -182,7 +182,7 @@ class Cluster:
         return next((member["state"] for member in self.members(at) if member["name"] == name), None)
 
     def close(self) -> None:
-        """End the nodes at once (how they leave is tested where it matters), and see that nothing of them stays."""
+        """Kill the nodes and check that no process survives. Graceful shutdown has its own tests."""
         processes = [node.process for node in self.nodes] + [process for process, _, _ in self._starting]
         for process in processes:
             process.kill()
@@ -197,12 +197,12 @@ class Cluster:
             shutil.rmtree(self._temporary, ignore_errors=True)
 
     def _left(self) -> list[int]:
-        """Processes that run for this cluster: workers, commands."""
+        """Return the PIDs of this cluster's remaining workers and commands."""
         return processes_with("TMPDIR", self._temporary)
 
 
 def together(count: int, folder: Path, module: ModuleType) -> Iterator[Cluster]:
-    """So many nodes, `node-1` and on. The module's NODE, if it has one, are further arguments of each."""
+    """Yield a cluster of `count` nodes, named from `node-1`. The module's optional NODE holds extra arguments."""
     cluster = Cluster(folder)
     try:
         cluster.start_many(count, *getattr(module, "NODE", ()))
@@ -213,13 +213,13 @@ def together(count: int, folder: Path, module: ModuleType) -> Iterator[Cluster]:
 
 @pytest.fixture(scope="module")
 def pair(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Iterator[Cluster]:
-    """Two nodes for all tests of a module that leave them as they were."""
+    """Two nodes shared by a module's tests, which must leave them unchanged."""
     yield from together(2, tmp_path_factory.mktemp("pair"), request.module)
 
 
 @pytest.fixture(scope="module")
 def trio(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Iterator[Cluster]:
-    """Three nodes for all tests of a module that leave them as they were."""
+    """Three nodes shared by a module's tests, which must leave them unchanged."""
     yield from together(3, tmp_path_factory.mktemp("trio"), request.module)
 
 

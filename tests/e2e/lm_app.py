@@ -1,4 +1,4 @@
-"""Programs of the end-to-end tests that ask a model, and what goes wrong with them."""
+"""Programs that call a model, with fault injection, for the end-to-end tests."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ WORDS = ("apple", "bridge", "cloud", "desert", "engine", "forest", "garden", "ha
 
 
 def examples(count: int) -> list[dict[str, Any]]:
-    """Texts by a word each; for every fourth the answer that is looked for is another."""
+    """Return examples with one keyword each; every fourth has a deliberately wrong label."""
     return [
         {
             "text": f"text {number} of the {WORDS[number % 8]}",
@@ -37,7 +37,7 @@ DEMOS: list[Mapping[str, Any]] = [{"text": word, "answer": word} for word in WOR
 
 @app.program("word_of")
 def word_of() -> Program:
-    """Asks the model once a run; its state's demos are shown, else one of each word."""
+    """Call the model once per run, with the state's demos or else one demo per word."""
     model = Model()
 
     def run(inputs: Mapping[str, Any], session: Any = None, state: Any = None) -> dict[str, Any]:
@@ -48,7 +48,7 @@ def word_of() -> Program:
 
 
 def misbehave_once(fault: str, mark: str) -> None:
-    """What the example asks for, the first time it is run anywhere."""
+    """Inject the example's fault the first time it runs on any node."""
     if not fault:
         return
     try:
@@ -59,7 +59,7 @@ def misbehave_once(fault: str, mark: str) -> None:
         case "kill":
             os.kill(os.getpid(), 9)
         case "hang":
-            os.kill(os.getpid(), 19)  # SIGSTOP: the whole process stands still
+            os.kill(os.getpid(), 19)  # SIGSTOP freezes the whole process
         case "memory":
             hog = []
             while True:

@@ -1,4 +1,4 @@
-"""The embedded model as a process of its own, which counts what it was asked; it can be stopped, killed, restarted."""
+"""Runs the embedded model in a separate process that counts requests and can be paused, killed and restarted."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.waiting import wait_until
 
 
 class ModelServer:
-    """`start` serves on one port, the same after `kill`. `base` is what LM_BASE takes."""
+    """A model server process that keeps its port across restarts. `base` is the value for LM_BASE."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -44,7 +44,7 @@ class ModelServer:
         return int(self.statistics()["asked"])
 
     def settle(self) -> None:
-        """Wait until nobody asks any more: those who did may end later than who told them to, each with a question."""
+        """Wait until requests stop; workers may still send some after their coordinator has died."""
 
         def at_rest() -> bool:
             before = self.statistics()

@@ -1,4 +1,4 @@
-"""The page without a node: its own files in a real browser, and in place of a mesh what a test says of one."""
+"""Serves the dashboard to a real browser with mocked node responses."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ if TYPE_CHECKING:
     from playwright.sync_api import Page, Route
 
 ADDRESS = "http://page.test"
-#: What the page asks for by itself.
+#: Default responses for the routes that the dashboard polls.
 QUIET = {"/advice": [], "/models/spent": [], "/models/limits": {"limits": [], "waiting": {}}, "/data/runs": []}
 
 
 def member(name: str, state: str = "alive", **more: Any) -> dict[str, Any]:
-    """As a section of `/events` has it; its id is its name."""
+    """Build a member entry for `/events`, using the name as its ID."""
     told = {"name": name, "node_id": name, "state": state, "address": "h:1", "role": "node", "tags": {}, "programs": []}
     return {**told, "slots": 8, "busy": 0, "release": "1", "app": "", **more}
 
 
 def glance(name: str, at_s: float, **more: Any) -> dict[str, Any]:
-    """What that node tells of itself; its counters grow with `at_s`."""
+    """Build a node status whose counters grow with `at_s`."""
     counts = {"sent": at_s * 50, "received": 1, "bytes_sent": 1, "bytes_received": 1, "dropped": 0, "queued": 0}
     traffic = {**counts, "in_flight": 0, "rtt_s": 0.001, "rtt_max_s": 0.002}
     agreed = {"leader": "alpha", "term": 3, "commit_index": 9, "applied_index": 9, "voters": ["alpha"], "learners": []}
@@ -41,7 +41,7 @@ def glance(name: str, at_s: float, **more: Any) -> dict[str, Any]:
 
 
 def variable(name: str, value: Any, kind: str = "str") -> dict[str, Any]:
-    """One of the section `variables`."""
+    """Build an entry of the `variables` section."""
     bounds = {"ge": None, "le": None, "choices": [], "description": ""}
     return {"name": name, "value": value, "type": kind, "version": 1, **bounds}
 
@@ -53,9 +53,9 @@ def show(
     refusals: dict[str, int] | None = None,
     path: str = "/",
 ) -> None:
-    """Open the page of a mesh in which `sections` is so.
+    """Open the dashboard with `sections` as the mesh status.
 
-    answers: by path, what else the node would say; refusals: with which status it refuses.
+    `answers` maps paths to JSON responses; `refusals` maps paths to error statuses.
     """
     told = {"hello": {"name": "alpha", "node_id": "alpha", "mesh_id": "m", "edits": False}, **sections}
     known = {**QUIET, **(answers or {})}
@@ -79,5 +79,5 @@ def show(
 
 
 def tell(page: Page, sections: dict[str, Any]) -> None:
-    """What changes while the page is open."""
+    """Push an update to the open dashboard."""
     page.evaluate("sections => take(sections)", sections)

@@ -1,7 +1,7 @@
-"""A cable that can be cut: one node's ports as others see them, relayed to where it listens, or to nowhere for a while.
+"""A proxy in front of one node's ports that can simulate a network partition.
 
-What arrives while it is cut waits (TCP) or is lost (UDP), and no connection is refused or reset: as when packets stop
-coming through. Only what others begin passes here; what the node begins goes its own way.
+While it is cut, TCP data is delayed and UDP datagrams are dropped; no connection is refused or reset. Only inbound
+connections pass through the proxy.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ PORTS = 6
 
 
 class Relay:
-    """Relays the gossip port and the four channels' from `base` to `target`, both base ports."""
+    """Forwards the gossip port and the four channel ports from base port `base` to base port `target`."""
 
     def __init__(self, base: int, target: int) -> None:
         self.base, self.target = base, target
@@ -91,7 +91,7 @@ class Relay:
             end, _ = await self._loop.create_datagram_endpoint(
                 lambda: _Back(self, transport, sender), remote_addr=(HOST, self.target)
             )
-            if (first := self._ends.setdefault(sender, end)) is not end:  # another came while this one was opened
+            if (first := self._ends.setdefault(sender, end)) is not end:  # another task opened one concurrently
                 end.close()
                 end = first
         end.sendto(data)
@@ -122,7 +122,7 @@ class _Gossip(asyncio.DatagramProtocol):
 
 
 class _Back(asyncio.DatagramProtocol):
-    """What the node answers goes back to whoever sent."""
+    """Forwards the node's replies to the original sender."""
 
     def __init__(self, relay: Relay, transport: asyncio.DatagramTransport, sender: Any) -> None:
         self._relay, self._transport, self._sender = relay, transport, sender

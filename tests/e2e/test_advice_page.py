@@ -1,4 +1,4 @@
-"""What controllers have done, on the page, in a real browser; users' names stay text there."""
+"""Browser tests of controller decisions on the dashboard, including escaping of user-supplied names."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.xdist_group("advice page")
 
 
-def test_decisions_stand_on_the_page_with_their_reasons_and_effects(
+def test_dashboard_shows_decisions_with_reasons_and_effects(
     page: Page,  # noqa: F811 - the fixture
     cluster: Cluster,
     complaints: list[str],  # noqa: F811

@@ -1,4 +1,4 @@
-"""A disk that fills up under one of three nodes (fault 19), or under the only one: a clear error, and nothing lost."""
+"""A full disk gives a clear error and loses no data, in both a three-node and a single-node mesh."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ LARGE = "x" * 30_000
 
 @pytest.fixture
 def small_disk(cluster: Cluster) -> Iterator[Path]:
-    """A file system of its own that holds 24 MiB."""
+    """A dedicated 24 MiB file system."""
     folder = cluster.folder / "small"
     folder.mkdir()
     mount = ["mount", "-t", "tmpfs", "-o", "size=24m", "small", str(folder)]
@@ -40,7 +40,7 @@ def small_disk(cluster: Cluster) -> Iterator[Path]:
 
 
 def start(cluster: Cluster, name: str, folder: Path, *seeds: str) -> RunningNode:
-    (cluster.folder / f"{name}.ready").unlink(missing_ok=True)  # of an earlier life
+    (cluster.folder / f"{name}.ready").unlink(missing_ok=True)  # left by a previous run
     return cluster.start(name, *seeds, app=None, arguments=("--workers", "0", "--data-dir", str(folder)))
 
 
@@ -61,7 +61,7 @@ def fill(path: Path) -> None:
     assert refused == errno.ENOSPC
 
 
-def test_a_full_disk_ends_its_node_with_a_clear_error_and_costs_no_acknowledged_write(
+def test_full_disk_stops_the_node_with_a_clear_error_and_loses_no_acknowledged_write(
     cluster: Cluster, small_disk: Path
 ) -> None:
     first = start(cluster, "node-1", cluster.folder / "one")
@@ -88,7 +88,7 @@ def test_a_full_disk_ends_its_node_with_a_clear_error_and_costs_no_acknowledged_
         def ended() -> bool:
             nonlocal last
             last += 1
-            assert write(last), f"write {last} was not acknowledged though two of three disks are well"
+            assert write(last), f"write {last} was not acknowledged although two of three disks are healthy"
             return third.process.poll() is not None
 
         wait_until(ended, "the node without space to end")
@@ -105,11 +105,11 @@ def test_a_full_disk_ends_its_node_with_a_clear_error_and_costs_no_acknowledged_
                 value = seen.get("/variables/text", params={"consistency": "stale"}).json().get("value", "")
                 return str(value).startswith(f"{last} ")
 
-            wait_until(caught_up, "it to have all that was written meanwhile")
+            wait_until(caught_up, "the restarted node to catch up")
         wait_until(lambda: third.ready["node_id"] in voters(), "it to vote again")
 
 
-def test_who_writes_to_the_only_node_is_told_that_its_disk_is_full(cluster: Cluster, small_disk: Path) -> None:
+def test_write_to_a_single_node_reports_the_full_disk(cluster: Cluster, small_disk: Path) -> None:
     node = start(cluster, "alone", small_disk / "data")
     headers = bearer_of(cluster, node)
     with httpx.Client(base_url=f"http://{node.http}", headers=headers, timeout=PATIENCE_S) as http:

@@ -14,7 +14,7 @@ import meshnode
 from tests.e2e.conftest import Cluster, RunningNode, get
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="kills processes by what Linux tells of them")
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux process information")
 
 APP = "tests.meshnode.workers.ecosystems.app:app"
 CALLS = 150
@@ -49,7 +49,7 @@ async def test_no_call_is_lost_while_roles_and_a_node_are_killed(cluster: Cluste
                 done.append(said)
 
         async def strike() -> None:
-            """Each role's process once, somewhere, and in the middle of it all a node."""
+            """Kill a process of each role, and a whole node halfway through."""
             for at, role in enumerate(("coordinator", "cache", "processor", "validator", "monitor", "coordinator")):
                 due = (at + 1) * CALLS // 8
                 await asyncio.to_thread(wait_until, lambda due=due: len(done) >= due, f"{due} answers")
@@ -64,7 +64,7 @@ async def test_no_call_is_lost_while_roles_and_a_node_are_killed(cluster: Cluste
     names = ("coordinator", "coordinator", "validator", "processor", "cache", "monitor")
     assert restarts == Counter(f"inference.{name}" for name in names)
 
-    # People see it, and start a role anew.
+    # The CLI lists and restarts roles.
     table = cluster.meshnode("ecosystems", "inference").stdout
     assert "inference.processor" in table
     assert "inference.processor" in cluster.meshnode("top", "--once").stdout
@@ -89,7 +89,7 @@ app.add(meshnode.ecosystem("sent", coordinator=answer, {role}=tell))
 """
 
 
-def test_an_ecosystem_comes_with_the_app_that_a_host_is_sent_and_changes_with_the_next(cluster: Cluster) -> None:
+def test_pushed_app_deploys_and_updates_its_ecosystem(cluster: Cluster) -> None:
     key, folder = cluster.folder / "mesh.key", cluster.folder / "demo"
     cluster.meshnode("keygen", "--out", str(key))
     cluster.environment["MESHNODE_KEY_FILE"] = str(key)

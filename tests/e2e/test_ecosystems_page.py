@@ -1,4 +1,4 @@
-"""Ecosystems on the live page, in a real browser: each role as it is, and one is started anew."""
+"""Browser tests of ecosystems on the dashboard: role status and restart."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.xdist_group("ecosystems page")
 
 
-def test_roles_are_shown_and_started_anew_with_the_token(
+def test_roles_are_shown_and_restarted_with_the_token(
     page: Page,  # noqa: F811
     complaints: list[str],  # noqa: F811
     cluster: Cluster,

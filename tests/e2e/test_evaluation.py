@@ -1,4 +1,4 @@
-"""Evaluation over real nodes and workers: every example counted once, whoever dies on the way."""
+"""Evaluation on real nodes counts every example exactly once, even when nodes or workers die."""
 
 from __future__ import annotations
 
@@ -33,12 +33,12 @@ def client(*nodes: RunningNode) -> meshnode.Node:
     return meshnode.Node(meshnode.Config(port=0, role="client", http=False, seeds=seeds), app=app)
 
 
-def test_the_eval_command_spreads_the_work_and_scores_as_local(trio: Cluster, tmp_path: Path) -> None:
+def test_distributed_eval_matches_the_local_score(trio: Cluster, tmp_path: Path) -> None:
     data = write(tmp_path / "data.jsonl", examples(60))
     arguments = ("eval", "slow_reverse", str(data), "--metric", "exact", "--node", "node-1")
 
     def by_all() -> Any:
-        """Its result once each had a part: a worker may come late."""
+        """Return the result only if every node took part; a worker may start late."""
         result = trio.json(*arguments, "--distributed", "true")
         return result if len(result["nodes"]) == 3 else None
 
@@ -53,7 +53,7 @@ def test_the_eval_command_spreads_the_work_and_scores_as_local(trio: Cluster, tm
     assert [row["prediction"]["answer"] for row in spread["results"]] == [row["text"][::-1] for row in examples(60)]
 
 
-async def test_a_node_killed_in_mid_run_costs_no_example(cluster: Cluster) -> None:
+async def test_killing_a_node_mid_run_loses_no_example(cluster: Cluster) -> None:
     cluster.environment["MESHNODE_GOSSIP_PROFILE"] = "local"
     nodes = await asyncio.to_thread(cluster.start_many, 4, "--worker-threads", "4")
     killed = False
@@ -80,7 +80,7 @@ async def test_a_worker_killed_in_mid_run_loses_nothing(cluster: Cluster) -> Non
     killed: set[int] = set()
 
     def kill_a_worker(progress: Any) -> None:
-        # Twice: an example that was in both may be tried once more.
+        # Kill only two, so an example hit both times still has one attempt left.
         if len(killed) < min(2, 1 + progress.done // 60):
             children = Path(f"/proc/{founder.process.pid}/task/{founder.process.pid}/children").read_text().split()
             for child in map(int, children):
@@ -117,7 +117,7 @@ async def test_a_client_without_peers_evaluates_by_itself() -> None:
     assert (result.mode, result.score) == ("local", 80.0)
 
 
-def test_the_blocking_mesh_evaluates_with_a_metric_of_the_callers_own(trio: Cluster) -> None:
+def test_blocking_mesh_evaluates_with_a_local_metric(trio: Cluster) -> None:
     from tests.e2e.app import app
 
     with meshnode.connect(trio.nodes[1].seed, app=app) as mesh:

@@ -1,4 +1,4 @@
-"""Nodes that come back: elsewhere, as somebody else, as somebody's copy, without their seeds, without UDP."""
+"""Rejoining a mesh with a new address, a new or copied identity, dead seeds, or no UDP."""
 
 from __future__ import annotations
 
@@ -35,10 +35,10 @@ def alive(mesh: Cluster, at: RunningNode, *nodes: RunningNode) -> bool:
     return seen == {(node.ready["node_id"], node.seed) for node in nodes}
 
 
-def test_a_node_returns_at_a_new_address_as_the_one_it_was(mesh: Cluster) -> None:
+def test_node_keeps_its_identity_at_a_new_address(mesh: Cluster) -> None:
     seed = start(mesh, "seed")
     before = start(mesh, "node", seed.seed, data=mesh.folder / "data")
-    wait_until(lambda: alive(mesh, seed, seed, before), "the node's first life")
+    wait_until(lambda: alive(mesh, seed, seed, before), "the node to join")
     before.kill()
     after = start(mesh, "node", seed.seed, data=mesh.folder / "data")
     assert after.ready["node_id"] == before.ready["node_id"]
@@ -48,7 +48,7 @@ def test_a_node_returns_at_a_new_address_as_the_one_it_was(mesh: Cluster) -> Non
     wait_until(lambda: alive(mesh, after, seed, after), "it to know the mesh")
 
 
-def test_a_fresh_identity_under_an_old_name_takes_its_place(mesh: Cluster) -> None:
+def test_new_identity_replaces_a_dead_node_of_the_same_name(mesh: Cluster) -> None:
     seed = start(mesh, "seed")
     before = start(mesh, "node", seed.seed)
     wait_until(lambda: alive(mesh, seed, seed, before), "the first identity")
@@ -56,12 +56,12 @@ def test_a_fresh_identity_under_an_old_name_takes_its_place(mesh: Cluster) -> No
     after = start(mesh, "node", seed.seed)
     assert after.ready["node_id"] != before.ready["node_id"]
     expected = {before.ready["node_id"]: "dead", after.ready["node_id"]: "alive"}
-    # Suspicion comes first: the newcomer may be known for a while before its forerunner is given up.
+    # The old identity is suspected first, so both may be listed before it is declared dead.
     wait_until(
         lambda: {member["node_id"]: member["state"] for member in found(mesh, seed, "node")} == expected,
         "the new identity alone to be alive",
     )
-    wait_until(lambda: alive(mesh, seed, seed, after), "it at its address")
+    wait_until(lambda: alive(mesh, seed, seed, after), "the new node's address to be known")
 
 
 def test_a_copied_data_directory_is_refused_and_its_holder_named(mesh: Cluster) -> None:
@@ -77,7 +77,7 @@ def test_a_copied_data_directory_is_refused_and_its_holder_named(mesh: Cluster) 
     for told in (original.ready["node_id"], "'original'", original.seed, "empty data directory"):
         assert told in copy.stderr
     assert original.process.poll() is None
-    wait_until(lambda: alive(mesh, seed, seed, original), "the original to be as it was")
+    wait_until(lambda: alive(mesh, seed, seed, original), "the original to stay alive")
 
 
 def test_a_node_whose_seeds_are_gone_finds_the_peers_it_knew(mesh: Cluster) -> None:
@@ -97,7 +97,7 @@ def test_a_mesh_without_udp_joins_and_notices_deaths(mesh: Cluster) -> None:
     tcp = ("--gossip-transport", "tcp")
     seed = start(mesh, "seed", more=tcp)
     nodes = [start(mesh, name, seed.seed, more=tcp) for name in ("b", "c")]
-    wait_until(lambda: all(alive(mesh, at, seed, *nodes) for at in (seed, *nodes)), "all to see all")
+    wait_until(lambda: all(alive(mesh, at, seed, *nodes) for at in (seed, *nodes)), "membership to converge")
     for node in (seed, *nodes):
         assert psutil.Process(node.process.pid).net_connections(kind="udp") == []
     nodes[1].kill()

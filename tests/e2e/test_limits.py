@@ -1,4 +1,4 @@
-"""A limit holds for all nodes together while their leader is killed: real processes, and a server that counts."""
+"""Mesh-wide rate limits and budgets survive killed nodes, as measured by the model server."""
 
 from __future__ import annotations
 
@@ -52,14 +52,14 @@ async def test_a_limit_holds_while_its_leader_is_killed(cluster: Cluster, tmp_pa
                 return waiting + sum(one.done() for one in asked) >= CALLS
 
             await asyncio.to_thread(wait_until, all_wait_or_are_done, "all others to wait")
-            # The window is a minute, and this took seconds: all that came count.
+            # The test takes seconds, so every request falls within the one-minute window.
             assert LIMIT // 2 <= len(arrived) <= LIMIT
             for one in asked:
                 one.cancel()
             await asyncio.gather(*asked, return_exceptions=True)
 
 
-async def test_a_killed_node_gets_back_what_it_held_of_a_budget(cluster: Cluster, tmp_path: Path) -> None:
+async def test_killed_node_recovers_its_budget_lease(cluster: Cluster, tmp_path: Path) -> None:
     hangs = asyncio.Event()
 
     async def hang(_: Any, __: Any) -> None:
@@ -90,6 +90,6 @@ async def test_a_killed_node_gets_back_what_it_held_of_a_budget(cluster: Cluster
             (limit,) = get(again.http, "/models/limits")["limits"]
             return float(limit["spent_usd"])
 
-        # Three answers of 29 millionths, and a thousand tokens of the one that was under way.
-        await asyncio.to_thread(wait_until, lambda: spent() >= 0.010087, "the node to tell what it had spent")
+        # Three responses at $0.000029 each, plus 1,000 tokens reserved for the request in flight.
+        await asyncio.to_thread(wait_until, lambda: spent() >= 0.010087, "the node to report its spending")
         assert spent() < 0.02

@@ -1,4 +1,4 @@
-"""Links between nodes are made when there is something to say, and closed again; twelve whole nodes in one process."""
+"""Links open on demand and close when idle; tested with twelve in-process nodes."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ async def echo(args: object, context: object) -> object:
 
 @pytest.fixture
 async def nodes(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[list[Node]]:
-    # As on any node, only that "idle" is reached sooner.
+    # Default behaviour, with a shorter idle timeout.
     monkeypatch.setattr("channels.zeromq.Timing", partial(Timing, idle_s=0.5, housekeeping_s=0.1))
     async with AsyncExitStack() as stack:
         nodes: list[Node] = []
@@ -48,7 +48,7 @@ async def nodes(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[list[Node]]:
 
 
 def ends(nodes: list[Node]) -> dict[str, int]:
-    """How many ends of links all nodes together hold, by channel: each link has two."""
+    """Count link endpoints per channel across all nodes; each link has two."""
     counted: dict[str, int] = {}
     for node in nodes:
         for channel, told in node.status()["channels"].items():
@@ -56,14 +56,14 @@ def ends(nodes: list[Node]) -> dict[str, int]:
     return counted
 
 
-async def test_an_idle_mesh_holds_few_links_and_closes_those_that_served(nodes: list[Node]) -> None:
+async def test_idle_mesh_keeps_few_links_and_closes_unused_ones(nodes: list[Node]) -> None:
     def all_alive() -> bool:
         return all(sum(one.state == "alive" for one in node.members()) == NODES for node in nodes)
 
     def idle() -> bool:
-        """The leader's links to the other voters, one for each node that follows the log, hardly any exchanges."""
+        """Whether only the leader-to-voter links, one link per log follower and a few gossip links remain."""
         held = ends(nodes)
-        exchanges = NODES // 2  # of gossip's state with a random member, just under way or just done
+        exchanges = NODES // 2  # current or recent gossip state syncs with random members
         return (
             len(nodes[0].status()["voters"]) == VOTERS
             and held["coordination"] <= 2 * (VOTERS - 1) + exchanges
@@ -78,10 +78,10 @@ async def test_an_idle_mesh_holds_few_links_and_closes_those_that_served(nodes: 
     calls = [one.call(other.node_id, "echo", other.name, timeout_s=PATIENCE_S) for one, other in asked]
     for answer in asyncio.as_completed(calls):
         assert await answer in {node.name for node in nodes}
-        most = max(most, ends(nodes)["inference"])  # where calls take long, the first links are closed again already
+        most = max(most, ends(nodes)["inference"])  # with slow calls, the first links may already be closed
     assert most > before, "calls are made over links"
     await until(idle, within_s=PATIENCE_S)
-    # A link that was closed for idleness is no death: nobody doubts anybody, and the next call makes it again.
+    # Closing an idle link is not a failure, and the next call reopens it.
     assert not any(one.state == "dead" for node in nodes for one in node.members())
-    await until(all_alive, within_s=PATIENCE_S)  # who is held up may be doubted for a moment
+    await until(all_alive, within_s=PATIENCE_S)  # a stalled node may be suspected briefly
     assert await nodes[3].call(nodes[10].node_id, "echo", "again", timeout_s=PATIENCE_S) == "again"

@@ -1,7 +1,7 @@
-"""An hour of everyday use, in which nothing grows: memory, descriptors, threads, tasks, queues, on every kind of node.
+"""Soak test for leaks of memory, descriptors, threads, tasks and queue entries on every kind of node.
 
-`MINUTES=60 make soak` (the default). The mesh has a leader, voters, nodes without a vote, and a client in this process,
-which coordinates evaluations, writes, watches, calls, streams events, opens sessions, and comes and goes.
+Run with `MINUTES=60 make soak` (the default). The mesh has a leader, voters, non-voters and an in-process client that
+evaluates, writes, watches, calls, sends events, opens sessions, joins and leaves.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ from tests.e2e.conftest import Cluster
 MINUTES = float(os.environ.get("MINUTES", "60"))
 SAMPLES = 60
 WARM = SAMPLES // 4  # caches fill, allocators settle
-ROUND_S = 1.0  # a round of use begins so often at most: it is to last, not to load
+ROUND_S = 1.0  # minimum interval between rounds; this is not a load test
 M_ARENA_MAX = -8  # of glibc's malloc.h
-STUCK_S = 60.0  # a round that takes so long waits for something that does not come
+STUCK_S = 60.0  # a round that takes this long is considered hung
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(MINUTES * 60 + 900)]
 
@@ -45,14 +45,14 @@ Sample = dict[str, float]
 def mesh(cluster: Cluster) -> Cluster:
     cluster.environment |= {"MESHNODE_VOTERS": "3", "MESHNODE_LM_CACHE": "1MiB"}
     cluster.start_many(5)
-    # Whole nodes come and go in this process. Their threads would get heaps of their own, whose holes glibc keeps.
+    # Nodes start and stop in this process. Per-thread glibc arenas would fragment and look like a leak.
     ctypes.CDLL(None).mallopt(M_ARENA_MAX, 1)
     return cluster
 
 
 def takes(pid: int, tasks: int, status: Mapping[str, Any]) -> Sample:
-    """What a node takes of its host, and what waits in it."""
-    # What it has written itself: a clean page is private, too, once all others that read that file have ended.
+    """Measure a node's resource usage and queue depth."""
+    # Count dirty pages only: a clean page becomes private when the other processes that map it exit.
     rollup = Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines()
     channels = status["channels"].values()
     return {
@@ -65,13 +65,13 @@ def takes(pid: int, tasks: int, status: Mapping[str, Any]) -> Sample:
 
 
 def tidy() -> None:
-    """Let go of what this process has freed: whole nodes come and go in it, and glibc keeps their room for the next."""
+    """Return freed memory to the OS; glibc would otherwise retain that of stopped nodes."""
     gc.collect()
     ctypes.CDLL(None).malloc_trim(0)
 
 
 async def sample(node: meshnode.Node, cluster: Cluster) -> dict[str, Sample]:
-    """All nodes, by name."""
+    """Sample every node, keyed by name."""
     tidy()
     found = {node.name: takes(os.getpid(), len(asyncio.all_tasks()), node.status())}
     for each in cluster.nodes:
@@ -82,7 +82,7 @@ async def sample(node: meshnode.Node, cluster: Cluster) -> dict[str, Sample]:
 
 
 def kinds(node: meshnode.Node, cluster: Cluster) -> dict[str, str]:
-    """What each node is by now, by name."""
+    """Return each node's current role, keyed by name."""
     leader = node.status()["leader"]
     voters = next(cluster.status(each)["voters"] for each in cluster.nodes if each.ready["node_id"] == leader)
     known = {**dict.fromkeys(voters, "voter"), leader: "leader", node.node_id: "client"}
@@ -100,7 +100,7 @@ async def client(cluster: Cluster) -> AsyncIterator[meshnode.Node]:
 
 
 async def use(node: meshnode.Node, cluster: Cluster, number: int) -> None:
-    """One round of what people do."""
+    """Run one round of typical operations."""
     peer = cluster.nodes[number % len(cluster.nodes)].ready["name"]
     args = {"round": number, "text": "x" * 1000}
     assert await node.call(peer, "echo", args) == args
@@ -120,7 +120,7 @@ async def use(node: meshnode.Node, cluster: Cluster, number: int) -> None:
 
 
 async def attended(work: Coroutine[Any, Any, None], cluster: Cluster) -> None:
-    """One round, or what it waits for if it does not come to its end."""
+    """Run one round; if it hangs, print diagnostics and fail."""
     task = asyncio.ensure_future(work)
     try:
         await asyncio.wait([task], timeout=STUCK_S)
@@ -128,7 +128,7 @@ async def attended(work: Coroutine[Any, Any, None], cluster: Cluster) -> None:
             print(stuck.tasks(), stuck.inside(HERE), sep="\n")
             for each in cluster.nodes:
                 print(each.ready["name"], json.dumps(await asyncio.to_thread(cluster.status, each)))
-            pytest.fail(f"a round waits since {STUCK_S:.0f} s; what for is printed above")
+            pytest.fail(f"a round has hung for {STUCK_S:.0f} s; see the diagnostics above")
         task.result()
     finally:
         task.cancel()
@@ -138,7 +138,7 @@ async def test_nothing_grows_while_a_mesh_is_used(mesh: Cluster) -> None:
     samples: list[dict[str, Sample]] = []
     async with client(mesh) as node:
         await node.variables.register("round", int, 0)
-        # What a node keeps of the last writes, for those who fall behind, is bounded: it is full before we measure.
+        # Fill the bounded buffer of recent writes before measuring.
         for number in range(KEPT):
             await node.variables.set("round", -number, metadata={"by": "use"})
         seen = 0
@@ -155,7 +155,7 @@ async def test_nothing_grows_while_a_mesh_is_used(mesh: Cluster) -> None:
             began = time.monotonic()
             await attended(use(node, mesh, number), mesh)
             assert not watching.done()
-            # Between two rounds: in the middle of one, a guest that comes and goes may be there, or not.
+            # Sample between rounds, when no temporary client is connected.
             if time.monotonic() - started >= (len(samples) + 1) * MINUTES * 60 / SAMPLES:
                 samples.append(await sample(node, mesh))
                 print(json.dumps(samples[-1]), flush=True)

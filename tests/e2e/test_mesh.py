@@ -1,4 +1,4 @@
-"""A mesh of real processes: they join by a seed, see each other live, die and leave."""
+"""Membership with real processes: joining through a seed, failure detection and leaving."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.e2e.conftest import PATIENCE_S, Cluster
 NODE = ("--workers", "0")
 
 
-def test_nodes_that_know_one_address_find_each_other_and_see_one_killed(cluster: Cluster) -> None:
+def test_nodes_join_through_one_seed_and_detect_a_killed_peer(cluster: Cluster) -> None:
     cluster.environment["MESHNODE_GOSSIP_PROFILE"] = "local"
     nodes = cluster.start_many(5, *NODE)
     assert len({node.ready["mesh_id"] for node in nodes}) == 1
@@ -35,7 +35,7 @@ def test_the_leave_command_ends_the_node(cluster: Cluster) -> None:
     cluster.wait_for_state("node-2", "left", at=founder)
 
 
-def test_a_joiner_needs_no_founder_only_any_member(cluster: Cluster) -> None:
+def test_any_member_can_be_a_seed(cluster: Cluster) -> None:
     founder, other = cluster.start_many(2, *NODE)
     founder.terminate()
     third = cluster.start("node-3", other.seed, arguments=NODE)
@@ -57,7 +57,7 @@ def test_two_meshes_do_not_merge(cluster: Cluster) -> None:
     assert second.ready["mesh_id"] in refused.stderr
 
 
-def test_one_call_goes_the_whole_way(trio: Cluster) -> None:
+def test_call_works_end_to_end(trio: Cluster) -> None:
     """Command line, HTTP, facade, dispatch, channel, wire, the peer's dispatch, its handler, and back."""
     assert trio.json("call", "echo", '{"x": [1, 2.5, null]}', "--to", "node-2", "--node", "node-1") == {
         "x": [1, 2.5, None]

@@ -1,4 +1,4 @@
-"""Watching across processes: one that slept, and one that asks for more than is kept, are told what they missed."""
+"""Watchers are notified of gaps after a pause, or when they request more history than is retained."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def begin(command: list[str], cluster: Cluster) -> subprocess.Popen[str]:
     return subprocess.Popen([sys.executable, *command], stdout=subprocess.PIPE, text=True, env=cluster.environment)
 
 
-async def test_a_watcher_is_told_what_it_slept_through_and_the_command_line_what_is_not_kept(cluster: Cluster) -> None:
+async def test_paused_watcher_and_cli_report_missed_changes(cluster: Cluster) -> None:
     node = cluster.start("node-1", app=None, arguments=("--workers", "0"))
     config = meshnode.Config(name="writer", seeds=[node.seed], port=0, role="client", http=False, leave_timeout_s=0.1)
     async with meshnode.Node(config) as writer:
@@ -57,11 +57,11 @@ async def test_a_watcher_is_told_what_it_slept_through_and_the_command_line_what
             watcher.communicate()
         history = await writer.variables.history("n")
     seen = [json.loads(line) for line in printed.splitlines()]
-    assert len(seen) < CHANGES, "more was written than is kept for who sleeps"
+    assert len(seen) < CHANGES, "the writes must overflow the retained history"
     for (_, last, _, _), (_, version, before, missed) in pairwise(seen):
         assert missed is None if before == last else last < missed[0] <= before <= missed[1] < version
 
-    # What the command prints, it has from HTTP.
+    # The command reads the changes over HTTP.
     with begin(["-m", "meshnode", "vars", "watch", "n", "--after", "1"], cluster) as command:
         assert command.stdout is not None
         first, second = (command.stdout.readline() for _ in range(2))

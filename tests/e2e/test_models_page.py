@@ -1,4 +1,4 @@
-"""Models on the live page, in a real browser over real nodes: who offers what, who asks whom, and one is tried."""
+"""Browser tests of models on the dashboard: offers, request routing and the prompt form."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ pytestmark = pytest.mark.xdist_group("models page")
 
 
 class Held:
-    """A model server that says the first word, and the rest once it is let."""
+    """A model server that streams the first word and holds the rest until released."""
 
     def __init__(self) -> None:
         self.loop = asyncio.new_event_loop()
@@ -69,7 +69,7 @@ def server() -> Iterator[Held]:
 
 @pytest.fixture(scope="module")
 def asking(browser: object, server: Held) -> Iterator[BlockingMesh]:  # noqa: F811
-    """A node that offers nothing itself; asked for after the browser, so that a skipped test starts none."""
+    """A node without local models. Depends on `browser` so that a skipped test starts no nodes."""
     models = {"small": {"base": server.stub.base, "parallel": 4}}
     with (
         BlockingMesh(Config(name="with-model", port=0, models=models, gossip_profile="local")) as offering,
@@ -102,7 +102,7 @@ def test_a_model_is_tried_from_the_page(
     page.fill("#ask-key", key)
     page.focus("#ask-question")
     page.keyboard.press("Enter")
-    # The first word is there while the server still thinks about the second, and the picture shows who asks whom.
+    # The first word appears while the second is pending, and the graph shows the request's route.
     expect(page.locator("#ask-answer")).to_have_text("Because ")
     expect(row).to_contain_text("1/4")
     expect(page.locator("#mesh .link.models title")).to_contain_text("asks, models: calls in flight 1")
@@ -119,13 +119,13 @@ def test_a_model_is_tried_from_the_page(
     assert server.stub.asked[-1].json["messages"] == [{"role": "user", "content": "Why is the sky blue?"}]
     assert page.evaluate("Object.values(localStorage).concat(Object.values(sessionStorage)).join()") == ""
 
-    # Stopped, the server is told so.
+    # Stop cancels the upstream request.
     server.let(False)
     page.get_by_role("button", name="Ask", exact=True).click()
     expect(page.locator("#ask-answer")).to_have_text("Because ")
     page.get_by_role("button", name="Stop").click()
     expect(page.locator("#ask-about")).to_have_text("stopped")
-    wait_until(server.stub.asked[-1].gone.is_set, "the server to be hung up on")
+    wait_until(server.stub.asked[-1].gone.is_set, "the upstream connection to close")
     assert complaints == []
 
     page.fill("#ask-key", "wrong")

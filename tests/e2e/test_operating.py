@@ -1,4 +1,4 @@
-"""What the operator's page promises of data directories: backup and restore, and life after most voters are lost."""
+"""The documented procedures for backup, restore and recovery from quorum loss."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 from tests.e2e.conftest import Cluster, RunningNode
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.timeout(600)  # many processes one after the other: a busy machine takes its time
+pytestmark = pytest.mark.timeout(600)  # starts many processes in sequence, which is slow under load
 
 
 @pytest.fixture
@@ -51,7 +51,7 @@ def write(cluster: Cluster, node: str, value: int) -> None:
 
 
 def read(cluster: Cluster, node: str, value: int) -> None:
-    """Wait until a node reads that value, by what a majority knows."""
+    """Wait until a linearizable read on the node returns `value`."""
     command = ("vars", "get", "x", "--node", node, "--consistency", "linearizable")
     wait_until(lambda: cluster.meshnode(*command, check=False).stdout.strip() == str(value), f"{node} to read {value}")
 
@@ -69,7 +69,7 @@ def restore(cluster: Cluster, backup: Path, name: str, seed: RunningNode) -> Run
     return start(cluster, name, seed.seed)
 
 
-def test_a_mesh_that_lost_most_voters_is_recovered_from_one_and_the_others_join_anew(
+def test_mesh_recovers_from_quorum_loss_and_other_nodes_rejoin(
     cluster: Cluster, voters: list[RunningNode], tmp_path: Path
 ) -> None:
     a, b, c = voters
@@ -96,7 +96,7 @@ def test_a_mesh_that_lost_most_voters_is_recovered_from_one_and_the_others_join_
     write(cluster, "c", 3)  # one voter is enough
     assert count_voters(cluster, "c") == 1
 
-    # The lost ones come back: as they are they are refused, having forgotten they are let in.
+    # The lost nodes are rejected until `raft forget` clears their old state.
     asking = ("start", "--port", "0", "--data-dir", data["a"], "--seed", c.seed, "--join-timeout", "60")
     refused = cluster.meshnode(*asking, check=False)
     assert (refused.returncode, "it belongs to mesh" in refused.stderr) == (1, True)
@@ -112,7 +112,7 @@ def test_a_mesh_that_lost_most_voters_is_recovered_from_one_and_the_others_join_
     assert [change["value"] for change in cluster.json("vars", "history", "x", "--node", "a")][:1] == [1]
 
 
-def test_backups_bring_back_one_node_as_who_it_was_and_then_the_whole_mesh(
+def test_backups_restore_one_node_and_then_the_whole_mesh(
     cluster: Cluster, voters: list[RunningNode], tmp_path: Path
 ) -> None:
     register(cluster)
@@ -126,15 +126,15 @@ def test_backups_bring_back_one_node_as_who_it_was_and_then_the_whole_mesh(
     read(cluster, "c", 2)
     wait_until(lambda: count_voters(cluster, "a") == 3, "it to vote again, though it had left")
 
-    # One that crashed is taken out before an older self of it returns.
+    # Remove a crashed voter before restoring it from an older backup.
     restored.kill()
     remove = ("raft", "remove", "c", "--node", "a")
-    wait_until(lambda: done(cluster, *remove), "c to be known dead, and taken out")
+    wait_until(lambda: done(cluster, *remove), "c to be declared dead and removed")
     restored = restore(cluster, backup, "c", voters[0])
     wait_until(lambda: count_voters(cluster, "a") == 3, "it to vote once more")
 
     for node in (*voters[:2], restored):
-        node.kill()  # all at once, as a power cut: who leaves in order hands its vote over
+        node.kill()  # simulate a power cut; a graceful leave would hand over the vote
     for name in "abc":
         shutil.copytree(tmp_path / f"{name}.data", tmp_path / f"{name}.backup")
         shutil.rmtree(tmp_path / f"{name}.data")

@@ -1,4 +1,4 @@
-"""Optimising over real nodes and a model server that counts: within the rate, and nothing asked twice after SIGKILL."""
+"""Optimisation on real nodes respects the rate limit and repeats no finished request after SIGKILL."""
 
 from __future__ import annotations
 
@@ -40,14 +40,14 @@ def data_of(folder: Path, count: int) -> Path:
 
 
 def start_two(cluster: Cluster) -> None:
-    # Few slots: what nodes hold back while they build a program, and then run at once, is less than the server's burst.
+    # Use few slots, so that tasks queued during the program build cannot exceed the server's burst limit.
     few = ("--worker-threads", "3")
     founder = cluster.start("node-1", app=APP, arguments=few)
     cluster.start("node-2", founder.seed, app=APP, arguments=few)
     cluster.wait_for_states(founder, alive=2)
 
 
-def test_the_optimize_command_finds_a_state_that_evaluates_as_it_said_and_keeps_the_rate(
+def test_optimize_finds_a_better_state_within_the_rate_limit(
     cluster: Cluster, model: ModelServer, tmp_path: Path
 ) -> None:
     start_two(cluster)
@@ -62,7 +62,7 @@ def test_the_optimize_command_finds_a_state_that_evaluates_as_it_said_and_keeps_
         "--rate", "60", "--out", str(best),
     )  # fmt: skip
     counted = model.statistics()
-    assert counted["refused"] == 0, "the server allows what we promise to stay below"
+    assert counted["refused"] == 0, "the server's rate limit was exceeded"
     assert counted["asked"] == found["evaluated"]
     assert counted["asked"] / 60 <= found["seconds"] + 0.1
     assert found["base_score"] == 0.0
@@ -86,7 +86,7 @@ def test_the_optimize_command_finds_a_state_that_evaluates_as_it_said_and_keeps_
     assert "●" in shown
 
 
-def test_an_optimisation_killed_at_any_time_goes_on_and_asks_nothing_twice(
+def test_killed_optimisation_resumes_without_repeating_requests(
     cluster: Cluster, model: ModelServer, tmp_path: Path
 ) -> None:
     start_two(cluster)

@@ -1,4 +1,4 @@
-"""The page in a real browser, over real nodes: what happens in the mesh appears without a reload."""
+"""Browser tests of the dashboard against real nodes, including live updates."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 PATIENCE_MS = 150_000
 MANY_NODES = Path(__file__).with_name("many_nodes.js").read_text()
 
-# One mesh serves all tests of this file, from what only looks to what kills: they stay on one worker, in order.
+# These tests share one mesh and the last is destructive, so they run in order on one worker.
 pytestmark = pytest.mark.xdist_group("page")
 
 
@@ -51,7 +51,7 @@ def browser() -> Iterator[Browser]:
 
 @pytest.fixture(scope="module")
 def mesh(tmp_path_factory: pytest.TempPathFactory, browser: Browser) -> Iterator[Cluster]:
-    """Three nodes with a variable; asked for after the browser, so that a skipped test starts none."""
+    """Three nodes with a variable. Depends on `browser` so that a skipped test starts no nodes."""
     mesh = Cluster(tmp_path_factory.mktemp("page"))
     try:
         mesh.environment["MESHNODE_GOSSIP_PROFILE"] = "local"
@@ -64,13 +64,13 @@ def mesh(tmp_path_factory: pytest.TempPathFactory, browser: Browser) -> Iterator
 
 @pytest.fixture
 def complaints() -> list[str]:
-    """What the browser's console said: nothing is expected there."""
+    """Browser console errors; normally empty."""
     return []
 
 
 @pytest.fixture
 def page(browser: Browser, complaints: list[str]) -> Iterator[Page]:
-    # Where no graphics card draws it, what moves takes a core; all but one test look at other things.
+    # Without a GPU, animations use a whole core, and only one test needs them.
     page = browser.new_page(viewport={"width": 1280, "height": 900}, reduced_motion="reduce")
     page.on("pageerror", lambda error: complaints.append(str(error)))
     page.on("console", lambda message: complaints.append(message.text) if message.type == "error" else None)
@@ -91,7 +91,7 @@ def value_of(page: Page, variable: str) -> Any:
     return page.locator("#variables tr", has_text=variable).locator(".value")
 
 
-def test_it_is_read_on_a_phone_and_used_by_keyboard(mesh: Cluster, page: Page, complaints: list[str]) -> None:
+def test_dashboard_fits_a_phone_and_supports_the_keyboard(mesh: Cluster, page: Page, complaints: list[str]) -> None:
     from playwright.sync_api import expect
 
     page.set_viewport_size({"width": 375, "height": 800})
@@ -108,7 +108,7 @@ def test_it_is_read_on_a_phone_and_used_by_keyboard(mesh: Cluster, page: Page, c
     operable = page.locator("button, input, select, [role=button], [role=img], svg[role]")
     has_name = "one.textContent.trim() || one.ariaLabel || one.labels?.length"
     assert operable.evaluate_all(f"all => all.filter(one => !({has_name})).map(one => one.outerHTML)") == []
-    assert page.evaluate("document.getAnimations().length") == 0  # nothing moves for those who asked for that
+    assert page.evaluate("document.getAnimations().length") == 0  # reduced motion is respected
     assert complaints == []
 
 
@@ -139,7 +139,7 @@ def test_a_variable_is_edited_with_the_token_only(mesh: Cluster, page: Page) -> 
     assert token not in page.content()
 
 
-def test_a_text_is_edited_with_its_lines(mesh: Cluster, page: Page) -> None:
+def test_editing_a_string_preserves_line_endings(mesh: Cluster, page: Page) -> None:
     from playwright.sync_api import expect
 
     first = mesh.nodes[0]
@@ -170,7 +170,7 @@ def test_a_text_is_edited_with_its_lines(mesh: Cluster, page: Page) -> None:
     assert told("note")["value"] == "one\r\ntwo\r\nthree"
 
 
-def test_what_happens_in_the_mesh_appears_without_a_reload(mesh: Cluster, page: Page, complaints: list[str]) -> None:
+def test_dashboard_updates_without_a_reload(mesh: Cluster, page: Page, complaints: list[str]) -> None:
     from playwright.sync_api import expect
 
     look(page, mesh.nodes[0])
@@ -180,7 +180,7 @@ def test_what_happens_in_the_mesh_appears_without_a_reload(mesh: Cluster, page: 
     mesh.start("node-4", mesh.nodes[0].seed)
     expect(row(page, "node-4")).to_contain_text("alive", timeout=PATIENCE_MS)
     expect(page.locator("#lately")).to_contain_text("node-4 joined")
-    # Every node's own figures reach this page, not only those of the node that serves it.
+    # The dashboard shows statistics of every node, not only the one that serves it.
     for node in mesh.nodes:
         expect(row(page, node.ready["name"])).to_contain_text("MB", timeout=PATIENCE_MS)
         expect(row(page, node.ready["name"])).to_contain_text(meshnode.__version__)
@@ -205,7 +205,7 @@ def test_what_happens_in_the_mesh_appears_without_a_reload(mesh: Cluster, page: 
 
     assert page.evaluate("window.loaded")
 
-    # The newest node does not vote, so it is not the one that leads: its page outlives the leader.
+    # The newest node is not a voter, so its dashboard survives when the leader is killed.
     look(page, mesh.nodes[-1])
     page.evaluate("window.loaded = true")
     leader = page.locator("#raft-figures dd").first

@@ -1,4 +1,4 @@
-"""What the live page draws of what it is told, in a real browser."""
+"""Browser tests of dashboard rendering with mocked node responses."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ OFFER = {
 }
 
 
-def test_a_long_text_shows_its_beginning_and_the_whole_on_demand(
+def test_long_value_is_truncated_and_expandable(
     page: Page,  # noqa: F811
     complaints: list[str],  # noqa: F811
 ) -> None:
@@ -50,7 +50,7 @@ def test_a_long_text_shows_its_beginning_and_the_whole_on_demand(
     assert complaints == []
 
 
-def test_a_node_that_is_dead_or_silent_is_not_drawn_at_work(
+def test_dead_or_silent_node_is_not_shown_as_busy(
     page: Page,  # noqa: F811
     complaints: list[str],  # noqa: F811
 ) -> None:
@@ -87,7 +87,7 @@ def test_a_node_that_is_dead_or_silent_is_not_drawn_at_work(
     assert complaints == []
 
 
-def test_what_became_of_members_is_there_after_a_reload(
+def test_membership_history_survives_a_reload(
     page: Page,  # noqa: F811
     complaints: list[str],  # noqa: F811
 ) -> None:
@@ -96,14 +96,14 @@ def test_what_became_of_members_is_there_after_a_reload(
     died = {"node_id": "gamma", "name": "gamma", "state": "dead", "before": "alive", "wall_ms": 1, "late": False}
     show(page, {"members": [member("alpha"), member("gamma", "dead")], "moves": [died]})
     expect(page.locator("#lately li")).to_contain_text("gamma is dead")
-    expect(page.locator("#said")).to_be_empty()  # it is no news
+    expect(page.locator("#said")).to_be_empty()  # past events are not announced
     tell(page, {"moves": [died, {**died, "state": "alive", "before": "dead", "wall_ms": 2}]})
     expect(page.locator("#said")).to_have_text("gamma is back")
     expect(page.locator("#lately li")).to_have_count(2)
     assert complaints == []
 
 
-def test_a_refused_model_key_leaves_in_sight_where_the_right_one_is(page: Page) -> None:  # noqa: F811
+def test_model_key_hint_stays_visible_after_a_rejected_key(page: Page) -> None:  # noqa: F811
     from playwright.sync_api import expect
 
     show(page, {"members": [member("alpha")], "models": [OFFER]}, refusals={"/v1/chat/completions": 401})
@@ -114,7 +114,7 @@ def test_a_refused_model_key_leaves_in_sight_where_the_right_one_is(page: Page) 
     expect(page.locator("#ask-form").get_by_text("meshnode models env")).to_be_visible()
 
 
-def test_an_evaluation_leads_to_its_run_if_that_is_kept(
+def test_evaluation_links_to_its_run_if_stored(
     page: Page,  # noqa: F811
     complaints: list[str],  # noqa: F811
 ) -> None:
@@ -132,11 +132,11 @@ def test_an_evaluation_leads_to_its_run_if_that_is_kept(
     assert [one.get_attribute("href") for one in link.all()] == ["/runs/here", "/runs/there?node=beta"]
     expect(page.locator("#evaluations li")).to_have_count(4)
     colours = page.locator("#evaluations b a").evaluate_all("all => all.map(one => getComputedStyle(one).color)")
-    assert colours[0] == colours[1] != colours[2] == colours[3], "what leads nowhere looks like a link"
+    assert colours[0] == colours[1] != colours[2] == colours[3], "an entry without a run is styled as a link"
     assert complaints == []
 
 
-#: Where a sign stands, from the left.
+#: Returns the x position of a character.
 PLACE = """(element, sign) => {
   const walker = document.createTreeWalker(element, NodeFilter.SHOW_TEXT), range = document.createRange();
   while (walker.nextNode()) {
@@ -149,7 +149,7 @@ PLACE = """(element, sign) => {
 }"""
 
 
-def test_a_value_does_not_turn_round_what_stands_after_it(page: Page) -> None:  # noqa: F811
+def test_bidi_value_does_not_reorder_the_following_text(page: Page) -> None:  # noqa: F811
     page.set_viewport_size({"width": 2400, "height": 900})
     for value in ("abc \u202e def", "abc \u2069\u202e def", "abc \u2067 def", "\u05d0\u05d1"):
         change = {"name": "note", "what": "set", "value": value, "writer": "w", "wall_ms": 1, "version": 2}
@@ -159,7 +159,7 @@ def test_a_value_does_not_turn_round_what_stands_after_it(page: Page) -> None:  
 
 
 @pytest.mark.parametrize("width", [390, 1280])
-def test_long_names_stay_in_the_picture_and_off_each_other(page: Page, width: int) -> None:  # noqa: F811
+def test_long_names_fit_the_graph_without_overlapping(page: Page, width: int) -> None:  # noqa: F811
     names = [f"{place}-{'long-name-of-a-node-' * 3}"[:64] for place in "abcdefg"]
     page.set_viewport_size({"width": width, "height": 900})
     for count in (2, 4, 7):
@@ -182,7 +182,7 @@ def test_long_names_stay_in_the_picture_and_off_each_other(page: Page, width: in
                 assert apart or box["x"] >= other["x"] + other["width"] or other["x"] >= box["x"] + box["width"]
 
 
-def test_headings_and_origins_are_read_on_a_phone(page: Page) -> None:  # noqa: F811
+def test_headings_and_origins_are_legible_on_a_phone(page: Page) -> None:  # noqa: F811
     from playwright.sync_api import expect
 
     page.set_viewport_size({"width": 390, "height": 800})
@@ -196,7 +196,7 @@ def test_headings_and_origins_are_read_on_a_phone(page: Page) -> None:  # noqa: 
     expect(page.locator("#cost-rows tr")).to_have_count(1)
     headings = page.locator("#costs th:visible")
     at = {name: headings.get_by_text(name, exact=True).evaluate(PLACE, name[0]) for name in ("calls", "limit")}
-    assert at["limit"] - at["calls"] > 36, "they run together"
+    assert at["limit"] - at["calls"] > 36, "the headings overlap"
     origin = page.locator("#evaluations").get_by_text("from alpha")
     line = "one => one.getBoundingClientRect().height / parseFloat(getComputedStyle(one).lineHeight)"
     assert origin.evaluate(line) < 1.5
@@ -214,7 +214,7 @@ def test_headings_and_origins_are_read_on_a_phone(page: Page) -> None:  # noqa: 
         (1.5, None, "$1.50"),
     ],
 )
-def test_an_unknown_price_is_not_shown_as_nothing(
+def test_unknown_price_is_not_shown_as_zero(
     page: Page,  # noqa: F811
     complaints: list[str],  # noqa: F811
     usd: float,
@@ -224,7 +224,7 @@ def test_an_unknown_price_is_not_shown_as_nothing(
     from playwright.sync_api import expect
 
     spent = {"usd": usd, "calls": 3, "prompt_tokens": 9, "completion_tokens": 9}
-    if unpriced is not None:  # a run of before does not tell
+    if unpriced is not None:  # older runs lack this field
         spent["unpriced_calls"] = unpriced
     about = {"run_id": "x", "program": "qa", "kind": "evaluation", "standing": "done", "created": 1, "metric": "exact"}
     figures = {"score": 50.0, "done": 0, "failed": 0, "trials": [], "importance": [], "state_of_program": None}

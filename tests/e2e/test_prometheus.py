@@ -1,4 +1,4 @@
-"""Metrics, alert rules and the Grafana dashboard against real scrapes, judged by Prometheus' own promtool."""
+"""Checks metrics, alert rules and the Grafana dashboard against real scrapes, using promtool."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ pytestmark = pytest.mark.xdist_group("prometheus")
 
 @pytest.fixture
 def promtool() -> str:
-    """Its path. CI must have it; elsewhere its tests are skipped and say why."""
+    """The path of promtool. Required in CI; elsewhere its tests are skipped if it is missing."""
     path = shutil.which("promtool")
     if path is None:
         why = "no promtool here: apt-get install prometheus"
@@ -55,7 +55,7 @@ def judge(*command: str, given: str = "", folder: Path = ROOT) -> str:
 
 
 class Watched:
-    """One node's HTTP side, with the token."""
+    """An authenticated HTTP client for one node."""
 
     def __init__(self, cluster: Cluster, node: RunningNode) -> None:
         self.node = node
@@ -96,8 +96,7 @@ def total(series: Series, name: str, labels: dict[str, str]) -> float:
 
 @dataclass
 class Told:
-    """What the second node of a mesh told: as it began, in the midst of work and after it, with the first one dead,
-    and with it back."""
+    """Scrapes of the second node: at startup, during and after work, with its peer dead, and after recovery."""
 
     began: Series
     busy: Series
@@ -111,7 +110,7 @@ class Told:
 
 @pytest.fixture(scope="module")
 def told(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Told]:
-    """A mesh of two that goes through all that metrics tell of."""
+    """Scrapes from a two-node scenario that exercises every metric."""
     folder = tmp_path_factory.mktemp("prometheus")
     cluster, model = Cluster(folder), ModelServer(folder)
     try:
@@ -140,7 +139,7 @@ def live(cluster: Cluster, model: ModelServer, first: RunningNode, second: Watch
     # Half of these run on the other node; one of them kills its worker here or there.
     busy = at_work(second, [*examples(24), {"text": 7, "answer": "fails"}])
     busy = wait_until(lambda: busy or at_work(second, examples(24)), "a worker at work", PATIENCE_S)
-    # Its own worker dies as well, whoever it was above.
+    # Kill one of this node's own workers.
 
     def killed() -> bool:
         worker = second.http.get("/health").json()["components"]["workers"]["workers"][0]
@@ -152,11 +151,11 @@ def live(cluster: Cluster, model: ModelServer, first: RunningNode, second: Watch
     wait_until(killed, "a worker to kill", PATIENCE_S)
     wait_until(lambda: second.value("meshnode_worker_restarts_total"), "a worker that is started again", PATIENCE_S)
 
-    with second.http.stream("GET", "/events") as looking:  # looks at the other node over telemetry
+    with second.http.stream("GET", "/events") as looking:  # generates telemetry traffic
         lines = looking.iter_lines()
-        wait_until(lambda: f"node:{first.ready['node_id']}" in next(lines), "a glance of the other node", PATIENCE_S)
+        wait_until(lambda: f"node:{first.ready['node_id']}" in next(lines), "the other node's status", PATIENCE_S)
 
-    # A key that is not this server's: the model refuses whoever asks, from now on.
+    # Require a different API key, so that the server rejects every request.
     key = cluster.folder / "key"
     key.write_text("another")
     model.kill()
@@ -166,8 +165,8 @@ def live(cluster: Cluster, model: ModelServer, first: RunningNode, second: Watch
         second.evaluate(examples(4))
         return second.value("meshnode_lm_requests_total", status="failed")
 
-    wait_until(lambda: refused() >= 3, "refusals by the model", PATIENCE_S)
-    wait_until(lambda: second.are_well("storage", "consensus", "membership"), "a mesh in order", PATIENCE_S)
+    wait_until(lambda: refused() >= 3, "model errors", PATIENCE_S)
+    wait_until(lambda: second.are_well("storage", "consensus", "membership"), "a healthy mesh", PATIENCE_S)
     working, text, health = second.series(), second.scrape(), second.http.get("/health").json()
 
     first.kill()
@@ -182,7 +181,7 @@ def live(cluster: Cluster, model: ModelServer, first: RunningNode, second: Watch
 
 
 def at_work(watched: Watched, rows: list[dict[str, Any]]) -> Series | None:
-    """Evaluate these; what is told while the node's own workers run some of them, if a look comes in time."""
+    """Evaluate the rows and return a scrape taken while local workers were busy, or None if none was caught."""
     seen: Series | None = None
     with ThreadPoolExecutor(1) as aside:
         evaluating = aside.submit(watched.evaluate, rows)
@@ -193,7 +192,7 @@ def at_work(watched: Watched, rows: list[dict[str, Any]]) -> Series | None:
     return seen
 
 
-#: Each name that is promised, its labels, and between which two moments its value differs.
+#: Each documented metric, its labels, and two scrapes between which it must change.
 MOVES: list[tuple[str, dict[str, str], str, str]] = [
     ("meshnode_members", {"state": "alive"}, "working", "orphaned"),
     ("meshnode_members", {"state": "dead"}, "working", "orphaned"),
@@ -230,7 +229,7 @@ MOVES: list[tuple[str, dict[str, str], str, str]] = [
 @pytest.mark.parametrize(
     ("name", "labels", "before", "after"), MOVES, ids=["-".join((move[0], *move[1].values())) for move in MOVES]
 )
-def test_what_happens_moves_the_metric_that_tells_of_it(
+def test_activity_changes_the_matching_metric(
     told: Told, name: str, labels: dict[str, str], before: str, after: str
 ) -> None:
     earlier, later = total(getattr(told, before), name, labels), total(getattr(told, after), name, labels)
@@ -239,18 +238,18 @@ def test_what_happens_moves_the_metric_that_tells_of_it(
         assert later > earlier
 
 
-def test_every_channel_has_every_figure_and_no_id_is_a_label(told: Told) -> None:
+def test_every_channel_has_every_metric_and_no_label_is_an_id(told: Told) -> None:
     channels = {"inference", "coordination", "telemetry", "real_time"}
     for name in ("sent_messages_total", "received_bytes_total", "queue_depth"):
         found = {dict(has)["channel"] for named, has in told.working if named == f"meshnode_channel_{name}"}
         assert found == channels
     labels = {label for name, has in told.working if name.startswith("meshnode_") for label, _ in has}
-    errors = {"category", "severity", "helps"}  # of those that were answered, if any were
+    errors = {"category", "severity", "helps"}  # labels of error responses, if any
     assert labels <= {"state", "channel", "reason", "peer", "status", "kind", "model", "le", "kept"} | errors
-    assert len(told.working) < 250  # few series a node, however much it has done
+    assert len(told.working) < 250  # cardinality stays bounded
 
 
-def test_a_real_scrape_has_all_that_alerts_and_dashboard_ask_for(told: Told) -> None:
+def test_scrape_has_every_metric_used_by_alerts_and_dashboard(told: Told) -> None:
     # A family without a sample yet (nothing was dropped, say) is announced by its TYPE line.
     given = set(re.findall(r"^(?:# TYPE )?([a-z0-9_]+)", told.text, re.MULTILINE))
     expressions = [
@@ -262,7 +261,7 @@ def test_a_real_scrape_has_all_that_alerts_and_dashboard_ask_for(told: Told) -> 
     assert asked <= given
 
 
-def test_the_scrape_keeps_prometheus_rules(told: Told, promtool: str) -> None:
+def test_scrape_passes_promtool(told: Told, promtool: str) -> None:
     assert judge(promtool, "check", "metrics", given=told.text) == ""
 
 
@@ -275,7 +274,7 @@ def test_alerts_are_valid_and_fire_when_they_should(promtool: str) -> None:
     assert untested <= {"MeshnodeDiskSlow"}  # a histogram: its quantile is Prometheus' own
 
 
-def test_health_tells_each_component_and_is_degraded_without_a_leader_or_a_model(told: Told) -> None:
+def test_health_lists_components_and_degrades_without_a_leader_or_model(told: Told) -> None:
     parts = told.health["components"]
     assert set(parts) >= {"storage", "consensus", "membership", "workers", "channels", "model"}
     assert [parts[name]["status"] for name in ("storage", "consensus", "membership")] == ["ok"] * 3

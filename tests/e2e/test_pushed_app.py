@@ -1,4 +1,4 @@
-"""An app's folder is brought to real hosts, which go on working meanwhile."""
+"""Pushing an app directory to real hosts without interrupting their work."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def write(folder: Path, text: str) -> None:
     (folder / ".env").write_text("SECRET=1")
 
 
-def test_an_app_is_pushed_changed_under_way_refused_rolled_back_and_there_after_a_restart(cluster: Cluster) -> None:
+def test_app_push_live_update_rejection_rollback_and_restart(cluster: Cluster) -> None:
     key, folder, apps = cluster.folder / "mesh.key", cluster.folder / "demo", cluster.folder / "apps"
     cluster.meshnode("keygen", "--out", str(key))
     cluster.environment["MESHNODE_KEY_FILE"] = str(key)
@@ -79,11 +79,12 @@ def test_an_app_is_pushed_changed_under_way_refused_rolled_back_and_there_after_
     assert ".env" in told.splitlines()[0]
     assert sorted(path.name for path in (apps / "c").glob("0*/*")) == ["app.py", "helper.py", "mark.txt"]
     wait_until(
-        lambda: [one["nodes"] for one in cluster.json("programs", "--node", "a")] == [["b", "c"]] * 2, "both to tell"
+        lambda: [one["nodes"] for one in cluster.json("programs", "--node", "a")] == [["b", "c"]] * 2,
+        "both hosts to advertise",
     )
     assert answers() == {"11"}
     cluster.meshnode("eval", "keyed", str(cluster.folder / "8.jsonl"), "--metric", "exact", "--node", "a", check=False)
-    wait_until(lambda: "unable" in cluster.json("programs", "--node", "a")[0], "a host to tell that it can't build it")
+    wait_until(lambda: "unable" in cluster.json("programs", "--node", "a")[0], "a host to report the build failure")
     keyed, marked = cluster.json("programs", "--node", "a")
     assert {*keyed["nodes"], *keyed["unable"]} == {"b", "c"}
     assert not {*keyed["nodes"]} & {*keyed["unable"]}

@@ -1,4 +1,4 @@
-"""`meshnode eval --keep` and `--resume`: what is finished is never asked again, by the model server's own count."""
+"""`meshnode eval --keep` and `--resume` never repeat a finished example, as counted by the model server."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ COUNT = 120
 @pytest.fixture
 def model(tmp_path: Path, cluster: Cluster) -> Iterator[ModelServer]:
     server = ModelServer(tmp_path)
-    server.start("--latency", "0.1")  # time to strike in the middle
+    server.start("--latency", "0.1")  # leaves time to kill the run midway
     cluster.environment["LM_BASE"] = server.base
     cluster.environment["MESHNODE_RUNS"] = f"sqlite:///{tmp_path / 'runs.db'}"
     try:
@@ -39,9 +39,7 @@ def data(tmp_path: Path) -> Path:
     return path
 
 
-def test_after_sigkill_of_the_coordinator_another_node_goes_on_and_nothing_finished_is_asked_again(
-    cluster: Cluster, model: ModelServer, data: Path
-) -> None:
+def test_another_node_resumes_after_the_coordinator_is_killed(cluster: Cluster, model: ModelServer, data: Path) -> None:
     cluster.environment["MESHNODE_GOSSIP_PROFILE"] = "local"
     coordinator = cluster.start("node-1", app=APP, arguments=("--worker-threads", "4"))
     other = cluster.start("node-2", coordinator.seed, app=APP, arguments=("--worker-threads", "4"))
@@ -83,9 +81,7 @@ def test_after_sigkill_of_the_coordinator_another_node_goes_on_and_nothing_finis
     assert "score so far, by example" in cluster.meshnode("runs", "show", run.run_id).stdout
 
 
-def test_an_evaluation_in_this_process_is_kept_and_resumed_too(
-    cluster: Cluster, model: ModelServer, data: Path
-) -> None:
+def test_local_evaluation_is_stored_and_resumed(cluster: Cluster, model: ModelServer, data: Path) -> None:
     arguments = ("eval", "word_of", str(data), "--metric", "exact", "--app", APP)
     killed = subprocess.Popen(
         [sys.executable, "-m", "meshnode", *arguments, "--keep"],

@@ -1,4 +1,4 @@
-"""Kept runs in a real browser, over a real node: rows, search, a row as it is, two runs beside each other."""
+"""Browser tests of stored runs: row list, search, row details and comparison."""
 
 import hashlib
 import shutil
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.xdist_group("runs page")
 
 
 def keep(store, name, *, right, state):
-    """An evaluation of so many rows, of which the first `right` in a hundred are right."""
+    """Store an evaluation of ROWS rows, in which the first `right` of every hundred are correct."""
     run = store.create_run("qa", settings={"metric": "exact"}, run_id=name)
     store.checkpoint(name, 0, msgspec.json.encode(state))
     rows, total = [], 0
@@ -60,12 +60,12 @@ def address(tmp_path_factory, browser):  # noqa: F811
         row = Row(0, 0.0, {"answer": "2"}, None, "node-1")
         store.add_finished(name, [to_finished(row, hashlib.sha256(held).digest()[:16], 0, Details(example=held))])
         store.end_run(name, "done", {"score": 0.0, "examples": 1, "failed": 0, "seconds": 1.0})
-    # As 07a5279 kept a row: no example, no time.
+    # The row format of 07a5279, without example or duration.
     store.create_run("old", run_id="old")
     outcome = msgspec.msgpack.encode([pack({"answer": "forty-two"}), "node-9", None])
     store.add_finished("old", [Finished(0, b"d", 1.0, False, outcome)])
     by = store.create_run("killed", run_id="killed").summary[OWNER_KEY]
-    store.end_run("killed", "running", {OWNER_KEY: {**by, "started": "before"}})  # its process id has gone to another
+    store.end_run("killed", "running", {OWNER_KEY: {**by, "started": "before"}})  # simulate PID reuse
     store.close()
     cluster = Cluster(folder)
     try:
@@ -86,7 +86,7 @@ def test_rows_are_found_opened_and_read_as_text(address, page, complaints):  # n
     page.get_by_role("link", name="qa").first.click()
     expect(page.locator("#about-figures")).to_contain_text("70.0")
     expect(rows(page).first).to_contain_text("what is 0?")
-    assert rows(page).count() < 60  # of 20,000: only those in sight exist
+    assert rows(page).count() < 60  # of 20,000: only visible rows are rendered
     page.get_by_label("failed only").check()
     expect(rows(page)).to_have_count(1)
     expect(rows(page)).to_contain_text("ValueError: no answer")
@@ -107,7 +107,7 @@ def test_rows_are_found_opened_and_read_as_text(address, page, complaints):  # n
     assert complaints == []
 
 
-def test_an_interrupted_run_is_told_with_how_to_go_on(address, page, complaints):  # noqa: F811
+def test_interrupted_run_shows_how_to_resume(address, page, complaints):  # noqa: F811
     from playwright.sync_api import expect
 
     page.goto(f"{address}/runs")
@@ -118,7 +118,7 @@ def test_an_interrupted_run_is_told_with_how_to_go_on(address, page, complaints)
     assert complaints == []
 
 
-def test_two_runs_are_told_apart_from_chance(address, page, complaints):  # noqa: F811
+def test_comparison_reports_a_significant_difference(address, page, complaints):  # noqa: F811
     from playwright.sync_api import expect
 
     page.goto(f"{address}/runs")
@@ -130,7 +130,7 @@ def test_two_runs_are_told_apart_from_chance(address, page, complaints):  # noqa
         page.get_by_label(f"Compare {name}", exact=True).check()
     expect(page.locator("#compare-how")).to_have_text("3 are ticked: untick 1.")
     expect(compare).to_be_disabled()
-    # What a search leaves out stays ticked.
+    # Rows hidden by a search stay selected.
     page.fill("#find-run", "second")
     page.fill("#find-run", "")
     expect(page.get_by_label("Compare old")).to_be_checked()
@@ -145,7 +145,7 @@ def test_two_runs_are_told_apart_from_chance(address, page, complaints):  # noqa
     assert complaints == []
 
 
-def test_runs_that_differ_in_more_than_their_state_are_not_judged(address, page, complaints):  # noqa: F811
+def test_incomparable_runs_get_no_verdict(address, page, complaints):  # noqa: F811
     from playwright.sync_api import expect
 
     for before, after, why in (
@@ -168,7 +168,7 @@ def test_runs_that_differ_in_more_than_their_state_are_not_judged(address, page,
     assert complaints == []
 
 
-def test_a_phone_shows_all_of_a_run_and_charts_to_be_read(address, page, complaints):  # noqa: F811
+def test_runs_and_charts_are_legible_on_a_phone(address, page, complaints):  # noqa: F811
     from playwright.sync_api import expect
 
     page.set_viewport_size({"width": 390, "height": 800})
@@ -190,7 +190,7 @@ def test_a_phone_shows_all_of_a_run_and_charts_to_be_read(address, page, complai
     assert complaints == []
 
 
-def test_a_phone_shows_of_each_row_what_was_wanted(address, page, complaints):  # noqa: F811
+def test_phone_layout_shows_expected_answers(address, page, complaints):  # noqa: F811
     from playwright.sync_api import expect
 
     page.set_viewport_size({"width": 390, "height": 800})
@@ -208,7 +208,7 @@ def test_a_phone_shows_of_each_row_what_was_wanted(address, page, complaints):  
     assert complaints == []
 
 
-def test_a_run_of_the_first_release_shows_what_it_has_on_a_phone(address, page, complaints):  # noqa: F811
+def test_run_from_the_first_release_renders_on_a_phone(address, page, complaints):  # noqa: F811
     from playwright.sync_api import expect
 
     page.set_viewport_size({"width": 375, "height": 800})

@@ -1,4 +1,4 @@
-"""A mesh of processes with a key: made, used, changed and kept secret by the command line."""
+"""Creating, using and rotating a mesh key through the CLI, without leaking it."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ PATHS = ("/config", "/status", "/members", "/metrics", "/health", "/security")
 
 
 def in_all_forms(secret: bytes) -> set[bytes]:
-    """How a secret could stand in a file or an answer."""
+    """Return the encodings in which a secret could appear in a file or response."""
     plain = base64.b64encode(secret)
     url = base64.urlsafe_b64encode(secret)
     return {
@@ -48,7 +48,7 @@ def written(folder: Path, without: set[Path]) -> dict[str, bytes]:
 
 
 def here(cluster: Cluster, *arguments: str, check: bool = True) -> subprocess.CompletedProcess[str]:
-    """Run the command line in this process: what it does to files needs none of its own."""
+    """Run the CLI in-process; commands that only touch files need no subprocess."""
     out, error = io.StringIO(), io.StringIO()
     with (
         patch.dict(os.environ, cluster.environment, clear=True),
@@ -77,12 +77,12 @@ def answers(cluster: Cluster) -> bool:
     return cluster.meshnode("call", "echo", "2", "--to", "b", "--node", "a", check=False).stdout.strip() == "2"
 
 
-def test_a_key_is_made_used_changed_and_never_shown(cluster: Cluster) -> None:
+def test_key_is_created_used_rotated_and_never_shown(cluster: Cluster) -> None:
     first, second, stranger = (cluster.folder / name for name in ("first.key", "second.key", "stranger.key"))
     made = here(cluster, "keygen", "--out", str(first))
     assert stat.S_IMODE(first.stat().st_mode) == 0o600
     assert "--mesh-key" in made.stderr
-    assert here(cluster, "keygen", "--out", str(first), check=False).returncode == 2  # never over another
+    assert here(cluster, "keygen", "--out", str(first), check=False).returncode == 2  # never overwrites
     here(cluster, "keygen", "--out", str(stranger))
     second.write_bytes(first.read_bytes())
     second.chmod(0o600)
@@ -102,7 +102,7 @@ def test_a_key_is_made_used_changed_and_never_shown(cluster: Cluster) -> None:
         assert "no answer from" in refused.stderr
     cluster.wait_for_states(a, alive=2)
 
-    # A new key, everywhere accepted, then used, then the only one; first told by the command line, then by SIGHUP.
+    # Rotate the key: install, use, remove the old one. Node a reloads through the CLI, node b on SIGHUP.
     here(cluster, "keys", "install", "--mesh-key", str(first))
     new = load_keys(first).keys[1].key_id
     for command in ((), ("use", new), ("remove", load_keys(first).keys[0].key_id)):
@@ -112,7 +112,7 @@ def test_a_key_is_made_used_changed_and_never_shown(cluster: Cluster) -> None:
         second.write_bytes(first.read_bytes())
         b.process.send_signal(signal.SIGHUP)
         wait_until(lambda: key_ids(b) == key_ids(a), "b to have read its file again")
-        # What b says of itself is signed anew, and may be on its way: whom only an old key vouches for is shut out.
+        # b's re-signed record may still be in flight, and records signed only by a removed key are rejected.
         wait_until(partial(answers, cluster), "b to answer a")
     assert key_ids(a) == [new]
     for node in (a, b):
@@ -131,7 +131,7 @@ def test_a_key_is_made_used_changed_and_never_shown(cluster: Cluster) -> None:
             assert [where for where, content in shown.items() if form in content] == []
 
 
-def test_a_mesh_without_a_key_stays_on_this_machine(cluster: Cluster) -> None:
+def test_mesh_without_a_key_binds_only_to_loopback(cluster: Cluster) -> None:
     for flags, advice in (((), "meshnode keygen"), (("--insecure",), "--insecure --insecure")):
         refused = cluster.meshnode("start", "--bind", "0.0.0.0", "--port", "0", *flags, check=False)
         assert refused.returncode == 1
@@ -143,7 +143,7 @@ def test_a_mesh_without_a_key_stays_on_this_machine(cluster: Cluster) -> None:
 
 
 @pytest.mark.skipif(os.getuid() != 0, reason="needs a file of another user: run as root")
-def test_a_key_file_mounted_by_a_runtime_is_taken_as_it_is(cluster: Cluster) -> None:
+def test_key_file_mounted_by_a_container_runtime_is_accepted(cluster: Cluster) -> None:
     path = cluster.folder / "mesh.key"
     here(cluster, "keygen", "--out", str(path))
     path.chmod(0o444)

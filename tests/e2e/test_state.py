@@ -1,4 +1,4 @@
-"""Replicated state on real processes: killed, paused, restarted; and the commands that people use on it."""
+"""Replicated state and its CLI commands, with real processes that are killed, paused and restarted."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ NODE = ("--workers", "0")
 
 
 class Kept:
-    """Nodes with data directories and addresses of their own, so that each can be started again as it was."""
+    """Nodes with fixed data directories and ports, so that each can be restarted."""
 
     def __init__(self, cluster: Cluster, count: int) -> None:
         self.cluster = cluster
@@ -45,7 +45,7 @@ class Kept:
         self.running.update({node.ready["name"]: node for node in self.cluster.collect()})
 
     def start(self) -> list[str]:
-        """All of them, voters in the end; returns their seeds."""
+        """Start all nodes, wait until they are voters, and return their seed addresses."""
         for name in self.ports:
             self.launch(name)
             if name == "node-1":
@@ -63,7 +63,7 @@ class Kept:
         return self.cluster.status(self.running[name])
 
     def leader(self) -> str:
-        """Its name, as some node that runs knows it."""
+        """Return the leader's name, according to any running node."""
         ids = {node.ready["node_id"]: name for name, node in self.running.items()}
 
         def known() -> str | None:
@@ -85,7 +85,7 @@ async def joined(seeds: list[str], name: str) -> AsyncIterator[meshnode.Node]:
 
 
 class Clients:
-    """Operations on one variable from several clients, with what each saw and when."""
+    """Runs concurrent operations on one variable and records their history."""
 
     def __init__(self, nodes: list[meshnode.Node]) -> None:
         self.nodes = nodes
@@ -114,7 +114,7 @@ class Clients:
                     operation.result = await node.variables.get("x", consistency="linearizable")
                 operation.returned = time.monotonic()
             except meshnode.NoLeader:
-                self.history.remove(operation)  # it says that nothing was written: the checker takes it at its word
+                self.history.remove(operation)  # NoLeader guarantees that nothing was written
             except meshnode.OutcomeUnknown:
                 pass
             await asyncio.sleep(rng.uniform(0, 0.02))
@@ -202,7 +202,7 @@ async def test_a_watcher_on_another_node_misses_and_repeats_nothing_when_the_lea
 
 
 async def test_bursts_of_writes_apply_once_and_are_watched_once_while_leaders_are_killed(cluster: Cluster) -> None:
-    """Writes of one moment travel together and stand in one entry; each is an operation of its own all the same."""
+    """Concurrent writes are batched into one log entry but remain separate operations."""
     kept = Kept(cluster, 3)
     seeds = await asyncio.to_thread(kept.start)
     async with joined(seeds, "first") as first, joined(seeds, "second") as second, joined(seeds, "watcher") as watcher:
@@ -211,7 +211,7 @@ async def test_bursts_of_writes_apply_once_and_are_watched_once_while_leaders_ar
         await watcher.variables.get("x", consistency="linearizable")
         watch = watcher.variables.watch("x")
         is_over = False
-        versions: dict[int, int] = {}  # of what was acknowledged, by value
+        versions: dict[int, int] = {}  # acknowledged writes, by value
         unsure: set[int] = set()
 
         async def write(node: meshnode.Node, value: int) -> None:
@@ -248,12 +248,12 @@ async def test_bursts_of_writes_apply_once_and_are_watched_once_while_leaders_ar
             seen.append(await asyncio.wait_for(anext(watch), PATIENCE_S))
     values = [change.value for change in seen[:-1]]
     assert len(set(values)) == len(values), "each is applied once"
-    assert versions.keys() <= set(values) <= versions.keys() | unsure, "what was acknowledged is there, and no other"
+    assert versions.keys() <= set(values) <= versions.keys() | unsure, "a write was lost or invented"
     assert all(versions.get(change.value, change.version) == change.version for change in seen[:-1])
     assert [change.before for change in seen[1:]] == [change.version for change in seen[:-1]]
 
 
-def test_people_register_set_compare_read_and_list_variables(cluster: Cluster) -> None:
+def test_cli_registers_sets_swaps_reads_and_lists_variables(cluster: Cluster) -> None:
     cluster.start_many(3, *NODE)
     run = cluster.meshnode
     run("vars", "register", "temperature", "float", "0.7", "--ge", "0", "--le", "2", "--node", "node-1")
@@ -276,7 +276,7 @@ def test_people_register_set_compare_read_and_list_variables(cluster: Cluster) -
     assert listed.items() >= {"temperature": 0.4, "style": "short"}.items()
 
 
-def test_people_remove_a_variable_that_is_there_for_all_nodes(cluster: Cluster) -> None:
+def test_cli_unregisters_a_variable_on_all_nodes(cluster: Cluster) -> None:
     cluster.start_many(2, *NODE)
     cluster.meshnode("vars", "register", "a/b", "int", "1", "--node", "node-1")
     assert cluster.json("vars", "unregister", "a/b", "--node", "node-2") == {"name": "a/b", "registered": False}
@@ -299,7 +299,7 @@ def test_people_remove_a_variable_that_is_there_for_all_nodes(cluster: Cluster) 
         (("watch", "missing"), "missing"),
     ],
 )
-def test_what_breaks_a_rule_is_refused_with_its_name(one_node: Cluster, arguments: tuple[str, ...], said: str) -> None:
+def test_validation_errors_name_the_variable(one_node: Cluster, arguments: tuple[str, ...], said: str) -> None:
     refused = one_node.meshnode("vars", *arguments, check=False)
     assert refused.returncode == 1
     assert said in refused.stderr
@@ -319,7 +319,7 @@ def one_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         cluster.close()
 
 
-def test_operators_see_and_steer_the_voters(cluster: Cluster) -> None:
+def test_operators_inspect_and_manage_voters(cluster: Cluster) -> None:
     nodes = cluster.start_many(3, *NODE)
     ids = {node.ready["name"]: node.ready["node_id"] for node in nodes}
 

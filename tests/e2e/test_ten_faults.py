@@ -1,7 +1,7 @@
-"""Ten faults, each in the middle of an evaluation over four real nodes and a model server.
+"""Injects ten faults, each during an evaluation on four real nodes and a model server.
 
-After each, every example is counted once and no score differs from the quiet run's: what the infrastructure does wrong
-is never a score. One script, for the mesh must also survive them one after the other.
+Every example must be counted once and score as in the fault-free run. This is a single test because the mesh must also
+survive the faults in sequence.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from tests.e2e.relay import Relay, relay_to
 from tests.ports import free_base
 
 pytestmark = [
-    pytest.mark.skipif(sys.platform != "linux", reason="finds and stops processes as Linux does"),
+    pytest.mark.skipif(sys.platform != "linux", reason="needs Linux process control"),
     pytest.mark.timeout(600),  # thirteen evaluations, one after the other
 ]
 
@@ -58,7 +58,7 @@ def relay() -> Iterator[Relay]:
 
 
 class Script:
-    """The mesh, and what can be done to it. `node-4` is reached through the relay."""
+    """The mesh and its fault injectors. `node-4` is reached through the relay."""
 
     def __init__(self, cluster: Cluster, model: ModelServer, relay: Relay, folder: Path) -> None:
         self.cluster, self.model, self.relay, self.folder = cluster, model, relay, folder
@@ -75,7 +75,7 @@ class Script:
     async def evaluate(
         self, node: meshnode.Node, strike: Callable[[], None] = lambda: None, trouble: str = ""
     ) -> tuple[EvaluationResult, int]:
-        """Evaluate all, and strike once in the middle; also returns how many were done then."""
+        """Evaluate, calling `strike` once midway. Return the result and the number of examples done at that point."""
         rows = examples(COUNT)
         if trouble:
             rows[TROUBLED] |= {"fault": trouble, "mark": str(self.folder / f"{trouble}.mark")}
@@ -94,7 +94,7 @@ class Script:
         return result, struck_at[0]
 
     def after(self, seconds: float, act: Callable[[], None]) -> None:
-        """Do something a little later, while the evaluation goes on."""
+        """Run `act` in the background after a delay."""
 
         def wait_and_act() -> None:
             threading.Event().wait(seconds)
@@ -104,7 +104,7 @@ class Script:
         thread.start()
         self._later.append(thread)
 
-    # What can go wrong. Each returns what undoes it.
+    # Faults.
 
     def kill_node(self) -> None:
         self.nodes[2].process.kill()
@@ -139,7 +139,7 @@ async def test_ten_faults_change_no_score_and_lose_no_example(
         assert (quiet.examples, quiet.failed, quiet.score) == (COUNT, 0, 75.0)
 
         def same(name: str, result: EvaluationResult, struck_at: int = 0) -> None:
-            assert struck_at < COUNT, f"{name}: it was over before the fault"
+            assert struck_at < COUNT, f"{name}: the evaluation finished before the fault"
             assert [row.index for row in result.results] == list(range(COUNT)), name
             assert [(row.score, row.prediction) for row in result.results] == [
                 (row.score, row.prediction) for row in quiet.results
@@ -151,9 +151,9 @@ async def test_ten_faults_change_no_score_and_lose_no_example(
         for trouble in ("kill", "hang", "memory", "garbage"):
             result, _ = await script.evaluate(node, trouble=trouble)
             same(trouble, result)
-            assert (tmp_path / f"{trouble}.mark").exists(), "it did misbehave"
+            assert (tmp_path / f"{trouble}.mark").exists(), "the fault was not injected"
 
-        # The model server: refusing and failing, standing still, gone and back.
+        # Model server faults: rate limits and errors, a pause, a restart.
         await asyncio.to_thread(model.kill)
         await asyncio.to_thread(model.start, *LATENCY, "--rate", "400", "--burst", "4", "--failure-rate", "0.2")
         result, _ = await script.evaluate(node)
@@ -172,7 +172,7 @@ async def test_ten_faults_change_no_score_and_lose_no_example(
         script.resume_node()
         same("killed", *await script.evaluate(node, script.kill_node))
 
-        # And what can come back is back.
+        # The partitioned and paused nodes recover.
         for name in ("node-2", "node-4"):
             await asyncio.to_thread(cluster.wait_for_state, name, "alive", script.nodes[0])
         result, _ = await script.evaluate(node)

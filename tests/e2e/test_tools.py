@@ -1,4 +1,4 @@
-"""Tools over real nodes: a program reaches those of whoever asked for its run, and everybody can see what they take."""
+"""Tools on real nodes: programs can call the requesting node's tools, and tool schemas can be listed."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.waiting import wait_until
 
 
 def owners_app() -> meshnode.App:
-    """The asker's own app: the same programs by name, and a validation that only it has."""
+    """Build the caller's app, with a validation tool that no other node has."""
     app = meshnode.App()
 
     @app.tool
@@ -25,7 +25,7 @@ def owners_app() -> meshnode.App:
     return app
 
 
-async def test_a_validation_tool_of_the_asker_alters_a_prediction_made_elsewhere(pair: Cluster) -> None:
+async def test_callers_tool_alters_a_remote_prediction(pair: Cluster) -> None:
     config = meshnode.Config(port=0, role="client", http=False, seeds=[pair.nodes[0].seed])
     rows = [
         {"text": "abcdefgh", "answer": "hgfed!"},
@@ -46,10 +46,10 @@ async def test_a_validation_tool_of_the_asker_alters_a_prediction_made_elsewhere
         ("InvalidInput", "tool 'validate': longest: Expected `int`, got `str`"),
         ("InvalidInput", "tool 'validate': Object contains unknown field `anser`"),
     ]
-    assert called == 2, "what is refused is not called"
+    assert called == 2, "invalid arguments must not reach the tool"
 
 
-async def test_an_asker_calls_the_tools_of_a_node(pair: Cluster) -> None:
+async def test_client_calls_the_tools_of_a_node(pair: Cluster) -> None:
     config = meshnode.Config(port=0, role="client", http=False, seeds=[pair.nodes[0].seed])
     async with meshnode.Node(config) as node:
         assert (await node.call_tool("node-1", "validate", {"answer": "abcdefgh"})).startswith("abcde by ")

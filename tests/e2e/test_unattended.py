@@ -1,7 +1,6 @@
-"""A mesh that nobody touches: faults strike in the middle of work, all work is done, and all is well again by itself.
+"""An unattended mesh finishes its work and recovers from faults without an operator.
 
-The hosts do what hosts do: what ended is started again, as systemd or Docker would, with the same arguments. Nobody
-says anything to a node.
+Processes that exit are restarted with the same arguments, as systemd or Docker would do.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ from tests.e2e.model_server import ModelServer
 from tests.ports import free_base
 
 pytestmark = [
-    pytest.mark.skipif(sys.platform != "linux", reason="finds and stops processes as Linux does"),
+    pytest.mark.skipif(sys.platform != "linux", reason="needs Linux process control"),
     pytest.mark.timeout(1200),
 ]
 
@@ -83,7 +82,7 @@ class Hosts:
         self.nodes = dict(zip(self.commands, cluster.collect(), strict=True))
 
     async def keep(self) -> None:
-        """Start again what has ended, until cancelled."""
+        """Restart nodes that exit, until cancelled."""
         while True:
             for name, node in list(self.nodes.items()):
                 if node.process.poll() is not None:
@@ -92,13 +91,13 @@ class Hosts:
             await asyncio.sleep(0.2)
 
     def after(self, seconds: float, act: Callable[[], object]) -> None:
-        """The world goes on: do something a little later."""
+        """Run `act` in the background after a delay."""
         timer = threading.Timer(seconds, act)
         self.later.append(timer)
         timer.start()
 
     async def well_again(self) -> None:
-        """Return once every node, asked itself, finds all well, and sees all others so."""
+        """Wait until every node reports itself and its peers healthy."""
         trouble: Any = None
 
         def troubles() -> Any:
@@ -109,9 +108,9 @@ class Hosts:
                     )
                     for told in (health, members, models, status):
                         if isinstance(told, dict) and "error" in told:
-                            return name, told["error"]  # it joined between two questions
+                            return name, told["error"]  # it joined between two requests
                 except (OSError, http.client.HTTPException) as error:
-                    return name, repr(error)  # it has ended, or begins
+                    return name, repr(error)  # it is down or starting
                 alive = sum(member["state"] == "alive" and member["role"] == "node" for member in members)
                 states = {one["model"]: one["state"] for one in models if one["model"] != "best"}
                 if health["status"] != "ok" or alive != 3 or states != {"one": "ok", "two": "ok"}:
@@ -133,9 +132,9 @@ class Hosts:
                 while (trouble := await asyncio.to_thread(troubles)) is not None:  # noqa: ASYNC110 - it is asked over HTTP
                     await asyncio.sleep(0.2)
         except TimeoutError as error:
-            raise AssertionError(f"not well again: {trouble}") from error
+            raise AssertionError(f"the mesh did not recover: {trouble}") from error
 
-    # What goes wrong.
+    # Faults.
 
     def some_node(self) -> RunningNode:
         return self.chance.choice(list(self.nodes.values()))
@@ -190,7 +189,7 @@ class Hosts:
 
 @asynccontextmanager
 async def hosts(cluster: Cluster, folder: Path, seed: int) -> AsyncIterator[tuple[Hosts, meshnode.Node]]:
-    """The mesh, and a client of it; what ended is started again meanwhile."""
+    """Yield a supervised mesh and a client connected to it."""
     found = await asyncio.to_thread(Hosts, cluster, folder, random.Random(seed))
     keeping = asyncio.ensure_future(found.keep())
     seeds = [node.seed for node in found.nodes.values()]
@@ -212,7 +211,7 @@ async def hosts(cluster: Cluster, folder: Path, seed: int) -> AsyncIterator[tupl
 
 
 async def live_through(mesh: Hosts, client: meshnode.Node, faults: list[str]) -> None:
-    """Work, have a fault strike in the middle, see that all work was done, and that all is well again."""
+    """Inject each fault during an evaluation; check that the evaluation completes and the mesh recovers."""
     for fault in faults:
         struck: list[asyncio.Future[None]] = []
 
@@ -229,13 +228,13 @@ async def live_through(mesh: Hosts, client: meshnode.Node, faults: list[str]) ->
         await mesh.well_again()
 
 
-async def test_a_mesh_heals_while_nobody_looks(cluster: Cluster, tmp_path: Path) -> None:
+async def test_mesh_recovers_unattended(cluster: Cluster, tmp_path: Path) -> None:
     async with hosts(cluster, tmp_path, seed=1) as (mesh, client):
         await live_through(mesh, client, ["worker_dies", "model_dies", "node_dies"])
 
 
 @pytest.mark.soak
-async def test_ten_faults_in_any_order_again_and_again(cluster: Cluster, tmp_path: Path) -> None:
+async def test_ten_faults_repeated_in_random_order(cluster: Cluster, tmp_path: Path) -> None:
     chance = random.Random(int(os.environ.get("SEEDS", "1")))
     faults = [
         *("worker_dies", "worker_hangs", "all_workers_die", "node_dies", "leader_dies", "node_stands_still"),

@@ -1,4 +1,4 @@
-"""Variables on the live page, in a real browser: kept in Redis they look and are edited as those of the mesh."""
+"""Browser tests of viewing and editing Redis-backed variables on the dashboard."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 pytestmark = pytest.mark.xdist_group("variables page")
 
-#: As `/events` tells of a change after a watch has had to leave some out.
+#: An `/events` update that follows a gap in the watch.
 AFTER_A_GAP = """take({ changes: [...state.changes, {
   name: "temperature", what: "set", value: 0.9, writer: "script", wall_ms: Date.now(), version: 900, missed: [800, 899],
 }] })"""
@@ -47,7 +47,7 @@ def test_variables_in_redis_are_shown_followed_and_edited(
         expect(value_of(page, "temperature")).to_have_text("0.5", timeout=PATIENCE_MS)
         assert variables.get("temperature", consistency="linearizable") == 0.5
 
-        # Redis goes away and comes back: the page shows what there was, and goes on.
+        # The dashboard keeps the last value during a Redis outage, then resumes updating.
         own_redis.kill()
         expect(value_of(page, "temperature")).to_have_text("0.5")
         own_redis.start()

@@ -31,7 +31,7 @@ def test_tap_and_top_show_the_whole_mesh_from_one_node(cluster: Cluster) -> None
     with tapping(cluster, *arguments) as tap:
 
         def told() -> bool:
-            # node-1 asks, node-2 answers: what comes to node-1's tap happened on node-2.
+            # node-2 handles the call, so node-1's tap receives a remote span.
             cluster.json("call", "echo", "1", "--to", "node-2", "--node", "node-1")
             return tap.poll() is not None
 
@@ -56,7 +56,7 @@ def test_tap_and_top_show_the_whole_mesh_from_one_node(cluster: Cluster) -> None
         names = (f"depth{number}" for number in itertools.count())
 
         def seen() -> bool:
-            # A tap tells what happens from when it is there: the first may come too early for it.
+            # A tap only sees events after it subscribes, so it may miss the first.
             cluster.meshnode("vars", "register", next(names), "int", "1", "--node", "node-2")
             return line_came.wait(0.2)
 

@@ -1,4 +1,4 @@
-"""The app of the mesh that nobody looks after: its program asks whichever model the mesh thinks best."""
+"""The app for the unattended tests; its program calls the model group `best`."""
 
 from __future__ import annotations
 

@@ -37,7 +37,7 @@ async def operate(node: meshnode.Node, number: int, over: asyncio.Event) -> None
                 result = await node.variables.get("x", consistency="linearizable")
             returned = time.monotonic()
         except meshnode.NoLeader:
-            continue  # nothing was done: the checker takes it at its word
+            continue  # NoLeader guarantees that nothing was written
         except meshnode.OutcomeUnknown:
             pass
         finally:
@@ -54,7 +54,7 @@ async def main(seed: str, number: int) -> None:
     async with meshnode.Node(config) as node:
         if number == 1:
             await node.variables.register("x", int, 0)
-        await node.variables.get("x", consistency="linearizable")  # it knows of it from here on
+        await node.variables.get("x", consistency="linearizable")  # sync the local replica
         operating = asyncio.gather(*(operate(node, 10 * number + each, over) for each in range(2)))
         await ended
         over.set()

@@ -33,7 +33,7 @@ from tests.e2e.conftest import PATIENCE_S, ROOT, get, processes_with
 from tests.waiting import wait_until
 
 NAMES = ("a", "b", "c")
-MORE = (*NAMES, "d")  # for who needs four
+MORE = (*NAMES, "d")  # for tests that need four hosts
 _ADDRESS = {name: f"10.77.0.{number}" for number, name in enumerate(MORE, 1)}
 ADDRESS = {name: _ADDRESS[name] for name in NAMES}
 PORT, HTTP_PORT = 7700, 7705
@@ -42,11 +42,11 @@ _CLONE_NEWNET = 0x40000000
 
 
 class NoNamespaces(Exception):
-    """Why there can be no namespaces here."""
+    """Network namespaces are unavailable."""
 
 
 def ip(*arguments: str, inside: str | None = None) -> None:
-    """Run `ip`, in a namespace if one is named. Raises NoNamespaces with what it said."""
+    """Run `ip`, optionally in a namespace. Raises NoNamespaces with its stderr."""
     command = ["ip", *(("-n", inside) if inside else ()), *arguments]
     done = subprocess.run(command, capture_output=True, text=True, timeout=30)
     if done.returncode:
@@ -63,13 +63,13 @@ class Lab:
     cuts: set[tuple[str, str]] = field(default_factory=set)
     processes: dict[str, Process] = field(default_factory=dict)
     environment: dict[str, str] = field(default_factory=dict)
-    # Not below `folder`: its name is too long for sockets, which a node that is killed leaves behind.
+    # Not under `folder`, whose path is too long for Unix sockets. Killed nodes leave theirs behind.
     temporary: str = field(default_factory=lambda: tempfile.mkdtemp(prefix="mn-"))
 
     def build(self) -> None:
-        """Make the namespaces and the wires. Raises NoNamespaces."""
+        """Create the namespaces and links. Raises NoNamespaces."""
         if os.geteuid() != 0:
-            raise NoNamespaces("network namespaces take root")
+            raise NoNamespaces("network namespaces require root")
         if shutil.which("ip") is None:
             raise NoNamespaces("`ip` is missing; install iproute2")
         switch = self.namespace("switch")
@@ -86,13 +86,13 @@ class Lab:
             ip("link", "set", "lo", "up", inside=host)
 
     def missing(self, what: str) -> NoReturn:
-        """Skip for want of something; in CI, where it must be, fail."""
+        """Skip the test because a prerequisite is missing; fail in CI."""
         if os.environ.get("CI") == "true":
             pytest.fail(f"{what}, which CI must have")
         pytest.skip(what)
 
     def stop(self) -> None:
-        """End the nodes at once, and see that nothing of them stays."""
+        """Kill the nodes and check that no process survives."""
         for process in self.processes.values():
             process.kill()
         for process in self.processes.values():
@@ -106,11 +106,11 @@ class Lab:
                     os.kill(pid, signal.SIGKILL)
 
     def _left(self) -> list[int]:
-        """Processes that run for this lab: workers, commands."""
+        """Return the PIDs of this lab's remaining workers and commands."""
         return processes_with("TMPDIR", self.temporary)
 
     def close(self) -> None:
-        """End the nodes and take the namespaces down, as far as they came up."""
+        """Stop the nodes and delete any namespaces that were created."""
         self.stop()
         if shutil.which("ip") is not None:
             for name in (*self.names, "switch", "router", "hidden"):
@@ -123,7 +123,7 @@ class Lab:
     # Links.
 
     def cut(self, sender: str, receiver: str) -> None:
-        """What `sender` sends to `receiver` is lost from now on; the other direction stays."""
+        """Drop packets from `sender` to `receiver`, in that direction only."""
         ip(
             "neighbour", "replace", _ADDRESS[receiver], "lladdr", _NOBODY, "dev", "eth0", "nud", "permanent",
             inside=self.namespace(sender),
@@ -136,7 +136,7 @@ class Lab:
             self.cut(other, one)
 
     def heal(self) -> None:
-        """All links are whole again."""
+        """Restore all links."""
         for sender, receiver in self.cuts:
             ip("neighbour", "del", _ADDRESS[receiver], "dev", "eth0", inside=self.namespace(sender))
         self.cuts.clear()
@@ -144,14 +144,14 @@ class Lab:
     # Nodes.
 
     def open(self, host: str, *arguments: str, output: Path, errors: Path) -> Process:
-        """The command line on a host, at work; whoever starts it waits for it."""
+        """Start a CLI command on a host; the caller must wait for it."""
         with output.open("wb") as out, errors.open("wb") as err:
             return COMMANDS.start(
                 *arguments, out=out, err=err, env=self.variables(host), cwd=ROOT, namespace=self.namespace(host)
             )
 
     def python(self, host: str, *arguments: str, output: Path, errors: Path) -> subprocess.Popen[bytes]:
-        """Python on a host, at work, with a pipe as its standard input; whoever starts it waits for it."""
+        """Start Python on a host with stdin piped; the caller must wait for it."""
         command = ["ip", "netns", "exec", self.namespace(host), sys.executable, *arguments]
         with output.open("wb") as out, errors.open("wb") as err:
             return subprocess.Popen(
@@ -165,7 +165,7 @@ class Lab:
         )
 
     def in_order(self, host: str, *addresses: str) -> bool:
-        """Whether the doctor on a host finds nothing; a node that is held up may miss its patience once."""
+        """Whether `meshnode doctor` passes on a host. A stalled node can cause a transient timeout."""
         return self.meshnode(host, "doctor", *addresses).returncode == 0
 
     def start(
@@ -176,9 +176,9 @@ class Lab:
         bind: str = "0.0.0.0",
         advertise: str | None = "",
     ) -> None:
-        """Start a node on a host, with the nodes on `hosts` and at `seeds` to join by. `wait_started` waits.
+        """Start a node on a host, seeded with `hosts` and `seeds`. Use `wait_started` to wait for it.
 
-        `advertise`: its address if left out; None: it is not told one.
+        `advertise` defaults to the host's address; None omits the flag.
         """
         ready = self.folder / f"{host}.ready"
         ready.unlink(missing_ok=True)
@@ -226,8 +226,8 @@ class Lab:
         return all(self.states(host) == everybody for host in self.names)
 
     def ask(self, host: str, path: str) -> Any:
-        """What the node on a host answers over HTTP."""
-        with ThreadPoolExecutor(1) as thread:  # a namespace is a property of a thread: this one ends with it
+        """Send a GET request to the node on a host and return the parsed JSON."""
+        with ThreadPoolExecutor(1) as thread:  # setns is per thread, so use a throwaway one
             try:
                 return thread.submit(self._ask, host, path).result()
             except ConnectionError:
@@ -242,7 +242,7 @@ class Lab:
         return get(f"127.0.0.1:{HTTP_PORT}", path)
 
     def variables(self, host: str) -> dict[str, str]:
-        """The environment of what runs on a host."""
+        """Return the environment for processes on a host."""
         return {
             **os.environ,
             "MESHNODE_RUNTIME_DIR": str(self.folder / f"run-{host}"),
@@ -255,7 +255,7 @@ class Lab:
 
 @contextmanager
 def in_lab(folder: Path, profile: str, names: tuple[str, ...] = NAMES) -> Iterator[Lab]:
-    """A lab with a key, without nodes yet; skips, or in CI fails, where there can be none."""
+    """Yield a lab with a mesh key and no nodes. Without namespaces, skip the test (fail in CI)."""
     lab = Lab(folder, names)
     try:
         try:
@@ -286,7 +286,7 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
 
 @pytest.fixture
 def lab(running: Lab) -> Iterator[Lab]:
-    """The three hosts, whole and converged before each test, healed after it."""
+    """Three hosts, converged before each test and healed after it."""
     wait_until(running.converged, "all hosts to be together")
     yield running
     running.heal()

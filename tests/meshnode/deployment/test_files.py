@@ -1,4 +1,4 @@
-"""What lies under docker/ for systemd and Kubernetes: valid by their own rules, and settings this node knows."""
+"""The systemd and Kubernetes files under docker/ are valid and use known settings."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ FILES = Path(__file__).parents[3] / "docker"
 SCHEMA = json.loads(Path(__file__).with_name("kubernetes.schema.json").read_text())
 PORTS = {
     "gossip": 7700,
-    "writes": 7700,  # TCP, and so another
+    "writes": 7700,  # TCP, so it does not clash with UDP gossip
     "inference": 7701,
     "coordination": 7702,
     "telemetry": 7703,
@@ -37,13 +37,13 @@ def manifest() -> dict[str, dict[str, Any]]:
 
 
 def faults(thing: dict[str, Any]) -> list[str]:
-    """What Kubernetes' own schema has against an object; the schema knows no field beside its own."""
+    """Return the object's Kubernetes schema violations, including unknown fields."""
     group = {"v1": "core.v1", "apps/v1": "apps.v1", "policy/v1": "policy.v1"}[thing["apiVersion"]]
     root = {**SCHEMA, "$ref": f"#/$defs/io.k8s.api.{group}.{thing['kind']}"}
     return [f"{error.json_path}: {error.message}" for error in jsonschema.Draft202012Validator(root).iter_errors(thing)]
 
 
-def test_the_manifest_keeps_to_kubernetes_own_schema() -> None:
+def test_manifest_matches_the_kubernetes_schema() -> None:
     assert set(manifest()) == {"Service", "StatefulSet", "PodDisruptionBudget"}
     assert {kind: faults(thing) for kind, thing in manifest().items()} == {kind: [] for kind in manifest()}
 
@@ -62,13 +62,13 @@ def drop_name(thing: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("spoil", [set_replicas, misspell_probe, drop_name])
-def test_the_schema_finds_what_is_wrong(spoil: Callable[[dict[str, Any]], None]) -> None:
+def test_schema_rejects_invalid_manifests(spoil: Callable[[dict[str, Any]], None]) -> None:
     spoiled = copy.deepcopy(manifest()["StatefulSet"])
     spoil(spoiled)
     assert faults(spoiled)
 
 
-def test_the_manifests_parts_fit_together_and_its_settings_are_ours(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_manifest_is_consistent_and_its_settings_load(monkeypatch: pytest.MonkeyPatch) -> None:
     service, sets = manifest()["Service"], manifest()["StatefulSet"]["spec"]
     pod = sets["template"]["spec"]
     (container,) = pod["containers"]
@@ -92,14 +92,12 @@ def test_the_manifests_parts_fit_together_and_its_settings_are_ours(monkeypatch:
     assert config.bootstrap_expect == replicas
     assert (config.name, config.advertise, config.http_bind) == ("meshnode-1", "10.1.2.3", "0.0.0.0")
     assert pod["enableServiceLinks"] is False
-    monkeypatch.setenv("MESHNODE_PORT", "tcp://10.0.0.1:7700")  # as with service links it would be
+    monkeypatch.setenv("MESHNODE_PORT", "tcp://10.0.0.1:7700")  # the value that service links would inject
     with pytest.raises(ConfigError, match="MESHNODE_PORT"):
         Config.load()
 
 
-def test_the_services_settings_are_ours_and_its_unit_is_systemds(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_systemd_unit_is_valid_and_its_settings_load(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     unit = tmp_path / "meshnode.service"
     text = (FILES / "meshnode.service").read_text()
     parser = configparser.ConfigParser(strict=False, interpolation=None)
@@ -115,7 +113,7 @@ def test_the_services_settings_are_ours_and_its_unit_is_systemds(
     assert (config.bind, config.data_dir) == ("0.0.0.0", Path("/var/lib/meshnode"))
 
     if shutil.which("systemd-analyze") is None:
-        return  # what follows is systemd's own judgement
+        return  # the remaining checks need systemd
     unit.write_text(text.replace("/opt/meshnode/bin/meshnode", sys.executable))
     assert verify(unit) == []
     unit.write_text(unit.read_text().replace("RestartSec=2", "RestartSec=soon").replace("[Unit]", "[Unit]\nAftr=x"))
@@ -123,7 +121,7 @@ def test_the_services_settings_are_ours_and_its_unit_is_systemds(
 
 
 def verify(unit: Path) -> list[str]:
-    """What systemd says of this unit; what it says of others on this machine is not ours."""
+    """Return systemd's diagnostics for this unit only."""
     done = subprocess.run(
         ["systemd-analyze", "verify", "--man=no", str(unit)], capture_output=True, text=True, timeout=120
     )
