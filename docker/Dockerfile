@@ -3,8 +3,8 @@
 #   docker build -t meshnode -f docker/Dockerfile .
 #   docker build --build-arg BASE_IMAGE=python:3.11-slim --build-arg EXTRAS=dspy,otel -t meshnode -f docker/Dockerfile .
 #
-# It takes both builders, the classic one and BuildKit, so it mounts no secrets. Behind a proxy with an authority of its
-# own put that into docker/certificates/NAME.crt: the first stage trusts it, the image never holds it.
+# Supports both the classic builder and BuildKit, so it uses no secret mounts. If your proxy has its own CA, put the
+# certificate in docker/certificates/NAME.crt. The build stage trusts it; the final image does not contain it.
 ARG BASE_IMAGE=python:3.12-slim
 
 FROM ${BASE_IMAGE} AS build
@@ -14,8 +14,8 @@ ARG PIP_INDEX_URL
 WORKDIR /build
 COPY docker/certificates/ certificates/
 COPY pyproject.toml ./
-# What meshnode needs changes seldom: a layer of its own, built again only when pyproject.toml changes. The tools that
-# install stay here; what is copied on has no pip.
+# Dependencies get their own layer, rebuilt only when pyproject.toml changes. Build tools stay in this stage,
+# so the copied environment has no pip.
 RUN set -eu; \
     python3 -m venv tools; \
     python3 -m venv --without-pip /opt/meshnode; \
@@ -34,13 +34,13 @@ FROM ${BASE_IMAGE}
 LABEL org.opencontainers.image.title="meshnode" \
       org.opencontainers.image.description="A peer-to-peer mesh that runs, evaluates and improves LM programs" \
       org.opencontainers.image.licenses="Apache-2.0"
-# A user of its own, named by number so that orchestrators see it is not root. /etc/meshnode is for the mesh key, /app for the user's programs, mounted read-only.
+# A numeric user ID lets orchestrators verify it is not root. Mount the mesh key at /etc/meshnode and programs at /app, read-only.
 RUN groupadd --system --gid 10001 meshnode \
     && useradd --system --uid 10001 --gid 10001 --no-create-home --home-dir /var/lib/meshnode --shell /usr/sbin/nologin meshnode \
     && install -d -o meshnode -g meshnode -m 0700 /var/lib/meshnode /etc/meshnode \
     && install -d /app
 COPY --from=build /opt/meshnode /opt/meshnode
-# The mesh must be reachable from other containers, which without a mesh key is refused. HTTP stays on the container's
+# Binding an address that other containers can reach requires a mesh key. HTTP stays on the container's
 # loopback address; MESHNODE_HTTP_BIND=0.0.0.0 opens it for reading (changes need the node's token).
 ENV PATH=/opt/meshnode/bin:$PATH \
     PYTHONUNBUFFERED=1 \
@@ -51,9 +51,9 @@ USER 10001:10001
 WORKDIR /app
 VOLUME /var/lib/meshnode
 EXPOSE 7700/udp 7700 7701 7702 7703 7704 7705
-# Live, that is: its loop answers. A node that waits for its seeds does not serve yet: that is what the start period is for.
+# Liveness check: the event loop responds. The start period covers the time a node spends waiting for its seeds.
 HEALTHCHECK --interval=10s --timeout=5s --start-period=40s --retries=3 \
     CMD ["python3", "-c", "import os, urllib.request as r; r.urlopen('http://127.0.0.1:%d/healthz' % (int(os.environ.get('MESHNODE_PORT', 7700)) + 5), timeout=4)"]
-# Without a shell between: SIGTERM reaches the node, which drains, leaves the mesh and exits 0.
+# Exec form, so that SIGTERM reaches the node, which drains, leaves the mesh and exits 0.
 ENTRYPOINT ["meshnode"]
 CMD ["start"]

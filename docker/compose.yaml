@@ -1,9 +1,9 @@
-# A founder, as many joiners as you like, and the embedded model to ask. docker/README.md tells how to use it.
+# A seed node (founder), any number of other nodes, and the embedded model. See docker/README.md.
 #
 #   docker/up 4                     build the image, make a mesh key, start the founder and four joiners
-#   docker/down                     stop and remove them, and what they kept
+#   docker/down                     remove the containers and their data
 #
-# Those two only call `docker compose` (or docker-compose 1.28 and later) with this file; all else of it works as well.
+# Both scripts wrap `docker compose` (or docker-compose 1.28 and later), which you can also use directly.
 
 x-node: &node
   image: ${MESHNODE_IMAGE:-meshnode}
@@ -18,20 +18,20 @@ x-node: &node
   secrets: [mesh_key]
   volumes:
     - ${MESHNODE_APP_DIR:-../examples}:${MESHNODE_APP_MOUNT:-/app/examples}:ro
-  # The file system is not theirs to write to, but for the data volume and what is gone with the container.
+  # Only the data volume and temporary mounts are writable.
   read_only: true
   tmpfs: [/tmp]
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   stop_grace_period: 150s # drain_timeout_s plus 30 s
-  # Who leaves the mesh exits 0 and stays away; who crashed, or found no seed, tries again.
+  # Restart after a crash or a failed join. A node that leaves the mesh exits 0 and stays stopped.
   restart: on-failure
 
 x-settings: &settings
   MESHNODE_KEY_FILE: /run/secrets/mesh_key
   MESHNODE_APP: ${MESHNODE_APP:-examples.app:app}
   MESHNODE_WORKERS: ${MESHNODE_WORKERS:-1}
-  # For Prometheus, and for the port published below: it reaches this machine's loopback address only.
+  # Needed for Prometheus and for the port below, which is published only on the host's loopback address.
   MESHNODE_HTTP_BIND: 0.0.0.0
   LM_BASE: ${LM_BASE:-http://model:8000/v1}
   LM_MODEL: ${LM_MODEL:-tiny}
@@ -49,7 +49,7 @@ services:
     ports: ["127.0.0.1:${MESHNODE_PAGE_PORT:-7705}:7705"]
     depends_on: [model]
 
-  # A joiner keeps its state in a volume of its own, as the image says: each replica is a node, and stays the same one.
+  # The image declares a data volume, so each replica keeps its own state and identity across restarts.
   node:
     <<: *node
     environment:
@@ -82,7 +82,7 @@ services:
   grafana:
     profiles: [observe]
     image: ${GRAFANA_IMAGE:-grafana/grafana:11.4.0}
-    # To look at only: there is no account to log in with.
+    # Anonymous read-only access; there is no login.
     environment:
       GF_AUTH_ANONYMOUS_ENABLED: "true"
       GF_AUTH_ANONYMOUS_ORG_ROLE: Viewer

@@ -4,7 +4,7 @@
 #   kubectl apply -f docker/kubernetes.yaml
 #   kubectl exec meshnode-0 -- meshnode members
 #
-# The image is docker/Dockerfile's, or one of yours that begins with it and brings your app: MESHNODE_APP=app:app.
+# Use the image from docker/Dockerfile, or derive one that adds your app and sets MESHNODE_APP=app:app.
 apiVersion: v1
 kind: Service
 metadata:
@@ -12,7 +12,7 @@ metadata:
   labels: {app.kubernetes.io/name: meshnode}
 spec:
   clusterIP: None # headless: meshnode-0.meshnode is the first node's own address, not a balancer's
-  # Who joins is not ready yet, but must be found by the others who join.
+  # Joining pods must be able to resolve each other before they are ready.
   publishNotReadyAddresses: true
   selector: {app.kubernetes.io/name: meshnode}
   ports:
@@ -39,7 +39,7 @@ spec:
     metadata:
       labels: {app.kubernetes.io/name: meshnode}
     spec:
-      # Kubernetes' own variables for services (MESHNODE_PORT=tcp://…) would be taken for settings, and refused.
+      # Kubernetes service variables (MESHNODE_PORT=tcp://…) would be rejected as invalid settings.
       enableServiceLinks: false
       automountServiceAccountToken: false
       terminationGracePeriodSeconds: 150 # drain_timeout_s plus 30 s
@@ -59,14 +59,14 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: MESHNODE_ADVERTISE
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
-            # The same for all: these three begin the mesh together, once all are there and none is in one. With more
-            # replicas it stays as it is, the others join.
+            # These three pods bootstrap the mesh once all are up and none is already a member. Leave this unchanged
+            # when adding replicas; they join the existing mesh.
             - name: MESHNODE_SEEDS
               value: meshnode-0.meshnode:7700,meshnode-1.meshnode:7700,meshnode-2.meshnode:7700
             - {name: MESHNODE_BOOTSTRAP_EXPECT, value: "3"}
             - {name: MESHNODE_JOIN_TIMEOUT_S, value: "300"}
             - {name: MESHNODE_KEY_FILE, value: /etc/meshnode/mesh.key}
-            # The probes below and Prometheus come by the pod's address; changes need the node's token.
+            # The probes and Prometheus connect to the pod's address; writes require the node's token.
             - {name: MESHNODE_HTTP_BIND, value: 0.0.0.0}
           ports:
             - {name: gossip, containerPort: 7700, protocol: UDP}
@@ -76,7 +76,7 @@ spec:
             - {name: telemetry, containerPort: 7703}
             - {name: real-time, containerPort: 7704}
             - {name: http, containerPort: 7705}
-          startupProbe: # as long as the join may take
+          startupProbe: # allows time for the join
             httpGet: {path: /healthz, port: http}
             periodSeconds: 5
             failureThreshold: 60
@@ -106,7 +106,7 @@ spec:
         resources:
           requests: {storage: 1Gi}
 ---
-# Kubernetes may drain one machine at a time: two of three voters stay a majority.
+# Drain one machine at a time so that two of the three voters keep quorum.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

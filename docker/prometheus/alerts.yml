@@ -1,4 +1,4 @@
-# What a person should be woken for, and what can wait for the morning. Tested by tests/e2e/test_prometheus.py.
+# Alert rules: severity "page" is urgent, "ticket" can wait. Tested by tests/e2e/test_prometheus.py.
 groups:
   - name: meshnode
     rules:
@@ -7,62 +7,62 @@ groups:
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.instance }} does not answer"
-          action: "Look whether its process lives and what its log says last; the mesh goes on without it."
+          summary: "{{ $labels.instance }} is not responding"
+          action: "Check the process and the end of its log. The mesh continues without it."
       - alert: MeshnodeNoLeader
         expr: meshnode_raft_has_leader == 0
         for: 30s
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.instance }} knows no leader: variables can't be changed"
-          action: "meshnode status on several nodes: is a majority of the voters alive and connected?"
+          summary: "{{ $labels.instance }} has no leader: variables can't be changed"
+          action: "Run meshnode status on several nodes and check that a majority of voters is alive and connected."
       - alert: MeshnodeLogFailed
         expr: meshnode_wal_failed == 1
         labels: {severity: page}
         annotations:
           summary: "{{ $labels.instance }} can't write its log"
-          action: "The disk is full or broken. Free it or replace it, then start the node again; it catches up."
+          action: "The disk is full or broken. Free space or replace it, then restart the node; it will catch up."
       - alert: MeshnodeMembersDead
         expr: meshnode_members{state="dead"} > 0
         for: 5m
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.instance }} has seen {{ $value }} members dead for 5 minutes"
-          action: "meshnode members names them; start them again, or let the mesh forget them."
+          action: "List them with meshnode members, then restart them or let them expire."
       - alert: MeshnodeLeaderChangesOften
         expr: increase(meshnode_raft_leader_changes_total[10m]) > 4
         labels: {severity: ticket}
         annotations:
-          summary: "The leader changed {{ $value }} times in 10 minutes as {{ $labels.instance }} saw it"
-          action: "A starved CPU, a slow disk or a bad link. Compare meshnode_wal_fsync_duration_seconds of the voters."
+          summary: "The leader changed {{ $value }} times in 10 minutes as seen by {{ $labels.instance }}"
+          action: "Likely causes are CPU starvation, a slow disk or a bad link. Compare meshnode_wal_fsync_duration_seconds of the voters."
       - alert: MeshnodeDiskSlow
         expr: histogram_quantile(0.99, rate(meshnode_wal_fsync_duration_seconds_bucket[5m])) > 0.25
         for: 10m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.instance }}: 1 in 100 syncs takes over 250 ms"
+          summary: "{{ $labels.instance }}: p99 fsync latency is over 250 ms"
           action: "Every write waits for a majority of disks: move the data directory to a faster one."
       - alert: MeshnodeProposalsFail
         expr: rate(meshnode_raft_proposals_failed_total[5m]) > 0.1
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.instance }}: writes fail"
-          action: "meshnode health, and whether a majority of the voters is reachable from there."
+          summary: "{{ $labels.instance }}: writes are failing"
+          action: "Run meshnode health and check that the node can reach a majority of voters."
       - alert: MeshnodeChannelDrops
-        # Telemetry is made to be dropped.
+        # Telemetry is lossy by design.
         expr: sum by (instance, channel, reason) (rate(meshnode_channel_dropped_total{channel!="telemetry"}[5m])) > 1
         for: 5m
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.instance }} drops {{ $labels.channel }} messages: {{ $labels.reason }}"
-          action: "A peer is too slow for what is sent to it: add nodes or workers, or send less at once."
+          action: "A peer cannot keep up: add nodes or workers, or reduce concurrency."
       - alert: MeshnodeWorkerGivenUp
         expr: meshnode_worker_given_up > 0
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.instance }} gave up {{ $value }} workers that crashed too often"
-          action: "Its log has the last words of each. Repair the program, then start the node again."
+          summary: "{{ $labels.instance }} stopped restarting {{ $value }} workers that crashed too often"
+          action: "The node's log has each worker's last output. Fix the program, then restart the node."
       - alert: MeshnodeExamplesFail
         expr: >-
           rate(meshnode_eval_examples_total{status="failed"}[10m])
@@ -71,7 +71,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.instance }}: more than a fifth of the examples fail"
-          action: "meshnode tap --filter 'task error' shows which and why."
+          action: "meshnode tap --filter 'task error' shows the failures."
       - alert: MeshnodeModelFails
         expr: >-
           rate(meshnode_lm_requests_total{status="failed"}[10m])
@@ -80,32 +80,32 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.instance }}: more than a fifth of the requests to {{ $labels.model }} fail"
-          action: "meshnode health has the last error: is the endpoint up, the key right, the rate kept?"
+          action: "meshnode health shows the last error. Check the endpoint, API key and rate limit."
       - alert: MeshnodeModelGone
         expr: max by (model) (meshnode_model_up) == 0
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: "No node's server of the model {{ $labels.model }} answers"
-          action: "meshnode doctor asks each one token and says what is wrong; calls wait 20 seconds for one, then fail."
+          summary: "No server for model {{ $labels.model }} is responding"
+          action: "Run meshnode doctor to probe each server. Calls fail after waiting 20 seconds."
       - alert: MeshnodeModelServerFails
         expr: meshnode_model_up == 0
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.instance }}: its server of the model {{ $labels.model }} does not answer"
-          action: "meshnode doctor says what is wrong. Other nodes that offer the model take its calls."
+          summary: "{{ $labels.instance }}: the server for model {{ $labels.model }} is not responding"
+          action: "Run meshnode doctor. Calls fail over to other nodes that serve the model."
       - alert: MeshnodeModelCrowded
         expr: sum by (model) (meshnode_model_in_flight) > 2 * sum by (model) (meshnode_model_places)
         for: 10m
         labels: {severity: ticket}
         annotations:
-          summary: "Calls to the model {{ $labels.model }} wait: more than twice as many as run"
-          action: "Offer it on one more node, or raise `parallel` where its servers have room."
+          summary: "Calls to the model {{ $labels.model }} are queuing: load is over twice its capacity"
+          action: "Serve it on another node, or raise `parallel` if its servers have spare capacity."
       - alert: MeshnodeRoleDown
         expr: max by (role) (meshnode_role_up) == 0
         for: 2m
         labels: {severity: ticket}
         annotations:
-          summary: "The role {{ $labels.role }} runs on no node"
-          action: "meshnode ecosystems says why it ends; once that is mended: meshnode ecosystems restart {{ $labels.role }}"
+          summary: "The role {{ $labels.role }} is not running on any node"
+          action: "meshnode ecosystems shows why it exits. Fix the cause, then run: meshnode ecosystems restart {{ $labels.role }}"

@@ -19,36 +19,36 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page, job: meshnode, instance: a}
             exp_annotations:
-              summary: "a does not answer"
-              action: "Look whether its process lives and what its log says last; the mesh goes on without it."
+              summary: "a is not responding"
+              action: "Check the process and the end of its log. The mesh continues without it."
       - eval_time: 8m
         alertname: MeshnodeNoLeader
         exp_alerts:
           - exp_labels: {severity: page, instance: a}
             exp_annotations:
-              summary: "a knows no leader: variables can't be changed"
-              action: "meshnode status on several nodes: is a majority of the voters alive and connected?"
+              summary: "a has no leader: variables can't be changed"
+              action: "Run meshnode status on several nodes and check that a majority of voters is alive and connected."
       - eval_time: 8m
         alertname: MeshnodeLogFailed
         exp_alerts:
           - exp_labels: {severity: page, instance: a}
             exp_annotations:
               summary: "a can't write its log"
-              action: "The disk is full or broken. Free it or replace it, then start the node again; it catches up."
+              action: "The disk is full or broken. Free space or replace it, then restart the node; it will catch up."
       - eval_time: 8m
         alertname: MeshnodeMembersDead
         exp_alerts:
           - exp_labels: {severity: ticket, instance: a, state: dead}
             exp_annotations:
               summary: "a has seen 1 members dead for 5 minutes"
-              action: "meshnode members names them; start them again, or let the mesh forget them."
+              action: "List them with meshnode members, then restart them or let them expire."
       - eval_time: 8m
         alertname: MeshnodeWorkerGivenUp
         exp_alerts:
           - exp_labels: {severity: ticket, instance: a}
             exp_annotations:
-              summary: "a gave up 1 workers that crashed too often"
-              action: "Its log has the last words of each. Repair the program, then start the node again."
+              summary: "a stopped restarting 1 workers that crashed too often"
+              action: "The node's log has each worker's last output. Fix the program, then restart the node."
   - interval: 15s
     input_series:
       - {series: 'up{job="meshnode", instance="a"}', values: "1x60"}
@@ -78,21 +78,21 @@ tests:
           - exp_labels: {severity: ticket, instance: b, channel: inference, reason: late}
             exp_annotations:
               summary: "b drops inference messages: late"
-              action: "A peer is too slow for what is sent to it: add nodes or workers, or send less at once."
+              action: "A peer cannot keep up: add nodes or workers, or reduce concurrency."
       - eval_time: 14m
         alertname: MeshnodeExamplesFail
         exp_alerts:
           - exp_labels: {severity: ticket, instance: b}
             exp_annotations:
               summary: "b: more than a fifth of the examples fail"
-              action: "meshnode tap --filter 'task error' shows which and why."
+              action: "meshnode tap --filter 'task error' shows the failures."
       - eval_time: 14m
         alertname: MeshnodeModelFails
         exp_alerts:
           - exp_labels: {severity: ticket, instance: b, model: tiny}
             exp_annotations:
               summary: "b: more than a fifth of the requests to tiny fail"
-              action: "meshnode health has the last error: is the endpoint up, the key right, the rate kept?"
+              action: "meshnode health shows the last error. Check the endpoint, API key and rate limit."
   - interval: 15s
     input_series:
       - {series: 'meshnode_model_up{instance="a", model="small"}', values: "1x4 0x60"}
@@ -109,22 +109,22 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, instance: a, model: small}
             exp_annotations:
-              summary: "a: its server of the model small does not answer"
-              action: "meshnode doctor says what is wrong. Other nodes that offer the model take its calls."
+              summary: "a: the server for model small is not responding"
+              action: "Run meshnode doctor. Calls fail over to other nodes that serve the model."
       - eval_time: 10m
         alertname: MeshnodeModelGone
         exp_alerts:
           - exp_labels: {severity: page, model: small}
             exp_annotations:
-              summary: "No node's server of the model small answers"
-              action: "meshnode doctor asks each one token and says what is wrong; calls wait 20 seconds for one, then fail."
+              summary: "No server for model small is responding"
+              action: "Run meshnode doctor to probe each server. Calls fail after waiting 20 seconds."
       - eval_time: 12m
         alertname: MeshnodeModelCrowded
         exp_alerts:
           - exp_labels: {severity: ticket, model: small}
             exp_annotations:
-              summary: "Calls to the model small wait: more than twice as many as run"
-              action: "Offer it on one more node, or raise `parallel` where its servers have room."
+              summary: "Calls to the model small are queuing: load is over twice its capacity"
+              action: "Serve it on another node, or raise `parallel` if its servers have spare capacity."
   - interval: 15s
     input_series:
       - {series: 'meshnode_role_up{instance="a", role="inference.cache"}', values: "1x4 0x60"}
@@ -136,5 +136,5 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, role: inference.cache}
             exp_annotations:
-              summary: "The role inference.cache runs on no node"
-              action: "meshnode ecosystems says why it ends; once that is mended: meshnode ecosystems restart inference.cache"
+              summary: "The role inference.cache is not running on any node"
+              action: "meshnode ecosystems shows why it exits. Fix the cause, then run: meshnode ecosystems restart inference.cache"

@@ -1,4 +1,4 @@
-# Scrapes every container of docker/compose.yaml's mesh: the names of its services resolve to all of their containers.
+# Scrapes every node in docker/compose.yaml. Each service name resolves to all of its containers.
 global:
   scrape_interval: 5s
 rule_files: [alerts.yml]

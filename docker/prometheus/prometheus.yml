@@ -1,4 +1,4 @@
-# Scrapes every node of a mesh. A node's HTTP listens on loopback unless it is told otherwise (port base + 5).
+# Scrapes every node of a mesh. By default, a node serves HTTP on loopback only, at its base port + 5.
 global:
   scrape_interval: 15s
 rule_files: [alerts.yml]
