@@ -192,7 +192,7 @@ def test_dashboard_updates_without_a_reload(mesh: Cluster, page: Page, complaint
     examples = mesh.folder / "train.jsonl"
     examples.write_text("".join(f'{{"text": "word{i}", "answer": "{i}drow"}}\n' for i in range(8)))
     selected = mesh.meshnode("demos", "select", "reverse", str(examples), "-k", "1", "--node", "node-2")
-    assert "does 'reverse' take its state" in selected.stderr
+    assert "does 'reverse' receive its state" in selected.stderr
     decided = page.locator("#rounds .round", has_text="reverse")
     expect(decided.locator(".pill")).to_have_text("decided by the mesh", timeout=PATIENCE_MS)
     expect(decided.locator(".certificate")).to_contain_text("of 4 signed in iteration", timeout=PATIENCE_MS)
