@@ -12,7 +12,7 @@ from types import TracebackType
 
 from channels.errors import Fault
 from channels.text import kind_of
-from meshnode.core.text.redaction import hide_in_text, redacted_message
+from meshnode.core.text.redaction import MAX_SECRET_BYTES, hide_in_text, redacted_message
 from meshnode.errors import to_fault
 
 #: Longer tracebacks are truncated at the start, because the end is the most informative part.
@@ -44,7 +44,7 @@ def one_line(error: BaseException) -> str:
 
 def describe_exception(error: BaseException) -> tuple[str, str, str]:
     """Return an exception's type name, message and traceback, each bounded in size. Never raises."""
-    return kind_of(error), redacted_message(error), user_traceback(error)[-TRACEBACK_CHARACTERS:]
+    return kind_of(error), redacted_message(error), user_traceback(error)
 
 
 def redacted_fault(error: BaseException) -> Fault:
@@ -59,7 +59,9 @@ def user_traceback(error: BaseException, *, limit: int = 50) -> str:
     Returns an empty string if the exception cannot be formatted.
     """
     try:
-        return hide_in_text(_user_traceback(error, limit))
+        # Redaction is slow on megabytes. The margin covers a secret that the final cut would split.
+        tail = _user_traceback(error, limit)[-(TRACEBACK_CHARACTERS + MAX_SECRET_BYTES) :]
+        return hide_in_text(tail)[-TRACEBACK_CHARACTERS:]
     except Exception:  # its attributes are user code, too
         return ""
 
