@@ -171,6 +171,7 @@ class Replication:
             self._supervisor.start("commit hint", self._hints.run)
         self._feed.reset()
         await self._replica.start()
+        self._listeners.notify([])  # recovered entries are never applied again, so nothing else reports them
         self._voter_manager = VoterManager(self._mesh, self._replica, self._target)
         self._supervisor.start("placing", self._voter_manager.run)
         self._replacement = ReplacementDetector(
