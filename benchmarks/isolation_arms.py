@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from itertools import cycle
 from typing import Any
 
-from channels.channel_set import FourChannels
+from channels.channel_set import ChannelSet
 from channels.errors import ChannelError
 from channels.spec import CHANNELS, MIB, ChannelSpec
 from channels.transport import CHANNEL_NAMES, ChannelName
@@ -25,7 +25,7 @@ TITLES = {"A": "one shared socket", "A4": "four sockets alike, mixed traffic", "
 class Arm:
     """Sends each kind of traffic as its arm would."""
 
-    def __init__(self, name: str, channels: FourChannels, peer: str) -> None:
+    def __init__(self, name: str, channels: ChannelSet, peer: str) -> None:
         self._peer = peer
         self._channels = channels
         self._own = name == "B"

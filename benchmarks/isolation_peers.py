@@ -21,7 +21,7 @@ import uvloop
 
 from benchmarks.interval_timer import beat
 from benchmarks.isolation_arms import SPECS, Arm
-from channels.channel_set import FourChannels
+from channels.channel_set import ChannelSet
 from channels.transport import Incoming
 from channels.zeromq import open_channels
 
@@ -34,7 +34,7 @@ BURST = 16  # messages a flood sends before it lets the loop turn
 async def serve(arm: str) -> None:
     """Answer everything at once; what a real node would do with it is not the question here."""
     taken = 0
-    channels: FourChannels
+    channels: ChannelSet
 
     def handler(incoming: Incoming) -> bytes:
         nonlocal taken

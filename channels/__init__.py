@@ -66,9 +66,9 @@ know, take the default for what is missing (`?`). Bodies are `bin`. A fault is `
     12 ChunkAck  [12, transfer, index, fault? = nil]
     13 Window    [13, in_flight]                       limit on outstanding requests
     14 Goodbye   [14, fault]                           a packet was not understood
-    15 Whole     [15, transfer, chunks, message]       a message of kind 1, 2, 3 or 7 whose body was sent in chunks
+    15 ChunkedMessage [15, transfer, chunks, message]  a message of kind 1, 2, 3 or 7 whose body was sent in chunks
     16 Reliable  [16, sequence, first, message]        a message of kind 1 to 8 with reliable delivery
-    17 Place     [17, place, taken]                    last in a packet, while there is a direct link
+    17 SequenceTrailer [17, place, taken]              last in a packet, while there is a direct link
 
 **Time.** Clocks need not be synchronized. The receiver tracks the minimum of (own monotonic clock - sent_at) per epoch
 and adds it to each deadline. Expired requests, events and publications are dropped. A suspended machine's clock falls
@@ -81,7 +81,7 @@ A reader starts with credit for 32 parts. A sender keeps at most 1024 requests o
 
 **Chunks** (inference only). A body over 32 KiB is sent in chunks of 1 MiB, one per packet. The window per connection
 and direction is 2 unacknowledged chunks, or up to 16 on high-latency links; a small chunk counts as at least a quarter.
-Whole follows the last chunk, in the same packet or a later one; a count of 0 aborts the transfer. Chunks are
+ChunkedMessage follows the last chunk, in the same packet or a later one; a count of 0 aborts the transfer. Chunks are
 acknowledged in arrival order. A ChunkAck with a fault rejects the transfer.
 
 **Reliable delivery** (coordination only). Messages of kind 1 to 8 are wrapped in Reliable, except Events of protocols
@@ -92,12 +92,12 @@ all unacknowledged messages on a new connection; otherwise the oldest 64 after 0
 
 **Direct links** (optional). Beside the ZeroMQ connection two peers may have a TCP connection of frames, each a length
 (4 bytes, little-endian), a byte 0 and a packet; `direct_handshake` opens it. While a sender has a link, its packets end
-with a Place. `place` is a sequence number across both connections. It starts at one more than a multiple of 2**40,
-higher for each link, and the first packet goes over ZeroMQ. Deliver packets in that order, once each; flush buffered
-ones when a packet has no Place or begins a new link. `taken` is a cumulative acknowledgement. With nothing to send,
-acknowledge within a second over ZeroMQ, in a packet whose only message is a Place with `place` 0. When a link closes,
-retransmit unacknowledged packets over ZeroMQ, then send an empty packet. Close a link on receiving an empty packet or
-a malformed frame.
+with a SequenceTrailer. `place` is a sequence number across both connections. It starts at one more than a multiple of
+2**40, higher for each link, and the first packet goes over ZeroMQ. Deliver packets in that order, once each; flush
+buffered ones when a packet has no SequenceTrailer or begins a new link. `taken` is a cumulative acknowledgement. With
+nothing to send, acknowledge within a second over ZeroMQ, in a packet whose only message is a SequenceTrailer with
+`place` 0. When a link closes, retransmit unacknowledged packets over ZeroMQ, then send an empty packet. Close a link on
+receiving an empty packet or a malformed frame.
 
 **Topics.** A prefix covers a topic if it is equal to it, empty, ends in "." or "/", or is followed by one of these in
 the topic. A subscriber drops duplicate and late messages and counts gaps.

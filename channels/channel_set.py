@@ -10,7 +10,7 @@ from channels.router import Router
 from channels.transport import ChannelName
 
 
-class FourChannels:
+class ChannelSet:
     """Implements `Channels`."""
 
     def __init__(

@@ -18,7 +18,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
-from channels.envelope import Chunk, ChunkAck, Event, Request, Response, Whole
+from channels.envelope import Chunk, ChunkAck, ChunkedMessage, Event, Request, Response
 from channels.errors import Fault
 from channels.peers import Peer
 from channels.spec import ChannelSpec
@@ -90,6 +90,7 @@ class PeerTransfers:
     """The incoming and outgoing chunked transfers of one peer."""
 
     __slots__ = (
+        "in_flight",
         "incoming",
         "incoming_bytes",
         "pace",
@@ -97,7 +98,6 @@ class PeerTransfers:
         "requests",
         "sent_at",
         "turn_ends",
-        "under_way",
         "waiting",
         "waiting_bytes",
     )
@@ -106,7 +106,7 @@ class PeerTransfers:
         self.pace = ChunkWindow(window)
         self.turn_ends: float | None = None  # None: nothing sent in this loop iteration
         self.sent_at: deque[tuple[float, int]] = deque()  # send time and size of each chunk in flight
-        self.under_way = 0  # bytes in flight
+        self.in_flight = 0  # bytes in flight
         self.waiting: deque[OutgoingTransfer] = deque()
         self.waiting_bytes = 0
         self.requests: dict[int, OutgoingTransfer] = {}  # queued requests by id
@@ -180,7 +180,7 @@ class Chunks:
         if lane is None or peer.path is None:
             return
         size = self._spec.chunk_bytes
-        while lane.waiting and lane.under_way < lane.pace.window * size:
+        while lane.waiting and lane.in_flight < lane.pace.window * size:
             # Acknowledgements and new requests come in bursts; yield so that urgent traffic can run.
             if lane.turn_ends is not None and self._clock() > lane.turn_ends:
                 return
@@ -191,7 +191,7 @@ class Chunks:
             piece = out.body[out.next * size : (out.next + 1) * size]
             messages: list[Any] = [Chunk(out.transfer, out.next, len(out.body))]
             if out.next + 1 == out.chunks:
-                messages.append(Whole(out.transfer, out.chunks, out.message))
+                messages.append(ChunkedMessage(out.transfer, out.chunks, out.message))
             began = self._clock()
             if not self._send(peer, messages, piece):
                 return
@@ -204,7 +204,7 @@ class Chunks:
                 is_far = lane.pace.window > 2 * self._spec.chunk_window
                 weight = quarter if is_far else size // SMALL
             lane.sent_at.append((time.monotonic(), weight))
-            lane.under_way += weight
+            lane.in_flight += weight
             if out.next == out.chunks:
                 lane.waiting.popleft()
                 lane.release(out)
@@ -225,7 +225,7 @@ class Chunks:
             lane.release(out)
             out.abandoned, out.body = True, memoryview(b"")
             if out.next:
-                self._post(peer, Whole(out.transfer, 0, out.message), 0)
+                self._post(peer, ChunkedMessage(out.transfer, 0, out.message), 0)
 
     def on_chunk(self, peer: Peer, chunk: Chunk, body: Bytes | None) -> None:
         """Store a received chunk, or reject its transfer."""
@@ -264,7 +264,7 @@ class Chunks:
         lane = self._lane(peer)
         if lane.sent_at:
             sent_at, size = lane.sent_at.popleft()
-            lane.under_way -= size
+            lane.in_flight -= size
             lane.pace.acknowledged(time.monotonic() - sent_at)
         if ack.fault is not None:
             for out in lane.waiting:
@@ -275,7 +275,7 @@ class Chunks:
                     break
         self.pump(peer)
 
-    def on_whole(self, peer: Peer, whole: Whole) -> list[Bytes] | None:
+    def on_whole(self, peer: Peer, whole: ChunkedMessage) -> list[Bytes] | None:
         """The pieces of the message's body, or None if one is missing."""
         lane = self._lane(peer)
         pieces = lane.incoming.get(whole.transfer)

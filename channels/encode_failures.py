@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from channels.envelope import Event, Reliable, Whole
+from channels.envelope import ChunkedMessage, Event, Reliable
 from channels.errors import Fault, Malformed
 from channels.reliable_delivery import DeliveryState
 from channels.text import message_of, with_readable_text
@@ -50,7 +50,7 @@ def _repair(
     error: Exception,
 ) -> Any:
     """Return a replacement for an unencodable message, or None to drop it."""
-    wrapped = isinstance(message, Reliable | Whole)
+    wrapped = isinstance(message, Reliable | ChunkedMessage)
     inner: Any = message.message if wrapped else message
     try:
         repaired = with_readable_text(inner)
@@ -60,9 +60,9 @@ def _repair(
         if not wrapped:
             return None
         repaired = _PLACEHOLDER
-    if isinstance(message, Whole):
+    if isinstance(message, ChunkedMessage):
         # A chunk count of 0 makes the receiver discard the partial body.
-        return Whole(message.transfer, message.chunks if repaired is not _PLACEHOLDER else 0, repaired)
+        return ChunkedMessage(message.transfer, message.chunks if repaired is not _PLACEHOLDER else 0, repaired)
     if isinstance(message, Reliable):
         # The sequence number must still arrive, or the peer would wait for it.
         if order is not None and (unacked := order.waiting.get(message.sequence)) is not None:

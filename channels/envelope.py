@@ -134,7 +134,7 @@ class Goodbye(msgspec.Struct, array_like=True, tag=14, gc=False):
     fault: Fault
 
 
-class Whole(msgspec.Struct, array_like=True, tag=15, gc=False):
+class ChunkedMessage(msgspec.Struct, array_like=True, tag=15, gc=False):
     """A message whose body was sent ahead in `chunks` chunks; its own body field is empty."""
 
     transfer: int
@@ -154,7 +154,7 @@ class Reliable(msgspec.Struct, array_like=True, tag=16, gc=False):
     message: Request | Response | Part | End | Cancel | Credit | Event | Publish
 
 
-class Place(msgspec.Struct, array_like=True, tag=17, gc=False):
+class SequenceTrailer(msgspec.Struct, array_like=True, tag=17, gc=False):
     """The trailer that orders packets across ZeroMQ and a direct link (`channels.direct_link`).
 
     `place` is the sequence number and `taken` a cumulative acknowledgement. Only sent to a peer with a direct link.
@@ -179,9 +179,9 @@ Message: TypeAlias = (
     | ChunkAck
     | Window
     | Goodbye
-    | Whole
+    | ChunkedMessage
     | Reliable
-    | Place
+    | SequenceTrailer
 )
 
 

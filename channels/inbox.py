@@ -22,18 +22,18 @@ from channels.envelope import (
     Cancel,
     Chunk,
     ChunkAck,
+    ChunkedMessage,
     Credit,
     End,
     Event,
     Goodbye,
     Packet,
     Part,
-    Place,
     Publish,
     Request,
     Response,
+    SequenceTrailer,
     Subscribe,
-    Whole,
     Window,
 )
 from channels.errors import Fault, Malformed
@@ -101,14 +101,16 @@ class Inbox:
             Ack: self._on_ack,
             Chunk: lambda peer, chunk: self._chunks.on_chunk(peer, chunk, self._body),
             ChunkAck: self._chunks.on_ack,
-            Whole: self._on_whole,
+            ChunkedMessage: self._on_whole,
             Window: self._on_window,
             Goodbye: self._on_goodbye,
         }
         self._loop = asyncio.get_running_loop()
         self._body: Bytes | None = None
         self._now = 0.0
-        self._joining: dict[tuple[str, int], Whole] = {}  # requests being reassembled in a thread, by peer and id
+        self._joining: dict[
+            tuple[str, int], ChunkedMessage
+        ] = {}  # requests being reassembled in a thread, by peer and id
 
     def on_packet(self, path: Path, frame: Bytes, body: Bytes | None) -> None:
         """Decode a packet and deliver its messages."""
@@ -136,7 +138,7 @@ class Inbox:
         if packet.epoch != peer.epoch and not self._new_epoch(peer, packet.epoch, path):
             return
         arrivals, last = peer.arrivals, packet.messages[-1] if packet.messages else None
-        if type(last) is Place:
+        if type(last) is SequenceTrailer:
             del packet.messages[-1]
             if peer.direct_link is not None:
                 peer.direct_link.acknowledge(last.taken)
@@ -311,7 +313,7 @@ class Inbox:
         if self._delivery is not None:
             self._delivery.on_ack(peer, ack, self._now)
 
-    def _on_whole(self, peer: Peer, whole: Whole) -> None:
+    def _on_whole(self, peer: Peer, whole: ChunkedMessage) -> None:
         pieces = self._chunks.on_whole(peer, whole)
         if pieces is None:
             return

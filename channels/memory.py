@@ -11,7 +11,7 @@ import random
 from dataclasses import dataclass
 from typing import Any
 
-from channels.channel_set import FourChannels
+from channels.channel_set import ChannelSet
 from channels.codec import Codec
 from channels.errors import error_from_fault
 from channels.router import Router
@@ -54,7 +54,7 @@ class Network:
         timing: Timing | None = None,
         codec: Codec | None = None,
         specs: tuple[ChannelSpec, ...] = CHANNELS,
-    ) -> FourChannels:
+    ) -> ChannelSet:
         """Open the channels of a new node. Requires a running event loop."""
         epoch = new_epoch()
         routers: dict[ChannelName, Router] = {}
@@ -71,7 +71,7 @@ class Network:
                 timing=timing,
                 codec=codec,
             )
-        return FourChannels(node_id, routers)
+        return ChannelSet(node_id, routers)
 
     def partition(self, *sides: set[str]) -> None:
         """Partition the network: packets between different sides are silently dropped."""

@@ -17,7 +17,18 @@ from channels import overflow_policy
 from channels.direct_link import DirectLink
 from channels.direct_link_pool import DirectLinkPool
 from channels.encode_failures import make_encodable
-from channels.envelope import VERSION, Event, Packet, Part, Place, Publish, Reliable, Request, Response, Subscribe
+from channels.envelope import (
+    VERSION,
+    Event,
+    Packet,
+    Part,
+    Publish,
+    Reliable,
+    Request,
+    Response,
+    SequenceTrailer,
+    Subscribe,
+)
 from channels.errors import Fault
 from channels.peers import Peer, Peers
 from channels.spec import ChannelSpec
@@ -192,13 +203,13 @@ class Outbox:
 
     def _packed(self, now: float, messages: list[Any], peer: Peer, link: DirectLink | None) -> bytes:
         if link is not None:
-            messages = [*messages, Place(link.sequence, peer.arrivals.delivered)]
+            messages = [*messages, SequenceTrailer(link.sequence, peer.arrivals.delivered)]
         return self._encode(Packet(VERSION, self._epoch, now + self._wall, messages))
 
     def send_link_ack(self, peer: Peer) -> None:
         """Acknowledge the packets of a direct link or, if the link has closed, signal that with an empty packet."""
         if peer.path is not None:
-            messages: list[Any] = [] if peer.direct_link is None else [Place(0, peer.arrivals.delivered)]
+            messages: list[Any] = [] if peer.direct_link is None else [SequenceTrailer(0, peer.arrivals.delivered)]
             sent_at = time.monotonic() + self._wall
             frame = self._encode(Packet(VERSION, self._epoch, sent_at, messages))
             if self._wire.send(peer.path, frame) == "sent":

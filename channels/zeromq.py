@@ -6,7 +6,7 @@ import asyncio
 import secrets
 from collections.abc import Callable
 
-from channels.channel_set import FourChannels
+from channels.channel_set import ChannelSet
 from channels.codec import Codec
 from channels.errors import error_from_fault
 from channels.router import Router
@@ -35,7 +35,7 @@ async def open_channels(
     codec: Codec | None = None,
     left: Callable[[str], None] | None = None,
     specs: tuple[ChannelSpec, ...] = CHANNELS,
-) -> FourChannels:
+) -> ChannelSet:
     """Bind the channels to `base_port` + 1 through + 4 (0: free ports) and serve `handler` on all of them.
 
     node_id: 1 to 100 bytes, unique in the mesh.
@@ -82,4 +82,4 @@ async def open_channels(
     async def terminated() -> None:
         await asyncio.gather(*(wire.terminated for wire in wires))
 
-    return FourChannels(node_id, routers, terminated)
+    return ChannelSet(node_id, routers, terminated)

@@ -76,7 +76,7 @@ class Applied(msgspec.Struct, frozen=True, gc=False):
     result: bytes
 
 
-class Each(msgspec.Struct, frozen=True):
+class CommandOutcomes(msgspec.Struct, frozen=True):
     """Per-command outcomes of a Runs that has no packed result. Applied results appear as plain bytes."""
 
     outcomes: list[bytes | Outcome]
@@ -98,7 +98,7 @@ class Malformed(msgspec.Struct, frozen=True):
     """The entry is not a session command; nothing was run."""
 
 
-Outcome: TypeAlias = Opened | Closed | Applied | Each | Expired | Stale | Unacknowledged | Malformed
+Outcome: TypeAlias = Opened | Closed | Applied | CommandOutcomes | Expired | Stale | Unacknowledged | Malformed
 
 
 class Packing(NamedTuple):
@@ -290,11 +290,11 @@ class ClientSessions:
                 table.packs[first] = (count, result)
                 return result
             table.answers.update(zip(range(first, first + count), result, strict=True))
-            return Each(list(result))
+            return CommandOutcomes(list(result))
         commands = packing.commands(command.commands)
         if commands is None or len(commands) != count:
             return _MALFORMED
-        return Each([self._run_once(index, table, at, each) for at, each in enumerate(commands, first)])
+        return CommandOutcomes([self._run_once(index, table, at, each) for at, each in enumerate(commands, first)])
 
     def _touch(self, session: int, acknowledged: int) -> Table | None:
         """Return the session's table and mark it as most recently used."""

@@ -23,7 +23,7 @@ def persist_hard_state(state: State, term: int, vote: str | None) -> None:
     _persist_hard_state(state)
 
 
-def begin_life(state: State) -> None:
+def begin_epoch(state: State) -> None:
     """Start a new log epoch after data loss, which makes this node a new voter."""
     state.life = 1 + state.rng.getrandbits(32)
     _persist_hard_state(state)

@@ -57,7 +57,7 @@ def _is_time_to_retry(state: State) -> bool:
 
 def _is_early(state: State) -> bool:
     """Whether this node is campaigning early because its link to the leader broke; others may notice later."""
-    return state.is_bereft and state.now - state.heard_at < state.settings.election_timeout_ticks
+    return state.is_leader_link_lost and state.now - state.heard_at < state.settings.election_timeout_ticks
 
 
 def lost(state: State, node: str) -> None:
@@ -67,7 +67,7 @@ def lost(state: State, node: str) -> None:
     """
     if state.role is not Role.FOLLOWER or state.leader != node:
         return
-    state.is_bereft = True
+    state.is_leader_link_lost = True
     due = state.heard_at + patience(state) + 1 + _stagger_ticks(state, node)
     state.countdown = min(state.countdown, max(1, due - state.now))
 

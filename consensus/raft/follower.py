@@ -6,7 +6,7 @@ from operator import attrgetter
 
 from consensus.errors import ProtocolViolation
 from consensus.raft import commit
-from consensus.raft.durability import begin_life, persist_entries, send
+from consensus.raft.durability import begin_epoch, persist_entries, send
 from consensus.raft.effects import Role
 from consensus.raft.messages import (
     CONFIGURATION,
@@ -29,12 +29,12 @@ def follow(state: State, source: str) -> None:
         raise ProtocolViolation(source, f"claims to lead term {state.term}, in which {state.leader} was elected")
     if state.leader is None or state.role is not Role.FOLLOWER:
         become_follower(state, state.term, source)
-    elif state.heard_at == state.now and not state.is_bereft:
+    elif state.heard_at == state.now and not state.is_leader_link_lost:
         return  # already updated in this tick; common under load
     else:
         note_slowness(state, state.now - state.heard_at)
     state.heard_at = state.now
-    state.is_bereft = False
+    state.is_leader_link_lost = False
     state.countdown = max(state.timeout, failure_timeout_ticks(state))
 
 
@@ -84,7 +84,7 @@ def durable_match(state: State) -> int:
 def receive_forgotten(state: State, source: str, message: Forgotten) -> None:
     """Start a new log epoch, because the leader found that this node lost acknowledged entries."""
     if source == state.leader and message.life == state.life:
-        begin_life(state)
+        begin_epoch(state)
 
 
 def _reject(state: State, source: str, message: Append) -> None:

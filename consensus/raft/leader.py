@@ -120,7 +120,7 @@ def _record_response(state: State, source: str, message: AppendReply | AppendRej
         raise ProtocolViolation(source, f"acknowledged round {message.round}, which has not started")
     peer.contact_at = state.now
     if message.life != peer.life:
-        peer.begin_life(message.life)
+        peer.begin_epoch(message.life)
         if state.configuration.epoch_of.get(source, message.life) != message.life:
             state.out.append(LostLog(source))
     if message.round > peer.round:

@@ -99,7 +99,7 @@ class Progress:
         self.next_index = max(self.next_index, match_index + 1)
         return True
 
-    def begin_life(self, life: int) -> None:
+    def begin_epoch(self, life: int) -> None:
         """Record the follower's new log epoch and discard the progress of the old one."""
         if self.life is not None:
             self.match_index = self.round = self.matched_round = 0

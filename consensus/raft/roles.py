@@ -96,7 +96,7 @@ def patience(state: State) -> int:
     """Return how many ticks after leader contact this node keeps rejecting candidates."""
     settings = state.settings
     minimum = settings.election_timeout_ticks
-    return min(minimum, settings.vacancy_ticks) if state.is_bereft else minimum
+    return min(minimum, settings.vacancy_ticks) if state.is_leader_link_lost else minimum
 
 
 def is_disk_stalled(state: State) -> bool:

@@ -158,7 +158,7 @@ class State:
     leader: str | None = None
     now: int = 0  # real ticks since startup; used for leases and vote rejection
     heard_at: int = 0  # last leader contact; starts at 0 because it may have been just before a restart
-    is_bereft: bool = False  # the link to the leader broke after its last message
+    is_leader_link_lost: bool = False  # the link to the leader broke after its last message
     timeout: int = 1  # randomized for each leader and election
     countdown: int = 1  # ticks until campaigning; a stall counts as at most `rest`
     rest: int = 1  # ticks that the driver was last allowed to sleep

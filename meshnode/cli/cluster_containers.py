@@ -169,7 +169,7 @@ def _wait_ready(project: DockerProject, name: str) -> None:
         if node["state"] == "running" and node["http"] and _is_ready(node["http"]):
             return
         if node["state"] != "running" or time.monotonic() > deadline:
-            output = _docker("logs", "--tail", "20", container, errors_too=True).strip().splitlines() or ["nothing"]
+            output = _docker("logs", "--tail", "20", container, include_stderr=True).strip().splitlines() or ["nothing"]
             reason = next((line for line in reversed(output) if line.startswith("error: ")), output[-1])
             raise MeshError(f"{name} did not start: {reason.removeprefix('error: ')} (see: docker logs {container})")
         time.sleep(0.1)
@@ -235,18 +235,18 @@ def _inspect(*containers: str) -> list[dict[str, Any]]:
     return found
 
 
-def _docker(*arguments: str, given: bytes | None = None, errors_too: bool = False) -> str:
-    return _docker_bytes(*arguments, given=given, errors_too=errors_too).decode(errors="replace")
+def _docker(*arguments: str, given: bytes | None = None, include_stderr: bool = False) -> str:
+    return _docker_bytes(*arguments, given=given, include_stderr=include_stderr).decode(errors="replace")
 
 
-def _docker_bytes(*arguments: str, given: bytes | None = None, errors_too: bool = False) -> bytes:
+def _docker_bytes(*arguments: str, given: bytes | None = None, include_stderr: bool = False) -> bytes:
     try:
         done = subprocess.run(["docker", *arguments], input=given or b"", capture_output=True, check=False)  # noqa: S607 - found on PATH
     except FileNotFoundError:
         raise MeshError("there is no docker command here; install Docker, or leave --docker out") from None
     if done.returncode:
         raise MeshError(_explain_error(done.stderr.decode(errors="replace")))
-    return done.stdout + (done.stderr if errors_too else b"")
+    return done.stdout + (done.stderr if include_stderr else b"")
 
 
 def _explain_error(output: str) -> str:

@@ -46,13 +46,13 @@ class CheckedDataset:
 
     examples: Iterable[Mapping[str, Any]]
     total: int | None
-    misfit: str | None
+    warning: str | None
     paths: Sequence[str] = ()
 
     @contextmanager
     def in_use(self) -> Iterator[None]:
         """Print the metric warning: before the work in a terminal, so the user can cancel, and otherwise after it."""
-        warning = f"warning: {self.misfit}" if self.misfit else ""
+        warning = f"warning: {self.warning}" if self.warning else ""
         is_terminal = sys.stderr.isatty()
         if warning and is_terminal:
             print_status(warning)

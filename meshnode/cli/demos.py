@@ -83,7 +83,7 @@ def select(
             f"nothing was written to {out}: only a choice of the whole mesh has a proof, and this node chose alone "
             f"({found['reason']})"
         )
-    if not any(found["scores"]) and given.misfit is None:
+    if not any(found["scores"]) and given.warning is None:
         print_status(
             f"no run with demos scored above 0; does {program!r} receive its state, which holds the "
             "demos, through load_state(state) or an argument `state`? If so, check its output: "

@@ -15,11 +15,11 @@ from consensus.machines.ledger import NANO, NONE, Limit, Rules
 from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError
 from meshnode.evaluation.results import Spent
 from meshnode.mesh import Mesh, Request
-from meshnode.models.advertisements import WhatIsOffered
+from meshnode.models.advertisements import GetOffers
 from meshnode.models.limits import spend_records
-from meshnode.models.limits.service import Waiting
+from meshnode.models.limits.service import GetQuotaWaiters
 from meshnode.models.limits.set_limit import commit_limit
-from meshnode.models.retry_waiters import Refusing
+from meshnode.models.retry_waiters import GetRetryWaiters
 
 log = structlog.get_logger("meshnode.evaluation")
 
@@ -52,7 +52,7 @@ async def within_budget(mesh: Mesh, run_id: str, budget: float | None) -> AsyncI
 async def spent_on(mesh: Mesh, run_id: str) -> Spent | None:
     """Return a run's spending as reported by the nodes that serve models, or None if there is none or it is unknown."""
     request = spend_records.Spent("run", only=run_id)
-    here = mesh.request(mesh.me.node_id, WhatIsOffered(), timeout_s=POLL_S)
+    here = mesh.request(mesh.me.node_id, GetOffers(), timeout_s=POLL_S)
     (offered,) = await asyncio.gather(here, return_exceptions=True)
     if isinstance(offered, BaseException):  # e.g. a mesh without models; must not fail the evaluation
         return None
@@ -94,9 +94,9 @@ async def report_wait_reasons(
 async def _waiting(mesh: Mesh) -> str | None:
     living = [member.node_id for member in mesh.members() if member.state == "alive"]
     sampled = _rng.sample(living, min(SAMPLED_NODES, len(living)))
-    if limit := await _top_reason(mesh, sampled, Waiting()):
+    if limit := await _top_reason(mesh, sampled, GetQuotaWaiters()):
         return f"waiting for {limit}"
-    refusal = await _top_reason(mesh, sampled, Refusing())
+    refusal = await _top_reason(mesh, sampled, GetRetryWaiters())
     return f"waiting: {refusal}" if refusal else None
 
 

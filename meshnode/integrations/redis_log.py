@@ -24,7 +24,15 @@ from redis.backoff import NoBackoff
 
 from meshnode.core.config.state_url import StateBackendUrl
 from meshnode.errors import ConfigError, MeshError, Overloaded
-from meshnode.state.backends.log_protocol import Entry, Log, Page, Parted, Place, Trouble, Whole
+from meshnode.state.backends.log_protocol import (
+    BackendSnapshot,
+    BackendUnavailable,
+    Entry,
+    Log,
+    LogDiverged,
+    LogPage,
+    LogPosition,
+)
 
 RESPONSE_TIMEOUT_S = 5.0  # per response; must exceed WAIT_MS
 WAIT_MS = 2000  # interval between checks of the server's role
@@ -99,31 +107,35 @@ class RedisLog(Log):
         self._was_reached = False
         self._unsupported: set[str] = set()  # administrative commands that the server has rejected
 
-    async def exchange(self, at: Place, entries: Sequence[bytes], *, above: int = 0) -> Page:
+    async def exchange(self, at: LogPosition, entries: Sequence[bytes], *, above: int = 0) -> LogPage:
         """Append entries and return those after `at`."""
         await self._connected(self._commands)
         found = await self._execute(self._run_script(_EXCHANGE, at.index, at.mark, above, *entries))
         if found is None:
-            raise Parted
+            raise LogDiverged
         newest, first, kept, rows = found
-        page = [Entry(Place(int(entry_id.partition(b"-")[0]), mark.decode()), data) for entry_id, mark, data in rows]
-        return Page(page, newest, first, kept)
+        page = [
+            Entry(LogPosition(int(entry_id.partition(b"-")[0]), mark.decode()), data) for entry_id, mark, data in rows
+        ]
+        return LogPage(page, newest, first, kept)
 
-    async def load(self) -> Whole | None:
+    async def load(self) -> BackendSnapshot | None:
         """Return the snapshot and newest position, or None if the log does not exist."""
         await self._connected(self._commands)
         found = await self._execute(self._commands.hmget(self._keys[1], _FIELDS))
         if found[0] is None:
             return None
         home, index, mark, kept, kept_mark, snapshot = found
-        return Whole(home.decode(), Place(int(kept), kept_mark.decode()), Place(int(index), mark.decode()), snapshot)
+        return BackendSnapshot(
+            home.decode(), LogPosition(int(kept), kept_mark.decode()), LogPosition(int(index), mark.decode()), snapshot
+        )
 
-    async def keep(self, at: Place, snapshot: bytes) -> None:
+    async def keep(self, at: LogPosition, snapshot: bytes) -> None:
         """Store a snapshot and trim old entries."""
         await self._connected(self._commands)
         await self._execute(self._run_script(_KEEP, at.index, at.mark, snapshot))
 
-    async def begin(self, instead_of: Place | None, whole: Whole) -> bool:
+    async def begin(self, instead_of: LogPosition | None, whole: BackendSnapshot) -> bool:
         """Create or replace the log, if it is still at `instead_of`."""
         await self._connected(self._commands)
         present = ("", "") if instead_of is None else (instead_of.index, instead_of.mark)
@@ -160,7 +172,7 @@ class RedisLog(Log):
             self._was_reached = True
         except TimeoutError:
             why = "it does not answer; does it speak TLS there?" if self.name.startswith(_TLS) else "it does not answer"
-            raise Trouble(why, is_sure=True) from None
+            raise BackendUnavailable(why, is_sure=True) from None
         except (exceptions.RedisError, OSError) as error:
             tls_error = _tls_error(error, self.name, was_reached=self._was_reached)
             raise tls_error or _translate_error(error, self.name, is_sure=True) from None
@@ -199,12 +211,12 @@ class RedisLog(Log):
             async with asyncio.timeout(RESPONSE_TIMEOUT_S):
                 is_replica = await self._is_replica(client)
         except TimeoutError:
-            raise Trouble("it does not answer", is_sure=True) from None
+            raise BackendUnavailable("it does not answer", is_sure=True) from None
         except (exceptions.RedisError, OSError) as error:
             raise _translate_error(error, self.name, is_sure=True) from None
         if is_replica:
             await self._disconnect()
-            raise Trouble(_REPLICA, is_sure=True)
+            raise BackendUnavailable(_REPLICA, is_sure=True)
 
     async def _disconnect(self) -> None:
         """Disconnect both clients, because a replica would keep serving stale data."""
@@ -217,7 +229,7 @@ class RedisLog(Log):
             async with asyncio.timeout(RESPONSE_TIMEOUT_S):
                 return await request
         except TimeoutError:  # redis-py closed the connection, so a late response cannot be mismatched
-            raise Trouble("it does not answer", is_sure=False) from None
+            raise BackendUnavailable("it does not answer", is_sure=False) from None
         except (exceptions.RedisError, OSError) as error:
             ours = _translate_error(error, self.name, is_sure=False)
             if str(ours) == _REPLICA:
@@ -277,7 +289,7 @@ _MEANINGS: dict[type[Exception] | str, tuple[str, bool]] = {
 }
 
 
-def _tls_error(error: Exception, name: str, *, was_reached: bool) -> Trouble | MeshError | None:
+def _tls_error(error: Exception, name: str, *, was_reached: bool) -> BackendUnavailable | MeshError | None:
     """Explain a TLS connection failure, or return None for any other error."""
     cause = error.__cause__ or error.__context__
     if isinstance(cause, ssl.SSLCertVerificationError):
@@ -294,11 +306,11 @@ def _tls_error(error: Exception, name: str, *, was_reached: bool) -> Trouble | M
             f"{name}: TLS setup failed ({cause.strerror}); check the certificate and key files in the URL"
         )
     if isinstance(cause, ConnectionResetError) and not name.startswith(_TLS) and not was_reached:
-        return Trouble("it closed the connection immediately; if it uses TLS, write rediss://", is_sure=True)
+        return BackendUnavailable("it closed the connection immediately; if it uses TLS, write rediss://", is_sure=True)
     return None
 
 
-def _translate_error(error: Exception, name: str, *, is_sure: bool) -> Trouble | MeshError:
+def _translate_error(error: Exception, name: str, *, is_sure: bool) -> BackendUnavailable | MeshError:
     """Translate a Redis error. Its message is dropped, because it may quote the data sent."""
     message = str(error)
     code = getattr(error, "status_code", None) or message.partition(" ")[0]
@@ -306,10 +318,10 @@ def _translate_error(error: Exception, name: str, *, is_sure: bool) -> Trouble |
         return Overloaded(f"{name} is full (maxmemory): raise the limit or unregister variables; nothing was written")
     for sign, (why, is_transient) in _MEANINGS.items():
         if sign == code if isinstance(sign, str) else isinstance(error, sign):
-            return Trouble(why, is_sure=True) if is_transient else ConfigError(f"{name}: {why}")
+            return BackendUnavailable(why, is_sure=True) if is_transient else ConfigError(f"{name}: {why}")
     if isinstance(error, exceptions.ResponseError):
         what = "has no such database" if "DB index" in message else f"rejected the command ({code})"
         return ConfigError(f"{name}: it {what}; it must be Redis 6.2 or newer, or Valkey")
     if isinstance(error, exceptions.TimeoutError):
-        return Trouble("it does not answer", is_sure=is_sure)
-    return Trouble("it can't be reached; is it running, and is this its address?", is_sure=is_sure)
+        return BackendUnavailable("it does not answer", is_sure=is_sure)
+    return BackendUnavailable("it can't be reached; is it running, and is this its address?", is_sure=is_sure)

@@ -56,7 +56,7 @@ class NodeOffers(msgspec.Struct, array_like=True, frozen=True):
     offers: list[Offer]
 
 
-class WhatIsOffered(Request[list[NodeOffers]], array_like=True, frozen=True):
+class GetOffers(Request[list[NodeOffers]], array_like=True, frozen=True):
     """Request for all offers a member knows, sent by a node that has just joined."""
 
     command: ClassVar[str] = "mesh.models.offered"

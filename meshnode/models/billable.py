@@ -13,7 +13,7 @@ from meshnode.errors import Closed, InvalidInput, Unreachable
 from meshnode.models.request_types import Answer, Backend, BackendMiddleware, Call
 
 
-class _Reached:
+class _RequestReach:
     """Per-request state. `a_model` is None until the HTTP layer handles the request."""
 
     __slots__ = ("a_model",)
@@ -22,7 +22,7 @@ class _Reached:
         self.a_model: bool | None = None
 
 
-_reached: ContextVar[_Reached | None] = ContextVar("reached", default=None)
+_reached: ContextVar[_RequestReach | None] = ContextVar("reached", default=None)
 
 
 def mark_reached(a_model: bool) -> None:
@@ -31,7 +31,7 @@ def mark_reached(a_model: bool) -> None:
         reached.a_model = a_model
 
 
-class _Free(Unreachable):
+class _Unbilled(Unreachable):
     """Wrapper that carries an error through the accounting middleware without a charge."""
 
     def __init__(self, error: BaseException) -> None:
@@ -44,7 +44,7 @@ def billable_only(middleware: BackendMiddleware) -> BackendMiddleware:
 
     def around(backend: Backend) -> Backend:
         async def ask(call: Call) -> Answer:
-            reached = _Reached()
+            reached = _RequestReach()
             token = _reached.set(reached)
             try:
                 return await backend(call)
@@ -53,7 +53,7 @@ def billable_only(middleware: BackendMiddleware) -> BackendMiddleware:
             except (Exception, CancelledError) as error:
                 if reached.a_model or (reached.a_model is None and not isinstance(error, InvalidInput)):
                     raise
-                raise _Free(error) from error
+                raise _Unbilled(error) from error
             finally:
                 _reached.reset(token)
 
@@ -62,7 +62,7 @@ def billable_only(middleware: BackendMiddleware) -> BackendMiddleware:
         async def answer(call: Call) -> Answer:
             try:
                 return await counted(call)
-            except _Free as free:
+            except _Unbilled as free:
                 raise free.error from None
 
         return answer

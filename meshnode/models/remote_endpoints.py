@@ -41,7 +41,7 @@ class AskModel(Request[ResponsePart], array_like=True, frozen=True):
     call: Call
 
 
-class HasHeard(Request[bool], array_like=True, frozen=True):
+class DeliveryBarrier(Request[bool], array_like=True, frozen=True):
     """Barrier request: the peer replies after receiving everything sent before it."""
 
     command: ClassVar[str] = "mesh.models.heard"

@@ -160,16 +160,16 @@ class Answer:
         assert self._read is not None
         self._read.source = wrap(self._read.source)
 
-    def when_read(self, tell: CompletionCallback) -> None:
-        """Call `tell(error, usage)` once the response is fully read, fails, is closed or is garbage-collected.
+    def when_read(self, callback: CompletionCallback) -> None:
+        """Call `callback(error, usage)` once the response is fully read, fails, is closed or is garbage-collected.
 
         For a buffered response the call is immediate. Middleware uses this to release resources. The callback must not
         reference the response, or an abandoned response would stay alive.
         """
         if self._read is None or self._read.done:
-            tell(None, self.usage)
+            callback(None, self.usage)
         else:
-            self._read.callbacks.append(tell)
+            self._read.callbacks.append(callback)
 
 
 class TrackedStream:
@@ -213,8 +213,8 @@ class TrackedStream:
     def _end(self, error: BaseException | None) -> None:
         if not self.done:
             self.done = True
-            for tell in self.callbacks:
-                tell(error, self.source.usage)
+            for callback in self.callbacks:
+                callback(error, self.source.usage)
             self.callbacks.clear()
 
 

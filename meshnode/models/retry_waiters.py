@@ -11,7 +11,7 @@ from meshnode.mesh import ChannelName, Request
 from meshnode.models.error_messages import LONG_S
 
 
-class Refusing(Request[dict[str, int]], array_like=True, frozen=True):
+class GetRetryWaiters(Request[dict[str, int]], array_like=True, frozen=True):
     """Request for the number of a node's calls in retry backoff, by reason."""
 
     command: ClassVar[str] = "mesh.models.refusing"

@@ -27,20 +27,20 @@ from meshnode.core.tracing import SpanRecorder
 from meshnode.errors import ConfigError, MeshError, MeshTimeout, UnknownMethod, Unreachable
 from meshnode.mesh import Caller, Mesh
 from meshnode.models import discovery, python_api
-from meshnode.models.advertisements import NodeOffers, Offer, WhatIsOffered, no_such_model, pack_offers, unpack_offers
+from meshnode.models.advertisements import GetOffers, NodeOffers, Offer, no_such_model, pack_offers, unpack_offers
 from meshnode.models.dispatch import ModelDispatcher
 from meshnode.models.endpoints import Endpoint
 from meshnode.models.limits.accounts import configured_rules
-from meshnode.models.limits.budget_calendar import WhatTime
+from meshnode.models.limits.budget_calendar import GetTime
 from meshnode.models.limits.middleware import warn_without_price, with_limits
 from meshnode.models.limits.remove_limit import IsConfigured
-from meshnode.models.limits.service import LimitService, Waiting
+from meshnode.models.limits.service import GetQuotaWaiters, LimitService
 from meshnode.models.limits.spend_checkpoint import SpendCheckpoint
 from meshnode.models.limits.spend_records import Spending, Spent
 from meshnode.models.model_groups import ModelGroup
-from meshnode.models.remote_endpoints import AskModel, HasHeard, RemoteEndpoints, ResponsePart, response_parts
+from meshnode.models.remote_endpoints import AskModel, DeliveryBarrier, RemoteEndpoints, ResponsePart, response_parts
 from meshnode.models.request_types import Answer, Call, Origin, Usage
-from meshnode.models.retry_waiters import Refusing
+from meshnode.models.retry_waiters import GetRetryWaiters
 from meshnode.programs.tasks.abandoned import abandoned_runs
 from meshnode.usage import Use
 
@@ -61,7 +61,7 @@ MESH_MODEL_PREFIX = "mesh/"  # prefix of mesh model names in DSPy programs
 class Models:
     """The model service behind `node.models`.
 
-    shout: broadcasts a payload by gossip. cache: the shared response cache. spans: the trace sink, or None.
+    broadcast: broadcasts a payload by gossip. cache: the shared response cache. spans: the trace sink, or None.
     """
 
     def __init__(
@@ -70,14 +70,14 @@ class Models:
         node_id: str,
         config: ModelConfigSource,
         *,
-        shout: Callable[[bytes], None],
+        broadcast: Callable[[bytes], None],
         cache: Cache | None = None,
         spans: SpanRecorder | None = None,
     ) -> None:
         self._mesh = mesh
         self._node_id = node_id
         self._config = config
-        self._broadcast = shout
+        self._broadcast = broadcast
         self._spans = spans
         self._cache = cache
         self._endpoints: dict[str, Endpoint | ModelGroup] = {}
@@ -96,18 +96,18 @@ class Models:
         self.spending = Spending(config.data_dir)
         self.limits = LimitService(mesh, node_id, SpendCheckpoint(self.spending.database, self.spending.write))
         mesh.serve(Spent, lambda request, _: self.spending.sums(request.by, request.since, request.only))
-        mesh.serve(Waiting, lambda _, __: self.limits.waiting())
-        mesh.serve(Refusing, lambda _, __: self._ways.waits.count() if "_ways" in vars(self) else {})
+        mesh.serve(GetQuotaWaiters, lambda _, __: self.limits.waiting())
+        mesh.serve(GetRetryWaiters, lambda _, __: self._dispatcher.waits.count() if "_dispatcher" in vars(self) else {})
         mesh.serve(IsConfigured, lambda request, _: self._configures(request.account))
-        mesh.serve(WhatTime, lambda _, __: time.time())
+        mesh.serve(GetTime, lambda _, __: time.time())
         mesh.serve(AskModel, self._handle_request)
-        mesh.serve(HasHeard, lambda _, __: True)
-        mesh.serve(WhatIsOffered, self._handle_offers)
+        mesh.serve(DeliveryBarrier, lambda _, __: True)
+        mesh.serve(GetOffers, self._handle_offers)
 
     # Requests.
 
     @cached_property
-    def _ways(self) -> ModelDispatcher:
+    def _dispatcher(self) -> ModelDispatcher:
         return ModelDispatcher(self._endpoints.get, self._peers.of, lambda: self._names, self._cache, self._spans)
 
     async def ask(self, call: Call) -> Answer:
@@ -134,7 +134,7 @@ class Models:
                     await self._offers_fetched.wait()
             if not self._is_known(call.model):
                 raise self._unknown(call.model)
-        ask, mark = partial(self._ways.ask, call), call.origin.mark
+        ask, mark = partial(self._dispatcher.ask, call), call.origin.mark
         answering = abandoned_runs.guard(mark, ask) if mark else ask()
         if call.timeout_s is None:
             return await answering
@@ -176,10 +176,10 @@ class Models:
 
     def waits(self, model: str) -> dict[str, float]:
         """Return the remaining backoff for a model in seconds, by reason."""
-        return self._ways.waits.reasons(model) if "_ways" in vars(self) else {}
+        return self._dispatcher.waits.reasons(model) if "_dispatcher" in vars(self) else {}
 
     def _try_each(self, call: Call) -> Awaitable[Answer]:
-        return self._ways.try_each(call, self._unknown)
+        return self._dispatcher.try_each(call, self._unknown)
 
     def _price_of(self, model: str, usage: Usage) -> float:
         """Return the cost in dollars, or 0 if the price is unknown."""
@@ -187,7 +187,7 @@ class Models:
 
     def _known_price_of(self, model: str, usage: Usage) -> float | None:
         """Return the cost in dollars at the advertised price, or None if there is none."""
-        offers = (endpoint.offer() for endpoint in self._ways.endpoints_of(model))
+        offers = (endpoint.offer() for endpoint in self._dispatcher.endpoints_of(model))
         priced = next((offer for offer in offers if offer.usd_in >= 0), None)
         return (usage.prompt * priced.usd_in + usage.completion * priced.usd_out) / 1e6 if priced is not None else None
 
@@ -246,8 +246,8 @@ class Models:
 
     def _wake(self, models: Collection[str]) -> None:
         """Wake requests that are waiting for these models."""
-        if models and "_ways" in vars(self):  # the dispatcher only exists after the first request
-            self._ways.waits.wake(models)
+        if models and "_dispatcher" in vars(self):  # the dispatcher only exists after the first request
+            self._dispatcher.waits.wake(models)
 
     def _build_endpoints(self, wanted: dict[str, ModelSettings]) -> dict[str, Endpoint | ModelGroup]:
         """Build endpoints for new or changed models."""
@@ -383,7 +383,7 @@ class Models:
             if member.node_id == self._node_id or member.state != "alive":
                 continue
             try:
-                known = await self._mesh.request(member.node_id, WhatIsOffered(), timeout_s=FETCH_OFFERS_TIMEOUT_S)
+                known = await self._mesh.request(member.node_id, GetOffers(), timeout_s=FETCH_OFFERS_TIMEOUT_S)
             except MeshError:
                 continue  # an older or departing node; try the next
             for one in known:
@@ -391,7 +391,7 @@ class Models:
                     self._peers.merge(one.node_id, one.offers)
             return
 
-    def _handle_offers(self, _: WhatIsOffered, __: Caller) -> list[NodeOffers]:
+    def _handle_offers(self, _: GetOffers, __: Caller) -> list[NodeOffers]:
         mine = [endpoint.offer() for endpoint in self._endpoints.values()]
         return [*self._peers.snapshot(), NodeOffers(self._node_id, mine)]
 

@@ -223,7 +223,7 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
             self.mesh,
             node_id,
             self.config,
-            shout=lambda payload: events.send(EVENT, payload),
+            broadcast=lambda payload: events.send(EVENT, payload),
             cache=cache,
             spans=self.spans,
         )

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 import structlog
 
-from meshnode.models.remote_endpoints import HasHeard
+from meshnode.models.remote_endpoints import DeliveryBarrier
 from meshnode.node.admission import TOOL, is_work
 
 if TYPE_CHECKING:
@@ -83,7 +83,7 @@ class Drain:
         """Make a round trip behind the last responses, so that the gossiped goodbye cannot overtake them."""
         channel, timeout_s = self._parts.channels["inference"], self._parts.config.leave_timeout_s
         peers = [peer for peer in self._parts.channels.peers() if channel.is_linked(peer)]
-        trips = (self._dispatch.request(peer, HasHeard(), timeout_s=timeout_s) for peer in peers)
+        trips = (self._dispatch.request(peer, DeliveryBarrier(), timeout_s=timeout_s) for peer in peers)
         await asyncio.gather(*trips, return_exceptions=True)
 
 

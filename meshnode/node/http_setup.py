@@ -23,5 +23,5 @@ def server_of(node: ServedNode, listener: socket.socket, *, token: str, model_ke
     hosts, origins = [host_of(node.config)], node.config.model_origins
     routes = AdviceRoutes(node).routes()
     return HttpServer(
-        build(node, token=token, hosts=hosts, door=gateway, origins=origins, extra_routes=routes), listener
+        build(node, token=token, hosts=hosts, gateway=gateway, origins=origins, extra_routes=routes), listener
     )

@@ -357,7 +357,7 @@ class TaskService:
             host=self.new_host(),
             environment=self._environment,
         )
-        pool.unbuilt.is_logged = not _works_for_itself(self._config)
+        pool.unbuilt.is_logged = not _runs_own_tasks(self._config)
         try:
             await pool.start()
         except BaseException:
@@ -369,6 +369,6 @@ class TaskService:
         return pool
 
 
-def _works_for_itself(config: Config) -> bool:
+def _runs_own_tasks(config: Config) -> bool:
     """Whether the node serves only itself: a client, or a standalone node that peers cannot find."""
     return config.role == "client" or not (config.seeds or config.port or config.http)

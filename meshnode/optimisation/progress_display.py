@@ -51,7 +51,7 @@ def describe(progress: AnyProgress) -> str:
     return "  ".join([*parts, nodes + more] if nodes else parts)
 
 
-class _Shown:
+class _DisplayObject:
     """A notebook display object, rendered as HTML or plain text."""
 
     def __init__(self, label: str, progress: AnyProgress) -> None:
@@ -75,7 +75,7 @@ class _NotebookDisplay:
         self._handle: Any = None
 
     def __call__(self, progress: AnyProgress) -> None:
-        shown = _Shown(self._label, progress)
+        shown = _DisplayObject(self._label, progress)
         if self._handle is None:
             self._handle = self._display(shown, display_id=True)
         else:

@@ -16,7 +16,7 @@ from meshnode.programs.tasks.timeouts import UNDECLARED, run_timeout_error
 T = TypeVar("T")
 
 
-class _Late(SystemExit):
+class _Abandoned(SystemExit):
     """Raised in an abandoned program. A SystemExit, so that its thread exits silently."""
 
 
@@ -40,7 +40,7 @@ def run_in_time(app: App | None, program: str, run: Callable[[], T]) -> T:
         return outcome.result(declared.timeout_s)
     except BaseException as error:
         if not outcome.done():  # late, or Ctrl-C
-            raise_in_thread(thread, _Late)
+            raise_in_thread(thread, _Abandoned)
             if isinstance(error, TimeoutError):
                 raise run_timeout_error(program, declared.timeout_s, declared) from None
         raise

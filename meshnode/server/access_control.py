@@ -51,7 +51,7 @@ class GatewayApp(Protocol):
 
 
 class AccessControl:
-    """Access control around an ASGI app and, optionally, the model gateway (`door`).
+    """Access control around an ASGI app and, optionally, the model gateway (`gateway`).
 
     hosts: allowed host names besides localhost and IP literals. origins: the gateway's CORS origins, such as
     "http://localhost:3000".
@@ -63,7 +63,7 @@ class AccessControl:
         *,
         token: str,
         hosts: Iterable[str] = (),
-        door: GatewayApp | None = None,
+        gateway: GatewayApp | None = None,
         origins: Iterable[str] = (),
     ) -> None:
         if not token:
@@ -72,7 +72,7 @@ class AccessControl:
         self._token = token.encode()
         self._hosts = {"localhost"} | {host.lower() for host in hosts if host}
         self._has_full_name = False
-        self._gateway = door
+        self._gateway = gateway
         self._origins = {origin.lower() for origin in origins}
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -111,18 +111,18 @@ class AccessControl:
             self._hosts.add((await asyncio.to_thread(socket.getfqdn)).lower())
 
     async def _handle_gateway(
-        self, door: GatewayApp, headers: _Headers, scope: Scope, receive: Receive, send: Send
+        self, gateway: GatewayApp, headers: _Headers, scope: Scope, receive: Receive, send: Send
     ) -> None:
         origin = headers.one("origin")
         if origin is None or origin.lower() not in self._origins:
             refusal = self._check_origin(scope["method"], headers)
             if refusal is None:
-                await door(scope, receive, send)
+                await gateway(scope, receive, send)
                 return
             _, code, message = refusal
             if origin is not None and code != "wrong_host":
                 message += f"; to let this origin use the models, start the node with --model-origin {origin}"
-            await door.refuse(scope, send, code, message)
+            await gateway.refuse(scope, send, code, message)
             return
         allowed = [(b"access-control-allow-origin", origin.encode("latin-1")), (b"vary", b"origin")]
         if scope["method"] == "OPTIONS":
@@ -142,7 +142,7 @@ class AccessControl:
                 message["headers"] = [*message["headers"], *allowed]
             await send(message)
 
-        await door(scope, receive, send_allowed)
+        await gateway(scope, receive, send_allowed)
 
     def _check_request(self, method: str, headers: _Headers) -> tuple[int, str, str] | None:
         refusal = self._check_origin(method, headers)

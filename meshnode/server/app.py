@@ -68,14 +68,14 @@ def build(
     *,
     token: str,
     hosts: Iterable[str] = (),
-    door: GatewayApp | None = None,
+    gateway: GatewayApp | None = None,
     origins: Iterable[str] = (),
     extra_routes: Iterable[Route] = (),
 ) -> ASGIApp:
     """Build a node's ASGI app.
 
     token: required for state-changing requests. hosts: extra allowed host names.
-    door: the model gateway under /v1. origins: the gateway's CORS origins.
+    gateway: the model gateway under /v1. origins: the gateway's CORS origins.
     extra_routes: routes of higher layers, served behind the same access control.
     """
     routes = _Routes(node)
@@ -114,7 +114,7 @@ def build(
         _RequireJoined(node, app),
         token=token,
         hosts=[socket.gethostname(), str(node.ready.get("name") or ""), *hosts],
-        door=door,
+        gateway=gateway,
         origins=origins,
     )
 

@@ -72,7 +72,7 @@ class SupervisedWorker:
     stuck: set[int] = field(default_factory=set)  # its jobs that can't be stopped
     stuck_at: float = 0.0  # when the first job got stuck
     built: set[tuple[str, bytes | None]] = field(default_factory=set)  # programs it has run, with their states
-    doom: str = ""  # why we killed it
+    kill_reason: str = ""  # why we killed it
     innocent: frozenset[int] | None = None  # of its jobs, those known not to have caused that
 
     @property
@@ -300,7 +300,7 @@ class WorkerSupervisor:
 
     def end_if_idle(self, member: SupervisedWorker) -> None:
         """Kill a retiring worker that has no jobs left."""
-        if member.retiring and not member.doom and self._pool.may_leave(member):
+        if member.retiring and not member.kill_reason and self._pool.may_leave(member):
             self.kill(member, "retired")
 
     def stuck(self, member: SupervisedWorker, job: int) -> None:
@@ -358,7 +358,7 @@ class WorkerSupervisor:
 
     def kill(self, member: SupervisedWorker, why: str, innocent: frozenset[int] | None = None) -> None:
         """Kill a worker and record the reason."""
-        member.doom = why
+        member.kill_reason = why
         member.innocent = innocent
         member.worker.kill()
 
@@ -368,7 +368,7 @@ class WorkerSupervisor:
         self._gone.set()
         if member is None:
             return
-        why = member.doom or how
+        why = member.kill_reason or how
         if not member.ready.done():
             member.ready.set_exception(AppError(f"a worker {why} before the app was loaded; its stderr says more"))
         worked = self._pool.on_left(member, why)
@@ -417,7 +417,7 @@ class WorkerSupervisor:
                 member.heard_at += paused_s
         ping_s = max(PING_S, self._limits.liveness_s / 4) if calm else PING_S
         for member in list(self.members.values()):
-            if not member.doom:
+            if not member.kill_reason:
                 why = self._kill_reason(member, now, ping_s)
                 if why:
                     self.kill(member, why)

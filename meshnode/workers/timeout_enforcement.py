@@ -44,7 +44,7 @@ class TimeoutEnforcer:
             if not job.sent_at or now < job.sent_at + job.timeout_s + patience_s:
                 continue
             member = self._supervisor.members.get(job.worker or self._assignment.holder(job.number) or "")
-            if member is None or member.doom:
+            if member is None or member.kill_reason:
                 continue
             due = job.sent_at + self._time_of(job, member)
             if now >= due + patience_s and member.heard_at <= due:

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from msgspec import structs
 
-from channels.channel_set import FourChannels
+from channels.channel_set import ChannelSet
 from channels.codec import Codec, JsonCodec
 from channels.memory import Network
 from channels.peers import Peer
@@ -44,7 +44,7 @@ class Mesh:
     def __init__(self, kind: str) -> None:
         self.kind = kind
         self.network = Network(seed=1)
-        self.nodes: dict[str, FourChannels] = {}
+        self.nodes: dict[str, ChannelSet] = {}
         self.unhandled: list[dict[str, Any]] = []
         asyncio.get_running_loop().set_exception_handler(lambda _, context: self.unhandled.append(context))
         self.codec: Codec | None = JsonCodec() if kind == "json" else None
@@ -59,7 +59,7 @@ class Mesh:
         introduce: bool = True,
         specs: tuple[ChannelSpec, ...] = PATIENT,
         **options: Any,
-    ) -> FourChannels:
+    ) -> ChannelSet:
         options["specs"] = specs
         if self.kind == "memory":
             node = self.network.open(node_id, handler=handler, limits=limits, timing=timing, **options)
@@ -77,13 +77,13 @@ class Mesh:
         self.nodes[node_id] = node
         return node
 
-    def _add_direct_links(self, node: FourChannels) -> None:
+    def _add_direct_links(self, node: ChannelSet) -> None:
         """From the first packet on, every ZeroMQ connection has a direct link beside it."""
         for name in node.addresses:
             peers = node[name].peers
             peers._ready = partial(self._linked, node, name, peers._ready)
 
-    def _linked(self, node: FourChannels, name: ChannelName, ready: Callable[[Peer], None], peer: Peer) -> None:
+    def _linked(self, node: ChannelSet, name: ChannelName, ready: Callable[[Peer], None], peer: Peer) -> None:
         ready(peer)
         other = self.nodes.get(peer.id)
         if other is None or not other[name]._direct_links.has_room(node.node_id):

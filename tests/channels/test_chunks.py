@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from channels.chunks import MAX_WINDOW, SMALL, SMALL_FAR, Chunks, ChunkWindow
-from channels.envelope import Chunk, ChunkAck, Request, Whole
+from channels.envelope import Chunk, ChunkAck, ChunkedMessage, Request
 from channels.peers import Peer
 from channels.spec import INFERENCE, KIB, MIB
 from channels.statistics import Drops
@@ -52,7 +52,7 @@ def test_a_body_of_one_chunk_is_one_packet_with_its_message() -> None:
     sender = Sender()
     sender.start(7, 100 * KIB)
     ((messages, size),) = sender.packets
-    assert messages == [Chunk(1, 0, 100 * KIB), Whole(1, 1, Request(7, "take", b"", 0.0, 1.0))]
+    assert messages == [Chunk(1, 0, 100 * KIB), ChunkedMessage(1, 1, Request(7, "take", b"", 0.0, 1.0))]
     assert size == 100 * KIB
 
 
@@ -67,7 +67,7 @@ def test_chunks_in_flight_are_bounded_in_bytes_and_count() -> None:
     assert len(small.packets) == INFERENCE.chunk_window * SMALL
     for sender in (large, small):
         sender.acknowledge_all()
-        assert sum(type(messages[-1]) is Whole for messages, _ in sender.packets) == 64
+        assert sum(type(messages[-1]) is ChunkedMessage for messages, _ in sender.packets) == 64
 
 
 def test_high_latency_link_allows_more_small_chunks() -> None:
@@ -115,7 +115,7 @@ def test_cancelled_transfer_stops_and_the_receiver_discards_it() -> None:
     sender.acknowledge_all()
     assert [messages[0].transfer for messages, _ in sender.packets] == [1] * INFERENCE.chunk_window + [2] * 5
     (given_up,) = sender.posted
-    assert given_up == Whole(1, 0, Request(1, "take", b"", 0.0, 1.0))
+    assert given_up == ChunkedMessage(1, 0, Request(1, "take", b"", 0.0, 1.0))
 
     drops = Drops()
     receiver = Chunks(INFERENCE, lambda *_: None, lambda *_: True, lambda *_: None, drops, lambda *_: None)

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 import pytest
 from msgspec import structs
 
-from channels.channel_set import FourChannels
+from channels.channel_set import ChannelSet
 from channels.errors import (
     Closed,
     DeadlineExceeded,
@@ -28,7 +28,7 @@ from tests.waiting import until
 
 
 def test_both_implementations_are_channels_to_a_type_checker() -> None:
-    channels: type[Channels] = FourChannels
+    channels: type[Channels] = ChannelSet
     channel: type[Channel] = Router
     assert channels
     assert channel

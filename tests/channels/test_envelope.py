@@ -51,9 +51,9 @@ GOLDEN: list[tuple[env.Message, str]] = [
         env.Goodbye(Fault("malformed", "x")),
         "94 01 07 cb3ff8000000000000 91 92 0e 93a96d616c666f726d6564a178cb0000000000000000",
     ),
-    (env.Whole(2, 5, env.Part(1, 0, b"")), "94 01 07 cb3ff8000000000000 91 94 0f 02 05 94 03 01 00 c400"),
+    (env.ChunkedMessage(2, 5, env.Part(1, 0, b"")), "94 01 07 cb3ff8000000000000 91 94 0f 02 05 94 03 01 00 c400"),
     (env.Reliable(3, 2, env.Cancel(1)), "94 01 07 cb3ff8000000000000 91 94 10 03 02 92 05 01"),
-    (env.Place(3, 2), "94 01 07 cb3ff8000000000000 91 93 11 03 02"),
+    (env.SequenceTrailer(3, 2), "94 01 07 cb3ff8000000000000 91 93 11 03 02"),
 ]
 
 
@@ -116,9 +116,9 @@ messages = st.one_of(
     st.builds(env.ChunkAck, ids, ids, st.none() | faults),
     st.builds(env.Window, ids),
     st.builds(env.Goodbye, faults),
-    st.builds(env.Whole, ids, ids, plain),
+    st.builds(env.ChunkedMessage, ids, ids, plain),
     st.builds(env.Reliable, ids, ids, plain),
-    st.builds(env.Place, ids, ids),
+    st.builds(env.SequenceTrailer, ids, ids),
 )
 packets = st.builds(Packet, st.just(VERSION), ids, times, st.lists(messages, max_size=6))
 

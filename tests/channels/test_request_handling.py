@@ -7,7 +7,7 @@ from contextvars import ContextVar
 
 import pytest
 
-from channels.channel_set import FourChannels
+from channels.channel_set import ChannelSet
 from channels.errors import DeadlineExceeded, Refused
 from channels.transport import ChannelName, Incoming
 from tests.channels.conftest import Mesh
@@ -16,7 +16,7 @@ from tests.waiting import until
 seen: ContextVar[bytes] = ContextVar("seen", default=b"nothing")
 
 
-async def ask_all(node: FourChannels, name: ChannelName, bodies: list[bytes], peer: str = "b") -> list[bytes]:
+async def ask_all(node: ChannelSet, name: ChannelName, bodies: list[bytes], peer: str = "b") -> list[bytes]:
     """One packet of requests; the link is up already."""
     await node[name].request(peer, "warm up", b"0", timeout_s=30)
     return await asyncio.gather(*(node[name].request(peer, "ask", body, timeout_s=30) for body in bodies))

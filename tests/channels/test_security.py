@@ -11,7 +11,7 @@ import msgspec
 import pytest
 import zmq
 
-from channels.channel_set import FourChannels
+from channels.channel_set import ChannelSet
 from channels.envelope import VERSION
 from channels.errors import AddressInUse, Unreachable
 from channels.security import Security, new_keys
@@ -35,13 +35,13 @@ class Keys:
             self.owners[public] = known_as or node_id
         return Security(public_key=public, secret_key=secret, allowed=self.owners.get)
 
-    def introduce(self, nodes: dict[str, FourChannels]) -> None:
+    def introduce(self, nodes: dict[str, ChannelSet]) -> None:
         for one in nodes.values():
             for other_id, other in nodes.items():
                 one.set_peer(other_id, other.addresses, self.pairs[other_id][0])
 
 
-async def two(mesh: Mesh, keys: Keys, make_b: Callable[[], Security]) -> tuple[FourChannels, FourChannels]:
+async def two(mesh: Mesh, keys: Keys, make_b: Callable[[], Security]) -> tuple[ChannelSet, ChannelSet]:
     a = await mesh.open("a", security=keys.make("a"), introduce=False)
     b = await mesh.open("b", security=make_b(), introduce=False)
     keys.introduce({"a": a, "b": b})

@@ -186,7 +186,7 @@ class Cluster:
                     for watcher in self.watchers:
                         watcher(node, effect.change)
                 case UserEventReceived():
-                    node.heard.append(effect.shout)
+                    node.heard.append(effect.event)
                 case DuplicateIdentity():
                     node.stopped_as_twin = True
                     self.kill(node)

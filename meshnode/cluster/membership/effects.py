@@ -43,7 +43,7 @@ class MemberRemoved(msgspec.Struct, frozen=True):
 class UserEventReceived(msgspec.Struct, frozen=True):
     """A user event or query arrived for the first time."""
 
-    shout: UserEvent
+    event: UserEvent
 
 
 class QueryAnswered(msgspec.Struct, frozen=True):

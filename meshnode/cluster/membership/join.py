@@ -57,7 +57,7 @@ class Refused(Exception):
         self.joiner = joiner
 
 
-class Itself(Exception):
+class SeedIsSelf(Exception):
     """The seed's address is our own."""
 
 
@@ -93,7 +93,7 @@ class SeedJoiner(msgspec.Struct):
             rounds += 1
             if self._should_bootstrap(seeds, reasons, rounds):
                 return False
-            others = [reason for reason in reasons.values() if not isinstance(reason, Itself)]
+            others = [reason for reason in reasons.values() if not isinstance(reason, SeedIsSelf)]
             self.hopeless = all(isinstance(reason, Refused) and reason.final for reason in others)
             if self.hopeless or loop.time() + backoff >= deadline:
                 message = "; ".join(f"{seed}: {reasons[seed]}" for seed in seeds)
@@ -106,7 +106,7 @@ class SeedJoiner(msgspec.Struct):
         if self.expect is not None:
             joiners = self._joiners(reasons)
             return len(joiners) >= self.expect and min(joiners) == self.node_id
-        ours = [isinstance(reasons.get(seed), Itself) for seed in seeds]
+        ours = [isinstance(reasons.get(seed), SeedIsSelf) for seed in seeds]
         return all(ours) or (ours[0] and rounds >= 2)
 
     def _joiners(self, reasons: dict[str, Exception]) -> set[str]:
@@ -127,7 +127,7 @@ class SeedJoiner(msgspec.Struct):
         """Return whether this node sent the request, which means the seed address is its own."""
         waiting = self._waiting.get(request.nonce)
         if waiting is not None and not waiting.done():
-            waiting.set_exception(Itself("this node's own address"))
+            waiting.set_exception(SeedIsSelf("this node's own address"))
         return waiting is not None
 
     async def _round(self, seeds: Sequence[str], reasons: dict[str, Exception], deadline: float) -> bool:
@@ -139,7 +139,7 @@ class SeedJoiner(msgspec.Struct):
                 for task in done:
                     try:
                         await self._complete_join(tasks[task], task.result(), deadline)
-                    except (Refused, Itself, MeshError) as error:
+                    except (Refused, SeedIsSelf, MeshError) as error:
                         reasons[tasks[task]] = error
                     else:
                         return True
@@ -191,7 +191,7 @@ class SeedJoiner(msgspec.Struct):
             for answer in asyncio.as_completed(attempts):
                 try:
                     return _reachable(await answer, addresses)
-                except Itself:
+                except SeedIsSelf:
                     raise
                 except Refused as error:
                     failure = error
@@ -210,7 +210,7 @@ class SeedJoiner(msgspec.Struct):
         return decoded
 
     async def _request(self, address: SocketAddress, deadline: float) -> JoinAnswer | JoinRefusal | None:
-        """Send a join request and return the response, or None on timeout. Raises Itself."""
+        """Send a join request and return the response, or None on timeout. Raises SeedIsSelf."""
         loop = asyncio.get_running_loop()
         request = JoinRequest(os.urandom(16), self.node_id, self.name, self.mesh_id or "")
         bare = len(self.seal(request))

@@ -386,7 +386,7 @@ class Membership:
             case DuplicateIdentity():
                 self._stop_as_duplicate(effect.holder)
             case UserEventReceived():
-                self.events.dispatch(effect.shout)
+                self.events.dispatch(effect.event)
             case QueryAnswered():
                 self.events.on_response(effect)
 

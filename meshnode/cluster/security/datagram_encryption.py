@@ -111,7 +111,7 @@ class SealedEnvelope:
             raise Dropped("earlier_life")
         # Datagrams after the first accepted one of an epoch are fresh; for others see `replay_protection`.
         begins = known is None or sequence < window.first
-        if begins and not self._epochs.timely(sent_ms, self._clock(), for_this_life=echo == self._epoch):
+        if begins and not self._epochs.timely(sent_ms, self._clock(), for_this_epoch=echo == self._epoch):
             raise Dropped("untimely")
         window.mark_seen(sequence, sent_ms)
         self._epochs.store(epoch, window, cipher)

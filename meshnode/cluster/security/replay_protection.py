@@ -71,10 +71,10 @@ class SenderEpochs(Generic[T]):
         """Return an epoch's window and value, or None if it is unknown."""
         return self._known.get(epoch)
 
-    def timely(self, sent_ms: int, now_ms: int, *, for_this_life: bool = False) -> bool:
-        """Return whether a datagram is recent enough to open an epoch. `for_this_life`: it echoes our epoch."""
+    def timely(self, sent_ms: int, now_ms: int, *, for_this_epoch: bool = False) -> bool:
+        """Return whether a datagram is recent enough to open an epoch. `for_this_epoch`: it echoes our epoch."""
         # After an eviction, echoing our epoch no longer proves that a datagram is new.
-        since_start = for_this_life and not self._forgot
+        since_start = for_this_epoch and not self._forgot
         return (since_start or sent_ms > self.floor_ms) and abs(sent_ms - now_ms) <= SKEW_S * 1000
 
     def store(self, epoch: bytes, window: ReplayWindow, value: T) -> None:

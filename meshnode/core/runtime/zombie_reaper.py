@@ -18,10 +18,10 @@ _FROM_TERMINAL = 0x80  # SI_KERNEL, sigaction(2)
 def fork_if_init() -> None:
     """Continue in a child process if this is PID 1."""
     if os.getpid() == 1:
-        go_on_in_a_child()
+        continue_in_child()
 
 
-def go_on_in_a_child() -> None:
+def continue_in_child() -> None:
     """Fork and return in the child. The parent reaps until the child exits, then exits with its status."""
     before = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     child = os.fork()

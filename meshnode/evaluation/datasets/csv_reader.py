@@ -38,11 +38,11 @@ class _CsvDialect:
         )
 
 
-def read_table(text: Text, *, is_named_so: bool) -> Iterator[dict[str, str]]:
+def read_table(text: Text, *, has_table_extension: bool) -> Iterator[dict[str, str]]:
     """Yield each row as a dict of strings. `text` must preserve line endings, which cells may contain.
 
-    is_named_so: the file extension indicates a table, so a single column is accepted. Raises InvalidInput, with the
-    line number, for malformed or ambiguous input.
+    has_table_extension: the file extension indicates a table, so a single column is accepted. Raises InvalidInput, with
+    the line number, for malformed or ambiguous input.
     """
     csv.field_size_limit(max(csv.field_size_limit(), MAX_LINE_BYTES))
     lines = text.lines()
@@ -51,7 +51,7 @@ def read_table(text: Text, *, is_named_so: bool) -> Iterator[dict[str, str]]:
     if sample and (hint := _HINT.fullmatch(sample[0])):
         dialect, skipped = _CsvDialect(hint[1]), 1
     else:
-        dialect = _detect_dialect(sample, text.name, is_named_so=is_named_so)
+        dialect = _detect_dialect(sample, text.name, has_table_extension=has_table_extension)
     rows = dialect.rows(itertools.chain(sample[skipped:], lines))
     names: list[str] = []
     width = _usual_width(_sampled(dialect, sample[skipped:]))
@@ -76,7 +76,7 @@ def read_table(text: Text, *, is_named_so: bool) -> Iterator[dict[str, str]]:
         yield {name: cell for name, cell in itertools.zip_longest(names, row[: len(names)], fillvalue="") if name}
 
 
-def _detect_dialect(sample: Sequence[str], name: str, *, is_named_so: bool) -> _CsvDialect:
+def _detect_dialect(sample: Sequence[str], name: str, *, has_table_extension: bool) -> _CsvDialect:
     """Detect the dialect that splits the rows below the header most consistently."""
     fits: dict[_CsvDialect, tuple[bool, float]] = {}
     for dialect in map(_dialect_for, _DELIMITERS, itertools.repeat(sample)):
@@ -94,7 +94,7 @@ def _detect_dialect(sample: Sequence[str], name: str, *, is_named_so: bool) -> _
         )
     if found:
         return found[0]
-    if is_named_so:
+    if has_table_extension:
         return _CsvDialect(",")
     raise InvalidInput(
         f"{name}: neither JSON nor a table with commas, semicolons or tabs; each line must be one JSON object, or save "

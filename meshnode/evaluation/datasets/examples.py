@@ -73,7 +73,7 @@ def read_file(path: str | Path) -> Iterator[dict[str, Any]]:
             line = 'python -c "import json, sys, yaml; print(json.dumps(yaml.safe_load(sys.stdin)))"'
             raise InvalidInput(f"{source.name}: YAML; convert it: {line} < {path} > {Path(path).stem}.json")
         with source.text(page_of(source), newline="") as text:
-            yield from read_table(text, is_named_so=suffix in _TABLES)
+            yield from read_table(text, has_table_extension=suffix in _TABLES)
 
 
 def _is_json(source: Source) -> bool:

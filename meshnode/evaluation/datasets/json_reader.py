@@ -33,10 +33,10 @@ def read_json(text: Text) -> Iterator[dict[str, Any]]:
         if values.peek():
             raise values.error("more follows after the array; give one array, or one JSON object per line")
         return
-    yield from _one_after_another(values)
+    yield from _concatenated_objects(values)
 
 
-def _one_after_another(values: _JsonValueReader) -> Iterator[dict[str, Any]]:
+def _concatenated_objects(values: _JsonValueReader) -> Iterator[dict[str, Any]]:
     try:
         first = values.take()
     except _TooLong:

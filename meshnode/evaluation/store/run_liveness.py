@@ -33,7 +33,7 @@ def run_status(run: Run) -> str:
     if owner.is_here:
         return "running" if owner.is_alive else INTERRUPTED
     silent_s = time.time() - owner.at
-    return "running" if silent_s < SILENT_S else f"silent for {_in_words(silent_s)}"
+    return "running" if silent_s < SILENT_S else f"silent for {_format_duration(silent_s)}"
 
 
 def may_be_active(run: Run) -> bool:
@@ -84,7 +84,7 @@ class RunHeartbeat:
                 return  # it was deleted
 
 
-def _in_words(seconds: float) -> str:
+def _format_duration(seconds: float) -> str:
     sizes = ((86400, "day"), (3600, "hour"), (60, "minute"))
     size, unit = next((one for one in sizes if seconds >= one[0]), sizes[-1])
     count = int(seconds // size)

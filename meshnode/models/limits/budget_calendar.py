@@ -18,7 +18,7 @@ DAY_S = 86_400
 CLOCK_TOLERANCE_S = 30.0  # smaller clock differences are ignored
 
 
-class WhatTime(Request[float], array_like=True, frozen=True):
+class GetTime(Request[float], array_like=True, frozen=True):
     """Request for a node's Unix time."""
 
     command: ClassVar[str] = "mesh.models.time"

@@ -22,7 +22,7 @@ from meshnode.core.text.money import dollars
 from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError, NoLeader, Overloaded
 from meshnode.mesh import Mesh, Request
 from meshnode.models.limits.accounts import format_limit, name_of
-from meshnode.models.limits.budget_calendar import BudgetCalendar, WhatTime, period_of
+from meshnode.models.limits.budget_calendar import BudgetCalendar, GetTime, period_of
 from meshnode.models.limits.set_limit import commit_limit
 from meshnode.models.limits.shares import Shares
 from meshnode.models.limits.spend_checkpoint import SpendCheckpoint
@@ -44,7 +44,7 @@ _YEAR_5138 = 1e11
 clock: Callable[[], float] = partial(time.clock_gettime, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 
-class Waiting(Request[dict[str, int]], array_like=True, frozen=True):
+class GetQuotaWaiters(Request[dict[str, int]], array_like=True, frozen=True):
     """Request for the number of calls waiting at a node's endpoints, by reason."""
 
     command: ClassVar[str] = "mesh.models.waiting"
@@ -53,12 +53,12 @@ class Waiting(Request[dict[str, int]], array_like=True, frozen=True):
 
 
 class LimitService:
-    """A node's rate limit and budget enforcement. remains: the spend checkpoint, for crash recovery."""
+    """A node's rate limit and budget enforcement. checkpoint: the spend checkpoint, for crash recovery."""
 
-    def __init__(self, mesh: Mesh, node_id: str, remains: SpendCheckpoint) -> None:
+    def __init__(self, mesh: Mesh, node_id: str, checkpoint: SpendCheckpoint) -> None:
         self._mesh = mesh
         self._node_id = node_id
-        self._checkpoint = remains
+        self._checkpoint = checkpoint
         self._calendar = BudgetCalendar()
         self._clock_task: asyncio.Task[None] | None = None
         self._next_poll_s = -math.inf
@@ -266,7 +266,7 @@ class LimitService:
 
     async def _time_of(self, node: str) -> float | None:
         try:
-            return await self._mesh.request(node, WhatTime(), timeout_s=CLOCK_POLL_TIMEOUT_S)
+            return await self._mesh.request(node, GetTime(), timeout_s=CLOCK_POLL_TIMEOUT_S)
         except MeshError:
             return None  # the peer is leaving or runs an older release
 

@@ -33,8 +33,8 @@ def boot() -> str:
 class SpendCheckpoint:
     """A `shares.CheckpointStore` in the spend database. write: flushes pending spend records."""
 
-    def __init__(self, book: SpendDatabase, write: Callable[[], None]) -> None:
-        self._database = book
+    def __init__(self, database: SpendDatabase, write: Callable[[], None]) -> None:
+        self._database = database
         self._write_spent = write
         self._begun: set[tuple[str, int]] = set()  # budgets whose baseline spend is recorded
 

@@ -147,7 +147,7 @@ class TuningEngine:
             self._drop(tuning, "reversed before its effect was known")
         after = None if proposal is None else tuning.knob.clamp(proposal.after, settings)
         if proposal is not None and (cooldown := self._cooldown(tuning, proposal.after, now_s)) is not None:
-            left = _in_words(cooldown.until - now_s)
+            left = _format_duration(cooldown.until - now_s)
             tuning.note = (
                 f"{cooldown.before} to {cooldown.after} was undone (decision {cooldown.number}); not again for {left}"
             )
@@ -346,5 +346,5 @@ def _direction(value: Value, after: Value) -> object:
     return after > value
 
 
-def _in_words(seconds: float) -> str:
+def _format_duration(seconds: float) -> str:
     return f"{seconds / 60:.0f} min" if seconds >= 90 else f"{seconds:.0f} s"

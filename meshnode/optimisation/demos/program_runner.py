@@ -69,12 +69,12 @@ class CandidateRunner:
                 demo, steps = made
                 good[index] = (encode_demo(demo), trace_of(steps))
 
-        async def all_of_them() -> None:
+        async def run_all() -> None:
             if order:
                 await one(order[0])  # also detects whether this is a DSPy program
             await asyncio.gather(*(one(index) for index in order[1:]))
 
-        await _all_until([all_of_them()], until)
+        await _all_until([run_all()], until)
         found = [
             good.get(index) or (encode_demo(self.examples[index]), LABELLED)
             for index in sorted(order, key=lambda i: i not in good)

@@ -37,7 +37,7 @@ from meshnode.optimisation.demos.result import Selection, of_proof, selection_of
 from meshnode.optimisation.demos.round_spec import RoundSpec
 from meshnode.optimisation.demos.scoring_contexts import RUNS
 from meshnode.optimisation.demos.validator import Validator
-from meshnode.optimisation.demos.vote_message import Said
+from meshnode.optimisation.demos.vote_message import VoteMessage
 
 if TYPE_CHECKING:
     from meshnode.evaluation.dataset import Examples
@@ -148,7 +148,7 @@ class Demos:
         """Answer invitations and take part in rounds."""
         self._mesh.serve(Invite, self._answer_invite)
         self._mesh.serve(Begin, self._answer_begin)
-        self._mesh.serve(Said, self._on_vote)
+        self._mesh.serve(VoteMessage, self._on_vote)
         self._mesh.serve(Choose, self._answer_choose)
         self._mesh.serve(Recent, lambda _message, _caller: self.rounds())
 
@@ -322,7 +322,7 @@ class Demos:
         with contextlib.suppress(OSError):  # only prevents resuming; signed messages are in another file
             self._journal.begin(task)
         signed_log: SignedMessageLog = self._journal.signed_log(task.round_id)
-        validator = self.make(self._mesh, task, self._sign, signed_log, tell=self._board.report)
+        validator = self.make(self._mesh, task, self._sign, signed_log, on_progress=self._board.report)
         self._validators[task.round_id] = validator
         self._begun[task.round_id] = None
         while len(self._begun) > REMEMBERED:
@@ -384,7 +384,7 @@ class Demos:
             choosing.cancel()
             await asyncio.gather(choosing, return_exceptions=True)
 
-    def _on_vote(self, message: Said, caller: Caller) -> None:
+    def _on_vote(self, message: VoteMessage, caller: Caller) -> None:
         validator = self._validators.get(message.round_id)
         if validator is not None:
             validator.receive(caller.peer, message.raw)

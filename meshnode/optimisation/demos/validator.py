@@ -49,7 +49,7 @@ from meshnode.optimisation.demos.journal import SignedMessageLog, SignedMessages
 from meshnode.optimisation.demos.program_runner import CandidateRunner
 from meshnode.optimisation.demos.progress import RoundPhase, RoundProgress
 from meshnode.optimisation.demos.round_spec import RoundSpec
-from meshnode.optimisation.demos.vote_message import Said
+from meshnode.optimisation.demos.vote_message import VoteMessage
 
 TICK_S = 0.05
 TIMING = Timing(timeout=20, growth=5, resend=6, deadline=1 << 30)  # the round's own deadline ends it
@@ -69,7 +69,7 @@ _message_decoder: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(Message
 class Validator:
     """Participates in one round until it is decided or loop time `end` is reached.
 
-    Signed messages are persisted to, and recovered from, the given log. tell: the progress callback.
+    Signed messages are persisted to, and recovered from, the given log. on_progress: the progress callback.
     """
 
     def __init__(
@@ -79,7 +79,7 @@ class Validator:
         sign: Callable[[bytes], bytes],
         signed_log: SignedMessageLog,
         *,
-        tell: Callable[[RoundProgress], None] = lambda _: None,
+        on_progress: Callable[[RoundProgress], None] = lambda _: None,
         bench: CandidateRunner | None = None,
     ) -> None:
         self.mesh = mesh
@@ -89,7 +89,7 @@ class Validator:
         self.me = mesh.me.node_id
         self.end = asyncio.get_running_loop().time() + task.deadline_s
         self._signed_log = signed_log
-        self._on_progress = tell
+        self._on_progress = on_progress
         self._core: Simplex | None = None
         self._scored = 0.0  # fraction of local scoring completed
         self._summary: tuple[RoundState, int, float | None] | None = None  # state, candidate count, best score
@@ -268,7 +268,7 @@ class Validator:
     async def _cast(self, peer: str, raw: bytes) -> None:
         try:
             with contextlib.suppress(MeshError):
-                await self.mesh.cast(peer, Said(self.task.round_id, raw))
+                await self.mesh.cast(peer, VoteMessage(self.task.round_id, raw))
         finally:
             self._in_flight[peer] -= 1
 

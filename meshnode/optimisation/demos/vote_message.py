@@ -7,7 +7,7 @@ from typing import ClassVar
 from meshnode.mesh import ChannelName, Event
 
 
-class Said(Event, array_like=True, frozen=True):
+class VoteMessage(Event, array_like=True, frozen=True):
     """An encoded Simplex message for one round."""
 
     command: ClassVar[str] = "mesh.demos.vote"

@@ -26,5 +26,5 @@ def loopback_gateway(models: Models, listener: socket.socket) -> tuple[HttpServe
         await gateway.refuse(scope, send, "unknown_command", "this server only provides the model API under /v1")
 
     listener.listen()
-    server = HttpServer(AccessControl(nothing_else, token=secrets.token_urlsafe(32), door=gateway), listener)
+    server = HttpServer(AccessControl(nothing_else, token=secrets.token_urlsafe(32), gateway=gateway), listener)
     return server, GatewayAddress.at(server.address, key)

@@ -26,7 +26,7 @@ from meshnode.mesh import Request as Question
 from meshnode.models.advertisements import Offer
 from meshnode.models.limits.accounts import fields_of, read_rules
 from meshnode.models.limits.remove_limit import end
-from meshnode.models.limits.service import Waiting
+from meshnode.models.limits.service import GetQuotaWaiters
 from meshnode.models.limits.set_limit import commit_limit
 from meshnode.models.limits.spend_database import SCOPES
 from meshnode.models.limits.spend_records import By as SumsBy
@@ -61,7 +61,7 @@ class LimitRoutes:
         state = self._node.mesh.state
         await state.freshness.require_known()
         waiting: Counter[str] = Counter()
-        for one in await self._query_all(Waiting()):
+        for one in await self._query_all(GetQuotaWaiters()):
             waiting.update(one)
         period = self._node.models.limits.period
         limits = [

@@ -14,7 +14,7 @@ from meshnode.evaluation.scheduler.eligible_nodes import versions_of
 from meshnode.mesh import Member
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.responses import json_response
-from meshnode.server.status.node_status import Look
+from meshnode.server.status.node_status import GetNodeStatus
 
 STATUS_TIMEOUT_S = 2.0
 
@@ -51,7 +51,9 @@ class ProgramRoutes:
 
         async def fetch(member: Member) -> dict[str, str]:
             try:
-                return (await self._node.mesh.request(member.node_id, Look(), timeout_s=STATUS_TIMEOUT_S)).unbuilt
+                return (
+                    await self._node.mesh.request(member.node_id, GetNodeStatus(), timeout_s=STATUS_TIMEOUT_S)
+                ).unbuilt
             except MeshError:
                 return {}
 

@@ -39,7 +39,7 @@ from meshnode.optimisation.demos.select import Recent
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.responses import to_json
 from meshnode.server.status.member_history import MemberHistory
-from meshnode.server.status.node_status import Look, status_reporter
+from meshnode.server.status.node_status import GetNodeStatus, status_reporter
 from meshnode.server.status.sessions_and_rounds import RoundReports, describe_sessions
 from meshnode.state.variables import Watch
 
@@ -269,7 +269,7 @@ class LiveMeshStatus:
 
     async def _poll(self, node_id: str) -> None:
         try:
-            status = await self._node.mesh.request(node_id, Look(), timeout_s=POLL_TIMEOUT_S)
+            status = await self._node.mesh.request(node_id, GetNodeStatus(), timeout_s=POLL_TIMEOUT_S)
         except MeshError:
             self._missed[node_id] = missed = self._missed.get(node_id, 0) + 1
             if missed >= MAX_MISSED_POLLS:

@@ -81,7 +81,7 @@ class NodeStatusReport(msgspec.Struct, frozen=True, kw_only=True):
     unbuilt: dict[str, str] = {}
 
 
-class Look(Request[NodeStatusReport], array_like=True, frozen=True):
+class GetNodeStatus(Request[NodeStatusReport], array_like=True, frozen=True):
     """Request for a node's status report."""
 
     command: ClassVar[str] = "mesh.observe.look"

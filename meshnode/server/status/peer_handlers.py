@@ -17,7 +17,7 @@ from meshnode.core.tracing import Span
 from meshnode.errors import InvalidInput
 from meshnode.mesh import ChannelName, Request
 from meshnode.server.node_protocol import ServedNode
-from meshnode.server.status.node_status import Look, status_reporter
+from meshnode.server.status.node_status import GetNodeStatus, status_reporter
 
 MAX_BUFFERED_SPANS = 1000  # spans buffered for a slow reader
 BATCH_S = 0.1
@@ -75,7 +75,7 @@ def matcher(text: str) -> Callable[[Span], bool]:
 def register_status_handlers(node: ServedNode) -> None:
     """Register the handlers for peers' status and span requests."""
     report = status_reporter(node)
-    node.mesh.serve(Look, lambda _message, _caller: report())
+    node.mesh.serve(GetNodeStatus, lambda _message, _caller: report())
     node.mesh.serve(Tap, lambda message, _caller: own_spans(node, matcher(message.filter)))
 
 

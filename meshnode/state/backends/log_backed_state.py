@@ -36,7 +36,16 @@ from meshnode.core.state_freshness import Freshness
 from meshnode.core.tracing import SpanRecorder, within
 from meshnode.errors import Closed, ConfigError, InvalidInput, MeshError, NoLeader, OutcomeUnknown
 from meshnode.mesh import Consistency, Member, Mesh
-from meshnode.state.backends.log_protocol import Entry, Log, Page, Parted, Place, Trouble, Whole, mark_after
+from meshnode.state.backends.log_protocol import (
+    BackendSnapshot,
+    BackendUnavailable,
+    Entry,
+    Log,
+    LogDiverged,
+    LogPage,
+    LogPosition,
+    mark_after,
+)
 from meshnode.state.replication.commands import MachineCommandCodec
 from meshnode.state.replication.listeners import ChangeListeners, Listener
 from meshnode.state.replication.messages import Outcome, Proposed
@@ -77,8 +86,8 @@ class LogState:
         self.spans: SpanRecorder | None = None
         self.freshness = Freshness(self.follow, lambda: None if self.trouble is None else str(self.trouble))
         self._log = backend
-        self._at = Place(0, "")
-        self._past: deque[Place] = deque(maxlen=POSITION_HISTORY)
+        self._at = LogPosition(0, "")
+        self._past: deque[LogPosition] = deque(maxlen=POSITION_HISTORY)
         self._bytes = self._snapshot_bytes = 0
         self._listeners = ChangeListeners(self.machine)
         self._own = MachineCommandCodec(self._on_wrote)
@@ -191,7 +200,7 @@ class LogState:
             self._reading = None  # later readers need a new request
             try:
                 await self._exchange(())
-            except Trouble:
+            except BackendUnavailable:
                 return False
             return True
 
@@ -202,7 +211,7 @@ class LogState:
         async with self._request_lock:
             try:
                 page, outcomes = await self._exchange(entries, epoch)
-            except Trouble as error:
+            except BackendUnavailable as error:
                 if error.is_sure:
                     return Proposed([], _HERE)
                 raise MeshError(str(error)) from None
@@ -217,8 +226,10 @@ class LogState:
                 [outcomes[page.first_own + offset] for offset in range(len(entries))], _HERE, page.first_own
             )
 
-    async def _exchange(self, entries: Sequence[bytes], epoch: int | None = None) -> tuple[Page, dict[int, Outcome]]:
-        """Append entries and apply all new ones. Raises Trouble or MeshError, after which requests back off."""
+    async def _exchange(self, entries: Sequence[bytes], epoch: int | None = None) -> tuple[LogPage, dict[int, Outcome]]:
+        """Append entries and apply all new ones. Raises BackendUnavailable or MeshError, after which requests back
+        off.
+        """
         if self.trouble is not None:
             await asyncio.sleep(self._not_before - monotonic())
         is_sure = True
@@ -229,16 +240,16 @@ class LogState:
                 try:
                     page = await self._log.exchange(self._at, entries)
                     break
-                except Parted:
+                except LogDiverged:
                     await self._reconcile()
             is_sure = not entries
             outcomes = self._take(page.entries)
             while self._at.index < page.newest:
                 outcomes |= self._take((await self._more()).entries)
-        except Parted:
-            raise self._record_failure(Trouble("its history has diverged", is_sure=is_sure)) from None
-        except Trouble as error:
-            raise self._record_failure(Trouble(str(error), is_sure=is_sure and error.is_sure)) from None
+        except LogDiverged:
+            raise self._record_failure(BackendUnavailable("its history has diverged", is_sure=is_sure)) from None
+        except BackendUnavailable as error:
+            raise self._record_failure(BackendUnavailable(str(error), is_sure=is_sure and error.is_sure)) from None
         except MeshError as error:
             self._record_failure(error)
             raise
@@ -249,7 +260,7 @@ class LogState:
         self._note_time()
         return page, outcomes
 
-    async def _more(self) -> Page:
+    async def _more(self) -> LogPage:
         page = await self._log.exchange(self._at, ())
         if not page.entries and page.newest > self._at.index:
             raise self._missing_entries_error()
@@ -260,7 +271,7 @@ class LogState:
             f"{self.name} is missing part of the variables' log; disable eviction (maxmemory-policy noeviction)"
         )
 
-    def _record_failure(self, error: Trouble | MeshError) -> Trouble | MeshError:
+    def _record_failure(self, error: BackendUnavailable | MeshError) -> BackendUnavailable | MeshError:
         before = self.trouble
         self.trouble = error if isinstance(error, MeshError) else NoLeader(f"{self.name}: {error}")
         if before is None:
@@ -311,7 +322,7 @@ class LogState:
         stored, mine = await self._log.load(), self._at
         if stored is None and not self.home:
             home = secrets.token_hex(6)
-            begun = Whole(home, Place(0, home), Place(0, home), b"".join(self.machine.snapshot()))
+            begun = BackendSnapshot(home, LogPosition(0, home), LogPosition(0, home), b"".join(self.machine.snapshot()))
             await self._log.begin(None, begun)  # the next request detects a lost race
         elif not self.home or (stored is not None and stored.home == self.home and stored.at.index > mine.index):
             assert stored is not None, "an empty backend is initialized above"
@@ -319,13 +330,13 @@ class LogState:
             self._listeners.notify([])
         elif stored is None or stored.newest in self._past or await self._is_reinitialized(stored):
             lost = "all variables" if stored is None or stored.home != self.home else "its newest changes"
-            own = Whole(self.home, mine, mine, b"".join(self.machine.snapshot()))
+            own = BackendSnapshot(self.home, mine, mine, b"".join(self.machine.snapshot()))
             if await self._log.begin(None if stored is None else stored.newest, own):
                 log.warning(f"state backend had lost {lost}; restored from the local copy", home=self.name)
         else:
             await self._adopt_history(stored)
 
-    async def _is_reinitialized(self, stored: Whole) -> bool:
+    async def _is_reinitialized(self, stored: BackendSnapshot) -> bool:
         """Return whether the backend was only reinitialized, with the same declarations and no writes."""
         if stored.at.index > 0:
             return False
@@ -339,7 +350,7 @@ class LogState:
             for one in there.machine.variables
         )
 
-    def _restore(self, stored: Whole) -> None:
+    def _restore(self, stored: BackendSnapshot) -> None:
         try:
             self.machine.restore([stored.snapshot])
         except ConsensusError as error:
@@ -348,7 +359,7 @@ class LogState:
         self._bytes, self._snapshot_bytes = 0, len(stored.snapshot)
         self._past.append(stored.at)
 
-    async def _adopt_history(self, stored: Whole) -> None:
+    async def _adopt_history(self, stored: BackendSnapshot) -> None:
         """Adopt a diverged history that lacks changes this copy has seen."""
         before, seen = _values(self.machine), max(self.machine.version, self.written_version)
         self._restore(stored)
@@ -391,7 +402,7 @@ class LogState:
             seen = 0
             try:
                 seen = await self._log.wait(self._at.index) if self.home and self.trouble is None else 0
-            except (Trouble, MeshError) as error:
+            except (BackendUnavailable, MeshError) as error:
                 self._record_failure(error)
             if 0 < seen <= self._at.index:
                 await asyncio.sleep(OWN_S)  # a local write, whose response had all new entries
@@ -407,7 +418,7 @@ class LogState:
         try:
             async with self._request_lock:
                 await self._log.keep(at, snapshot)
-        except (Trouble, MeshError) as error:
+        except (BackendUnavailable, MeshError) as error:
             log.warning("cannot save a snapshot to the state backend; will retry", home=self.name, error=str(error))
             await asyncio.sleep(SNAPSHOT_RETRY_S)  # blocks further attempts meanwhile
 
@@ -427,7 +438,7 @@ class LogState:
             try:
                 async with self._request_lock:
                     await self._exchange([encode_advance(log_ms + int((monotonic() - seen_at) * 1000))])
-            except (Trouble, MeshError):
+            except (BackendUnavailable, MeshError):
                 self._clock = None
 
 

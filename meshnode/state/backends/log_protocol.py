@@ -20,7 +20,7 @@ import msgspec
 MARK_LENGTH = 16  # SHA-1 hex digits; detects divergence, not tampering
 
 
-class Place(msgspec.Struct, frozen=True):
+class LogPosition(msgspec.Struct, frozen=True):
     """A log position: an entry's index and the hash of the log up to it."""
 
     index: int
@@ -30,11 +30,11 @@ class Place(msgspec.Struct, frozen=True):
 class Entry(msgspec.Struct, frozen=True, gc=False):
     """A log entry and its position. Indexes increase, almost always by one."""
 
-    at: Place
+    at: LogPosition
     data: bytes
 
 
-class Page(NamedTuple):
+class LogPage(NamedTuple):
     """A page of entries, with the indexes of the newest entry, the first one appended and the snapshot (`kept`)."""
 
     entries: Sequence[Entry]
@@ -43,23 +43,23 @@ class Page(NamedTuple):
     kept: int
 
 
-class Whole(NamedTuple):
+class BackendSnapshot(NamedTuple):
     """A backend's snapshot, its position and the newest log position.
 
     `home` is the backend's id, which changes only when it is reinitialized.
     """
 
     home: str
-    at: Place
-    newest: Place
+    at: LogPosition
+    newest: LogPosition
     snapshot: bytes
 
 
-class Parted(Exception):
+class LogDiverged(Exception):
     """The backend does not recognize the caller's log position. Nothing was appended."""
 
 
-class Trouble(Exception):
+class BackendUnavailable(Exception):
     """A transient backend failure. `is_sure` means that nothing was appended."""
 
     def __init__(self, why: str, *, is_sure: bool) -> None:
@@ -68,29 +68,30 @@ class Trouble(Exception):
 
 
 class Log(Protocol):
-    """A state backend. Methods raise Trouble for transient failures, or MeshError, with no effect, for permanent ones.
+    """A state backend. Methods raise BackendUnavailable for transient failures, or MeshError, with no effect, for
+    permanent ones.
 
     `name` is a display name without credentials.
     """
 
     name: str
 
-    async def exchange(self, at: Place, entries: Sequence[bytes], *, above: int = 0) -> Page:
-        """Atomically append entries and return those after `at`. Raises Parted.
+    async def exchange(self, at: LogPosition, entries: Sequence[bytes], *, above: int = 0) -> LogPage:
+        """Atomically append entries and return those after `at`. Raises LogDiverged.
 
         New entries get indexes greater than `above`. If the page is incomplete, `newest` is beyond its last entry.
         """
         ...
 
-    async def load(self) -> Whole | None:
+    async def load(self) -> BackendSnapshot | None:
         """Return the snapshot and newest position, or None if the backend is empty."""
         ...
 
-    async def keep(self, at: Place, snapshot: bytes) -> None:
+    async def keep(self, at: LogPosition, snapshot: bytes) -> None:
         """Replace the entries up to `at` with a snapshot, if `at` is known and newer than the current snapshot."""
         ...
 
-    async def begin(self, instead_of: Place | None, whole: Whole) -> bool:
+    async def begin(self, instead_of: LogPosition | None, whole: BackendSnapshot) -> bool:
         """Replace the contents if the log ends at `instead_of` (None: is empty). Return whether it was replaced."""
         ...
 

@@ -7,7 +7,7 @@ import threading
 from bisect import bisect_right
 from collections.abc import Sequence
 
-from meshnode.state.backends.log_protocol import Entry, Page, Parted, Place, Whole, mark_after
+from meshnode.state.backends.log_protocol import BackendSnapshot, Entry, LogDiverged, LogPage, LogPosition, mark_after
 
 WAIT_S = 5.0
 PAGE = 1000
@@ -25,35 +25,35 @@ class MemoryLog:
         self._key = key  # key in `_named`; empty for a private log
         self._users = 0
         self._lock = threading.Lock()
-        self._whole: Whole | None = None
+        self._whole: BackendSnapshot | None = None
         self._entries: list[Entry] = []  # since the snapshot
         self._waiting: list[tuple[asyncio.AbstractEventLoop, asyncio.Event]] = []
 
-    async def exchange(self, at: Place, entries: Sequence[bytes], *, above: int = 0) -> Page:
+    async def exchange(self, at: LogPosition, entries: Sequence[bytes], *, above: int = 0) -> LogPage:
         """Append entries and return those after `at`."""
         with self._lock:
             stored = self._whole
             if stored is None or not self._knows(at):
-                raise Parted
+                raise LogDiverged
             first = max(self._newest(stored).index, above) + 1
             for data in entries:
                 newest = self._newest(stored)
-                position = Place(max(newest.index, above) + 1, mark_after(newest.mark, data))
+                position = LogPosition(max(newest.index, above) + 1, mark_after(newest.mark, data))
                 self._entries.append(Entry(position, data))
             begin = bisect_right(self._entries, at.index, key=_index)
-            page = Page(self._entries[begin : begin + PAGE], self._newest(stored).index, first, stored.at.index)
+            page = LogPage(self._entries[begin : begin + PAGE], self._newest(stored).index, first, stored.at.index)
             woken, self._waiting = (self._waiting, []) if entries else ([], self._waiting)
         for loop, event in woken:
             if not loop.is_closed():
                 loop.call_soon_threadsafe(event.set)
         return page
 
-    async def load(self) -> Whole | None:
+    async def load(self) -> BackendSnapshot | None:
         """Return the snapshot and newest position, or None if empty."""
         with self._lock:
             return None if self._whole is None else self._whole._replace(newest=self._newest(self._whole))
 
-    async def keep(self, at: Place, snapshot: bytes) -> None:
+    async def keep(self, at: LogPosition, snapshot: bytes) -> None:
         """Replace the entries up to `at` with a snapshot."""
         with self._lock:
             stored = self._whole
@@ -61,7 +61,7 @@ class MemoryLog:
                 self._whole = stored._replace(at=at, snapshot=snapshot)
                 self._entries = [entry for entry in self._entries if entry.at.index > at.index]
 
-    async def begin(self, instead_of: Place | None, stored: Whole) -> bool:
+    async def begin(self, instead_of: LogPosition | None, stored: BackendSnapshot) -> bool:
         """Initialize or replace the log if it ends at `instead_of`."""
         with self._lock:
             newest = None if self._whole is None else self._newest(self._whole)
@@ -94,10 +94,10 @@ class MemoryLog:
             if not self._users and self._key:
                 del _named[self._key]
 
-    def _newest(self, stored: Whole) -> Place:
+    def _newest(self, stored: BackendSnapshot) -> LogPosition:
         return self._entries[-1].at if self._entries else stored.at
 
-    def _knows(self, at: Place) -> bool:
+    def _knows(self, at: LogPosition) -> bool:
         if self._whole is not None and at == self._whole.at:
             return True
         found = bisect_right(self._entries, at.index, key=_index) - 1

@@ -22,7 +22,7 @@ def to_outcome(answer: bytes | clients.Outcome | Advanced) -> Outcome:
     """Convert a state machine result to its wire outcome."""
     if isinstance(answer, bytes):
         return answer
-    if type(answer) is clients.Each:
+    if type(answer) is clients.CommandOutcomes:
         return [each if isinstance(each, bytes) else _CODES[type(each)] for each in answer.outcomes]
     return answer.session if type(answer) is clients.Opened else _CODES[type(answer)]
 

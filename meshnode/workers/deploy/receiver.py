@@ -39,7 +39,7 @@ class DeployStatus(msgspec.Struct, array_like=True, frozen=True):
     previous: Deployment | None = None
 
 
-class AskHeld(Request[DeployStatus], array_like=True, frozen=True):
+class GetDeployStatus(Request[DeployStatus], array_like=True, frozen=True):
     """Request for a host's deployment status."""
 
     command: ClassVar[str] = "mesh.app.held"
@@ -57,7 +57,7 @@ class DeployResult(msgspec.Struct, array_like=True, frozen=True):
     changes: FileChanges = FileChanges()
 
 
-class TakeApp(Request[DeployResult], array_like=True, frozen=True):
+class DeployApp(Request[DeployResult], array_like=True, frozen=True):
     """Request to deploy an app. Fails with InvalidInput, TooLarge, Overloaded, or AppError if it does not load."""
 
     command: ClassVar[str] = "mesh.app.take"
@@ -67,7 +67,7 @@ class TakeApp(Request[DeployResult], array_like=True, frozen=True):
     files: list[File]
 
 
-class GoBack(Request[DeployResult], array_like=True, frozen=True):
+class RollBackApp(Request[DeployResult], array_like=True, frozen=True):
     """Request to roll back to the previous app."""
 
     command: ClassVar[str] = "mesh.app.back"
@@ -113,18 +113,18 @@ class AppReceiver:
         """Register the handlers. Raises ConfigError if another node uses the same directory."""
         if self._store is not None:
             self._store.lock()
-        self._mesh.serve(AskHeld, self._status)
-        self._mesh.serve(TakeApp, self._deploy)
-        self._mesh.serve(GoBack, self._roll_back)
+        self._mesh.serve(GetDeployStatus, self._status)
+        self._mesh.serve(DeployApp, self._deploy)
+        self._mesh.serve(RollBackApp, self._roll_back)
 
-    async def _status(self, message: AskHeld, _: Caller) -> DeployStatus:
+    async def _status(self, message: GetDeployStatus, _: Caller) -> DeployStatus:
         if self._store is None:
             return DeployStatus(False)
         files = await asyncio.to_thread(self._store.files) if message.files else []
         state = self._store.state
         return DeployStatus(True, {one.path: one.digest for one in files}, state.current, state.previous)
 
-    async def _deploy(self, message: TakeApp, caller: Caller) -> DeployResult:
+    async def _deploy(self, message: DeployApp, caller: Caller) -> DeployResult:
         store = self._accepting()
         sender = next((one.name for one in self._mesh.members() if one.node_id == caller.peer), caller.peer)
 
@@ -134,7 +134,7 @@ class AppReceiver:
 
         return await self._run_exclusive(take())
 
-    async def _roll_back(self, _: GoBack, __: Caller) -> DeployResult:
+    async def _roll_back(self, _: RollBackApp, __: Caller) -> DeployResult:
         store = self._accepting()
         previous = store.state.previous
         if previous is None:

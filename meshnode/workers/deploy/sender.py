@@ -11,7 +11,14 @@ import msgspec
 from meshnode.errors import InvalidInput, MeshError, UnknownMethod
 from meshnode.mesh import Member, Mesh
 from meshnode.workers.deploy.bundle import File, check
-from meshnode.workers.deploy.receiver import NOT_ACCEPTING, AskHeld, DeployResult, DeployStatus, GoBack, TakeApp
+from meshnode.workers.deploy.receiver import (
+    NOT_ACCEPTING,
+    DeployApp,
+    DeployResult,
+    DeployStatus,
+    GetDeployStatus,
+    RollBackApp,
+)
 from meshnode.workers.deploy.reload import TIMEOUT_S
 
 STATUS_TIMEOUT_S = 10.0
@@ -36,14 +43,16 @@ async def push(mesh: Mesh, files: Sequence[File], to: Sequence[str], tags: Mappi
             one if known.get(one.path) != one.digest else msgspec.structs.replace(one, data=None) for one in files
         ]
         async with semaphore:
-            return await mesh.request(member.node_id, TakeApp(lacking), timeout_s=TIMEOUT_S)
+            return await mesh.request(member.node_id, DeployApp(lacking), timeout_s=TIMEOUT_S)
 
     return await _each(mesh, to, tags, send)
 
 
 async def roll_back(mesh: Mesh, to: Sequence[str], tags: Mapping[str, str]) -> list[HostResult]:
     """Roll hosts back to their previous app. Arguments and results are as for `push`."""
-    return await _each(mesh, to, tags, lambda member, _: mesh.request(member.node_id, GoBack(), timeout_s=TIMEOUT_S))
+    return await _each(
+        mesh, to, tags, lambda member, _: mesh.request(member.node_id, RollBackApp(), timeout_s=TIMEOUT_S)
+    )
 
 
 async def deploy_statuses(mesh: Mesh, members: Sequence[Member]) -> list[HostResult]:
@@ -101,7 +110,7 @@ async def _fetch_statuses(
 
     async def request(member: Member) -> DeployStatus | MeshError:
         try:
-            return await mesh.request(member.node_id, AskHeld(files), timeout_s=STATUS_TIMEOUT_S)
+            return await mesh.request(member.node_id, GetDeployStatus(files), timeout_s=STATUS_TIMEOUT_S)
         except UnknownMethod:
             return InvalidInput("this host's release does not support app push; upgrade it")
         except MeshError as error:

@@ -54,7 +54,7 @@ class AskRole(Request[RoleReply], array_like=True, frozen=True):
     nth: int
 
 
-class LookAtRoles(Request[list[dict[str, Any]]], array_like=True, frozen=True):
+class GetRoleStatus(Request[list[dict[str, Any]]], array_like=True, frozen=True):
     """Request for the status of a peer's roles."""
 
     command: ClassVar[str] = "mesh.ecosystem.look"

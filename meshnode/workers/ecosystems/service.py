@@ -27,7 +27,7 @@ from meshnode.programs.tasks.tool_calls import call_tool, once_known
 from meshnode.state.notify_workers import VariablePusher
 from meshnode.usage import Tally
 from meshnode.workers.ecosystems.calls import EcosystemCalls
-from meshnode.workers.ecosystems.messages import AskRole, LookAtRoles, RestartRole, RoleReply, RunRole
+from meshnode.workers.ecosystems.messages import AskRole, GetRoleStatus, RestartRole, RoleReply, RunRole
 from meshnode.workers.ecosystems.role_processes import RoleProcesses
 from meshnode.workers.jobs import Limits
 from meshnode.workers.pool import WorkerPool
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 Handler: TypeAlias = Callable[[Any, Any], Awaitable[Any]]
 
 
-class Work(Protocol):
+class EcosystemTaskService(Protocol):
     """The node's task service, as needed by ecosystems."""
 
     @property
@@ -82,7 +82,7 @@ class Ecosystems:
         mesh: Mesh,
         app: App | None,
         config: Config,
-        work: Work,
+        work: EcosystemTaskService,
         *,
         environment: Mapping[str, str],
         serve: Callable[[str, Handler], None],
@@ -102,7 +102,7 @@ class Ecosystems:
         mesh.serve(RunTask, self.run)
         mesh.serve(RunRole, self._run_role)
         mesh.serve(AskRole, lambda message, caller: self._calls.call_role(message, caller))
-        mesh.serve(LookAtRoles, lambda _, __: self.describe())
+        mesh.serve(GetRoleStatus, lambda _, __: self.describe())
         mesh.serve(RestartRole, lambda message, _: self._hosting.restart(message.path))
 
     # Imported lazily: a node without an app has no roles.
@@ -128,7 +128,7 @@ class Ecosystems:
     async def look(self) -> list[dict[str, Any]]:
         """Return the status of each role on each live node that responds in time."""
         living = [one for one in self._mesh.members() if one.state == "alive" and one.role == "node"]
-        requests = (self._mesh.request(one.node_id, LookAtRoles(), timeout_s=STATUS_TIMEOUT_S) for one in living)
+        requests = (self._mesh.request(one.node_id, GetRoleStatus(), timeout_s=STATUS_TIMEOUT_S) for one in living)
         answers = await asyncio.gather(*requests, return_exceptions=True)
         found = []
         for member, roles in zip(living, answers, strict=True):

@@ -82,8 +82,8 @@ Effect: TypeAlias = Start | Stop
 class _Child:
     """State shared by roles and branches.
 
-    due: earliest start time. ends: recent exit times, if optional. rests: consecutive cooldowns. trouble: the last exit
-    reason; empty once up.
+    due: earliest start time. ends: recent exit times, if optional. cooldowns: consecutive cooldowns. trouble: the last
+    exit reason; empty once up.
     """
 
     path: str
@@ -92,7 +92,7 @@ class _Child:
     due: float = -math.inf
     doomed: bool = False  # marked for stop and restart
     resting: bool = False
-    rests: int = 0
+    cooldowns: int = 0
     restarts: int = 0
     trouble: str = ""
     ends: deque[float] = field(default_factory=deque)
@@ -231,9 +231,9 @@ class RoleSupervisor:
 
     def _start_cooldown(self, child: _Leaf | _Branch) -> None:
         # Reset the backoff after a long stable period.
-        child.rests = 0 if self._now - child.due > MAX_COOLDOWN_S else child.rests
-        child.due = self._now + _backoff(MIN_COOLDOWN_S, child.rests, MAX_COOLDOWN_S)
-        child.rests += 1
+        child.cooldowns = 0 if self._now - child.due > MAX_COOLDOWN_S else child.cooldowns
+        child.due = self._now + _backoff(MIN_COOLDOWN_S, child.cooldowns, MAX_COOLDOWN_S)
+        child.cooldowns += 1
         child.resting = True
 
     def _restart(self, path: str) -> None:
@@ -241,7 +241,7 @@ class RoleSupervisor:
             is_below = f"{child.path}.".startswith(f"{path}.")
             is_above = f"{path}.".startswith(f"{child.path}.")
             if is_below or is_above:
-                child.due, child.resting, child.rests = -math.inf, False, 0
+                child.due, child.resting, child.cooldowns = -math.inf, False, 0
                 child.ends.clear()
                 if isinstance(child, _Branch):
                     child.losses.clear()

@@ -330,7 +330,7 @@ def test_batched_sets_match_individual_sets(
         wanted, changes = single.apply_all(single.index + 1, entries)
         runs = clients.encode(clients.Runs(1, sequence, sequence - 1, len(group), encode_all(group)))
         (outcome,), seen = together.apply_all(together.index + 1, [runs])
-        if isinstance(outcome, clients.Each):
+        if isinstance(outcome, clients.CommandOutcomes):
             assert outcome.outcomes == wanted
         else:
             assert isinstance(outcome, bytes)

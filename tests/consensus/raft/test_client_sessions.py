@@ -14,7 +14,7 @@ from consensus.raft.client_sessions import (
     ClientSessions,
     Close,
     Closed,
-    Each,
+    CommandOutcomes,
     Expired,
     Malformed,
     Open,
@@ -162,11 +162,13 @@ def test_commands_apply_once_whether_batched_or_not(at_once: bool) -> None:
     sessions = adder.sessions
     sessions.apply(1, encode(Open()))
     first = sessions.apply(2, several(1, 1, b"a", b"b", b"c"))
-    assert first == (Applied(msgspec.msgpack.encode([b"1", b"2", b"3"])) if at_once else Each([b"1", b"2", b"3"]))
+    assert first == (
+        Applied(msgspec.msgpack.encode([b"1", b"2", b"3"])) if at_once else CommandOutcomes([b"1", b"2", b"3"])
+    )
     assert sessions.apply(3, encode(Run(1, 2, 0, b"b"))) == Applied(b"2")
-    assert sessions.apply(4, several(1, 1, b"a", b"b", b"c")) == Each([b"1", b"2", b"3"])
-    assert sessions.apply(5, several(1, 3, b"c", b"d")) == Each([b"3", b"4"])
-    assert sessions.apply(6, several(1, 2, b"b", b"c", b"d", acknowledged=2)) == Each([Stale(), b"3", b"4"])
+    assert sessions.apply(4, several(1, 1, b"a", b"b", b"c")) == CommandOutcomes([b"1", b"2", b"3"])
+    assert sessions.apply(5, several(1, 3, b"c", b"d")) == CommandOutcomes([b"3", b"4"])
+    assert sessions.apply(6, several(1, 2, b"b", b"c", b"d", acknowledged=2)) == CommandOutcomes([Stale(), b"3", b"4"])
     assert adder.ran == [b"a", b"b", b"c", b"d"]
 
 
@@ -186,7 +188,7 @@ def test_batches_count_towards_the_result_limit() -> None:
     adder.sessions.apply(1, encode(Open()))
     adder.sessions.apply(2, several(1, 1, b"a", b"b", b"c"))
     outcome = adder.sessions.apply(3, several(1, 4, b"d", b"e"))
-    assert outcome == Each([b"4", Unacknowledged()])
+    assert outcome == CommandOutcomes([b"4", Unacknowledged()])
     assert adder.sessions.apply(4, several(1, 5, b"e", b"f", acknowledged=3)) == Applied(
         msgspec.msgpack.encode([b"5", b"6"])
     )
@@ -217,7 +219,7 @@ def test_batch_results_match_individual_results(
             restored.sessions.restore(packed.sessions.dump())
             restored.ran, packed = packed.ran, restored
         outcome = packed.sessions.apply(index, several(session, first, *commands, acknowledged=acknowledged))
-        if isinstance(outcome, Each):
+        if isinstance(outcome, CommandOutcomes):
             found: list[Any] = [Applied(each) if isinstance(each, bytes) else each for each in outcome.outcomes]
         elif isinstance(outcome, Applied):
             found = [Applied(each) for each in each_answer(outcome.result)]

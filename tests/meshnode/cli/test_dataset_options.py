@@ -35,13 +35,13 @@ def test_examples_are_counted_and_a_metric_mismatch_warns(tmp_path: Path, capsys
     (tmp_path / "a.csv").write_text("prompt;gold\na;A\nb;B\n")
     (tmp_path / "b.jsonl").write_text('{"prompt": "c", "gold": "C"}\n')
     found = look_at([str(tmp_path / "*.*")], ["question=prompt", "answer=gold"], "exact")
-    assert (found.total, found.misfit) == (3, None)
+    assert (found.total, found.warning) == (3, None)
     assert [example["answer"] for example in found.examples] == ["A", "B", "C"]
     unfit = look_at([str(tmp_path / "a.csv")], [], "exact")
     with unfit.in_use():
         assert capsys.readouterr().err == "", "without a terminal the warning comes last"
     assert "is it 'gold'? --map answer=gold (unless the app has a metric 'exact' of its own)" in capsys.readouterr().err
-    assert look_at([str(tmp_path / "a.csv")], [], "the app's own").misfit is None
+    assert look_at([str(tmp_path / "a.csv")], [], "the app's own").warning is None
 
 
 @pytest.mark.filterwarnings("default::meshnode.evaluation.datasets.DataWarning")

@@ -8,7 +8,7 @@ from typing import Any
 from meshnode.cli.run_rows import format_spend
 from meshnode.evaluation.budget import spent_on
 from meshnode.evaluation.results import EvaluationResult
-from meshnode.models.advertisements import NodeOffers, Offer, WhatIsOffered
+from meshnode.models.advertisements import GetOffers, NodeOffers, Offer
 from meshnode.models.limits.spend_records import SpendTotal
 
 
@@ -17,7 +17,7 @@ async def told(*sums: SpendTotal) -> dict[str, Any]:
 
     async def request(_: str, question: Any, *, timeout_s: float) -> Any:
         del timeout_s
-        return [NodeOffers("a", [Offer("tiny", 1)])] if isinstance(question, WhatIsOffered) else list(sums)
+        return [NodeOffers("a", [Offer("tiny", 1)])] if isinstance(question, GetOffers) else list(sums)
 
     mesh: Any = SimpleNamespace(me=SimpleNamespace(node_id="a"), request=request)
     spent = await spent_on(mesh, "r1")

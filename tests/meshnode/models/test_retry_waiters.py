@@ -34,7 +34,7 @@ async def test_reload_wakes_waiting_requests_on_all_nodes() -> None:
     async with Stub(refuses(300)) as stub, mesh({"small": {"base": stub.base}}, {}) as nodes:
         asked = [asyncio.ensure_future(node.models.chat("small", f"hi {node.name}")) for node in nodes]
         await until(lambda: [offer.state for _, offer in nodes[1].models.offers()] == ["busy"])
-        await until(lambda: all(node.models._ways.waits._waiting for node in nodes))
+        await until(lambda: all(node.models._dispatcher.waits._waiting for node in nodes))
         stub.answer_by(completion("hello"))
         await nodes[0].models.reload(try_again=False)
         assert not any(one.done() for one in asked)

@@ -8,7 +8,7 @@ import pytest
 from meshnode.errors import Unreachable
 from meshnode.mesh import Member, MemberChange, MemberState
 from meshnode.node.member_directory import MAX_CHANGES_PER_MEMBER, MemberDirectory
-from meshnode.optimisation.demos.vote_message import Said
+from meshnode.optimisation.demos.vote_message import VoteMessage
 from meshnode.programs.tasks.tool_calls import CallTool
 from tests.meshnode.nodes import Nodes
 from tests.waiting import until
@@ -165,7 +165,7 @@ async def test_requests_to_a_dead_node_report_its_death() -> None:
             lambda: asks.call("host-b", "add", {"a": 1, "b": 2}),
             lambda: asks.call_tool("host-b", "add", {"a": 1, "b": 2}),
             lambda: anext(asks.mesh.stream("host-b", CallTool("add", b""))),
-            lambda: asks.mesh.cast("host-b", Said("round", b"")),
+            lambda: asks.mesh.cast("host-b", VoteMessage("round", b"")),
         ):
             with pytest.raises(Unreachable, match=r"^host-b died \d+ s ago; start it again, or call another node$"):
                 await ask()

@@ -187,7 +187,7 @@ def _command(key: str, operation: Operation) -> tuple[Any, ...]:
 
 def _answers(sequences: list[int], result: Any) -> list[Any]:
     """What became of each: bytes, if it was applied."""
-    if isinstance(result, client_sessions.Each):
+    if isinstance(result, client_sessions.CommandOutcomes):
         return list(result.outcomes)
     if isinstance(result, client_sessions.Applied):
         return [result.result] if len(sequences) == 1 else list(unpack_all(result.result))

@@ -92,7 +92,7 @@ def vote_against_a_lease(patch: Patch) -> None:
 def take_a_broken_link_for_a_death(patch: Patch) -> None:
     """The leader may live, and hold its lease."""
     for module in (election, roles):
-        patch.setattr(module, "patience", lambda state: 1 if state.is_bereft else 10)
+        patch.setattr(module, "patience", lambda state: 1 if state.is_leader_link_lost else 10)
 
 
 def run_a_retried_command_again(patch: Patch) -> None:

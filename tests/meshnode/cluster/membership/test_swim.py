@@ -469,11 +469,11 @@ def test_no_datagram_is_larger_than_allowed_under_a_flood_of_long_records(profil
 
 def test_duplicate_event_is_delivered_once() -> None:
     swim = swim_with(A)
-    shout = encode(UserEvent(A.node_id, 1, "deploy", b""))
-    first = swim.step(Gossip(A.node_id, [shout]), A.address)
+    event = encode(UserEvent(A.node_id, 1, "deploy", b""))
+    first = swim.step(Gossip(A.node_id, [event]), A.address)
     swim._view._seen.clear()
     assert len(first) == 1
-    assert not swim.step(Gossip(A.node_id, [shout]), A.address)
+    assert not swim.step(Gossip(A.node_id, [event]), A.address)
 
 
 def test_core_is_deterministic_given_ticks_and_seed() -> None:

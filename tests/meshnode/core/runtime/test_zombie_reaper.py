@@ -13,9 +13,9 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="no other system
 FIRST = """
 import ctypes, os, signal, sys, time
 ctypes.CDLL(None).prctl(36, 1)  # PR_SET_CHILD_SUBREAPER
-from meshnode.core.runtime.zombie_reaper import go_on_in_a_child
+from meshnode.core.runtime.zombie_reaper import continue_in_child
 first = os.getpid()
-go_on_in_a_child()
+continue_in_child()
 """
 
 

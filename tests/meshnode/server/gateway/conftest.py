@@ -40,7 +40,7 @@ def served() -> Iterator[Served]:
         hurried = {f"hurried-{number}": {**small, **hurry} for number in range(HURRIED)}
         with BlockingMesh(Config(port=0, models={"small": small, **hurried})) as mesh:
             # Fail fast instead of waiting for the server to recover.
-            mesh._node.models._ways.patience = ModelRetryPolicy(attempts=2, outage_s=0.2, first_pause_s=0.01)
+            mesh._node.models._dispatcher.patience = ModelRetryPolicy(attempts=2, outage_s=0.2, first_pause_s=0.01)
             yield Served(mesh, server)
     finally:
         asyncio.run_coroutine_threadsafe(server.die(), loop).result()

@@ -17,7 +17,7 @@ from meshnode.models.limits.spend_records import SpendTotal, Spent
 from meshnode.server.http_server import HttpServer
 from meshnode.server.status import mesh_status
 from meshnode.server.status.mesh_status import LiveMeshStatus
-from meshnode.server.status.node_status import Look
+from meshnode.server.status.node_status import GetNodeStatus
 from tests.meshnode.server.standin import PATIENCE_S, TOKEN, StandIn, serve
 
 
@@ -91,7 +91,7 @@ async def test_dead_or_unresponsive_node_is_dropped(monkeypatch: pytest.MonkeyPa
             return [Member(name=name, node_id=name, state=state, address="h:1") for name, state in states.items()]
 
     async def request(peer: str, message: Any, *, timeout_s: float) -> Any:
-        if isinstance(message, Look) and peer not in silent:
+        if isinstance(message, GetNodeStatus) and peer not in silent:
             return {"busy": 1}
         raise Unreachable("it does not answer")
 
@@ -160,7 +160,7 @@ async def test_large_mesh_is_polled_round_robin(monkeypatch: pytest.MonkeyPatch)
             return [Member(name=name, node_id=name, state="alive", address="h:1") for name in names]
 
     async def request(peer: str, message: Any, *, timeout_s: float) -> Any:
-        if isinstance(message, Look):
+        if isinstance(message, GetNodeStatus):
             asked.append(peer)
             if len(asked) == 2 * len(names):
                 everybody.set()

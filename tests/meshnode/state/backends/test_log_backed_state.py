@@ -11,7 +11,7 @@ import pytest
 import meshnode
 from meshnode.state.backends import log_backed_state as states
 from meshnode.state.backends.log_backed_state import LogState
-from meshnode.state.backends.log_protocol import Log, Page, Place, Trouble, Whole
+from meshnode.state.backends.log_protocol import BackendSnapshot, BackendUnavailable, Log, LogPage, LogPosition
 from meshnode.state.backends.memory import MemoryLog
 from meshnode.state.variables import Variables
 from tests.waiting import until
@@ -26,21 +26,21 @@ class Link(Log):
         self._log, self._rng, self._lose = log, rng, lose
         self.is_cut = False
 
-    async def exchange(self, at: Place, entries: Sequence[bytes], *, above: int = 0) -> Page:
+    async def exchange(self, at: LogPosition, entries: Sequence[bytes], *, above: int = 0) -> LogPage:
         if self.is_cut or self._rng.random() < self._lose / 2:
-            raise Trouble("cut", is_sure=True)
+            raise BackendUnavailable("cut", is_sure=True)
         page = await self._log.exchange(at, entries, above=above)
         if self._rng.random() < self._lose:
-            raise Trouble("the answer was lost", is_sure=False)
+            raise BackendUnavailable("the answer was lost", is_sure=False)
         return page
 
-    async def load(self) -> Whole | None:
+    async def load(self) -> BackendSnapshot | None:
         return await self._log.load()
 
-    async def keep(self, at: Place, snapshot: bytes) -> None:
+    async def keep(self, at: LogPosition, snapshot: bytes) -> None:
         await self._log.keep(at, snapshot)
 
-    async def begin(self, instead_of: Place | None, whole: Whole) -> bool:
+    async def begin(self, instead_of: LogPosition | None, whole: BackendSnapshot) -> bool:
         return await self._log.begin(instead_of, whole)
 
     async def wait(self, index: int) -> int:

@@ -27,4 +27,4 @@ async def test_losing_another_channel_does_not_affect_the_leader(nodes: Nodes) -
     state = follower.mesh.state
     await until(lambda: state._replica.core.leader == leader.node_id, "it to follow")
     state.lost(leader.node_id)  # as the node does for each channel
-    assert not state._replica.core.state.is_bereft
+    assert not state._replica.core.state.is_leader_link_lost

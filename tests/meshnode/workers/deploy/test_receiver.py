@@ -9,7 +9,7 @@ from meshnode.errors import AppError, ConfigError, InvalidInput, MeshError, Over
 from meshnode.mesh import Caller
 from meshnode.workers.deploy.app_store import AppStore, FileChanges
 from meshnode.workers.deploy.bundle import file_of
-from meshnode.workers.deploy.receiver import AppReceiver, AskHeld, GoBack, TakeApp, open_app_store
+from meshnode.workers.deploy.receiver import AppReceiver, DeployApp, GetDeployStatus, RollBackApp, open_app_store
 from meshnode.workers.deploy.reload import Reloaded
 
 CALLER = Caller("a" * 32, 0.0)
@@ -49,7 +49,7 @@ async def host(tmp_path):
 
 
 def app(text):
-    return TakeApp([file_of("app.py", text.encode())])
+    return DeployApp([file_of("app.py", text.encode())])
 
 
 @pytest.mark.parametrize(
@@ -74,8 +74,8 @@ def test_invalid_accept_apps_config_is_rejected(tmp_path, settings, why):
 async def test_pushes_are_disabled_by_default():
     assert open_app_store(Config()) is None
     host = Host(None)
-    assert not (await host.ask(AskHeld())).accepts
-    for message in (app("1"), GoBack()):
+    assert not (await host.ask(GetDeployStatus())).accepts
+    for message in (app("1"), RollBackApp()):
         with pytest.raises(InvalidInput, match="accepts no apps"):
             await host.ask(message)
     assert host.loaded == []
@@ -92,7 +92,7 @@ async def test_an_app_that_does_not_load_leaves_everything_as_it_was(host, tmp_p
     with pytest.raises(AppError, match="broken"):
         await host.ask(app("2"))
     assert sorted(path.name for path in (tmp_path / "apps").iterdir()) == there
-    held = await host.ask(AskHeld(files=True))
+    held = await host.ask(GetDeployStatus(files=True))
     assert (list(held.digests), held.previous) == (["app.py"], None)
 
 
@@ -117,16 +117,16 @@ async def test_deployment_is_exclusive_and_survives_a_disconnect(host):
         await host.ask(app("2"))
     asked.cancel()
     await taking
-    assert (await host.ask(AskHeld())).current is not None
+    assert (await host.ask(GetDeployStatus())).current is not None
 
 
 async def test_second_rollback_undoes_the_first(host):
     with pytest.raises(InvalidInput, match="no earlier app"):
-        await host.ask(GoBack())
+        await host.ask(RollBackApp())
     await host.ask(app("1"))
     await host.ask(app("2"))
-    await host.ask(GoBack())
-    await host.ask(GoBack())
+    await host.ask(RollBackApp())
+    await host.ask(RollBackApp())
     assert host.loaded[2] == host.loaded[0]
     assert host.loaded[3] == host.loaded[1]
 
@@ -135,7 +135,7 @@ async def test_rollback_reports_changes_after_an_identical_push(host):
     await host.ask(app("1"))
     await host.ask(app("2"))
     assert (await host.ask(app("2"))).changes == FileChanges()
-    assert (await host.ask(GoBack())).changes == FileChanges(changed=["app.py"])
+    assert (await host.ask(RollBackApp())).changes == FileChanges(changed=["app.py"])
     assert host.loaded[-1] == host.loaded[0]
 
 
@@ -143,4 +143,4 @@ async def test_identical_push_creates_no_rollback_target(host):
     await host.ask(app("1"))
     await host.ask(app("1"))
     with pytest.raises(InvalidInput, match="no earlier app"):
-        await host.ask(GoBack())
+        await host.ask(RollBackApp())
