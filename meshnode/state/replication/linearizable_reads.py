@@ -19,7 +19,7 @@ import msgspec
 import structlog
 
 from meshnode.errors import Closed, MeshError, NoLeader
-from meshnode.state.replication.messages import SUBMIT, Submit, Submitted
+from meshnode.state.replication.messages import SUBMIT, SendOneWay, Submit, Submitted
 
 log = structlog.get_logger("meshnode.reading")
 
@@ -39,7 +39,7 @@ _encode = msgspec.msgpack.Encoder().encode
 class ReadIndexRequests:
     """Requests read indexes over the write path. The callback sends (peer, command, body) and returns success."""
 
-    def __init__(self, send: Callable[[str, str, bytes], bool]) -> None:
+    def __init__(self, send: SendOneWay) -> None:
         self._send = send
         self._number = 0  # reads count down, writes count up
         self._waiting: dict[int, tuple[str, asyncio.Future[int]]] = {}

@@ -6,6 +6,7 @@ one-way messages, neither buffered nor acknowledged; a sender that needs a respo
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, ClassVar, Literal, TypeAlias
 
 import msgspec
@@ -155,3 +156,7 @@ class Steer(Request[bool], array_like=True, frozen=True):
 
     op: Literal["transfer", "add", "remove"]
     node: str
+
+
+#: (peer, command, body) -> whether the message was sent.
+SendOneWay: TypeAlias = Callable[[str, str, bytes], bool]

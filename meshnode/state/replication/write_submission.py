@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from typing import Any, Generic, TypeAlias
+from typing import Any, Generic
 
 import msgspec
 import structlog
@@ -48,6 +48,7 @@ from meshnode.state.replication.messages import (
     CommandOutcome,
     Propose,
     Proposed,
+    SendOneWay,
     Submit,
     Submitted,
 )
@@ -84,9 +85,6 @@ WINDOW = 4000  # outstanding commands per session; the session table holds 4096
 WAITING = 100_000
 
 _ANSWERS = {bytes}
-
-#: (peer, command, body) -> whether the message was sent.
-SendOneWay: TypeAlias = Callable[[str, str, bytes], bool]
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Submitted).decode
 
