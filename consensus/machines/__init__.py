@@ -4,6 +4,7 @@
     variables.py   Register, Unregister, Set, Compare -> Written, Compared, Refusal; changes for watchers
     sessions.py    Start, Renew, Stop -> Granted, Stopped, Refusal; expiry by log time
     ledger.py      Limit, Take -> Limited, Taken, Refusal: mesh-wide limits
+    runs.py        CreateRun, ClaimRun, SetCopies, ReportRun, ControlRun -> RunRecord, Refusal: detached runs
     composite.py   combines them in one `Machine` behind Raft client sessions; snapshot, restore, digest
 
 How a node's variables API uses them:

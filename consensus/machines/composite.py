@@ -3,7 +3,7 @@
 Entry types:
 
     Open | Close | Run      client session commands (raft/client_sessions.py). A Run wraps a command from variables.py,
-                            sessions.py, rounds.py or ledger.py and is applied once, even if retried
+                            sessions.py, rounds.py, ledger.py or runs.py and is applied once, even if retried
     Runs                    a batch of Sets, encoded as `variables.Sets`
     Advance(log_ms)         the leader's time; idempotent, so it needs no session
     Rise(format)            enables the commands of a newer format (formats.py); also idempotent
@@ -38,7 +38,7 @@ import msgspec
 from consensus.bft.certificate import Verify
 from consensus.decode_errors import UNDECODABLE
 from consensus.errors import ConsensusError
-from consensus.machines import formats, ledger, rounds, sessions, variables
+from consensus.machines import formats, ledger, rounds, runs, sessions, variables
 from consensus.machines.values import Refusal, RefusedByRule, refuse
 from consensus.nested_msgpack import MALFORMED, MAX_NESTING, decode, is_too_deep
 from consensus.raft import client_sessions as clients
@@ -46,11 +46,12 @@ from consensus.raft import client_sessions as clients
 _PART_VARIABLES = 64
 _PART_SESSIONS = 512
 
-Command: TypeAlias = variables.Command | sessions.Command | rounds.Command | ledger.Command
+Command: TypeAlias = variables.Command | sessions.Command | rounds.Command | ledger.Command | runs.Command
 _OF_SESSIONS = (sessions.Start, sessions.Renew, sessions.Stop)
 _OF_ROUNDS = (rounds.OpenRound, rounds.Submit, rounds.Commit, rounds.Show, rounds.Proceed, rounds.Settle)
 _OF_LEDGER = (ledger.Limit, ledger.Take)
 _WITH_LEDGER = formats.SINCE[ledger.Take]
+_WITH_RUNS = formats.SINCE[runs.CreateRun]
 Result: TypeAlias = (
     variables.Written
     | variables.Compared
@@ -59,6 +60,7 @@ Result: TypeAlias = (
     | rounds.RoundAt
     | ledger.Limited
     | ledger.Taken
+    | runs.RunRecord
     | Refusal
 )
 Change: TypeAlias = variables.Change | sessions.SessionChange | rounds.RoundChange
@@ -110,6 +112,7 @@ _command_decoder: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(
     | rounds.Settle
     | ledger.Limit
     | ledger.Take
+    | runs.Command
 )
 _set_decoder = msgspec.msgpack.Decoder(variables.Set)
 _sets_decoder = msgspec.msgpack.Decoder(variables.Sets)
@@ -203,6 +206,7 @@ class Machine:
         self.sessions = sessions.Sessions()
         self.rounds = rounds.Rounds(verify)
         self.ledger = ledger.Ledger()
+        self.runs = runs.RunRecords()
         self._clients = clients.ClientSessions(
             self._run,
             packing=clients.Packing(self._run_all, _unpacked, unpacked_answers),
@@ -243,6 +247,8 @@ class Machine:
             refusal = self.rounds.check(command)
         elif isinstance(command, _OF_LEDGER):
             refusal = self.ledger.check(command)
+        elif isinstance(command, runs.COMMANDS):
+            refusal = self.runs.check(command)
         else:
             refusal = self.variables.check(command) or self._without_session(command)
         if refusal is not None:
@@ -269,7 +275,7 @@ class Machine:
             list(self.sessions),
             self.variables.dump(),
             list(self.rounds),
-            [self.ledger.dump()] if written >= _WITH_LEDGER else [],
+            [part.dump() for since, part in ((_WITH_LEDGER, self.ledger), (_WITH_RUNS, self.runs)) if written >= since],
         )
 
     def restore(self, chunks: Iterable[bytes]) -> None:
@@ -292,6 +298,9 @@ class Machine:
             restored_ledger = ledger.Ledger()
             if header.format_version >= _WITH_LEDGER:
                 restored_ledger.restore(next(parts, b""))
+            restored_runs = runs.RunRecords()
+            if header.format_version >= _WITH_RUNS:
+                restored_runs.restore(next(parts, b""))
         except UNDECODABLE as error:
             raise SnapshotRefused(f"cannot decode the snapshot ({error})") from None
         if not all(0 < len(each.history) <= each.declaration.history for each in restored_variables):
@@ -310,6 +319,7 @@ class Machine:
         ]
         self.rounds.restore(restored_rounds)
         self.ledger = restored_ledger
+        self.runs = restored_runs
 
     def digest(self) -> str:
         """SHA-256 of the snapshot: equal on all nodes that applied the same entries."""
@@ -371,6 +381,8 @@ class Machine:
             return _encoder.encode(at)
         if isinstance(command, _OF_LEDGER):
             return _encoder.encode(self.ledger.apply(self.log_ms, command))
+        if isinstance(command, runs.COMMANDS):
+            return _encoder.encode(self.runs.apply(command))
         refusal = self._without_session(command) if isinstance(command, variables.Register) else None
         if refusal is not None:
             return _encoder.encode(refusal)

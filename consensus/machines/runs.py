@@ -1,0 +1,217 @@
+"""Records of detached runs: specification, status, owner, fencing epoch and the stores that hold a copy.
+
+Inputs and rows never enter the log. Two rules keep them safe:
+
+    1. Only a node with a listed copy can claim a run, and each claim starts a new epoch.
+    2. Only the current epoch can change the list of copies or report an outcome.
+
+An owner acknowledges a row once every listed copy has it, so every possible successor has every acknowledged row.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Literal, TypeAlias
+
+import msgspec
+from msgspec.structs import replace
+
+from consensus.machines.values import Refusal, refuse
+
+MAX_RECORDS = 2000  # beyond this, the oldest ended run loses its record, but not its copies
+MAX_UNFINISHED = 200
+MAX_COMMAND_BYTES = 4096
+
+Status: TypeAlias = Literal["queued", "running", "paused", "done", "failed", "cancelled", "deleted"]
+Action: TypeAlias = Literal["pause", "resume", "cancel", "delete"]
+
+ACTIVE = ("queued", "running")
+UNFINISHED = (*ACTIVE, "paused")
+#: For each action, the statuses that allow it and the status that results.
+_TRANSITIONS: dict[Action, tuple[tuple[str, ...], Status]] = {
+    "pause": (UNFINISHED, "paused"),
+    "resume": ((*UNFINISHED, "failed"), "queued"),
+    "cancel": ((*UNFINISHED, "failed", "cancelled"), "cancelled"),
+    "delete": (("paused", "done", "failed", "cancelled", "deleted"), "deleted"),
+}
+
+
+class RunSpec(msgspec.Struct, array_like=True, frozen=True):
+    """The fixed description of a run. Options of unbounded size, such as program state, are stored with the inputs."""
+
+    kind: str
+    program: str
+    metric: str
+    total: int
+    name: str = ""
+    created_ms: int = 0
+    by: str = ""
+
+
+class Copy(msgspec.Struct, array_like=True, frozen=True):
+    """A complete copy of a run: the id of its store, and a node that can reach the store."""
+
+    store: str
+    node: str
+
+
+class RunRecord(msgspec.Struct, array_like=True, frozen=True, tag="run"):
+    """A run's replicated state, which is also the result of each command.
+
+    sequence: that of the epoch's latest SetCopies. budget: in dollars. reason, done, score: from the latest ReportRun.
+    """
+
+    run_id: str
+    spec: RunSpec
+    copies: tuple[Copy, ...]
+    owner: str
+    budget: float | None = None
+    status: Status = "queued"
+    epoch: int = 0
+    sequence: int = 0
+    reason: str = ""
+    done: int = 0
+    score: float | None = None
+
+    def has_copy_in(self, store: str) -> bool:
+        """Return whether the store is listed as holding a copy."""
+        return any(copy.store == store for copy in self.copies)
+
+
+class CreateRun(msgspec.Struct, array_like=True, frozen=True, tag="run.create"):
+    """Queue a run whose inputs are durable in `copies`. The first copy's node is expected to claim it."""
+
+    run_id: str
+    spec: RunSpec
+    copies: tuple[Copy, ...]
+    budget: float | None = None
+
+
+class ClaimRun(msgspec.Struct, array_like=True, frozen=True, tag="run.claim"):
+    """Make `copy.node` the owner in the next epoch, if `epoch` is still current."""
+
+    run_id: str
+    epoch: int
+    copy: Copy
+
+
+class SetCopies(msgspec.Struct, array_like=True, frozen=True, tag="run.copies"):
+    """Replace the list of copies. `sequence` grows within an epoch, so a delayed command cannot undo a later one."""
+
+    run_id: str
+    epoch: int
+    sequence: int
+    copies: tuple[Copy, ...]
+
+
+class ReportRun(msgspec.Struct, array_like=True, frozen=True, tag="run.report"):
+    """Record how far the owner got. The status applies only if no user has changed it meanwhile."""
+
+    run_id: str
+    epoch: int
+    status: Literal["queued", "paused", "done", "failed"]
+    reason: str = ""
+    done: int = 0
+    score: float | None = None
+
+
+class ControlRun(msgspec.Struct, array_like=True, frozen=True, tag="run.control"):
+    """A user's request, from any node. `budget` replaces the run's budget."""
+
+    run_id: str
+    action: Action
+    budget: float | None = None
+
+
+Command: TypeAlias = CreateRun | ClaimRun | SetCopies | ReportRun | ControlRun
+COMMANDS = (CreateRun, ClaimRun, SetCopies, ReportRun, ControlRun)
+
+
+class RunRecords:
+    """All records, in order of creation."""
+
+    def __init__(self) -> None:
+        self._by_id: dict[str, RunRecord] = {}
+
+    def __len__(self) -> int:
+        return len(self._by_id)
+
+    def __iter__(self) -> Iterator[RunRecord]:
+        return iter(list(self._by_id.values()))
+
+    def get(self, run_id: str) -> RunRecord | None:
+        """Return a record, or None."""
+        return self._by_id.get(run_id)
+
+    def check(self, command: Command) -> Refusal | None:
+        """Return the rejection that the command would get in the current state, or None."""
+        result = self._next(command)
+        return refuse(command.run_id[:64], "run", result).refusal if isinstance(result, str) else None
+
+    def apply(self, command: Command) -> RunRecord | Refusal:
+        """Apply a command and return the updated record."""
+        result = self._next(command)
+        if isinstance(result, str):
+            return refuse(command.run_id[:64], "run", result).refusal
+        self._by_id[result.run_id] = result
+        if len(self) > MAX_RECORDS:
+            del self._by_id[next(one.run_id for one in self if one.status not in UNFINISHED)]
+        return result
+
+    def dump(self) -> bytes:
+        """Serialize the records for a snapshot."""
+        return msgspec.msgpack.encode(list(self))
+
+    def restore(self, data: bytes) -> None:
+        """Reverse of `dump`; raises msgspec.DecodeError."""
+        self._by_id = {one.run_id: one for one in msgspec.msgpack.decode(data, type=list[RunRecord])}
+
+    def _next(self, command: Command) -> RunRecord | str:
+        """Return the record after the command, or the reason for rejecting it."""
+        record = self.get(command.run_id)
+        if len(msgspec.msgpack.encode(command)) > MAX_COMMAND_BYTES:
+            return f"its description exceeds {MAX_COMMAND_BYTES} bytes; use shorter names"
+        if isinstance(command, CreateRun | SetCopies) and not command.copies:
+            return "a run needs at least one copy"
+        if isinstance(command, CreateRun):
+            if record is not None:
+                return "this run exists already"
+            created = RunRecord(command.run_id, command.spec, command.copies, command.copies[0].node, command.budget)
+            return self._why_full() or created
+        if record is None:
+            return "there is no such run"
+        if not isinstance(command, ControlRun):
+            return _apply_fenced(record, command)
+        allowed, status = _TRANSITIONS[command.action]
+        if record.status not in allowed:
+            return f"cannot {command.action} a run that is {record.status}"
+        if status == "queued" and record.status == "failed" and (full := self._why_full()):
+            return full
+        if status == "queued" and record.status == "running" and command.budget is None:
+            return record
+        return replace(record, status=status, reason="", budget=command.budget or record.budget)
+
+    def _why_full(self) -> str | None:
+        if sum(one.status in UNFINISHED for one in self) < MAX_UNFINISHED:
+            return None
+        return f"the mesh has {MAX_UNFINISHED} unfinished runs; wait for one to end, or cancel one"
+
+
+def _apply_fenced(record: RunRecord, command: ClaimRun | SetCopies | ReportRun) -> RunRecord | str:
+    if record.status == "deleted":
+        return "this run was deleted"
+    if command.epoch != record.epoch:
+        return f"epoch {command.epoch} is stale, the run is in epoch {record.epoch}"
+    if isinstance(command, ClaimRun):
+        if not record.has_copy_in(command.copy.store):
+            return "only a node with a complete copy can claim a run"
+        copies = (command.copy, *(copy for copy in record.copies if copy.store != command.copy.store))
+        status = "running" if record.status == "queued" else record.status
+        return replace(record, copies=copies, owner=copies[0].node, status=status, epoch=record.epoch + 1, sequence=0)
+    if isinstance(command, SetCopies):
+        if command.sequence <= record.sequence:
+            return "a later list of copies was committed"
+        return replace(record, copies=command.copies, sequence=command.sequence)
+    if record.status == "running":
+        record = replace(record, status=command.status, reason=command.reason)
+    return replace(record, done=command.done, score=command.score) if command.done >= record.done else record
