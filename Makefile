@@ -10,7 +10,7 @@ INSTALL := sh .ci/venv $(PYTHON) $(VENV)
 # module, which takes two thirds of a node's startup time.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: demo demo-llm llm install test pytest docker-test seeds lint ruff mypy bench soak clean
+.PHONY: demo demo-llm llm install test pytest acceptance docker-test seeds lint ruff mypy bench soak clean
 
 demo: $(DEMO_READY)  ## five nodes evaluate a program together; one is killed in mid-run
 	$(BIN)/python -m examples.demo
@@ -32,7 +32,10 @@ test: ruff  ## lint, types and the test suite, on 2 cores in under 8 minutes
 	@$(MAKE) --no-print-directory -j 2 mypy pytest
 
 pytest: $(READY)
-	$(BIN)/python -m pytest -n $(WORKERS) --dist loadfile -m "not soak and not docker" --ignore tests/docker -p tests.skip_summary -rfE
+	$(BIN)/python -m pytest -n $(WORKERS) --dist loadfile -m "not soak and not docker" --ignore tests/docker --ignore tests/acceptance -p tests.skip_summary -rfE
+
+acceptance: $(READY)  ## long scenarios with real processes
+	$(BIN)/python -m pytest -n 2 --dist loadfile tests/acceptance
 
 docker-test: $(READY)  ## nodes in containers; needs a Docker engine, or: sh .ci/docker make docker-test
 	$(BIN)/python -m pytest -m docker tests/docker
