@@ -1,4 +1,4 @@
-"""For all tests."""
+"""Shared fixtures, environment isolation and xdist scheduling."""
 
 from __future__ import annotations
 
@@ -26,36 +26,36 @@ from tests.redis_server import RedisServer, need_redis
 # in-process nodes take a frozen heap as a request to freeze again, which would hide leaks.
 gc.set_threshold(20_000)
 
-# A busy machine may hold any example up for as long as it likes. Other examples are drawn in each run.
+# No deadline: a busy machine can delay any example. Each run draws new examples.
 settings.register_profile("no deadline", deadline=None, max_examples=int(os.environ.get("EXAMPLES", "50")))
 settings.load_profile("no deadline")
 
-# The configuration file of whoever runs the tests is none of theirs; processes they start inherit this.
+# Ignore the developer's configuration file. Subprocesses inherit this.
 os.environ["MESHNODE_CONFIG_FILE"] = ""
 
-# Nor are the runs they keep; those of a test go with it, of all others with the whole. So do the sockets' folders of
-# nodes that were killed. The folders that pytest gives to tests stay where they can be looked at.
+# Put stored runs and the socket directories of killed nodes in a temporary directory that is removed at exit. pytest's
+# own temporary directories stay available for inspection.
 if "MESHNODE_RUNS" not in os.environ:
     _kept = tempfile.TemporaryDirectory(prefix="mn-", ignore_cleanup_errors=True)
     os.environ["MESHNODE_RUNS"] = f"sqlite:///{_kept.name}/runs.db"
     os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", tempfile.gettempdir())
     os.environ["TMPDIR"] = tempfile.tempdir = _kept.name
 
-# As a program has it that starts a node. Else the first test that captures structlog's records without a node would set
-# up structlog's own defaults for all that follow, and nothing would reach `caplog`.
+# Configure logging as an embedding program would. Otherwise the first test to capture structlog records without a node
+# would install structlog's defaults, and later records would not reach `caplog`.
 log_as_a_library()
 
-# Started in the background of a script, tests would hand a deaf ear for Ctrl-C on to the processes they interrupt.
+# Background jobs start with SIGINT ignored, which the subprocesses that tests interrupt would inherit.
 if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
-#: All that shares nodes whose workers import DSPy, which takes seconds: one worker of the test run takes them all.
+#: These tests share nodes that take seconds to import DSPy, so they run on one xdist worker.
 DSPY = "tests/meshnode/integrations/dspy/"
 #: The tests that import the provider SDKs (tests/lazy.py) share a worker for the same reason.
 GATEWAY = "tests/meshnode/server/gateway/"
-#: Where files take long though their tests are few. They are begun first, so that nobody is left alone with one at the
-#: end; the rest follows by the number of tests, as xdist would have it for all.
+#: Directories with few but slow tests. They start first to avoid a long tail; the rest are ordered by test count, as
+#: xdist does by default.
 LONG = (
     DSPY,
     GATEWAY,
@@ -71,13 +71,13 @@ LONG = (
 
 
 def unit_of(nodeid: str) -> str:
-    """What `--dist loadfile` hands out as a whole."""
+    """Return the scheduling unit of a test under `--dist loadfile`."""
     return next((folder for folder in (DSPY, GATEWAY) if nodeid.startswith(folder)), nodeid.partition("::")[0])
 
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Any:
-    """Units as above, in the order in which the workers of the run found them."""
+    """Schedule by `unit_of`, in collection order."""
     if config.getoption("dist") != "loadfile":
         return None
     from xdist.scheduler import LoadFileScheduling  # type: ignore[import-untyped]  # it ships no types
@@ -90,9 +90,9 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Any:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection(session: pytest.Session) -> None:
-    """Import all tests, each worker of the run beginning at another: what one has compiled is there for the others.
+    """Import all tests, each xdist worker starting at a different file, so that they share bytecode compilation.
 
-    In a fresh clone that is most of the time until the first test.
+    In a fresh clone, compilation dominates start-up time.
     """
     worker = os.environ.get("PYTEST_XDIST_WORKER", "").removeprefix("gw")
     if not worker or session.config.args_source is not pytest.Config.ArgsSource.TESTPATHS:
@@ -100,8 +100,8 @@ def pytest_collection(session: pytest.Session) -> None:
     files = sorted(Path(__file__).parent.rglob("test_*.py"))
     first = len(files) * int(worker) // int(os.environ["PYTEST_XDIST_WORKER_COUNT"])
     for file in (*files[first:], *files[:first]):
-        for name in (file.with_name("conftest.py"), file):  # as collected: some conftest sets up what its tests import
-            with suppress(Exception, pytest.skip.Exception):  # collecting it says why
+        for name in (file.with_name("conftest.py"), file):  # conftest first: its tests may depend on it
+            with suppress(Exception, pytest.skip.Exception):  # collection reports the error
                 if name.exists():
                     import_module(".".join(name.relative_to(session.config.rootpath).with_suffix("").parts))
 
@@ -136,12 +136,12 @@ def import_path_as_it_was() -> Iterator[None]:
 
 @pytest.fixture
 def postgres() -> Iterator[str]:
-    """The address of a schema of one's own in the PostgreSQL that MESHNODE_TEST_POSTGRES names."""
+    """The URL of a private schema in the MESHNODE_TEST_POSTGRES database."""
     import sqlalchemy as sa
 
     server = os.environ.get("MESHNODE_TEST_POSTGRES", "")  # postgresql://user@host:port/database
     if not server:
-        assert not os.environ.get("CI"), "in CI PostgreSQL is a must: `.ci/postgres` starts one"
+        assert not os.environ.get("CI"), "CI requires PostgreSQL; start it with `.ci/postgres`"
         pytest.skip("no PostgreSQL: MESHNODE_TEST_POSTGRES is not set")
     schema = f"test_{uuid.uuid4().hex[:12]}"
     engine = sa.create_engine(sa.make_url(server).set(drivername="postgresql+psycopg"), isolation_level="AUTOCOMMIT")
@@ -154,7 +154,7 @@ def postgres() -> Iterator[str]:
 
 @pytest.fixture
 def own_redis(tmp_path: Path) -> Iterator[RedisServer]:
-    """One to be killed."""
+    """A private Redis server that the test may kill."""
     need_redis()
     server = RedisServer(tmp_path)
     try:

@@ -1,4 +1,4 @@
-"""Ports for tests that must name one: those that follow a base port, or stay the same over a restart."""
+"""Allocates fixed ports for tests that need consecutive ports or the same port after a restart."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ import socket
 from collections.abc import Iterator
 
 HOST = "127.0.0.1"
-#: A node's gossip, its four channels, its HTTP.
+#: Gossip, four channels and HTTP.
 PORTS = 6
-#: Below the ports that the system hands out by itself, to outgoing connections and to `port 0`.
+#: Below the ephemeral port range.
 _FIRST, _LAST = 10_000, 32_000
 
 
@@ -26,7 +26,7 @@ _ours = _bases()
 
 
 def free_base() -> int:
-    """A port with the next five, all free for UDP and TCP. No two calls of one test run get the same."""
+    """Return the first of six consecutive free UDP and TCP ports, unique within the test run."""
     for base in _ours:
         with contextlib.ExitStack() as stack:
             try:

@@ -1,4 +1,4 @@
-"""A redis-server of one's own: on a free port of loopback and a socket, its files in a folder, ended by its process."""
+"""Runs a private redis-server on a loopback port and a Unix socket."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ PATIENCE_S = 30.0
 
 
 class RedisServer:
-    """It writes each change to its file before it answers; `options` are those of its command line."""
+    """A Redis process with append-only persistence. `options` are extra command-line arguments."""
 
     def __init__(self, folder: Path, *options: str) -> None:
         self.folder = folder
@@ -27,7 +27,7 @@ class RedisServer:
         self._process: subprocess.Popen[bytes] | None = None
 
     def start(self) -> RedisServer:
-        """Start it, again with what it kept, and wait until it answers."""
+        """Start or restart the server with its existing data, and wait until it is ready."""
         program = shutil.which("redis-server")
         assert program is not None, "see `redis_server`"
         self._process = subprocess.Popen(
@@ -42,12 +42,12 @@ class RedisServer:
         return self
 
     def log(self) -> str:
-        """What it said."""
+        """Return the server log."""
         path = self.folder / "redis.log"
         return path.read_text() if path.exists() else ""
 
     def kill(self) -> None:
-        """As if its machine had failed, but for its disk."""
+        """Simulate a crash, leaving the files intact."""
         assert self._process is not None
         self._process.kill()
         self._process.wait()
@@ -56,14 +56,14 @@ class RedisServer:
     _told = 0
 
     def stop(self) -> None:
-        """End it, if it runs."""
+        """Stop the server if it is running."""
         if self._process is not None and self._process.poll() is None:
             self._process.kill()
             self._process.wait()
 
 
 def need_redis() -> None:
-    """Skip the test where it can't be run; in CI that is a failure."""
+    """Skip the test if Redis is unavailable; fail in CI."""
     missing = [
         what
         for what, there in (("redis-server", shutil.which("redis-server")), ("redis-py", _has_client()))

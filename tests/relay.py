@@ -21,13 +21,13 @@ from contextlib import AsyncExitStack, suppress
 from types import TracebackType
 from typing import Any, Self
 
-#: What may wait in a relay, each way of each connection: the queue of a router, and what is on the wire.
+#: Buffer size per connection and direction; models router queues and data in flight.
 QUEUE_BYTES = 1 << 20
 READ_BYTES = 1 << 16
 
 
 class TcpRelay:
-    """Relays TCP connections to a target. `delay_s` and `bytes_per_s` are of each way; 0 bytes_per_s: no limit."""
+    """A TCP proxy. `delay_s` and `bytes_per_s` apply per direction; a `bytes_per_s` of 0 means unlimited."""
 
     def __init__(self, target: str, *, delay_s: float = 0.0, bytes_per_s: float = 0.0) -> None:
         """`target` is "tcp://host:port" or "host:port"."""
@@ -41,7 +41,7 @@ class TcpRelay:
 
     @property
     def address(self) -> str:
-        """Where to connect instead of to the target."""
+        """The address to connect to in place of the target."""
         return f"tcp://127.0.0.1:{self._server.sockets[0].getsockname()[1]}"
 
     async def __aenter__(self) -> Self:
@@ -56,13 +56,13 @@ class TcpRelay:
         await self._server.wait_closed()
 
     def cut(self) -> None:
-        """Lose every connection and let none in."""
+        """Drop all connections and reject new ones."""
         self._is_cut = True
         for task in self._tasks:
             task.cancel()
 
     def mend(self) -> None:
-        """Let connections in again."""
+        """Accept connections again."""
         self._is_cut = False
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -82,14 +82,14 @@ class TcpRelay:
                     ways.create_task(self._way(reader, onward))
                     ways.create_task(self._way(there, writer))
         except* OSError:
-            pass  # one end has gone: so goes the other
+            pass  # one side disconnected; close the other
         finally:
             writer.transport.abort()
             if onward is not None:
                 onward.transport.abort()
 
     async def _way(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """One way: read, wait for a turn on the wire, then for the delay."""
+        """Forward one direction, applying the bandwidth limit and then the delay."""
         loop = asyncio.get_running_loop()
         wire: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(QUEUE_BYTES * 16 // READ_BYTES)
 
@@ -106,7 +106,7 @@ class TcpRelay:
                 await writer.drain()
 
         async def leave() -> None:
-            free_at = 0.0  # when the wire has sent what was before
+            free_at = 0.0  # when earlier data finishes sending
             while True:
                 data = await reader.read(READ_BYTES)
                 if self.bytes_per_s:
@@ -128,9 +128,9 @@ class TcpRelay:
 
 
 class DatagramRelay(asyncio.DatagramProtocol):
-    """Relays datagrams to a target and its answers back to who asked; loses and reorders by a seeded chance.
+    """A UDP proxy with seeded packet loss and reordering.
 
-    loss: the share of datagrams that vanish. reorder: the share held back until `behind` later ones have passed.
+    `loss` is the fraction dropped. `reorder` is the fraction delayed until `behind` later datagrams have passed.
     """
 
     def __init__(
@@ -151,12 +151,12 @@ class DatagramRelay(asyncio.DatagramProtocol):
         self._chance = random.Random(seed)
         self._transport: asyncio.DatagramTransport
         self._onward: dict[Any, asyncio.DatagramTransport] = {}
-        self._held: list[tuple[int, Callable[[], None]]] = []  # let go when so many have passed
+        self._held: list[tuple[int, Callable[[], None]]] = []  # (packet count at which to release, send)
         self.passed = self.lost = self.reordered = 0
 
     @property
     def address(self) -> tuple[str, int]:
-        """Where to send instead of to the target."""
+        """The address to send to in place of the target."""
         host, port = self._transport.get_extra_info("sockname")[:2]
         return host, port
 
@@ -173,7 +173,7 @@ class DatagramRelay(asyncio.DatagramProtocol):
             onward.close()
 
     def datagram_received(self, data: bytes, addr: Any) -> None:
-        """One from a client; each gets a socket of its own, so that answers find back."""
+        """Forward a client's datagram. Each client gets its own socket so that replies can be routed back."""
         onward = self._onward.get(addr)
         if onward is not None:
             self._pass(lambda: onward.sendto(data))
@@ -186,7 +186,7 @@ class DatagramRelay(asyncio.DatagramProtocol):
         loop = asyncio.get_running_loop()
         onward, _ = await loop.create_datagram_endpoint(lambda: back, remote_addr=self._target)
         if client in self._onward:
-            onward.close()  # two datagrams of a new client at once: the first socket serves
+            onward.close()  # a concurrent datagram already opened a socket
         else:
             self._onward[client] = onward
         self.datagram_received(data, client)

@@ -1,4 +1,4 @@
-"""What a program that does not go on waits for: its tasks, each down to what it awaits, and its nodes' insides."""
+"""Diagnostics for hung tests: task stacks and internal node state."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 from channels.spec import CHANNELS
 from meshnode import Node
 
-#: Of a replication, what may hold up who reads or writes.
+#: Replication components that can block reads or writes.
 WAITING = ("_submission", "_barriers", "_feed", "_following", "_supervisor", "_replica")
 
 _short = reprlib.Repr()
@@ -19,12 +19,12 @@ _short.maxdict = _short.maxlist = _short.maxset = _short.maxdeque = 12
 
 
 def tasks() -> str:
-    """Every task of this loop, with the lines it stands at, the innermost last."""
+    """Format the stack of every task in this loop, innermost frame last."""
     return "\n".join(f"{task.get_name()}\n{''.join(_lines(task.get_coro()))}" for task in asyncio.all_tasks())
 
 
 def inside(nodes: Iterable[Node]) -> str:
-    """What the nodes keep of calls, links, reads and writes that are under way."""
+    """Format the nodes' links and pending calls, reads and writes."""
     return "\n".join(line for node in nodes for line in (f"== {node.name}, {node.standing}", *_inside(node)))
 
 
@@ -44,7 +44,7 @@ def _lines(awaited: Any) -> Iterator[str]:
 def _inside(node: Node) -> Iterator[str]:
     parts = node._parts
     if parts is None:
-        yield "its parts are not made yet"
+        yield "not initialized yet"
         return
     replication = parts.replication
     yield f"members: {[(member.name, member.state) for member in node.members()]}"
@@ -57,6 +57,6 @@ def _inside(node: Node) -> Iterator[str]:
 
 
 def _told(name: str, part: Any) -> str:
-    """What it holds; how it is connected to others says nothing."""
+    """Format a component's attributes, omitting callbacks."""
     slots = getattr(part, "__dict__", None) or {"": part}
     return f"{name}: " + ", ".join(f"{key}={_short.repr(value)}" for key, value in slots.items() if not callable(value))

@@ -59,7 +59,7 @@ IMPURE = {
     "zmq",
     "random.SystemRandom",
 }
-# Everything above the facade; what they may see of the node is meshnode.mesh.
+# Code above the facade, which may access the node only through meshnode.mesh.
 ABOVE = (
     "evaluation",
     "optimisation",
@@ -71,12 +71,12 @@ ABOVE = (
     "programs/tools.py",
     "pipelines.py",
 )
-# The node's inside, which they may not.
+# Node internals, which that code must not import.
 INSIDE = ("meshnode.node", "meshnode.core.runtime", "meshnode.cluster.membership", "meshnode.workers")
-# What the rest of the node may see of the package that keeps its state on disk: the front, and two doors for people.
+# Other packages may import only the WAL package itself and its two operator tools.
 DURABLE = "meshnode.state.wal"
 DOORS = {f"{DURABLE}.inspection", f"{DURABLE}.disaster_recovery"}
-# What that package may see.
+# Modules that the WAL package may import.
 BELOW_DURABLE = {DURABLE, "channels.rng", "channels.thread_priority", "meshnode.errors", "meshnode.core.node_identity"}
 
 
@@ -134,7 +134,7 @@ def imports(path: Path) -> frozenset[str]:
 
 def reaching(path: Path, *forbidden: str) -> set[str]:
     if not any(name.rpartition(".")[2] in text_of(path) for name in forbidden):
-        return set()  # what is not even mentioned is not imported; to parse all files takes seconds
+        return set()  # skip parsing, which takes seconds for all files
     return under(imports(path), forbidden)
 
 
@@ -147,13 +147,13 @@ def imports_within(known: dict[str, Path]) -> dict[str, set[str]]:
 
 
 def under(names: Iterable[str], places: Iterable[str]) -> set[str]:
-    """Those of the names that are one of the places, or within it."""
+    """Return the names that are in or below one of the given modules."""
     prefixes = tuple(f"{place}." for place in places)
     return {name for name in names if f"{name}.".startswith(prefixes)}
 
 
 def offenders(paths: Iterable[Path], *forbidden: str) -> dict[str, set[str]]:
-    """Each file that reaches what it must not, and what that is."""
+    """Map each offending file to its forbidden imports."""
     return {str(path): found for path in paths if (found := reaching(path, *forbidden))}
 
 
@@ -165,8 +165,8 @@ def test_consensus_is_pure_and_imports_no_other_layer() -> None:
     assert offenders(modules("consensus"), "meshnode", "channels", *IMPURE) == {}
 
 
-def test_what_controllers_decide_with_is_pure() -> None:
-    """The simulator drives the same code; the others keep decisions, ask models, and belong to a running node."""
+def test_controller_decision_logic_is_pure() -> None:
+    """The simulator runs this code. The excluded modules store decisions, call models or need a running node."""
     pure = [
         path
         for path in modules("meshnode/node/controllers")
@@ -177,14 +177,14 @@ def test_what_controllers_decide_with_is_pure() -> None:
     assert {path: found for path, names in used.items() if (found := names - under(names, siblings))} == {}
 
 
-def test_above_the_facade_nothing_sees_the_node_or_its_channels() -> None:
+def test_code_above_the_facade_imports_no_node_internals() -> None:
     above = modules(*(f"meshnode/{place}" for place in ABOVE))
     allowed = ("channels.text", "meshnode.workers.deploy")  # string helpers; the API behind the deployment routes
     used = offenders(above, "channels", *INSIDE)
     assert {path: found for path, names in used.items() if (found := names - under(names, allowed))} == {}
 
 
-def test_the_state_on_disk_is_seen_only_by_its_front_and_sees_nothing_of_the_node() -> None:
+def test_wal_package_is_encapsulated_and_independent_of_the_node() -> None:
     inside = modules("meshnode/state/wal")
     hidden = {f"{DURABLE}.{path.stem}" for path in inside} - DOORS
     outside = [path for path in modules("meshnode", "benchmarks", "examples") if path not in inside]
@@ -206,10 +206,10 @@ def by_name(package: str) -> dict[str, Path]:
 @pytest.mark.parametrize(
     ("module", "below"), [("channels.router", "channels.inbox"), ("consensus.raft.node", "consensus.raft.leader")]
 )
-def test_no_circle_runs_through_the_modules_of_channels_and_of_consensus(module: str, below: str) -> None:
+def test_channels_and_consensus_have_no_import_cycle(module: str, below: str) -> None:
     graph = imports_within(by_name(module.partition(".")[0]))
     assert below in graph[module], "the rule sees nothing"
-    TopologicalSorter(graph).prepare()  # raises CycleError, which names the circle
+    TopologicalSorter(graph).prepare()  # raises CycleError, which lists the cycle
 
 
 def test_meshnode_has_no_import_cycle() -> None:
@@ -260,7 +260,7 @@ def test_no_file_is_longer_than_550_lines_and_none_unpickles() -> None:
     assert offenders(everything, "pickle", "cloudpickle", "dill", "marshal") == {}
 
 
-def test_the_rules_see_what_they_look_for(tmp_path: Path) -> None:
+def test_rules_detect_violations(tmp_path: Path) -> None:
     bad, good = tmp_path / "bad.py", tmp_path / "good.py"
     bad.write_text("import meshnode.node.node\nfrom channels import spec\n")
     good.write_text("import meshnodes\n")

@@ -1,4 +1,4 @@
-"""The relay does what it says: or tests that use it would test nothing."""
+"""Tests of the fault-injecting relays that other tests rely on."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ async def test_bytes_pass_unchanged_and_in_order() -> None:
         assert relay.passed == 2 * len(sent)
 
 
-async def test_a_delay_holds_each_way_but_not_the_flow() -> None:
+async def test_delay_adds_latency_without_limiting_throughput() -> None:
     async with echo_server() as target, TcpRelay(target, delay_s=0.05) as relay:
         reader, writer = await connect(relay)
         start = time.monotonic()
@@ -57,10 +57,10 @@ async def test_a_delay_holds_each_way_but_not_the_flow() -> None:
         elapsed = time.monotonic() - start
         writer.close()
     assert elapsed >= 0.1  # two ways
-    assert elapsed < 20  # and not 400 times as much: what follows is on the wire at the same time
+    assert elapsed < 20  # writes are pipelined, so the delays do not add up
 
 
-async def test_a_narrow_link_takes_its_time() -> None:
+async def test_bandwidth_limit_slows_the_transfer() -> None:
     async with echo_server() as target, TcpRelay(target, bytes_per_s=1e6) as relay:
         reader, writer = await connect(relay)
         start = time.monotonic()
@@ -70,7 +70,7 @@ async def test_a_narrow_link_takes_its_time() -> None:
         writer.close()
 
 
-async def test_a_cut_loses_connections_until_it_is_mended() -> None:
+async def test_cut_drops_connections_until_restored() -> None:
     async with echo_server() as target, TcpRelay(target) as relay:
         reader, writer = await connect(relay)
         writer.write(b"x")
@@ -103,7 +103,7 @@ class _Taker(asyncio.DatagramProtocol):
 
 
 async def _send_through(count: int, **faults: float) -> tuple[list[int], int, DatagramRelay]:
-    """(what arrived there, the number of answers that came back, the relay)"""
+    """Return the datagrams received, the number of replies, and the relay."""
     loop = asyncio.get_running_loop()
     taker, client = _Taker(), asyncio.Queue[int]()
 
@@ -132,14 +132,14 @@ async def test_datagrams_pass_both_ways() -> None:
     assert relay.lost == relay.reordered == 0
 
 
-async def test_datagrams_are_lost_by_chance() -> None:
+async def test_datagrams_are_dropped_at_random() -> None:
     taken, answers, relay = await _send_through(200, loss=0.3)
     assert 60 <= len(taken) <= 180
     assert answers < len(taken)  # some answers are lost, too
     assert relay.lost > 20
 
 
-async def test_datagrams_are_reordered_by_chance() -> None:
+async def test_datagrams_are_reordered_at_random() -> None:
     taken, _, relay = await _send_through(200, reorder=0.2)
     assert relay.reordered > 10
     assert taken != sorted(taken)

@@ -1,4 +1,4 @@
-"""Waits for conditions, whatever makes them true: nothing here sleeps for luck."""
+"""Polling helpers, so that tests need no fixed sleeps."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from collections.abc import Callable
 from typing import Any
 
 # Both are reached on failure only.
-TURNS_S = 90.0  # for what happens in this process
-PROCESSES_S = 200.0  # for what processes bring about on a busy machine
+TURNS_S = 90.0  # timeout for in-process conditions
+PROCESSES_S = 200.0  # timeout for subprocesses on a busy machine
 
 
 class NotYet(AssertionError):
-    """Raised by a condition that can't be told at this moment."""
+    """Raised by a condition that cannot be evaluated yet."""
 
 
 async def until(
@@ -40,7 +40,7 @@ def wait_until(condition: Callable[[], Any], what: str = "a condition", within_s
 
 
 def _pause(began: float, what: str, within_s: float, least_s: float) -> float:
-    """How long to wait before the next look: to ask takes time of those that are to bring it about."""
+    """Return the next polling delay. It backs off because polling takes CPU from the code under test."""
     waited = time.monotonic() - began
     if waited > within_s:
         raise AssertionError(f"waited {within_s:.0f} s for {what}")

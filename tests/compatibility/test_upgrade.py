@@ -1,4 +1,4 @@
-"""A mesh is brought from the first release to today's node by node, while programs of each release work on it."""
+"""Rolling upgrade from the first release to the current code, with clients of every release running."""
 
 import asyncio
 import json
@@ -18,7 +18,7 @@ from tests.waiting import wait_until
 NODES = 3  # at first all of the first release
 # Today's code runs beside each release, and takes over a data directory from each.
 STEPS = ((0, "e4b05fb"), (1, "today"), (2, "d75d012"), (0, "today"), (2, "today"))
-ROUNDS = 15  # of counting that a mixed mesh must bring about
+ROUNDS = 15  # increments required after each step
 
 
 class Mesh:
@@ -39,7 +39,7 @@ class Mesh:
         return subprocess.Popen([sys.executable, *command], env=environment, cwd=self.folder, **options)
 
     def start(self, code, name, *seeds, options=()):
-        """A node by the code of a release, on the data it had."""
+        """Start a node with a release's code and its existing data directory."""
         ready = self.folder / f"{name}.ready"
         ready.unlink(missing_ok=True)
         command = ["-m", "meshnode", "start", "--name", name, "--port", "0", "--data-dir", name, "--app", "app:app"]
@@ -65,7 +65,7 @@ class Mesh:
 
 
 class Driver:
-    """A program of a release at work on the mesh: see drive.py."""
+    """A client process that runs drive.py with a release's code."""
 
     def __init__(self, mesh, release, seeds):
         command = (str(HERE / "drive.py"), f"driver-{release}", *seeds)
@@ -73,7 +73,7 @@ class Driver:
         self._process = mesh.processes[release] = mesh.run(release, *command, **pipes)
 
     def go_on(self):
-        """Wait until it has counted so much more, and done an evaluation."""
+        """Wait for ROUNDS more increments and one evaluation."""
         wanted = {"counted": ROUNDS, "evaluated": 1}
         while any(left > 0 for left in wanted.values()):
             line = self._process.stdout.readline().strip()
@@ -81,7 +81,7 @@ class Driver:
             wanted[line] -= 1
 
     def end(self):
-        """Nothing was lost, repeated or refused."""
+        """Stop the client and assert that nothing was lost, repeated or rejected."""
         self._process.stdin.close()
         told = json.loads(self._process.stdout.read().strip().splitlines()[-1])
         assert self._process.wait(60) == 0

@@ -20,7 +20,7 @@ MODEL_KEY = "made-up-key-for-compatibility-tests"
 
 
 def main(release):
-    """Get the release's code and have it write."""
+    """Fetch the release's code and use it to write the fixtures."""
     into = HERE / "stored" / release
     shutil.rmtree(into, ignore_errors=True)
     into.mkdir(parents=True)
@@ -48,14 +48,14 @@ def record_surface(release):
 
 
 def dumped():
-    """PostgreSQL's tables as statements that any version and schema takes."""
+    """Dump the PostgreSQL tables as SQL that is independent of server version and schema."""
     told = subprocess.run(["pg_dump", "--inserts", "--no-owner", POSTGRES], capture_output=True, check=True, text=True)
     kept = [line for line in told.stdout.splitlines() if line and not re.match(r"--|\\|SET |SELECT .*set_config", line)]
     return "\n".join(kept).replace("public.", "") + "\n"
 
 
 async def write():
-    """As a user of that release would: a mesh with a key, variables, limits, and runs that are kept everywhere."""
+    """Create typical user data: a keyed mesh, variables, limits, and runs in every store."""
     from app import app
     from meshnode.lm.server import running
     from meshnode.replication import replica
@@ -89,7 +89,7 @@ async def write():
 
 
 async def set_variables(variables):
-    """One of each type, some changed often."""
+    """Register a variable of each type and build up some history."""
     await variables.register("retries", int, 0, ge=0, le=9)
     await variables.register("greeting", str, "hello")
     await variables.register("careful", bool, True)
@@ -103,7 +103,7 @@ async def set_variables(variables):
 
 
 async def keep_runs(node, url, asking):
-    """An evaluation, an optimisation, and where there are models one of a program that asks them."""
+    """Store an evaluation, an optimisation and, if supported, an evaluation that calls a model."""
     data = [{"text": text, "answer": text[::-1]} for text in ("abc", "né", "x" * 40, "wrong")]
     data[-1]["answer"] = "?"
     result = await node.evaluate("reverse", data, metric="same", runs=url)
@@ -131,7 +131,7 @@ async def chat_status(node, user):
 
 
 async def told(node, has_models):
-    """What the release itself says that it has."""
+    """Return the state that the node reports."""
     names = ("temperature", "retries", "greeting", "careful", "style")
     found = {
         "variables": {name: await node.variables.get(name, consistency="linearizable") for name in names},
@@ -150,7 +150,7 @@ async def told(node, has_models):
 
 
 def client_of(node):
-    """Asks the node over HTTP, and may change things."""
+    """Return an authenticated HTTP client for the node."""
     import httpx
 
     headers = {"Authorization": f"Bearer {node.token}"}

@@ -1,4 +1,4 @@
-"""What the containers run; copied into each as /app/app.py."""
+"""The app that the containers run, copied to /app/app.py."""
 
 from __future__ import annotations
 

@@ -30,7 +30,7 @@ testcontainers_config.ryuk_disabled = True
 
 
 def lacking(why: str) -> None:
-    """In CI these tests are required."""
+    """Skip the test because a prerequisite is missing; fail in CI."""
     if os.environ.get("CI") == "true":
         pytest.fail(why)
     pytest.skip(why)
@@ -40,7 +40,7 @@ def lacking(why: str) -> None:
 def engine() -> Iterator[DockerClient]:
     try:
         client = DockerClient(**CLIENT)
-    except Exception as error:  # the class is docker's, whose name our own folder hides from the type checker
+    except Exception as error:  # our docker/ folder hides the library's types from mypy
         lacking(f"no Docker engine answers: {error}")
         raise
     try:
@@ -51,7 +51,7 @@ def engine() -> Iterator[DockerClient]:
 
 
 def remove_all(client: DockerClient) -> None:
-    """Every container with its volumes, and then every network, that this session made."""
+    """Remove the containers, volumes and networks that this session created."""
     ours = {"label": f"{LABEL_SESSION_ID}={SESSION_ID}"}
     for container in client.client.containers.list(all=True, filters=ours):
         container.remove(force=True, v=True)
@@ -70,7 +70,7 @@ def image(engine: DockerClient, tmp_path_factory: pytest.TempPathFactory) -> Ite
     if authorities := os.environ.get("MESHNODE_TEST_CA"):
         shutil.copy(authorities, context / "docker" / "certificates" / "test.crt")
     base = os.environ.get("MESHNODE_TEST_BASE_IMAGE")
-    # Where no registry is reached the packages are, if at all, by the machine's own network.
+    # Without registry access, the package index may only be reachable from the host network.
     how: dict[str, Any] = {"buildargs": {"BASE_IMAGE": base}, "network_mode": "host"} if base else {}
     building = DockerImage(
         path=context,
@@ -108,6 +108,6 @@ def running(image: str, network: Network, tmp_path_factory: pytest.TempPathFacto
 
 @pytest.fixture
 def mesh(running: Mesh) -> Mesh:
-    """Five containers that see each other; every test leaves them so, or the next one waits for it."""
+    """Five containers, converged before each test."""
     running.wait_converged()
     return running

@@ -1,4 +1,4 @@
-"""Nodes in containers of one network, started by testcontainers and asked through the command line inside them."""
+"""Runs nodes in containers on one network, using testcontainers."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ from tests.waiting import wait_until
 PATIENCE_S = 90.0
 GOSSIP, HTTP = 7700, 7705
 APP = Path(__file__).with_name("app.py")
-Container: TypeAlias = Any  # docker's, whose name our own folder hides from the type checker
-#: A busy engine may take its time over one answer.
+Container: TypeAlias = Any  # our docker/ folder hides the library's types from mypy
+#: A busy engine can be slow to respond.
 CLIENT = {"timeout": 300}
 KEY_PATH = "/etc/meshnode/mesh.key"
 
 
 def new_key(folder: Path) -> bytes:
-    """The content of a mesh key file that nobody has yet."""
+    """Generate the contents of a new mesh key file."""
     path = folder / "mesh.key"
     save_keys(path, KeyFile((make_key(),)), new=True)
     content = path.read_bytes()
@@ -37,11 +37,10 @@ def new_key(folder: Path) -> bytes:
 
 
 class Node:
-    """One container. `name` is the node's, and its alias on the network.
+    """One container. `name` is the node name and its network alias.
 
-    It is read over HTTP at its own address on the network, which a machine with Linux reaches, and told what to do by
-    the command line inside. What a command prints goes to a file first: an engine that is busy may lose what a short
-    one printed, and only its exit code is sure.
+    Reads use HTTP at the container's address, which a Linux host can reach; commands use the CLI inside it. Command
+    output goes through a file because a busy engine can lose the output of short commands.
     """
 
     def __init__(self, name: str, container: Container) -> None:
@@ -56,7 +55,7 @@ class Node:
         return next((network["IPAddress"] for network in networks if network["IPAddress"]), None)
 
     def read(self, path: str) -> Any:
-        """What it answers to a GET, from outside; None while it does not."""
+        """Send a GET request from the host; return the JSON, or None on failure."""
         address = self.address
         if address is None:
             return None
@@ -77,7 +76,7 @@ class Node:
         return bool(self.container.exec_run(["sh", "-c", command]).exit_code == 0)
 
     def meshnode(self, *arguments: str) -> str | None:
-        """Run the command line inside, from where the node can be asked also when it is cut off; None if it fails."""
+        """Run the CLI in the container, even while disconnected; return its output, or None on failure."""
         if not self.succeeds(*arguments):
             return None
         packed = b"".join(self.container.get_archive("/tmp/said")[0])
@@ -87,7 +86,7 @@ class Node:
             return said.read().decode()
 
     def until_done(self, *arguments: str) -> str:
-        """Repeat a command until it succeeds: while a leader is missing, state can't be had."""
+        """Retry a command until it succeeds; state is unavailable during elections."""
         said: list[str | None] = []
 
         def succeeds() -> bool:
@@ -99,14 +98,14 @@ class Node:
         return said[0]
 
     def states(self) -> dict[str, str]:
-        """What this node thinks of the members, by name; nothing while it does not answer."""
+        """Return member states by name as this node sees them; empty if it is unresponsive."""
         found = self.read("/members")
         if found is None and self.address is None:
             found = json.loads(self.meshnode("members", "--json") or "[]")
         return {one["name"]: one["state"] for one in found or ()}
 
     def stop(self) -> int:
-        """SIGTERM, and its exit code. Its volume stays."""
+        """Send SIGTERM and return the exit code, keeping the volume."""
         self.container.stop(timeout=int(PATIENCE_S))
         return int(self.container.wait()["StatusCode"])
 

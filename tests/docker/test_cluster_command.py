@@ -30,7 +30,7 @@ def project() -> str:
 
 @pytest.fixture
 def cluster(engine: DockerClient, project: str, tmp_path: Path) -> Iterator[Cluster]:
-    """Runs the command in a folder with an app, for a project of its own, of which nothing stays."""
+    """Runs the command for a temporary project in a directory with an app."""
     (tmp_path / "app.py").write_bytes(APP.read_bytes())
     tmp_path.chmod(0o755)  # the containers' user reads the app
     environment = {**os.environ, "MESHNODE_RUNTIME_DIR": str(tmp_path / "run"), "PYTHONPATH": str(ROOT)}
@@ -53,9 +53,7 @@ def volumes(engine: DockerClient) -> set[str]:
     return {volume.name for volume in engine.client.volumes.list()}
 
 
-def test_a_cluster_goes_up_heals_tells_and_goes_down(
-    engine: DockerClient, image: str, project: str, cluster: Cluster
-) -> None:
+def test_cluster_up_repair_status_and_down(engine: DockerClient, image: str, project: str, cluster: Cluster) -> None:
     before = volumes(engine)
     up = cluster("up", "-n", "2", "--app", "app:app", "--image", image)
     assert up.returncode == 0, up.stderr
@@ -80,7 +78,7 @@ def test_a_cluster_goes_up_heals_tells_and_goes_down(
     assert engine.client.networks.list(names=[project]) == []
 
 
-def test_an_image_that_is_missing_is_told_with_how_to_build_it(engine: DockerClient, cluster: Cluster) -> None:
+def test_missing_image_error_shows_the_build_command(engine: DockerClient, cluster: Cluster) -> None:
     up = cluster("up", "-n", "1", "--image", "meshnode-nowhere:1")
     assert up.returncode == 1
     assert up.stderr == (
@@ -89,14 +87,14 @@ def test_an_image_that_is_missing_is_told_with_how_to_build_it(engine: DockerCli
     )
 
 
-def test_a_name_that_is_taken_is_told(engine: DockerClient, image: str, project: str, cluster: Cluster) -> None:
+def test_name_conflict_is_reported(engine: DockerClient, image: str, project: str, cluster: Cluster) -> None:
     engine.client.containers.create(image, name=f"{project}-node-1", labels={LABEL_SESSION_ID: SESSION_ID})
     up = cluster("up", "-n", "1", "--image", image)
     assert (up.returncode, len(up.stderr.splitlines())) == (1, 1)
     assert up.stderr.startswith(f"error: the name {project}-node-1 is in use by another container; remove that")
 
 
-def test_a_port_that_is_taken_is_told_and_nothing_stays(
+def test_port_conflict_is_reported_and_cleaned_up(
     engine: DockerClient, image: str, project: str, cluster: Cluster
 ) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:

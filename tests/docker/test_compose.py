@@ -1,4 +1,4 @@
-"""docker/compose.yaml, brought up, asked and taken down by whichever compose there is."""
+"""Starts, queries and stops docker/compose.yaml with the installed Compose."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def project() -> str:
 
 @pytest.fixture
 def compose(engine: DockerClient, project: str, tmp_path: Path) -> Iterator[Compose]:
-    """Runs compose with our file for a project of its own, of which nothing stays."""
+    """Runs Compose with our file for a temporary project."""
     key = tmp_path / "mesh.key"
     key.write_bytes(new_key(tmp_path))
     key.chmod(0o444)  # in the container it is another user's

@@ -1,4 +1,4 @@
-"""Five containers on one network: they meet by name, share state and work, and outlive kills, cuts and restarts."""
+"""Five containers join by name, share state and work, and survive kills, partitions and restarts."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def leader_of(mesh: Mesh, by: Node) -> Node:
 
 
 def value(node: Node, name: str) -> Any:
-    """As the leader has it."""
+    """Read a variable linearizably."""
     path = f"/variables/{name}?consistency=linearizable"
     return wait_until(lambda: node.read(path), f"{node.name}: {path}")["value"]
 
@@ -40,7 +40,7 @@ def write(node: Node, name: str, new: int) -> None:
     node.until_done("vars", "set", name, str(new))
 
 
-def test_the_image_runs_as_nobody_special_and_tells_whether_it_is_well(engine: DockerClient, image: str) -> None:
+def test_image_runs_unprivileged_and_has_a_healthcheck(engine: DockerClient, image: str) -> None:
     config = engine.client.images.get(image).attrs["Config"]
     assert config["User"] == "10001:10001"
     assert config["Entrypoint"] == ["meshnode"]  # no shell between, which would keep SIGTERM for itself
@@ -48,7 +48,7 @@ def test_the_image_runs_as_nobody_special_and_tells_whether_it_is_well(engine: D
     assert set(config["Volumes"]) == {"/var/lib/meshnode"}
 
 
-def test_the_image_holds_nothing_of_its_building(engine: DockerClient, image: str) -> None:
+def test_image_contains_no_build_artifacts(engine: DockerClient, image: str) -> None:
     traces = "ls -d /build /etc/pip.conf /opt/meshnode/bin/pip 2>/dev/null"
     assert run(engine, image, ["-c", traces], entrypoint="sh")[1] == ""
 
@@ -59,7 +59,7 @@ def test_without_a_key_a_container_refuses_to_listen_to_others(engine: DockerCli
 
 
 def run(engine: DockerClient, image: str, command: list[str], **settings: Any) -> tuple[int, str]:
-    """A container's exit code and what it said."""
+    """Run a container and return its exit code and logs."""
     container = engine.client.containers.run(
         image, command, detach=True, labels={LABEL_SESSION_ID: SESSION_ID}, **settings
     )
@@ -103,7 +103,7 @@ def test_an_evaluation_runs_over_the_containers(mesh: Mesh) -> None:
     assert len(result["nodes"]) > 1
 
 
-def test_writes_go_on_when_the_leaders_container_is_killed(mesh: Mesh) -> None:
+def test_writes_continue_when_the_leader_is_killed(mesh: Mesh) -> None:
     register(mesh.nodes[0], "survivor")
     leader = leader_of(mesh, mesh.nodes[0])
     witness = other_than(mesh, leader)

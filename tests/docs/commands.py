@@ -1,4 +1,4 @@
-"""The list of commands in docs/commands.md, written from the commands themselves: python -m tests.docs.commands"""
+"""Generates docs/commands.md from the CLI definitions: python -m tests.docs.commands"""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ ABOUT = """\
   [operating.md](operating.md#ports-and-addresses).
 - A command exits with 0 when it did what it was asked, 1 when it failed, 2 when it was called wrongly, and 130 after
   Ctrl-C. An error is one line on stderr that begins with `error:`."""
-#: Told once, above.
+#: Options documented once, in the introduction.
 COMMON = {"--node", "--json", "--help"}
-#: So many options in common with an earlier command are told by its name.
+#: A command that shares more options than this with an earlier one links to it instead.
 MANY = 10
 
 
 def written() -> str:
-    """The whole page."""
+    """Render the page."""
     told: dict[str, set[str]] = {}
     commands = (line for name in cli.commands_by_name() for line in _command(name, told))
     return "\n".join([ABOUT, *_overview(), *commands, ""])

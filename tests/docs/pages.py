@@ -1,4 +1,4 @@
-"""What stands in the project's pages: blocks of code, code within text, links and headings, each with its line."""
+"""Extracts code blocks, inline code, links and headings from the docs, with line numbers."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def tokens(page: Path) -> tuple[Token, ...]:
 
 
 def blocks(page: Path) -> Iterator[Piece]:
-    """Blocks of code. One that is only indented is one of shell lines."""
+    """Yield code blocks, treating indented blocks as shell."""
     for token in tokens(page):
         if token.type in ("fence", "code_block") and token.map is not None:
             is_fence = token.type == "fence"
@@ -53,12 +53,12 @@ def _inline(page: Path) -> Iterator[tuple[int, Token]]:
 
 
 def code(page: Path) -> Iterator[Piece]:
-    """`Code` within text; the line is that where its paragraph or row begins."""
+    """Yield inline code spans with the first line of their paragraph or row."""
     return (Piece(page, line, token.content) for line, token in _inline(page) if token.type == "code_inline")
 
 
 def links(page: Path) -> Iterator[Piece]:
-    """Where links and images lead."""
+    """Yield link and image targets."""
     for line, token in _inline(page):
         if token.type in ("link_open", "image"):
             yield Piece(page, line, str(token.attrs["href" if token.type == "link_open" else "src"]))
@@ -66,7 +66,7 @@ def links(page: Path) -> Iterator[Piece]:
 
 @cache
 def anchors(page: Path) -> frozenset[str]:
-    """The fragments by which GitHub finds the page's headings."""
+    """Return GitHub's anchors for the page's headings."""
     found: set[str] = set()
     for before, token in zip(tokens(page), tokens(page)[1:], strict=False):
         if before.type == "heading_open":

@@ -1,4 +1,4 @@
-"""Each `meshnode …` in the pages is a command of today, with flags and values that it takes; none is run."""
+"""Every `meshnode` command in the docs parses with the current CLI; none is run."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ NO_ARGUMENTS = {"…", "..."}  # what the reader fills in
 
 
 def spoken(text: str) -> Iterator[list[str]]:
-    """The commands of shell lines, each as its words; those within `$(…)` and quotes of `sh -c`, too."""
+    """Yield the words of each shell command, including those in `$(…)` and `sh -c`."""
     text = re.sub(r"(^|\s)#.*$", "", text.replace("\\\n", " "), flags=re.MULTILINE)
     for inner in re.findall(r"\$\(([^()]*)\)", text):
         yield from spoken(inner)
@@ -37,7 +37,7 @@ def spoken(text: str) -> Iterator[list[str]]:
 
 
 def arguments(words: list[str]) -> list[str] | None:
-    """What follows `meshnode`, where that is what the words run, by itself or in a container."""
+    """Return the arguments of a direct or containerized `meshnode` invocation, or None."""
     while words and PROMPT.match(words[0]):
         words = words[1:]
     for place, word in enumerate(words):
@@ -47,7 +47,7 @@ def arguments(words: list[str]) -> list[str] | None:
 
 
 def parse(given: list[str]) -> None:
-    """As click does before it calls a command; files need not be there. Raises UsageError."""
+    """Parse arguments with click, ignoring missing files. Raises UsageError."""
     context, command = click.Context(cli, info_name="meshnode"), cli
     while isinstance(command, click.Group) and given and not given[0].startswith("-"):
         found = command.get_command(context, given[0])
@@ -75,7 +75,7 @@ def lines() -> Iterator[tuple[Piece, list[str]]]:
                 yield block, given
 
 
-def test_commands_in_blocks_are_taken() -> None:
+def test_commands_in_blocks_parse() -> None:
     found, refused = list(lines()), []
     for block, given in found:
         try:
@@ -108,13 +108,13 @@ def test_commands_within_text_exist_with_their_flags() -> None:
     assert unknown == []
 
 
-def test_the_list_of_commands_is_that_of_today() -> None:
+def test_command_reference_is_up_to_date() -> None:
     assert commands.PAGE.read_text() == commands.written(), "bring it up to date: python -m tests.docs.commands"
 
 
 @pytest.mark.parametrize(
     "line", ["members --nothing", "members more", "vars get x --consistency fresh", "nothing", "vars set x"]
 )
-def test_the_rules_see_what_they_look_for(line: str) -> None:
+def test_invalid_commands_are_detected(line: str) -> None:
     with pytest.raises(click.UsageError):
         parse(line.split())

@@ -1,4 +1,4 @@
-"""The first screen of the README does what it says: its files and its commands, up to an evaluation without a node."""
+"""Runs the README's quick start, up to the first local evaluation."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The pages lead somewhere: links, files, settings, modules and targets that they name are there."""
+"""The links, files, settings, modules and make targets in the docs exist."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def test_each_setting_of_a_model_has_its_row() -> None:
     assert sorted(named) == sorted(ModelSettings.__struct_fields__)
 
 
-async def test_the_requests_are_those_that_a_node_answers() -> None:
+async def test_documented_routes_match_the_served_routes() -> None:
     (page,) = (page for page in PAGES if page.name == "http.md")
     named = re.findall(r"^\| `(GET|POST) (\S+)`", page.read_text(), re.MULTILINE)
     served = [
@@ -85,7 +85,7 @@ async def test_the_requests_are_those_that_a_node_answers() -> None:
     assert sorted(named) == sorted(served)
 
 
-def test_variables_of_the_environment_are_read_by_something() -> None:
+def test_documented_environment_variables_are_used() -> None:
     sources = [path for place in ("meshnode", "docker", "examples") for path in (ROOT / place).rglob("*")]
     texts = [
         path.read_text()

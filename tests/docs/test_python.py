@@ -1,4 +1,4 @@
-"""Python in the pages: all of it agrees with the types of what it uses, and some pages are run whole on two nodes."""
+"""Type-checks the Python in the docs and runs some pages on two nodes."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from mypy import api
 import meshnode.errors
 from tests.docs.pages import PAGES, ROOT, Piece, blocks, code
 
-#: What pages speak of without having made it. It stands in their first lines, where there is no code.
+#: Names that the docs use without defining; inserted in each page's first lines.
 KNOWN = (
     "# mypy: allow-untyped-defs, allow-untyped-calls, allow-untyped-decorators, allow-incomplete-defs, "
     "allow-any-generics, allow-subclassing-any, no-warn-unreachable",
@@ -23,7 +23,7 @@ KNOWN = (
     "node: meshnode.Node; mesh: meshnode.BlockingMesh; dev: list[Any]; train: list[Any]; metric: Any; "
     "question: str",
 )
-#: Of modules that are the reader's own.
+#: Errors about modules that the reader supplies.
 OWN = re.compile(r'module named "app"|missing-imports')
 RUN = ("variables.md", "sessions.md", "handlers.md")
 
@@ -33,7 +33,7 @@ def python(page: Path) -> list[Piece]:
 
 
 def as_function(page: Path, found: list[Piece], head: tuple[str, ...] = ()) -> str:
-    """The page's blocks as one function, in which each line stands where it does in the page."""
+    """Combine the page's blocks into one function, preserving line numbers."""
     lines = [""] * len(page.read_text().splitlines())
     lines[: len(head)] = head
     for block in found:
@@ -44,7 +44,7 @@ def as_function(page: Path, found: list[Piece], head: tuple[str, ...] = ()) -> s
     return "\n".join(lines)
 
 
-def test_python_in_the_pages_agrees_with_the_types_of_what_it_uses(tmp_path: Path) -> None:
+def test_python_in_the_docs_type_checks(tmp_path: Path) -> None:
     for page in PAGES:
         if found := python(page):
             (tmp_path / f"page_{page.stem.lower()}.py").write_text(as_function(page, found, KNOWN))
@@ -55,7 +55,7 @@ def test_python_in_the_pages_agrees_with_the_types_of_what_it_uses(tmp_path: Pat
 
 
 def test_names_within_text_exist_and_the_reference_has_all() -> None:
-    """`node.session()`, `mesh.slots()`, `@app.program`: as the pages call what these classes make."""
+    """The docs name instances `node`, `mesh` and `app`, as in `node.session()`."""
     classes = {"node": meshnode.Node, "mesh": meshnode.BlockingMesh, "app": meshnode.App}
     known = {name: {*dir(made), *re.findall(r"self\.(\w+)", inspect.getsource(made))} for name, made in classes.items()}
     named = {
@@ -73,8 +73,10 @@ def test_names_within_text_exist_and_the_reference_has_all() -> None:
 
 
 @pytest.mark.parametrize("name", RUN)
-async def test_a_page_does_what_it_says(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What a line prints stands behind it, as a comment."""
+async def test_page_examples_print_the_documented_output(
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A trailing comment gives a line's expected output."""
     (page,) = (page for page in PAGES if page.name == name)
     apps = [block for block in python(page) if "meshnode.App()" in block.text]
     module = f"app_of_{page.stem}"

@@ -1,4 +1,4 @@
-"""What the nodes of the end-to-end tests run."""
+"""The app that the end-to-end test nodes run."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def validate(answer: str, longest: int = 5) -> str:
 
 @app.program("validated")
 def validated() -> Program:
-    """Has the owner of the session look over its answer; which argument it gives is up to the example."""
+    """Validate the answer with the session owner's tool, using arguments from the example."""
 
     def run(inputs: Mapping[str, Any], session: Any = None) -> dict[str, Any]:
         args = inputs.get("args", {"answer": inputs["text"][::-1]})

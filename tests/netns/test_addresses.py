@@ -51,7 +51,7 @@ def addresses(lab: Lab, host: str) -> dict[str, str]:
     return {name: member["address"] for name, member in lab.members(host).items() if member["state"] == "alive"}
 
 
-def test_a_host_that_is_not_told_what_to_advertise_finds_an_address_of_its_own(hosts: Lab) -> None:
+def test_host_detects_its_advertised_address(hosts: Lab) -> None:
     hosts.start("a", advertise=None)  # no seed and no default route tell it which
     hosts.wait_started("a")
     hosts.start("b", "a", advertise=None)
@@ -62,7 +62,7 @@ def test_a_host_that_is_not_told_what_to_advertise_finds_an_address_of_its_own(h
     assert addresses(hosts, "c") == {name: f"{ADDRESS[name]}:{PORT}" for name in NAMES}
 
 
-def test_a_seed_that_advertises_loopback_is_refused_with_what_to_do(hosts: Lab) -> None:
+def test_seed_advertising_loopback_is_rejected_with_a_hint(hosts: Lab) -> None:
     hosts.start("a", advertise="127.0.0.1")
     hosts.wait_started("a")
     refused = hosts.meshnode("b", "start", "--bind", "0.0.0.0", "--seed", f"{ADDRESS['a']}:{PORT}")
@@ -71,7 +71,7 @@ def test_a_seed_that_advertises_loopback_is_refused_with_what_to_do(hosts: Lab) 
     assert "--advertise HOST" in refused.stderr
 
 
-def test_a_seed_that_hears_only_its_own_machine_is_thought_of(hosts: Lab) -> None:
+def test_join_error_hints_at_a_loopback_bound_seed(hosts: Lab) -> None:
     hosts.start("a", advertise=None, bind="127.0.0.1")
     hosts.wait_started("a")
     seed = f"{ADDRESS['a']}:{PORT}"
@@ -103,7 +103,7 @@ def test_hosts_with_ipv6_addresses_alone_meet_and_agree(hosts: Lab) -> None:
 
 
 def agree(lab: Lab, writer: str, reader: str) -> None:
-    """What one writes the other reads: gossip, coordination and the voters' own links work both ways."""
+    """Check that a write on one host can be read on another."""
 
     def done(*command: str) -> bool:
         return lab.meshnode(writer, *command).returncode == 0
@@ -118,7 +118,7 @@ def agree(lab: Lab, writer: str, reader: str) -> None:
 
 @pytest.fixture
 def hidden(hosts: Lab) -> Iterator[Lab]:
-    """A host whose own network nobody else knows: what comes to the router's ports 8700 to 8705 is sent on to it."""
+    """A host behind NAT, reachable only through the router's ports 8700 to 8705."""
     if shutil.which("iptables") is None:
         hosts.missing("`iptables` is missing")
     router, host = hosts.namespace("router"), hosts.namespace("hidden")
@@ -171,7 +171,7 @@ def hidden(hosts: Lab) -> Iterator[Lab]:
         ip("netns", "del", namespace)
 
 
-def test_a_host_behind_address_translation_is_a_member_like_any_other(hidden: Lab) -> None:
+def test_host_behind_nat_is_a_full_member(hidden: Lab) -> None:
     hidden.start("a")
     hidden.wait_started("a")
     hidden.start("hidden", "a", bind=BEHIND, advertise=f"{OUTSIDE}:{MAPPED}")
@@ -186,12 +186,12 @@ def test_a_host_behind_address_translation_is_a_member_like_any_other(hidden: La
     assert f"{OUTSIDE}:{MAPPED} does not answer from here" in by_itself.stdout, by_itself.stdout
 
 
-def test_the_doctor_finds_a_wrong_advertised_address_from_here_and_from_there_and_says_what_to_do(hosts: Lab) -> None:
+def test_doctor_diagnoses_a_wrong_advertised_address_locally_and_remotely(hosts: Lab) -> None:
     hosts.start("a")
     hosts.wait_started("a")
-    hosts.start("b", "a", advertise="10.77.0.77")  # nobody's
+    hosts.start("b", "a", advertise="10.77.0.77")  # unassigned
     hosts.wait_started("b")
-    with ThreadPoolExecutor(2) as side_by_side:  # each waits for what does not answer
+    with ThreadPoolExecutor(2) as side_by_side:  # both wait for a timeout
         looking = (
             side_by_side.submit(problem, hosts, "b"),
             side_by_side.submit(problem, hosts, "a", f"{ADDRESS['b']}:{PORT}"),
@@ -204,7 +204,7 @@ def test_the_doctor_finds_a_wrong_advertised_address_from_here_and_from_there_an
 
 
 def problem(lab: Lab, host: str, *addresses: str) -> dict[str, str]:
-    """What the doctor on a host says is wrong with an advertised address."""
+    """Return the doctor's failed check of an advertised address."""
 
     def found() -> dict[str, str] | None:
         checks = json.loads(lab.meshnode(host, "doctor", *addresses, "--json").stdout)["checks"]

@@ -1,4 +1,4 @@
-"""What gossip makes of links that break: all at once, between two hosts only, in one direction only."""
+"""Gossip under full, partial and one-way partitions."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.netns, pytest.mark.xdist_group("netns")]
 
-HOLD_S = 3.0  # a death is believed sooner on the local profile, where nobody vouches for a host
+HOLD_S = 3.0  # longer than failure detection on the local profile
 
 
 def holds(condition: Callable[[], bool], what: str, seconds: float = HOLD_S) -> None:
@@ -40,7 +40,7 @@ def test_hosts_meet_at_the_addresses_they_advertise(lab: Lab) -> None:
         }
 
 
-def test_the_doctor_finds_a_host_in_order_and_says_what_a_cut_one_lacks(lab: Lab) -> None:
+def test_doctor_passes_a_healthy_host_and_diagnoses_a_cut_link(lab: Lab) -> None:
     wait_until(lambda: lab.in_order("c", f"{ADDRESS['a']}:{PORT}"), "a host in order")
     lab.cut("a", "c")
     cut = lab.meshnode("c", "doctor", f"{ADDRESS['a']}:{PORT}")
@@ -48,7 +48,7 @@ def test_the_doctor_finds_a_host_in_order_and_says_what_a_cut_one_lacks(lab: Lab
     assert f"allow UDP {PORT} through the firewalls" in cut.stdout
 
 
-def test_a_host_cut_off_is_dead_to_the_others_and_they_to_it_until_the_links_heal(lab: Lab) -> None:
+def test_partitioned_sides_declare_each_other_dead_until_healed(lab: Lab) -> None:
     lab.cut_both_ways("a", "b", "c")
     wait_until(lambda: alone(lab, "a"), "both sides to give each other up")
     wait_until(lambda: lab.states("b")["c"] == lab.states("c")["b"] == "alive", "the others to keep each other")
@@ -70,7 +70,7 @@ def test_a_link_cut_in_one_direction_kills_nobody(lab: Lab) -> None:
     wait_until(lab.converged, "all to be alive")
 
 
-def test_a_host_that_hears_nobody_is_given_up_and_returns_when_it_hears_again(lab: Lab) -> None:
+def test_host_without_inbound_traffic_is_dead_until_healed(lab: Lab) -> None:
     lab.cut("b", "a")
     lab.cut("c", "a")
     wait_until(lambda: lab.states("b")["a"] == lab.states("c")["a"] == "dead", "the deaf host to be given up")
@@ -79,7 +79,7 @@ def test_a_host_that_hears_nobody_is_given_up_and_returns_when_it_hears_again(la
     wait_until(lab.converged, "the deaf host to return")
 
 
-def test_a_host_that_nobody_hears_is_given_up_and_returns_when_it_is_heard_again(lab: Lab) -> None:
+def test_host_without_outbound_traffic_is_dead_until_healed(lab: Lab) -> None:
     lab.cut("a", "b")
     lab.cut("a", "c")
     wait_until(lambda: lab.states("b")["a"] == lab.states("c")["a"] == "dead", "the mute host to be given up")
@@ -92,7 +92,7 @@ def without_udp(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
     yield from open_lab(Path(tmp_path_factory.mktemp("tcp")), "local", MESHNODE_GOSSIP_TRANSPORT="tcp")
 
 
-def test_hosts_that_gossip_over_tcp_give_up_one_that_is_cut_off_and_find_it_again(without_udp: Lab) -> None:
+def test_tcp_gossip_detects_and_heals_a_partition(without_udp: Lab) -> None:
     without_udp.cut_both_ways("a", "b", "c")
     wait_until(lambda: alone(without_udp, "a"), "both sides to give each other up")
     without_udp.heal()

@@ -1,4 +1,4 @@
-"""A round of demo selection whose links are cut under it: each side chooses alone, a new round replaces that."""
+"""A partition during demo selection causes local fallbacks, which a later round replaces."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def four(tmp_path: Path) -> Iterator[Lab]:
 
 
 class Choosing:
-    """`meshnode demos select` on one host, at work."""
+    """A running `meshnode demos select` command."""
 
     def __init__(self, lab: Lab, host: str, deadline_s: int, number: int = 0) -> None:
         self._told = lab.folder / f"{host}-{number}.told"
@@ -55,7 +55,7 @@ class Choosing:
         return json.loads(self._said.read_text())
 
 
-def test_a_cut_under_a_round_makes_both_sides_choose_alone_and_a_new_round_replaces_it(four: Lab) -> None:
+def test_partition_causes_local_selection_until_a_new_round(four: Lab) -> None:
     held = 0
 
     def begun() -> Choosing | None:

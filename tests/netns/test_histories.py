@@ -1,4 +1,4 @@
-"""Shared variables over links that break: what clients on three hosts saw is one linearizable history."""
+"""Variable operations from three hosts stay linearizable under partitions."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class Clients:
         ]
 
     def some_more(self, *hosts: str, wanted: int = 8) -> None:
-        """Wait until clients on these hosts had so many further operations done."""
+        """Wait until the client on each of these hosts completes `wanted` more operations."""
 
         def done(host: str) -> int:
             return sum(operation.returned != inf for operation in self.operations(host))
@@ -57,7 +57,7 @@ class Clients:
         wait_until(lambda: all(done(host) >= before[host] + wanted for host in hosts), enough)
 
     def end(self) -> list[Operation]:
-        """Let them end; the whole history."""
+        """Stop the clients and return the combined history."""
         for process in self.processes:
             assert process.stdin is not None
             process.stdin.close()
@@ -81,7 +81,7 @@ def operating(lab: Lab) -> Iterator[Clients]:
 
 
 def leader(lab: Lab, *among: str) -> str | None:
-    """The host whose node leads, by the word of hosts that reach each other."""
+    """Return the leader that the given hosts agree on, if any."""
     ids = {member["node_id"]: name for name, member in lab.members(among[0]).items()}
     told: set[Any] = {ids.get(lab.ask(host, "/status")["leader"]) for host in among}
     return told.pop() if len(told) == 1 else None
@@ -91,7 +91,7 @@ def test_histories_are_linearizable_while_links_break_and_heal(lab: Lab) -> None
     wait_until(lambda: len(lab.ask("a", "/status")["voters"]) == 3, "three voters")
     with operating(lab) as clients:
         clients.some_more(*NAMES)
-        # The leader is cut off: the others elect one of them, and it does nothing that counts meanwhile.
+        # Isolate the leader; the others elect a new one.
         first = str(wait_until(lambda: leader(lab, *NAMES), "a leader all agree on"))
         others = [host for host in NAMES if host != first]
         lab.cut_both_ways(first, *others)
@@ -99,7 +99,7 @@ def test_histories_are_linearizable_while_links_break_and_heal(lab: Lab) -> None
         clients.some_more(*others)
         lab.heal()
         clients.some_more(*NAMES)
-        # The leader is heard by nobody, yet hears all.
+        # Drop only the leader's outbound traffic.
         second = str(wait_until(lambda: leader(lab, *NAMES), "a leader all agree on"))
         others = [host for host in NAMES if host != second]
         for host in others:

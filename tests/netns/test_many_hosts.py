@@ -29,20 +29,20 @@ COUNT = int(os.environ.get("HOSTS", min(300, 150 * (os.cpu_count() or 1))))
 WAVE = 10  # nodes that start at once
 PATIENCE_S = 900.0
 EXAMPLES = 40  # for each node
-NODE_MB = 35  # of memory that no other process has, with its worker
+NODE_MB = 35  # private memory, including the worker
 TICKS_S = os.sysconf("SC_CLK_TCK")
 
 
 @dataclass
 class Crowd:
-    """Many nodes a host. The first of each host serves HTTP; it tells what that side sees."""
+    """Many nodes per host. The first on each host serves HTTP and reports that host's view."""
 
     lab: Lab
     processes: dict[str, Process] = field(default_factory=dict)
     chance: random.Random = field(default_factory=lambda: random.Random(1))
 
     def start(self, until: int) -> None:
-        """Start nodes until there are so many, a wave at a time; each joins by any that is there."""
+        """Start nodes in waves up to a total of `until`, each with a random seed node."""
         while len(self.processes) < until:
             begun = range(len(self.processes), min(len(self.processes) + WAVE if self.processes else 1, until))
             seeds = sorted(self.processes)
@@ -73,18 +73,18 @@ class Crowd:
         return self._ready(number).exists()
 
     def alive(self, host: str) -> set[str]:
-        """Who lives, as the first node of that host sees it. Fails if any node's process has ended."""
+        """Return the members that the host's first node sees alive. Fail if any process has exited."""
         self.check()
         return {name for name, state in self.lab.states(host).items() if state == "alive"}
 
     def check(self) -> None:
-        """Fail with its last words if a node ended that nobody killed."""
+        """Fail with the log tail if a node exited unexpectedly."""
         for name, process in self.processes.items():
             if process.poll() is not None:
                 raise AssertionError(f"{name} ended:\n{(self.lab.folder / f'{name}.log').read_text()[-2000:]}")
 
     def check_complete(self) -> None:
-        """Fail at once where the nodes before this test did not all start."""
+        """Fail early if the previous test did not start all nodes."""
         self.check()
         assert len(self.processes) == COUNT, f"{len(self.processes)} of {COUNT} nodes run; the first test tells why"
 
@@ -92,10 +92,10 @@ class Crowd:
         return all(self.alive(host) == expected for host in hosts)
 
     def cost(self, seconds: float) -> dict[str, float]:
-        """What the median node takes while nobody asks anything of it: of a core, of memory, of descriptors."""
+        """Measure the median CPU, memory and descriptor usage of idle nodes."""
         before = {name: _cpu_s(process.pid) for name, process in self.processes.items()}
         began = time.monotonic()
-        time.sleep(seconds)  # what is measured is this very time
+        time.sleep(seconds)  # the measurement interval
         took_s = time.monotonic() - began
         used = [(_cpu_s(process.pid) - before[name]) / took_s for name, process in self.processes.items()]
         memory = [_private_mb(process.pid) for process in self.processes.values()]
@@ -168,15 +168,14 @@ def test_an_evaluation_gives_all_nodes_their_share(crowd: Crowd) -> None:
     data, rows = crowd.lab.folder / "dev.jsonl", crowd.lab.folder / "rows.jsonl"
     data.write_text("".join(f'{{"text": "{number}", "answer": "{str(number)[::-1]}"}}\n' for number in range(count)))
     arguments = ("slow_reverse", str(data), "--metric", "exact", "--no-keep", "--out", str(rows), "--json")
-    for _ in range(2):  # in the first, links are made and programs built: who is ready first does more
+    for _ in range(2):  # the first run warms up links and programs
         done = crowd.lab.meshnode("a", "eval", *arguments)
         assert done.returncode == 0, done.stderr
     told: dict[str, Any] = json.loads(done.stdout)
     assert told["score"] == 100.0
     workers = Counter(json.loads(line)["prediction"]["pid"] for line in rows.read_text().splitlines())
     assert len(workers) == len(crowd.processes)
-    # The node that coordinates hears its own worker without a way between. Where hundreds of processes share two cores,
-    # that makes it the fastest by far; all others are equal.
+    # Exclude the coordinator's own worker: with no network hop, it is by far the fastest on a crowded machine.
     (own,) = (worker for worker in workers if _parent(worker) == crowd.processes["n0"].pid)
     nearest = workers.pop(own)
     shares, fair = workers.values(), workers.total() / len(workers)

@@ -1,4 +1,4 @@
-"""README's way from one laptop to three hosts, line by line as it stands there, on hosts that know their names."""
+"""Runs the README's three-host walkthrough verbatim."""
 
 from __future__ import annotations
 
@@ -86,5 +86,5 @@ def sees(lab: Lab, host: str, count: int) -> bool:
         told = lab.ask(host, "/members")
     except ConnectionError:
         return False  # nobody listens yet
-    # While it joins, it says so instead.
+    # A joining node returns an error instead of a list.
     return isinstance(told, list) and [one["state"] for one in told] == ["alive"] * count

@@ -1,8 +1,7 @@
-"""Many nodes of membership on one machine that is too small for all of them at once.
+"""Simulates many membership nodes on one overloaded machine.
 
-A node that is asked or woken up waits for a core, and what it does takes time. So trouble can feed itself here: who
-answers late is suspected, all hear of it, and that is work for all. The costs are about what real nodes take of a core
-that dozens share.
+Nodes wait for a core and each action costs CPU time, so overload can cascade: a late reply causes suspicion, and the
+resulting gossip adds load. Costs approximate those of real nodes.
 """
 
 from __future__ import annotations
@@ -15,20 +14,20 @@ from meshnode.cluster.membership.messages import Exchange, Ping
 from meshnode.cluster.membership.settings import LAN, Settings
 from tests.simulation.membership import Cluster, Node
 
-SLICE_S = 0.003  # of a core, before another node has its turn
-BUFFER = 100  # datagrams that wait for a process
+SLICE_S = 0.003  # scheduler time slice
+BUFFER = 100  # receive buffer size in datagrams
 
 WAKE_S = 0.0001
 RECEIVE_S = 0.0012
 SEND_S = 0.0003
 NEWS_S = 0.002  # a claim is checked, peers are introduced
-LINK_S = 0.008  # a link is opened for a question over the coordination channel
-BESIDE_S = 0.002  # a second: whatever else an idle node does, with its worker
+LINK_S = 0.008  # opening a coordination link
+BESIDE_S = 0.002  # idle CPU time per second of a node and its worker
 
 
 @dataclass
 class Process:
-    """What one node has to do."""
+    """One node's queue of pending work."""
 
     node: Node
     work: deque[tuple[Callable[[], None], float]] = field(default_factory=deque)
@@ -37,7 +36,7 @@ class Process:
 
 
 class Machine(Cluster):
-    """A cluster whose nodes share some cores. `slower`: by how much all takes longer, while others use them, too."""
+    """A cluster whose nodes share CPU cores. `slower` is the slowdown factor from other load."""
 
     def __init__(self, settings: Settings = LAN, *, cores: int = 2, seed: int = 1) -> None:
         super().__init__(settings, seed=seed)
@@ -94,7 +93,7 @@ class Machine(Cluster):
             self._ready.append(process)
         self._dispatch()
 
-    # What happens to a node is work for its process.
+    # Each event is queued as work for the node's process.
 
     def _tick(self, node: Node) -> None:
         self._do(node, lambda: super(Machine, self)._tick(node), 0.0)

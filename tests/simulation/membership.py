@@ -68,7 +68,7 @@ def make_record(name: str, *, started: int = 1000, address: str | None = None, n
 
 @dataclass
 class Node:
-    """One simulated process. Its core rests while nothing is due; who asks for it lets it know the time first."""
+    """One simulated process. Its core ticks lazily; accessing `swim` advances it to the current time."""
 
     core: Swim
     address: str
@@ -77,7 +77,7 @@ class Node:
     due: float = 0.0  # when the next tick comes
     running: bool = True
     stalled_until: float = 0.0
-    timers_run: bool = False  # what arrives waits during a stall, but time is noticed
+    timers_run: bool = False  # timers keep firing during a stall
     inbox: list[Callable[[], None]] = field(default_factory=list)
     sent_messages: int = 0
     sent_bytes: int = 0
@@ -112,7 +112,7 @@ class Cluster:
         self.largest_datagram = 0
 
     def start(self, record: Record) -> Node:
-        """A new process that knows nobody."""
+        """Start a process with no known peers."""
         swim = Swim(record, self.settings, random.Random(self.rng.getrandbits(64)))
         node = Node(swim, record.address, Ticks(self.settings.tick_s, self.clock.now), self._pass_time)
         self.nodes[node.address] = node
@@ -121,7 +121,7 @@ class Cluster:
         return node
 
     def warm(self, count: int) -> list[Node]:
-        """Nodes that all know each other and have nothing left to say."""
+        """Start fully converged nodes with empty gossip queues."""
         nodes = [self.start(make_record(f"n{i}")) for i in range(count)]
         everyone = [(node.swim.me, encode(Alive(node.swim.me))) for node in nodes]
         gc.disable()  # a million new rows, none of them garbage
@@ -134,7 +134,7 @@ class Cluster:
         return nodes
 
     def join(self, node: Node, seed: Node) -> None:
-        """What the service does at a join: it meets the seed, and makes a full exchange with it."""
+        """Join as the service does: contact the seed and exchange full state."""
         alive = seed.swim.alive(seed.node_id)
 
         def enter() -> None:
@@ -144,14 +144,14 @@ class Cluster:
         self.clock.call_later(self.rng.uniform(0.001, 0.004), enter)
 
     def kill(self, node: Node) -> None:
-        """As SIGKILL does."""
+        """Stop a node abruptly, like SIGKILL."""
         node.running = False
         if self.nodes.get(node.address) is node:
             self.network.detach(node.address)
             del self.nodes[node.address]
 
     def stall(self, node: Node, seconds: float) -> None:
-        """The process gets no CPU: no ticks, and what arrives waits."""
+        """Pause a node: ticks stop and incoming messages queue up."""
         node.stalled_until = self.clock.now + seconds
         self.clock.call_later(seconds, lambda: self._wake(node))
 
@@ -167,7 +167,7 @@ class Cluster:
         again()
 
     def run(self, seconds: float, until: Callable[[], bool] | None = None) -> bool:
-        """Let time pass, or until something is true; returns whether it came true."""
+        """Advance time, stopping early if `until` becomes true; return whether it did."""
         return self.clock.run_until(self.clock.now + seconds, until)
 
     def perform(self, node: Node, effects: Iterable[Effect]) -> None:

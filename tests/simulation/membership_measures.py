@@ -1,6 +1,6 @@
-"""What is measured of membership's production core under the virtual clock; everything follows from the seed.
+"""Deterministic measurements of the production membership core in virtual time.
 
-`membership_report` prints it at length, `test_membership` asserts it in small.
+`membership_report` prints them at full scale; `test_membership` asserts them at a smaller one.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from tests.simulation.network import Faults
 
 
 def cluster_of(count: int, *, loss: float = 0.0, seed: int = 1, settings: Settings = LAN) -> tuple[Cluster, list[Node]]:
-    """A warm cluster: all know all."""
+    """Return a converged cluster and its nodes."""
     cluster = Cluster(settings, seed=seed, faults=Faults(loss=loss))
     return cluster, cluster.warm(count)
 
@@ -29,7 +29,7 @@ def formula_s(count: int, loss: float, settings: Settings = LAN) -> float:
 
 @dataclass(frozen=True)
 class Spread:
-    """Seconds until that share of the nodes knew."""
+    """Seconds for an update to reach each fraction of the nodes."""
 
     half: float
     most: float  # 99 %
@@ -38,7 +38,7 @@ class Spread:
 
 
 def spread_of(times: list[float], count: int) -> Spread:
-    """Where `times` are when each of `count` nodes learned; who never did counts as infinity."""
+    """Compute percentiles from arrival times; nodes that were never reached count as infinity."""
     ordered = sorted(times) + [math.inf] * (count - len(times))
 
     def at(share: float) -> float:
@@ -48,7 +48,7 @@ def spread_of(times: list[float], count: int) -> Spread:
 
 
 def spread_one_update(cluster: Cluster, source: Node, within_s: float = 60.0, *, deaf: Iterable[Node] = ()) -> Spread:
-    """One node changes its tags; when do the others know, the `deaf` not counted?"""
+    """Change one node's tags and measure propagation, excluding `deaf` nodes."""
     began = cluster.clock.now
     asked = {node.address for node in cluster.nodes.values()} - {node.address for node in deaf}
     target = source.swim.me.incarnation + 1
@@ -67,7 +67,7 @@ def spread_one_update(cluster: Cluster, source: Node, within_s: float = 60.0, *,
 
 @dataclass(frozen=True)
 class Cost:
-    """Per node and second, sent: datagrams, their bytes with headers, bytes of state exchange; largest datagram."""
+    """Traffic per node and second (datagrams, bytes with headers, state sync bytes) and the largest datagram."""
 
     messages: float
     bytes: float
@@ -76,7 +76,7 @@ class Cost:
 
 
 def cost_of_idling(cluster: Cluster, nodes: list[Node], seconds: float) -> Cost:
-    """What nodes send when nothing happens."""
+    """Measure the traffic of idle nodes."""
     for node in nodes:
         node.sent_messages = node.sent_bytes = node.exchanged_bytes = 0
     cluster.run(seconds)
@@ -94,10 +94,9 @@ def _cost(cluster: Cluster, nodes: list[Node], seconds: float) -> Cost:
 
 
 class FalseDeaths:
-    """Counts how often a running node believes a running node dead: a healthy one, or one of the `sick`.
+    """Counts running nodes that are declared dead, separately for healthy and `sick` ones.
 
-    Who is sick answers nobody for seconds, so its death is false only in hindsight; a healthy one's is an accuser's
-    mistake.
+    A sick node is unresponsive for seconds, so only the healthy count indicates detector errors.
     """
 
     def __init__(self, cluster: Cluster, sick: Iterable[Node] = ()) -> None:
@@ -112,7 +111,7 @@ class FalseDeaths:
         if member.state != "dead" or change.before == "dead" or accused is None:
             return
         if member.node_id != accused.node_id or member.incarnation < accused.swim.me.started:
-            return  # an earlier life, which did end
+            return  # an earlier incarnation that really died
         if member.address in self.sick:
             self.of_sick += 1
         else:
@@ -121,7 +120,7 @@ class FalseDeaths:
 
 @dataclass(frozen=True)
 class Death:
-    """Seconds from a true failure until the first suspects, the first is sure, and all are."""
+    """Seconds from a failure to the first suspicion, the first confirmation, and confirmation by all."""
 
     suspected: float
     first: float
@@ -130,7 +129,7 @@ class Death:
 
 
 def time_one_death(cluster: Cluster, victim: Node, within_s: float = 60.0, *, deaf: Iterable[Node] = ()) -> Death:
-    """Kill one node; when do the others know, the `deaf` not counted?"""
+    """Kill one node and measure detection times, excluding `deaf` nodes."""
     began = cluster.clock.now
     deaf = list(deaf)
     node_id = victim.node_id
@@ -155,7 +154,7 @@ def time_one_death(cluster: Cluster, victim: Node, within_s: float = 60.0, *, de
 
 
 def starve(settings: Settings, *, count: int, sick: int, seconds: float, seed: int = 1) -> FalseDeaths:
-    """Some nodes get no CPU for seconds, again and again. What is wrongly believed?"""
+    """Repeatedly starve some nodes of CPU and count false positives."""
     cluster, nodes = cluster_of(count, seed=seed, settings=settings)
     cluster.run(2)
     false = FalseDeaths(cluster, nodes[:sick])
@@ -165,9 +164,9 @@ def starve(settings: Settings, *, count: int, sick: int, seconds: float, seed: i
 
 
 def make_sick(cluster: Cluster, nodes: Iterable[Node]) -> None:
-    """From now on what arrives at these nodes waits for 2 to 20 s, again and again, while their timers fire.
+    """Repeatedly delay these nodes' incoming messages by 2 to 20 s while their timers keep firing.
 
-    That is the worst case: our driver holds ticks back as well when the loop is late.
+    This is the worst case: the real driver also delays ticks when the loop is late.
     """
     for node in nodes:
         node.timers_run = True
@@ -175,7 +174,7 @@ def make_sick(cluster: Cluster, nodes: Iterable[Node]) -> None:
 
 
 def cut_some_one_way(cluster: Cluster, nodes: list[Node], share: float) -> None:
-    """A share of all links passes nothing in one direction."""
+    """Cut a fraction of all links in one direction."""
     for one in nodes:
         for other in nodes:
             if one is not other and cluster.rng.random() < share:
@@ -184,7 +183,7 @@ def cut_some_one_way(cluster: Cluster, nodes: list[Node], share: float) -> None:
 
 @dataclass(frozen=True)
 class Upheaval:
-    """What many changes at once took: `spread` of all that each node had to learn, traffic until all had, mistakes."""
+    """Convergence time, traffic and false positives after many simultaneous changes."""
 
     spread: Spread
     cost: Cost
@@ -192,7 +191,7 @@ class Upheaval:
 
 
 def join_storm(count: int, *, loss: float = 0.0, seed: int = 1, within_s: float = 120.0) -> Upheaval:
-    """`count` nodes join one seed within 100 ms; until all know all."""
+    """Join `count` nodes to one seed within 100 ms and measure convergence."""
     cluster = Cluster(LAN, seed=seed, faults=Faults(loss=loss))
     seed_node = cluster.start(make_record("n0"))
     others = [cluster.start(make_record(f"n{i}")) for i in range(1, count)]
@@ -202,7 +201,7 @@ def join_storm(count: int, *, loss: float = 0.0, seed: int = 1, within_s: float 
 
 
 def mass_restart(count: int, share: float, *, seed: int = 1, within_s: float = 120.0) -> Upheaval:
-    """A share of the nodes is killed and starts again 3 s later as another life; until all know all again."""
+    """Kill a fraction of the nodes, restart them 3 s later and measure convergence."""
     cluster, nodes = cluster_of(count, seed=seed)
     cluster.run(2)
     gone = nodes[: max(1, int(count * share))]
@@ -212,14 +211,14 @@ def mass_restart(count: int, share: float, *, seed: int = 1, within_s: float = 1
     survivors = len(cluster.nodes)
     for old in gone:
         cluster.join(cluster.start(make_record(old.name, started=50_000)), nodes[-1])
-    # The returned have to learn of everybody, the survivors of the returned.
+    # Restarted nodes must discover every peer; survivors only the restarted ones.
     expected = len(gone) * (count - 1) + survivors * len(gone)
     returned = {node.node_id for node in gone}
     return _learned(cluster, returned, expected, within_s)
 
 
 def _learned(cluster: Cluster, fresh: set[str], expected: int, within_s: float) -> Upheaval:
-    """Let time pass until each of the `fresh` was learned of by all, and they of all: `expected` beliefs."""
+    """Run until the `fresh` nodes and their peers know each other, which takes `expected` observations."""
     began = cluster.clock.now
     false = FalseDeaths(cluster)
     times: dict[tuple[str, str], float] = {}

@@ -33,8 +33,8 @@ from tests.simulation.membership_measures import (
 )
 
 SETTLE_S = 75.0  # until the pauses between state exchanges have grown to their full length
-IDLE_S = {10: 3600.0, 100: 600.0, 1000: 120.0}  # how long nothing happens; false positives are counted meanwhile
-REPEATED = 3  # updates and deaths; the slowest of each is told
+IDLE_S = {10: 3600.0, 100: 600.0, 1000: 120.0}  # idle period, during which false positives are counted
+REPEATED = 3  # updates and deaths; the slowest is reported
 ONE_WAY = 0.05  # share of all links that pass nothing in one direction
 
 HEAD = (
@@ -46,7 +46,7 @@ HEAD = (
 
 @dataclass(frozen=True)
 class Condition:
-    """What the mesh has to live with. `starved` is the share of its nodes, at least one if above 0."""
+    """A fault scenario. `starved` is the fraction of starved nodes; if positive, at least one is starved."""
 
     name: str
     loss: float = 0.0

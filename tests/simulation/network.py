@@ -41,7 +41,7 @@ class Clock:
 
 @dataclass
 class Faults:
-    """What the network does to a message. Rates are probabilities, delays are seconds."""
+    """Network fault parameters. Rates are probabilities; delays are in seconds."""
 
     delay_min: float = 0.0005
     delay_max: float = 0.002
@@ -85,7 +85,7 @@ class Network:
 
     def _deliver(self, source: str, target: str, message: Any) -> None:
         receive = self.receivers.get(target)
-        # A cut also loses what was under way: judged on arrival.
+        # Check cuts on arrival, so that they also drop messages in flight.
         if receive is None or (source, target) in self.cuts:
             self.dropped += 1
             return

@@ -106,11 +106,11 @@ def test_a_node_whose_datagrams_are_blocked_is_reached_over_the_coordination_cha
 
 def test_overloaded_nodes_do_not_get_the_healthy_declared_dead() -> None:
     plain = starve(plain_swim(LAN), count=40, sick=2, seconds=60, seed=2)
-    assert plain.of_healthy > 0, "the run is too easy to tell anything"
+    assert plain.of_healthy > 0, "the scenario is too mild to show a difference"
     assert starve(LAN, count=40, sick=2, seconds=60, seed=2).of_healthy == 0
 
 
-def test_loads_that_always_change_cost_a_large_mesh_nothing_and_hold_up_no_news() -> None:
+def test_changing_loads_add_no_traffic_and_delay_no_updates() -> None:
     cluster, nodes = cluster_of(150)
     cluster.run(10)
     idling = cost_of_idling(cluster, nodes, 10).messages
@@ -132,7 +132,7 @@ def test_loads_that_always_change_cost_a_large_mesh_nothing_and_hold_up_no_news(
 
 
 def agreed(cluster: Cluster, within_s: float) -> bool:
-    """Whether all agree on who is alive before the time is up; looked at twice a second."""
+    """Whether membership converges in time, polling twice a second."""
     for _ in range(int(within_s * 2)):
         if cluster.all_agree():
             return True
@@ -175,7 +175,7 @@ def test_a_dead_member_is_kept_for_a_day_and_healed_back() -> None:
     assert agreed(cluster, 65)
 
 
-def test_a_member_dead_for_more_than_a_day_is_forgotten_by_all_and_does_not_come_back_from_the_dead() -> None:
+def test_expired_dead_member_is_forgotten_for_good() -> None:
     settings = replace(LAN, dead_kept_ticks=600)
     cluster = Cluster(settings)
     nodes = cluster.warm(4)
@@ -201,7 +201,7 @@ def test_a_client_that_was_cut_off_for_longer_than_it_is_remembered_comes_back_u
     assert agreed(cluster, 65)
 
 
-def test_an_identity_that_returns_at_a_new_address_is_taken_in_without_a_war_of_incarnations() -> None:
+def test_node_returning_at_a_new_address_keeps_its_incarnation() -> None:
     cluster, nodes = cluster_of(5)
     old = nodes[0]
     cluster.kill(old)
@@ -212,7 +212,7 @@ def test_an_identity_that_returns_at_a_new_address_is_taken_in_without_a_war_of_
     assert again.swim.me.incarnation == 90_000
 
 
-def test_an_identity_that_returns_with_its_clock_set_back_is_taken_in() -> None:
+def test_node_returning_with_an_earlier_clock_is_accepted() -> None:
     cluster, nodes = cluster_of(5)
     old = nodes[0]
     cluster.kill(old)
@@ -229,7 +229,7 @@ def test_of_two_processes_with_one_identity_the_younger_stops() -> None:
     cluster, nodes = cluster_of(6)
     original = nodes[0]
     copy = cluster.start(make_record(original.name, started=5000, address="copy:7700"))
-    cluster.join(copy, nodes[3])  # straight in, past the check that the service makes before it joins
+    cluster.join(copy, nodes[3])  # bypasses the service's duplicate check
     cluster.run(20)
     assert copy.stopped_as_twin
     assert not original.stopped_as_twin
@@ -238,7 +238,7 @@ def test_of_two_processes_with_one_identity_the_younger_stops() -> None:
 
 
 @pytest.mark.parametrize(("count", "loss"), [(3, 0.0), (3, 0.25), (30, 0.25)])
-def test_who_says_goodbye_and_goes_once_it_was_heard_is_left_to_all_and_dead_to_nobody(count: int, loss: float) -> None:
+def test_graceful_leave_is_never_seen_as_a_death(count: int, loss: float) -> None:
     cluster, nodes = cluster_of(count, loss=loss)
     cluster.run(3)
     gone, others = nodes[0], nodes[1:]
@@ -281,7 +281,7 @@ def test_the_same_seed_gives_the_same_run() -> None:
 
 
 @pytest.mark.parametrize("seed", [1, 2])
-def test_many_nodes_that_answer_late_as_their_machine_is_busy_are_not_suspected(seed: int) -> None:
+def test_slow_nodes_on_a_busy_machine_are_not_suspected(seed: int) -> None:
     machine = Machine(seed=seed)
     nodes = machine.warm(80)
     machine.run(5)
@@ -290,7 +290,7 @@ def test_many_nodes_that_answer_late_as_their_machine_is_busy_are_not_suspected(
     machine.slower = 10.0  # something else runs there, too
     machine.run(12)
     machine.slower = 1.0
-    for number in range(10):  # and what each that joins costs all others comes on top
+    for number in range(10):  # joins add further load
         machine.join(machine.start(make_record(f"late{number}")), nodes[number])
     assert agreed(machine, 30)
     assert "suspect" not in suspected

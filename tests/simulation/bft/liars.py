@@ -1,7 +1,7 @@
-"""Byzantine validators of the simulation: all that holders of up to f keys, and of the network, can do together.
+"""Simulated Byzantine validators that collude, controlling up to f keys and the network.
 
-Each liar has a style; all replay and forge. What one of them proposes the others second, and they see to it that early
-iterations are theirs to lead, as whoever picks the validators to corrupt would. A `Whisper` is the network's part.
+Each has a style, and all replay and forge messages. They back each other's proposals and are chosen to lead early
+iterations. `MessageCensor` models their control of the network.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from consensus.bft.quorum import Round
 if TYPE_CHECKING:
     from tests.simulation.bft.world import World
 
-#: Twins: two processes with one key. A usurper ignores the rules where it leads. Usurpers and yes-men sign whatever is
-#: said, so that quorums come about that need every liar.
+#: Twins are two processes with one key. A usurper breaks the rules as leader. Usurpers and yes-men sign everything,
+#: which completes quorums that need every faulty validator.
 STYLES = ("twins", "usurper", "usurper", "usurper", "usurper", "yes-man", "ranter")
 
 
 def picked(the_round: Round, rng: random.Random) -> list[str]:
-    """Who lies: mostly as many as may, and mostly one who leads the first or the second iteration."""
+    """Choose the faulty validators: usually f, including the leader of iteration 1 or 2."""
     wanted = rng.choice((0, *[the_round.f] * 5, rng.randint(0, the_round.f)))
     early = [the_round.leader(rng.choice((1, 1, 2)))] if wanted and rng.random() < 0.8 else []
     others = [name for name in the_round.order if name not in early]
@@ -35,11 +35,11 @@ def picked(the_round: Round, rng: random.Random) -> list[str]:
 
 @dataclass
 class Whisper:
-    """While the network is bad, what is said of one phase reaches a few honest ones only, and nobody hears it of them.
+    """Delivers one phase's messages to only a few honest validators until the network stabilizes.
 
-    So somebody decides and nobody knows, or a value is notarized and most vote for the dummy: what random loss hardly
-    ever does, and what the network may do. `last`: the last iteration it is about; once somebody has decided in secret,
-    the others may decide again from where a liar leads them.
+    This produces states that random loss rarely does: an unseen decision, or a notarized value while most vote for the
+    dummy. `last` is the last censored iteration, so that after a hidden decision the others can decide again under a
+    faulty leader.
     """
 
     phase: Phase
@@ -58,31 +58,31 @@ class Whisper:
         return phase == self.phase and message.iteration <= self.last and target not in self.confidants
 
     def decided(self, name: str, iteration: int, liars: list[str], the_round: Round) -> None:
-        """Somebody has decided by what was finalized in an iteration."""
+        """Record that a validator decided on an iteration's finalization."""
         if self.phase is Phase.FINALIZE and name in self.confidants and liars:
             self.last = min(self.last, next(i for i in count(iteration) if the_round.leader(i + 1) in liars))
 
 
 def whisper(honest: list[str], f: int, rng: random.Random) -> Whisper | None:
-    """The network's part in this seed, if it has one."""
+    """Draw this seed's message censor, if any."""
     phase = rng.choice(
         (None, None, Phase.FINALIZE, Phase.FINALIZE, Phase.FINALIZE, Phase.NOTARIZE, Phase.DUMMY, Phase.PROPOSE)
     )
     if phase is None:
         return None
-    # More than f who have decided, and so are silent, would leave no quorum of the others to lead astray.
+    # If more than f decide and fall silent, the rest cannot form a quorum to mislead.
     most = max(1, f) if phase is Phase.FINALIZE else len(honest)
     return Whisper(phase, frozenset(rng.sample(honest, rng.randint(1, most))))
 
 
 class Liars:
-    """The liars of a world: they see all that is sent to any of them, and send what they like to whom they like."""
+    """The colluding validators. They share all received messages and can send anything to anyone."""
 
     def __init__(self, world: World) -> None:
         self.world = world
         self.rng = world.rng
         self.twins: dict[str, list[tuple[Simplex, Callable[[list[Effect]], None]]]] = {}
-        #: iteration: what its leader and the others say of a value, or of two, to different validators
+        #: Per iteration: the proposal and votes for each of one or two conflicting values.
         self.usurped: dict[int, list[list[Message]]] = {}
         self.styles: dict[str, str] = {}
 
@@ -97,8 +97,7 @@ class Liars:
             self._usurp(liar, 1)
 
     def _is_time_to_usurp(self) -> bool:
-        """Where finalizations are hidden, it is worth while to lead on those who have not seen them; where power fails,
-        to have led."""
+        """Whether to force the usurper style, which is most effective with hidden finalizations or power loss."""
         hides = self.world.whisper is not None and self.world.whisper.phase is Phase.FINALIZE
         return hides or (self.world.power_fails and self.rng.random() < 0.7)
 
@@ -144,8 +143,7 @@ class Liars:
             self._say(liar, Certificate(message.iteration, message.phase, message.value_digest, doubled))
 
     def _usurp(self, liar: str, iteration: int) -> None:
-        """In every iteration a usurper leads, a value that ignores what was notarized before, or garbage; again and
-        again, as the network may lose it."""
+        """As leader, propose garbage or a value that ignores earlier notarizations. Resend it in case of loss."""
         if self.styles.get(liar) != "usurper" or self.world.round.leader(iteration) != liar:
             return
         known = self.usurped.get(iteration)
@@ -161,12 +159,12 @@ class Liars:
                 self.world.carry(liar, target, message)
 
     def fall_silent(self) -> None:
-        """Never say again what may help to complete what others have begun."""
+        """Stop resending messages that could help honest validators finish."""
         for iteration in self.usurped:
             self.usurped[iteration] = []
 
     def _coup(self, liar: str, iteration: int) -> list[Message]:
-        """A value, and votes of all liars for it as if it had a right to be."""
+        """Build an unjustified proposal with votes from all faulty validators."""
         value = self.world.usurped_value(liar, iteration)
         digest = digest_of(value)
         proof = self.world.signature(liar, iteration, Phase.PROPOSE, digest)

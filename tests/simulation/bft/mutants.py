@@ -27,7 +27,7 @@ class BelievesAnyParent(Simplex):
 
 
 class ChecksNoSignature(Simplex):
-    """Counts votes whose signature does not fit."""
+    """Counts votes with invalid signatures."""
 
     def _is_valid(self, vote: Vote) -> bool:
         return vote.signer in self.round.validators

@@ -1,9 +1,8 @@
-"""A whole round of demo selection under the virtual clock: candidates, commitments, reveals, then the vote on them.
+"""Simulates a full demo selection round in virtual time: candidates, commitments, reveals and the vote.
 
-Every validator has a replica of the round (the production machine) that lags behind the log; liars lie in what they
-submit, commit, show and propose, and in the vote as in `world`. Judged: the score of every chosen demo lies within what
-honest validators gave it, no two chosen are near-duplicates, liars bring in no more than their shares, the result
-follows from the scores, and its proof holds.
+Each validator has a lagging replica of the production state machine. Faulty validators cheat in every phase. The
+checks: each chosen demo's score is within the honest range, no two are near-duplicates, faulty validators stay within
+their quotas, the result follows from the scores, and its proof verifies.
 """
 
 from __future__ import annotations
@@ -27,13 +26,13 @@ from consensus.selection.similarity import similarity, tokens_of
 from tests.simulation.bft.world import World, sign_with
 
 WORDS = ("red", "green", "blue", "sun", "moon", "star", "tree", "leaf", "sea", "sand")
-#: How a liar treats its scores: what it says of the true ones, or what it does instead of saying them.
+#: Ways for a faulty validator to distort or withhold its scores.
 STYLES = ("invert", "praise", "most", "least", "random", "copy", "switch", "withhold", "absent", "late")
 
 
 @dataclass
 class SelectionWorld(World):
-    """`log`: the round as all have it in the end; `replicas`: as each validator has it now."""
+    """A selection round. `log` is the final command log; `replicas` holds each validator's current state."""
 
     log: list[Command] = field(default_factory=list)
     refused: list[str] = field(default_factory=list)
@@ -51,7 +50,7 @@ class SelectionWorld(World):
         self._hold()
         self.replicas = {name: Rounds(self.keys.verify) for name in self.honest}
         self._applied = dict.fromkeys(self.honest, 0)
-        # Each has the log at least up to where scores are shown, and the rest with the time.
+        # Each replica starts at or after the first reveal and catches up later.
         first = next(place for place, command in enumerate(self.log) if isinstance(command, Show))
         for name in self.honest:
             self._catch_up(name, self.rng.randint(first, len(self.log)))
@@ -67,7 +66,7 @@ class SelectionWorld(World):
         return state
 
     def _append(self, command: Command) -> bool:
-        """What the log takes; what it refuses never gets in."""
+        """Append a command unless the state machine rejects it; return whether it was accepted."""
         answer, _ = self.leader_copy.apply(len(self.log) + 1, command)
         if isinstance(answer, Refusal):
             self.refused.append(f"{type(command).__name__}: {answer.rule}")
@@ -84,7 +83,7 @@ class SelectionWorld(World):
             self._perform(name, core, core.offer(value))
 
     def round_name(self) -> str:
-        """As the log names what its first entry opens."""
+        """Return the name given to a round opened at log index 1."""
         return f"round {self.seed}@1"
 
     # The steps through the log.
@@ -112,8 +111,11 @@ class SelectionWorld(World):
             self._show(name, reveals)
 
     def _worth_of(self, merged: tuple[Merged, ...]) -> list[int]:
-        """The true score of each: near-duplicates are as good as each other, so that both are wanted, and liars' demos
-        often so good that honest validators want all of them."""
+        """Draw true scores.
+
+        Near-duplicates score equally and faulty validators' demos often score high, to exercise deduplication and
+        quotas.
+        """
         liars_best = self.rng.choice((0, SCALE * 8 // 10))
         worth: dict[str, int] = {}
         return [
@@ -125,7 +127,7 @@ class SelectionWorld(World):
 
     def _submit(self, name: str) -> None:
         texts = [" ".join(self.rng.sample(WORDS, 4)) for _ in range(2)]
-        texts.append(texts[0] + "!")  # a near-duplicate of its own, and one of what others say, too
+        texts.append(texts[0] + "!")  # near-duplicates within and across validators
         texts.append("what all say" + "!" * self.round.order.index(name))
         if name in self.liars:
             texts.append(" ".join(f"liar{number}" for number in range(40)))
@@ -175,9 +177,9 @@ class SelectionWorld(World):
         match self.styles.get(name):
             case "absent" | "withhold":
                 return
-            case "switch":  # something else than it promised, now that others have shown theirs
+            case "switch":  # reveal scores that differ from the commitment
                 self._append(Show(self.round_id, self._reveal(name, (SCALE,) * len(self.state.merged))))
-            case "copy":  # another's very scores and salt under its own name
+            case "copy":  # copy another validator's scores and salt
                 known = next(iter(self.state.reveals), None)
                 if known is not None:
                     self._append(Show(self.round_id, msgspec.structs.replace(known, node_id=name)))
@@ -188,33 +190,33 @@ class SelectionWorld(World):
     # The vote.
 
     def value_of(self, name: str) -> bytes | None:
-        """What follows from the scores in this validator's copy."""
+        """Compute the value from the scores in this validator's replica."""
         state = self._of(self.replicas[name])
         if len(state.reveals) < self.round.quorum:
             return None
         return conclude(state.merged, state.reveals, state.round, self.rules)
 
     def accepts(self, name: str, value: bytes) -> bool:
-        """As the node's validator asks."""
-        # It is the same on every replica, as all are beyond the commitments; the judge asks each of them.
+        """Validate a value as a production validator does."""
+        # Cacheable because all replicas are past the commitments. `judge_value` checks each one.
         if value not in self._accepted:
             replica = self.replicas.get(name, self.leader_copy)
             self._accepted[value] = self._of(replica).value_error(value, self.keys.verify) is None
         return self._accepted[value]
 
     def _valid(self) -> bytes:
-        """A value that holds, of vectors that suit a liar: any n - f will do."""
+        """Build a valid value from a random subset of at least n - f reveals."""
         state = self.state
         size = self.rng.randint(min(self.round.quorum, len(state.reveals)), len(state.reveals))
         return conclude(state.merged, self.rng.sample(state.reveals, size), self.round, self.rules)
 
     def twin_value(self, liar: str, number: int) -> bytes | None:
-        """Two values that both hold."""
+        """Return a valid value, drawn separately for each twin."""
         del liar, number
         return self._valid()
 
     def usurped_value(self, liar: str, iteration: int) -> bytes:
-        """A value that holds, or one that does not in some way."""
+        """Return a valid value or one of several invalid ones."""
         del iteration
         value = self._valid()
         honest = read(value)
@@ -222,9 +224,9 @@ class SelectionWorld(World):
         match self.rng.randrange(6):
             case 0:
                 return value
-            case 1:  # another result than follows
+            case 1:  # wrong result digest
                 return _encoded(honest, result_digest=digest_of(b"my friends"))
-            case 2:  # scores in an honest validator's name that it never gave
+            case 2:  # forged scores of honest validators
                 forged = [
                     self._reveal(one.node_id, (SCALE,) * len(one.scores), signer=liar)
                     if one.node_id in self.honest
@@ -235,15 +237,15 @@ class SelectionWorld(World):
             case 3:  # too few to outvote a liar
                 few = reveals[: self.round.quorum - 1]
                 return _encoded(honest, reveals=tuple(few))
-            case 4:  # one of them twice
+            case 4:  # duplicate reveal
                 return _encoded(honest, reveals=(*reveals[:1], *reveals))
         lenient = Rules(self.rules.purpose, self.rules.k + 1, self.rules.weights)
         return conclude(self.state.merged, reveals, self.round, lenient)
 
-    # The judgement.
+    # Checks.
 
     def judge_value(self, value: bytes) -> list[str]:
-        """All that a decided value promises."""
+        """Return the guarantees that a decided value violates."""
         agreement = read(value)
         merged = self.state.merged
         places = {one.digest: place for place, one in enumerate(merged)}
@@ -283,7 +285,7 @@ def _encoded(agreement: Agreement, **changes: object) -> bytes:
 
 
 def run_selection(seed: int, make: Callable[..., Simplex] = Simplex) -> SelectionWorld:
-    """One seed, judged: `violations` is empty if all held."""
+    """Run and check one seed; `violations` is empty on success."""
     world = SelectionWorld(seed, make)
     world.run()
     return world

@@ -1,4 +1,4 @@
-"""Seeds of whole rounds of demo selection. `SEEDS=2000 FIRST_SEED=0` widens the run; a failing seed replays alone."""
+"""Seeded demo selection rounds. Set `SEEDS=2000 FIRST_SEED=0` for a longer run."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ ENOUGH_TO_CATCH = 100
 
 
 @pytest.mark.parametrize("first", range(FIRST_SEED, FIRST_SEED + SEEDS, CHUNK))
-def test_honest_validators_choose_the_same_demos_and_no_lie_moves_a_score_out_of_the_honest_range(first: int) -> None:
+def test_honest_validators_agree_and_scores_stay_in_the_honest_range(first: int) -> None:
     for seed in range(first, min(first + CHUNK, FIRST_SEED + SEEDS)):
         world = run_selection(seed)
         assert not world.violations, (
@@ -31,20 +31,20 @@ def test_honest_validators_choose_the_same_demos_and_no_lie_moves_a_score_out_of
         )
 
 
-def test_a_few_seeds_hold_every_kind_of_liar_and_the_log_refuses_what_it_must() -> None:
+def test_seeds_cover_every_byzantine_style_and_rejection() -> None:
     styles, refused = Counter[str](), Counter[str]()
     wanted = {"Submit: signature", "Show: reveal", "Commit: phase"}  # stolen, switched, late
     for seed in range(60):
         if set(styles) >= set(STYLES) and wanted <= set(refused):
             break
-        world = SelectionWorld(seed)  # it has gone through the log when it is made
+        world = SelectionWorld(seed)  # the constructor builds the log
         styles.update(world.styles.values())
         refused.update(world.refused)
     assert set(styles) == set(STYLES)
     assert wanted <= set(refused)
 
 
-# A broken rule each: the simulation must see it.
+# Mutations that the simulation must detect.
 
 
 def _anything_goes(*_: object, **__: object) -> None:
@@ -87,7 +87,6 @@ BROKEN: list[tuple[Any, str, Callable[..., Any]]] = [
 def test_the_simulation_catches_a_broken_rule(
     monkeypatch: pytest.MonkeyPatch, module: Any, name: str, broken: Callable[..., Any]
 ) -> None:
-    """Of 50 seeds the simulation saw through reveal_error in 16, trimmed_median 30, choose 15, share_of 10 and
-    agreement_error 23."""
+    """Detections in 50 seeds: reveal_error 16, trimmed_median 30, choose 15, share_of 10, agreement_error 23."""
     monkeypatch.setattr(module, name, broken)
     assert any(run_selection(seed).violations for seed in range(ENOUGH_TO_CATCH))

@@ -1,4 +1,4 @@
-"""Seeds of the Byzantine vote. `SEEDS=2000 FIRST_SEED=0` widens the run; a failing seed is named, and replays alone."""
+"""Seeded BFT simulations. Set `SEEDS=2000 FIRST_SEED=0` for a longer run; failures print a replay command."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def test_honest_validators_agree_whatever_liars_and_the_network_do(first: int) -
         )
 
 
-def test_a_few_seeds_hold_every_kind_of_fault_and_of_lie() -> None:
+def test_seeds_cover_every_fault_type() -> None:
     every = {
         "crash", "partition", "cut one way", "twins", "usurper", "ranter", "rant", "stale round", "replay",
         "forged vote", "forged certificate", "proposal against the rules", "equivocation proved",
@@ -53,8 +53,10 @@ def test_the_same_seed_gives_the_same_trace(seed: int) -> None:
 
 @pytest.mark.parametrize("mutant", MUTANTS)
 def test_the_simulation_catches_a_broken_rule(mutant: Callable[..., Simplex]) -> None:
-    """Of 100 seeds the simulation saw through SignsAnything in 45, BelievesAnyParent 17, ChecksNoSignature 78,
-    ValidatesNothing 25, ForgetsWhatItSigned 24, ForgetsWhatItAnswered 11 and CountsTooFew 100. A long bad time shows
-    most."""
-    first = 19 if mutant is ForgetsWhatItAnswered else 0  # where it showed last: it saves time, and may go stale
+    """A long unstable period detects the most.
+
+    Detections in 100 seeds: SignsAnything 45, BelievesAnyParent 17, ChecksNoSignature 78, ValidatesNothing 25,
+    ForgetsWhatItSigned 24, ForgetsWhatItAnswered 11, CountsTooFew 100.
+    """
+    first = 19 if mutant is ForgetsWhatItAnswered else 0  # last known failing seed, to save time
     assert any(run(seed, mutant, good_from=4.0).violations for seed in range(first, first + ENOUGH_TO_CATCH))

@@ -1,9 +1,9 @@
-"""One round of the Byzantine vote under a virtual clock: honest validators are the production core, liars are ours.
+"""Simulates one BFT round in virtual time, with honest validators running the production core.
 
-A seed draws everything: how many validators, which of them lie and how, what the network loses, doubles, delays and
-cuts, who crashes between which two effects. After `good_from` the network is good and liveness is owed.
+The seed determines the validator count, Byzantine behaviour, network faults and crash points. After `good_from` the
+network is stable and the round must terminate.
 
-What is voted on is a word here; `selection_world` votes on demos and their scores.
+Values here are plain strings; `selection_world` votes on demos and scores.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ TIMING = Timing(timeout=10, growth=2, resend=5, deadline=3000)
 
 
 def sign_with(secret: bytes, message: bytes) -> bytes:
-    # Stands for Ed25519: only who has the secret can make it. Public keys here are hashes of secrets.
+    # A cheap substitute for Ed25519. Public keys are hashes of the secrets.
     return hashlib.sha256(secret + message).digest() * 2
 
 
@@ -49,7 +49,7 @@ class Keys:
         if secret is None:
             return False
         key = (public, message)
-        if key not in self._right:  # most are asked for by every validator
+        if key not in self._right:  # cached: every validator verifies the same messages
             self._right[key] = sign_with(secret, message)
         return signature == self._right[key]
 
@@ -93,17 +93,17 @@ class World:
             self.network.faults = Faults(delay_max=self.rng.choice((0.002, 0.02)))
         self.conspiracy = Liars(self)
         self.undecided = set(self.honest)
-        self.happened = Counter[str]()  # every kind of fault and lie, as often as it came
-        self._sound: set[Certificate] = set()  # certificates that were looked at
+        self.happened = Counter[str]()  # count per fault type
+        self._sound: set[Certificate] = set()  # already verified
 
-    # What is voted on.
+    # Values.
 
     def round_name(self) -> str:
-        """What the round is called by all who sign; it decides who leads when."""
+        """Return the signed round name, which determines the leader order."""
         return f"round {self.seed}"
 
     def value_of(self, name: str) -> bytes | None:
-        """What an honest validator proposes."""
+        """Return an honest validator's proposal."""
         return b"value of " + name.encode()
 
     def accepts(self, name: str, value: bytes) -> bool:
@@ -112,25 +112,24 @@ class World:
         return value.startswith(b"value of ")
 
     def twin_value(self, liar: str, number: int) -> bytes | None:
-        """What one of two processes with one key proposes."""
+        """Return the proposal of one of two processes that share a key."""
         return f"value of twin {number} of {liar}".encode()
 
     def usurped_value(self, liar: str, iteration: int) -> bytes:
-        """What a liar that leads proposes against the rules: no value at all, or, where there may be a decision already
-        that it contradicts, rather another one that would be valid."""
+        """Return a faulty leader's proposal: garbage, or a valid value that may conflict with an earlier decision."""
         del liar
         if self.rng.random() < (0.6 if iteration == 1 else 0.3):
             return b"garbage"
         return b"value of the usurper, of many: %d" % self.rng.randrange(1000)
 
     def judge_value(self, value: bytes) -> list[str]:
-        """What is wrong with a value that was decided."""
+        """Return the guarantees that a decided value violates."""
         return [] if value.startswith(b"value of ") else [f"an invalid value was decided: {value!r}"]
 
     def signature(
         self, name: str, iteration: int, phase: Phase, digest: bytes, the_round: Round | None = None
     ) -> bytes:
-        """What the holder of a validator's key signs."""
+        """Sign a ballot with a validator's key."""
         ballot = (the_round or self.round).ballot(iteration, phase, digest)
         return sign_with(self.keys.secrets[name], ballot.encode())
 
@@ -216,11 +215,11 @@ class World:
         self.clock.call_later(off_s, lambda: self._boot(name))
 
     def _is_half_done(self, signed: Persist) -> bool:
-        """Too many have signed this finalization for a dummy to come about, and too few to decide."""
+        """Whether this finalization has enough signatures to block a dummy but too few to decide."""
         return sum(signed in disk for disk in self.disks.values()) == self.round.f + 1
 
     def _lose_power(self) -> None:
-        """All crash at once, for so long that what is under way is lost, too."""
+        """Crash all validators for long enough to lose the messages in flight."""
         if self.clock.now < self.good_from:
             self.happened["power loss"] += 1
             self.conspiracy.fall_silent()
@@ -245,7 +244,7 @@ class World:
         self.network.faults = Faults()
         self.whisper = None
 
-    # Judging.
+    # Checks.
 
     def _observe(self, name: str, message: Message) -> None:
         certificates = (
@@ -293,7 +292,7 @@ class World:
 
 
 def run(seed: int, make: Callable[..., Simplex] = Simplex, good_from: float = 0.0) -> World:
-    """One seed, judged: `violations` is empty if all held."""
+    """Run and check one seed; `violations` is empty on success."""
     world = World(seed, make, good_from)
     world.run()
     return world

@@ -1,4 +1,4 @@
-"""Controllers that act for a week, beside the best that anybody could have configured in hindsight."""
+"""Compares a simulated week of active controllers with the best fixed configuration in hindsight."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tests.simulation.controllers.world import DAY_S, MOST_WORKERS, Outcome, Wee
 
 
 def best_fixed(week: Week) -> Outcome:
-    """Of all settings that stay as they are, the one that comes out best by cost and waiting together."""
+    """Return the outcome of the fixed setting with the lowest combined cost and latency."""
     settings = [(workers, model) for workers in (2, 3, 4, 6, 8, 12, MOST_WORKERS) for model in ("small", "large")]
     return min((live(week, *one) for one in settings), key=lambda outcome: outcome.worth)
 
@@ -19,7 +19,7 @@ def test_acting_costs_less_and_waits_less_than_the_best_fixed_setting(seed: int)
     fixed, acting = best_fixed(week), live(week, 4, "small", acts=True)  # which checks the bounds at each step
     assert acting.usd < 0.9 * fixed.usd
     assert acting.waited_s < 0.9 * fixed.waited_s
-    assert acting.models == {"small", "large"}, "it went round the troubles of both"
+    assert acting.models == {"small", "large"}, "the controller should switch models during incidents"
     assert acting.workers[0] <= 2 < 4 <= acting.workers[1]
 
 

@@ -1,7 +1,7 @@
-"""A week of a node in virtual time: tasks come as people work, workers cost money, models get slow, dear or die.
+"""Simulates a week of one node with daily load cycles and models that slow down, rise in price or fail.
 
-Production's engine and controllers turn the two knobs of this node, how many workers it has and which model its tasks
-ask; or nobody does, and they stay as they were set. A step is `STEP_S`; within it work is a flow, not single tasks.
+The production controllers optionally tune the worker count and the model. Each step lasts `STEP_S` and treats work as a
+continuous flow.
 """
 
 from __future__ import annotations
@@ -24,15 +24,15 @@ DAY_S = 86_400.0
 WEEK_S = 7 * DAY_S
 SLOTS = 4  # tasks that a worker runs at once
 START_S = 60.0  # until a new worker takes tasks
-WORKER_USD = 0.20 / 3600  # a second
-SECOND_USD = 0.001  # what a second of waiting is worth to who asks
+WORKER_USD = 0.20 / 3600  # per second
+SECOND_USD = 0.001  # cost of one second of latency
 MOST_WORKERS = 16
 FLOOR = 0.8
 
 
 @dataclass
 class Model:
-    """took_s, usd: of a call, as usual. troubles: (begin, end, times as slow, times as dear, share that fails)."""
+    """A model's normal latency and price. `troubles` holds (start, end, slowdown, price factor, failure rate)."""
 
     took_s: float
     usd: float
@@ -49,7 +49,7 @@ class Model:
 
 
 class Week:
-    """One seed's week: the same tasks and troubles for whoever turns the knobs."""
+    """The load and incidents of one seeded week, identical for every policy."""
 
     def __init__(self, seed: int) -> None:
         rng = random.Random(seed)
@@ -69,12 +69,12 @@ class Week:
             self.models[name].troubles.append((begin, begin + rng.uniform(1, 5) * 3600, slower, dearer, fails))
         self._phase = rng.uniform(0, DAY_S)
         self._busy = rng.uniform(6, 10)  # tasks a second at the busiest time of a working day
-        self._holiday = rng.randrange(7)  # nobody foretells it
-        self._rush = self.begins_s + rng.uniform(1, 6) * DAY_S  # nor this: an hour of three times the work
+        self._holiday = rng.randrange(7)  # not forecastable
+        self._rush = self.begins_s + rng.uniform(1, 6) * DAY_S  # an unforeseen hour of triple load
         self._noise = [rng.lognormvariate(0, 0.15) for _ in range(int(2 * WEEK_S / STEP_S))]
 
     def tasks(self, now_s: float) -> float:
-        """How many come in a second."""
+        """Return the task arrival rate per second."""
         passed_s = now_s - self.begins_s
         day = int(passed_s // DAY_S)
         quiet = (day + 4) % 7 in (1, 2) or (passed_s >= 0 and day == self._holiday)
@@ -86,7 +86,7 @@ class Week:
 
 @dataclass
 class Outcome:
-    """usd: of workers and models. waited_s: for the usual answer, from the task's arrival."""
+    """Per-task means: `usd` is worker and model cost; `waited_s` is the time from arrival to response."""
 
     usd: float
     waited_s: float
@@ -95,14 +95,14 @@ class Outcome:
 
     @property
     def worth(self) -> float:
-        """Both in dollars: lower is better."""
+        """Combined cost and latency in dollars; lower is better."""
         return self.usd + self.waited_s * SECOND_USD
 
 
 def live(week: Week, workers: int, model: str, *, acts: bool = False, misled_s: float = 0.0) -> Outcome:
-    """The week with these settings; acts: with controllers that begin there, and have seen the week before.
+    """Simulate the week from these settings. `acts` enables controllers trained on the previous week.
 
-    misled_s: by so much the week was at other times then.
+    `misled_s` shifts the training data in time.
     """
     node = _Node(week, workers, model)
     engine = _engine(node, misled_s) if acts else None
@@ -113,7 +113,7 @@ def live(week: Week, workers: int, model: str, *, acts: bool = False, misled_s: 
             engine.step(node.facts(now_s), now_s)
             node.seen(now_s)
         now_s += STEP_S
-    # Each task had its share of cost and time; per task, so that weeks compare.
+    # Normalize per task so that weeks are comparable.
     return Outcome(node.usd / node.came, node.waited_s / node.came, (min(node.had), max(node.had)), node.asked)
 
 
@@ -148,7 +148,7 @@ class _Node:
         self.asked.add(self.model)
 
     def facts(self, now_s: float) -> dict[str, float]:
-        """What production measures: of the models that are not asked by a call now and then."""
+        """Return the measurements that production would have, including probes of unused models."""
         facts = {THREADS: float(SLOTS), BUSY: self.running + self.queue, WAITING: self.queue}
         if self.queue:
             facts[PACE] = self.done
@@ -161,7 +161,7 @@ class _Node:
         return facts
 
     def seen(self, now_s: float) -> None:
-        """Nothing was turned beyond its bounds."""
+        """Assert that every parameter is within its bounds."""
         assert isinstance(self.workers, int)
         assert 1 <= self.workers <= MOST_WORKERS, now_s
         assert self.model != "tiny", "it is below the floor"

@@ -1,4 +1,4 @@
-"""Limits of a whole mesh hold in any 60 s and at every moment, whatever befalls leaders, nodes, links and clocks."""
+"""Mesh-wide limits hold under leader, node, link and clock faults."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ A_DAY = Rules(money=20_000, per="day")
 
 
 def outcome(seed: int) -> str | None:
-    """What was broken in a run of three minutes, if anything was."""
+    """Simulate three minutes and return the violation, if any."""
     each = (ALL, Rules(requests=300), Rules(tokens=40_000, parallel=30), Rules(money=60_000), A_DAY)
     rules = each[seed % 5]
     mesh = World(seed, rules, nodes=(5 if rules is A_DAY else 2) + seed % 4, call_s=0.5 if seed % 2 else 3.0)
@@ -49,7 +49,7 @@ LIKELY_SEEDS = {"places lapse under calls": (40,), "each goes by its own clock":
 
 
 @pytest.mark.parametrize("mutant", MUTANTS)
-def test_the_simulation_finds_what_is_wrong(mutant: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simulation_detects_mutants(mutant: str, monkeypatch: pytest.MonkeyPatch) -> None:
     if mutant == "a short window":
         monkeypatch.setattr(ledger, "WINDOW_MS", 50_000)
     elif mutant == "the dead have spent nothing":
@@ -70,7 +70,7 @@ def _keep_what_is_spent(self: Shares, share: _AccountLeases, purse: _BudgetLease
     self._checkpoints.keep(share.account, purse.period, purse.spent)
 
 
-def test_most_of_a_limit_is_usable_when_more_is_wanted() -> None:
+def test_most_of_a_limit_is_usable_under_overload() -> None:
     mesh = World(1, Rules(requests=600), nodes=10, faults=False)
     mesh.run(600, calls_s=30)
     used = sum(at >= 120 for at, _ in mesh.began) / 8
@@ -79,7 +79,7 @@ def test_most_of_a_limit_is_usable_when_more_is_wanted() -> None:
     assert mesh.writes / 600 / 10 <= 4
 
 
-def test_dead_nodes_take_little_of_a_budget_with_them() -> None:
+def test_dead_nodes_strand_little_budget() -> None:
     mesh = World(1, Rules(money=200_000), nodes=10, faults=False)
     mesh.at(60, lambda: [mesh.kill(node) for node in mesh.nodes[:3]])
     mesh.run(500, calls_s=30)
@@ -87,7 +87,7 @@ def test_dead_nodes_take_little_of_a_budget_with_them() -> None:
     assert mesh.refused > 0
 
 
-def test_a_node_that_returns_brings_back_what_it_held() -> None:
+def test_restarted_node_returns_its_lease() -> None:
     mesh = World(1, Rules(money=200_000), nodes=4, faults=False)
     for number in range(400):
         mesh.at(number / 50, mesh.nodes[number % 4].call)
@@ -104,7 +104,7 @@ def test_a_node_that_returns_brings_back_what_it_held() -> None:
     assert 0 <= period.held() - mesh.spent < stranded / 4
 
 
-def test_who_goes_back_to_yesterday_finds_what_was_spent_then() -> None:
+def test_clock_moving_back_a_day_keeps_that_days_spending() -> None:
     ledger, today = Ledger(), [7]
     ledger.apply(0, Limit("model gpt", Rules(money=1000, per="day")))
     shares = Shares("a", 1, ledger.rules, lambda _, __: today[0])
@@ -121,7 +121,7 @@ def test_who_goes_back_to_yesterday_finds_what_was_spent_then() -> None:
     assert spent == {7: 1000, 8: 1000}
 
 
-def test_who_stood_behind_a_call_that_is_refused_is_asked_for() -> None:
+def test_call_queued_behind_a_rejected_call_gets_a_lease() -> None:
     ledger = Ledger()
     ledger.apply(0, Limit("run a", Rules(money=1000)))
     shares = Shares("a", 1, ledger.rules, lambda _, __: 0)
@@ -135,7 +135,7 @@ def test_who_stood_behind_a_call_that_is_refused_is_asked_for() -> None:
     assert not shares.enter(1.3, behind)
     now_s, freed, refused = 1.3, [], []
     while shares.waiting:
-        assert shares.due_s < 60, "calls wait, and nothing is asked for them"
+        assert shares.due_s < 60, "calls are waiting but no lease request is scheduled"
         now_s = max(now_s, shares.due_s)
         take = shares.next_take(now_s)
         more, spent = shares.taken(now_s, ledger.apply(int(now_s * 1000), take)) if take else (shares.look(now_s), [])

@@ -1,9 +1,8 @@
-"""A mesh that shares limits, in virtual time: production's ledger and shares, around a log whose leaders come and go.
+"""Simulates mesh-wide limits in virtual time, using the production ledger and leases under leader changes.
 
-Leaders tell the log's time as `meshnode.state.replication.replica` does. Nodes have clocks of their own, and ask
-through a network that is slow, loses requests or answers, or brings them seconds later; they are cut off, die, and
-begin anew, most of them with what they had on their disks. The people's clock of one node is wrong by days, and is set
-to others; midnight is after 90 s. What nodes let pass is noted, with the world's own time, and judged by `broken`.
+Leaders advance log time as `meshnode.state.replication.replica` does. Node clocks drift, and the network delays and
+drops messages. Nodes are partitioned, crash and restart, usually with their disks. One node's wall clock jumps by days;
+midnight falls at 90 s. Admitted calls are recorded in true time and checked by `broken`.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ WRONG_S = (-DAY_S, 0.0, DAY_S, 3 * DAY_S)
 
 
 class Disk:
-    """What a node has written down outlives it."""
+    """Spend checkpoints that survive a node's crash."""
 
     def __init__(self) -> None:
         self.life = 0
@@ -67,11 +66,11 @@ class Node:
         self.wake()
 
     def date(self) -> float:
-        """What people's clock says on this node."""
+        """Return this node's wall-clock time."""
         return BEGAN_S + self.world.now + self.world.wrong_s.get(self.name, 0.0)
 
     def look(self) -> None:
-        """Ask the others what time it is."""
+        """Sample the peers' wall clocks."""
         if self.is_dead:
             return
         others = [node for node in self.world.nodes if node.name != self.name and not node.is_dead]
@@ -111,7 +110,7 @@ class Node:
             self.begin(charge)
 
     def wake(self) -> None:
-        """Ask when it is due, one at a time."""
+        """Schedule the next lease request, with at most one in flight."""
         if self.is_asking or self.is_dead or self.shares.due_s == math.inf:
             return
         left_s = max(0.001, self.shares.due_s - self.clock())
@@ -121,7 +120,7 @@ class Node:
 
     def ask(self) -> None:
         if self.is_asking or self.is_dead or self.world.now < self.wakes_s:
-            return  # or another came earlier
+            return  # superseded by an earlier timer
         self.wakes_s = math.inf
         if self.shares.due_s > self.clock() + 1e-6:
             self.wake()
@@ -165,7 +164,7 @@ class World:
         self.running: dict[Charge, Node] = {}
         self.began_s: dict[Charge, float] = {}
         self.paid: list[tuple[float, int]] = []  # when the call began, and what it cost
-        self.wrong_s: dict[str, float] = {}  # people's clocks
+        self.wrong_s: dict[str, float] = {}  # wall-clock offsets
         self._events: list[tuple[float, int, object]] = []
         self._numbers = count()
         self._lives = count(1)
@@ -177,14 +176,14 @@ class World:
         for number in range(nodes):
             self.nodes.append(Node(self, f"node-{number}", next(self._lives)))
         for node in self.nodes:
-            node.days = BudgetCalendar()  # the first ones had nobody to ask
+            node.days = BudgetCalendar()  # the first nodes had no peers yet
             node.look()
 
     def at(self, after_s: float, what: object) -> None:
         heapq.heappush(self._events, (self.now + after_s, next(self._numbers), what))
 
     def run(self, until_s: float, calls_s: float) -> None:
-        """With so many calls a second of all nodes together."""
+        """Run until `until_s` with a total of `calls_s` calls per second."""
         self.at(0.0, lambda: self._arrive(until_s, calls_s))
         if self.faults:
             self.at(1.0, self._harm)
@@ -200,7 +199,7 @@ class World:
             # Demand moves: at times one node has all of it.
             self.rng.choice(living[: 1 + int(self.now / 20) % len(living)]).call()
         if self.faults and int(self.now / 10) % 3 == 2:
-            calls_s /= 20  # and at times nobody wants anything
+            calls_s /= 20  # periods of low demand
         self.at(self.rng.expovariate(calls_s), lambda: self._arrive(until_s, usual_s))
 
     # The log.
@@ -262,13 +261,13 @@ class World:
         self.paid.append((self.began_s.pop(charge), cost))
 
     def restart(self, node: Node, disk: Disk | None) -> None:
-        """With its disk, unless the machine had lost power."""
+        """Restart a node; a `disk` of None simulates data lost in a power failure."""
         self.nodes[self.nodes.index(node)] = Node(self, node.name, next(self._lives), disk)
 
     # The rules.
 
     def broken_now(self) -> str | None:
-        """What holds at every moment."""
+        """Return a violation of the instantaneous invariants, if any."""
         rules = self.rules
         if rules.parallel and len(self.running) > rules.parallel:
             return f"{len(self.running)} calls at once, of {rules.parallel}"
@@ -283,7 +282,7 @@ class World:
         return None
 
     def broken(self) -> str | None:
-        """What holds of any 60 s."""
+        """Return a violation of the per-minute or per-day limits, if any."""
         for what, limit, used in (
             ("requests", self.rules.requests, [(at, 1) for at, _ in self.began]),
             ("tokens", self.rules.tokens, self.began),
@@ -299,7 +298,7 @@ class World:
 
 
 def most_within(used: list[tuple[float, int]], window_s: float = 60.0) -> int:
-    """The most that any window of this length has seen."""
+    """Return the peak usage in any sliding window."""
     most = total = first = 0
     for at, amount in used:
         total += amount

@@ -1,7 +1,7 @@
-"""Clients that write, read and compare-and-swap, retry in a session, and note what they saw.
+"""Simulated clients that write, read and compare-and-swap in a session, and record their history.
 
-Some write several at once, as one entry. Without an answer, they send each again for itself, together or one after the
-other, or the very same entry; and a copy of what they sent first may come late.
+Some batch several writes into one entry. On timeout they retry the batch or its individual writes, and a duplicate of
+the original may arrive late.
 """
 
 from __future__ import annotations
@@ -37,8 +37,8 @@ class Client:
         self.done = 0
         self.is_stopped = False
         self.outstanding: dict[int, tuple[str, Operation]] = {}
-        self.packed: tuple[list[int], bytes] | None = None  # what goes as one entry, if anything does
-        self.steps = False  # one goes after the other, each with what is acknowledged by then
+        self.packed: tuple[list[int], bytes] | None = None  # the current batch, if any
+        self.steps = False  # send sequentially, with up-to-date acknowledgements
         world.clock.call_later(self.rng.uniform(0, 0.1), self._next)
 
     def _next(self) -> None:
@@ -76,7 +76,7 @@ class Client:
         self.world.history[key].append(operation)
 
     def _pack(self, count: int) -> None:
-        """Begin several writes at once. What they exchange must fit, too: so nobody gets the answer of another."""
+        """Start a batch of writes. Exchanges return the previous value, which exposes mismatched responses."""
         first, before = self.sequence + 1, self.sequence
         kinds = self.rng.choice((("exchange",), ("exchange", "cas")))  # a cas that fails has them answered one by one
         for _ in range(count):
@@ -91,7 +91,7 @@ class Client:
         self.attempt += 1
         attempt = self.attempt
         target = self.target or self.rng.choice(sorted(self.world.hosts))
-        # Off the leader, too: followers forward reads and send writers on.
+        # Sometimes use a follower, which forwards reads and redirects writes.
         if self.rng.random() < 0.1:
             target = self.rng.choice(sorted(self.world.hosts))
         entries = [self.packed] if together and self.packed is not None else self._entries()
@@ -109,7 +109,7 @@ class Client:
         self.world.clock.call_later(delay, lambda: self._arrive(target, attempt, *entry))
 
     def _entries(self) -> list[tuple[list[int], bytes]]:
-        """Each operation for itself, and its sequence; a read is no entry."""
+        """Encode each outstanding operation separately, with its sequence number. Reads have an empty entry."""
         if self.session is None:
             return [([0], client_sessions.encode(client_sessions.Open()))]
         entries = []
@@ -146,7 +146,7 @@ class Client:
 
     def _answered(self, attempt: int, target: str, sequences: list[int], outcome: str, result: Any) -> None:
         if attempt != self.attempt:
-            return  # an answer to an attempt given up on: what it did, the next attempt will learn
+            return  # stale response; the retry will get the result
         if outcome != "done":
             self.target = result
             self.attempt += 1
@@ -160,7 +160,7 @@ class Client:
             for sequence, answer in zip(sequences, _answers(sequences, result), strict=True):
                 if sequence in self.outstanding:
                     self._finish(sequence, answer)
-            if self.outstanding:  # the others went for themselves, or go now
+            if self.outstanding:  # the rest are in flight or sent next
                 if self.steps:
                     self._send(together=False)
                 return
@@ -186,7 +186,7 @@ def _command(key: str, operation: Operation) -> tuple[Any, ...]:
 
 
 def _answers(sequences: list[int], result: Any) -> list[Any]:
-    """What became of each: bytes, if it was applied."""
+    """Return each operation's outcome, as bytes if it was applied."""
     if isinstance(result, client_sessions.CommandOutcomes):
         return list(result.outcomes)
     if isinstance(result, client_sessions.Applied):

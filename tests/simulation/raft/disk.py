@@ -28,7 +28,7 @@ QUICK_S = (0.0002, 0.003)
 
 
 class Image:
-    """What a node would find if it were to crash now, and the disk lost all that it may."""
+    """The state that a node would recover if it crashed now and lost all unsynced writes."""
 
     def __init__(self, log: RecoveredLog, configurations: list[tuple[int, Configuration]], snapshot: Snapshot) -> None:
         news = log.catch_up_batch(snapshot.index, snapshot.term) or Batch(None, None, [], None)
@@ -49,7 +49,7 @@ class Image:
 
 
 class Disk:
-    """One node's. `later(delay, job)` calls back while the node lives."""
+    """One node's disk. `later(delay, job)` schedules a callback that runs only if the node is still up."""
 
     def __init__(self, rng: random.Random, owner: str, stored: Stored, later: Later) -> None:
         self.owner = owner
@@ -67,9 +67,7 @@ class Disk:
         self._buffer = LogWriteBuffer(self._log.next_index)
         self._waiting: list[SyncCallback] = []
         self._under_way: tuple[Batch, list[SyncCallback]] | None = None
-        self._jobs: deque[tuple[Callable[[], None], SyncCallback]] = (
-            deque()
-        )  # on files of snapshots, one after the other
+        self._jobs: deque[tuple[Callable[[], None], SyncCallback]] = deque()  # sequential snapshot file operations
         self._aside: tuple[Snapshot, bytearray] | None = None
         self.is_hung = False
         self.order = WriteSequencer(self, self._receive, self._adopt)
@@ -81,7 +79,7 @@ class Disk:
         return self._image
 
     def start(self) -> Stored:
-        """Read back, as a node does that starts."""
+        """Recover the stored state, as at node start-up."""
         news = self._log.catch_up_batch(self.snapshot.index, self.snapshot.term)
         if news is not None:
             self._write(news)
@@ -91,7 +89,7 @@ class Disk:
         return stored_of(self._log, self.snapshot)
 
     def crash(self) -> None:
-        """Lose what the disk likes to lose."""
+        """Randomly complete or drop the writes in flight."""
         if self._under_way is not None and self._rng.random() < 0.5:
             self._write(self._under_way[0])
         if self._jobs and self._rng.random() < 0.5:
@@ -100,7 +98,7 @@ class Disk:
         self._jobs.clear()
 
     def forget(self) -> None:
-        """Lose the end of the log, or all there is. The node notices, and begins another life with what is left."""
+        """Lose the log tail or all data. The node detects this and starts a new epoch."""
         if self._rng.random() < 0.3:
             self._log, self._configurations = RecoveredLog(), []
             self.snapshot, self.data = Snapshot(), b""
@@ -111,7 +109,7 @@ class Disk:
         self._write(Batch(next_index, None, [], life))
 
     def slow(self, most: float) -> None:
-        """From now on the log, the snapshots or both take their time."""
+        """Slow down log writes, snapshot writes or both."""
         which = self._rng.randrange(3)
         self._log_delay = (0.01, most) if which != 1 else QUICK_S
         self._file_delay = (0.01, most) if which != 0 else QUICK_S
@@ -178,7 +176,7 @@ class Disk:
             receive()
 
     def save(self, snapshot: Snapshot, data: bytes, told: SyncCallback) -> None:
-        """One of this node's own."""
+        """Save a locally taken snapshot."""
         self._in_turn(lambda: self._keep(snapshot, data), told)
 
     def _adopt(self, snapshot: Snapshot, told: SyncCallback) -> None:

@@ -1,4 +1,4 @@
-"""One simulated node: the production core, a simulated disk, a machine, and what a driver does between them."""
+"""One simulated Raft node: the production core with a simulated disk, state machine and driver."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ Reply = Callable[[str, Any], None]
 
 
 class Answer:
-    """Tells a client what became of its command."""
+    """Reports a command's outcome to its client."""
 
     def __init__(self, host: Host, reply: Reply) -> None:
         self._host = host
@@ -103,7 +103,7 @@ class Host:
         self.world.lose_links(self.name)
 
     def lose_link(self, other: str) -> None:
-        """As the driver hears it: the other one may be dead, or well."""
+        """Report a lost link to the core; the peer may still be alive."""
         self.do(lambda: self._lose_link(other))
 
     def _lose_link(self, other: str) -> None:
@@ -122,7 +122,7 @@ class Host:
         self.is_paused = True
 
     def resume(self) -> None:
-        """Time first: whatever waits is judged by the clock as it is now."""
+        """Resume the node, advancing its clock before it processes queued events."""
         if self.is_up and self.is_paused:
             self.is_paused = False
             self._pass_time()
@@ -144,7 +144,7 @@ class Host:
     def _step(self, source: str, message: Message) -> None:
         epoch = self.epoch
         self._pass_time()
-        if self.epoch == epoch:  # time may have crashed it
+        if self.epoch == epoch:  # a tick may have crashed it
             self.run(lambda: self.core.step(source, message))
 
     def run(self, step: Callable[[], list[Effect]]) -> None:
@@ -239,7 +239,7 @@ class Host:
     def _persisted(self, epoch: int, number: int, error: Exception | None) -> None:
         if error is not None:
             raise error
-        if self.epoch == epoch:  # of several that one write covers, the first may have crashed it
+        if self.epoch == epoch:  # an earlier callback of this write may have crashed it
             self.run(lambda: self.core.persisted(number))
 
     def _apply(self, effect: Apply) -> None:
@@ -293,7 +293,7 @@ class Host:
         self.ask(lambda: self.core.propose([entry for batch in batches for entry in batch.entries]), batches)
 
     def ask(self, step: Callable[[], list[Effect]], batches: list[ProposalBatch]) -> None:
-        """Take a step that may be refused, and whose `Accepted` these wait for."""
+        """Run a step whose `Accepted` effect `batches` await; fail them if the step is rejected."""
         self.accepting = batches
         try:
             self.run(step)

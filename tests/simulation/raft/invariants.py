@@ -38,7 +38,7 @@ from tests.simulation.raft.machine import Registers
 
 
 class InvariantBroken(AssertionError):
-    """The protocol broke a promise."""
+    """A protocol invariant was violated."""
 
 
 def check(holds: bool, what: str, *details: Any) -> None:
@@ -47,7 +47,7 @@ def check(holds: bool, what: str, *details: Any) -> None:
 
 
 class Truth:
-    """The history of the cluster as no node can see it."""
+    """The global history of the cluster, used to check invariants."""
 
     def __init__(self, founders: Configuration) -> None:
         self.leaders: dict[int, str] = {}
@@ -73,7 +73,7 @@ class Truth:
             )
 
     def persisting(self, core: Raft, effect: Persist) -> None:
-        """Entries reached a log."""
+        """Check log matching for newly appended entries."""
         for index, entry in enumerate(effect.entries, effect.first_index):
             before = (
                 core.state.log.term_at(index - 1)
@@ -98,7 +98,7 @@ class Truth:
         return outcomes
 
     def leader_commits(self, index: int, term: int, disks: Iterable[Disk]) -> None:
-        """A leader counted entry `index` as committed: ask the disks whether that is so."""
+        """Check against the disks that entry `index` is safely committed."""
         images = [(disk.owner, disk.image) for disk in disks]
         for name, image in images:
             if not image.holds(index, term):
@@ -112,15 +112,15 @@ class Truth:
                 )
 
     def leasing(self, node: str, core: Raft) -> None:
-        """A leader trusts its lease."""
+        """Check that a lease holder has no successor."""
         check(max(self.leaders) == core.term, f"lease safety: {node} of term {core.term}, later", max(self.leaders))
 
     def sending(self, disk: Disk, effect: Send) -> None:
-        """A message leaves: its sender's disk must bear it out."""
+        """Check that an outgoing message is backed by the sender's durable state."""
         check(is_borne_out(disk, effect.message, effect.to), f"durability: {effect} was sent too early")
 
     def describing(self, snapshot: Snapshot, data: bytes) -> None:
-        """A node took a snapshot."""
+        """Check a new snapshot against the committed history."""
         committed = [each for index, each in self.configurations if index <= snapshot.index]
         check(snapshot.configuration == committed[-1], f"configuration: not that of index {snapshot.index}")
         check(self.snapshots.setdefault(snapshot.index, data) == data, f"two snapshots at {snapshot.index} differ")
@@ -147,10 +147,10 @@ class Truth:
 
 
 def is_borne_out(disk: Disk, message: Message, to: str) -> bool:
-    """Whether a sender that crashed now would come back as one that could have sent this."""
+    """Whether the sender's durable state is consistent with this message."""
     image = disk.image
     if isinstance(message, PreVoteReply) and message.granted:
-        return True  # it names the asker's term, and promises nothing
+        return True  # it echoes the candidate's term and promises nothing
     term = message.term - (1 if isinstance(message, PreVote) else 0)
     if image.hard_state.term < term:
         return False

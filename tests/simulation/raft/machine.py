@@ -9,7 +9,7 @@ import msgspec
 
 from consensus.raft.client_sessions import ClientSessions, Outcome, Packing
 
-LIMIT_ANSWERS = 4  # as many as a client has under way: one that is counted twice, or not forgotten, leaves it stuck
+LIMIT_ANSWERS = 4  # equals a client's in-flight maximum, so any leaked or double-counted response blocks it
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder()
@@ -24,12 +24,12 @@ def unpack(data: bytes) -> Any:
 
 
 def pack_all(actions: Sequence[tuple[Any, ...]]) -> bytes:
-    """Several commands as one."""
+    """Encode several commands as one batch."""
     return _encoder.encode(actions)
 
 
 def unpack_all(data: bytes) -> list[bytes]:
-    """Several commands, or the one answer to them, each for itself."""
+    """Split a batch of commands or responses."""
     return [_encoder.encode(each) for each in _decoder.decode(data)]
 
 

@@ -1,4 +1,4 @@
-"""What goes wrong: one fault after another, drawn from the world's generator."""
+"""Seeded fault injection for the Raft simulation."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ class Nemesis:
             acts += [self.jump]
         self._acts = acts
         self._weights = [rng.choice((0, 1, 1, 4)) for _ in acts]
-        # What is broken is mended at times, or nothing would go on.
+        # Always include repairs, or the cluster would make no progress.
         for mending in (self.restart, self.heal):
             if mending in acts:
                 self._weights[acts.index(mending)] = rng.choice((2, 5))
@@ -68,7 +68,7 @@ class Nemesis:
         self._schedule()
 
     def _take(self, aim: Aim) -> None:
-        """What a test wants goes before what was drawn."""
+        """Apply the test's overrides to the random choices."""
         if aim.acts:
             self._weights = [aim.acts.get(act.__name__, 0) for act in self._acts]
         if aim.pace_s is not None:
@@ -87,7 +87,7 @@ class Nemesis:
             self._schedule()
 
     def end(self) -> None:
-        """Mend everything."""
+        """Stop injecting faults and repair everything."""
         self.is_over = True
         self.world.effects_until_crash = None
         self.world.reply_loss = 0.0
@@ -105,7 +105,7 @@ class Nemesis:
         return self.rng.choice(leaders) if leaders else None
 
     def crash(self) -> None:
-        """At once, or between two effects some time soon."""
+        """Crash a node now, or shortly between two effects."""
         host = self._any()
         if host.is_up and self.rng.random() < 0.3:
             host.crash()
@@ -124,7 +124,7 @@ class Nemesis:
             self._hunt(host)
 
     def took_office(self, host: Host) -> None:
-        """Some worlds let no leader finish what it begins, as in figure 8 of the paper."""
+        """In some runs, disrupt new leaders immediately, as in figure 8 of the Raft paper."""
         if not self._hunts_leaders or self.is_over:
             return
         dice, epoch = self.rng.random(), host.epoch
@@ -133,7 +133,7 @@ class Nemesis:
                 self.rng.uniform(0.001, 0.02), lambda: self._hunt(host) if host.epoch == epoch else None
             )
         elif dice < 0.8 and len(self.world.hosts) > 1:
-            # Alone before its first entry has reached anyone; the one isolated before it is let back.
+            # Isolate it before its first entry replicates, and reconnect the previous leader.
             self.world.network.heal()
             self.world.network.partition({host.name}, self.world.hosts.keys() - {host.name})
 
@@ -147,8 +147,7 @@ class Nemesis:
                 host.restart()
 
     def lose_log(self) -> None:
-        """A disk forgets, as far as that is survived: one of three voters or more, and not before the last one that did
-        so has its vote back."""
+        """Lose one node's log when that is survivable: with three or more voters, all recovered from earlier losses."""
         voters = self.world.truth.configurations[-1][1]
         lives = {name: host.disk.image.hard_state.life for name, host in self.world.hosts.items()}
         host = self._any()
@@ -160,7 +159,7 @@ class Nemesis:
             host.disk.forget()
 
     def break_links(self) -> None:
-        """The leader's links break, and it lives; at times it is cut off, too, and may still believe in its lease."""
+        """Break a live leader's links, sometimes also isolating it while it holds a lease."""
         host = self._leader()
         if host is not None:
             if self.rng.random() < 0.5:
@@ -184,7 +183,7 @@ class Nemesis:
         self.world.network.cut_one_way(b, a)
 
     def cut_leader(self) -> None:
-        """The leader keeps some of its followers."""
+        """Cut the leader off from some followers."""
         host = self._leader()
         if host is not None:
             for name in sorted(self.world.hosts):
@@ -193,7 +192,7 @@ class Nemesis:
                     self.world.network.cut_one_way(name, host.name)
 
     def cut_follower(self) -> None:
-        """One follower loses the leader, and not the others: it will stand against a leader that is well."""
+        """Cut one follower off from the leader only, so that it campaigns against a healthy leader."""
         host = self._leader()
         others = sorted(self.world.hosts.keys() - {host.name}) if host else []
         if host is not None and others:
@@ -265,7 +264,7 @@ class Nemesis:
         host.ask(lambda: host.core.change_configuration(names[:count], learners), [ProposalBatch([b""], None)])
 
     def change_members_and_cut(self) -> None:
-        """A change that some learn of and others do not."""
+        """Partition the cluster during a membership change."""
         self.change_members()
         if len(self.world.hosts) > 1:
             self.partition()

@@ -1,4 +1,4 @@
-"""The judge is judged: histories whose verdict is known."""
+"""Tests of the linearizability checker on histories with known verdicts."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def test_a_bad_history_is_refused(name: str) -> None:
 
 
 def by_trying_all_orders(history: list[Operation]) -> bool:
-    """The definition itself, for small histories."""
+    """Check linearizability by brute force."""
     unknown = [each for each in history if each.returned == inf]
     known = [each for each in history if each.returned != inf]
     for count in range(len(unknown) + 1):

@@ -1,4 +1,4 @@
-"""A seed names a history: the same one in every run, in every process."""
+"""A seed produces the same history in every run and process."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_other_seeds_give_other_traces() -> None:
     assert len({World(seed).run().trace for seed in range(4)}) == 4
 
 
-def test_the_disk_keeps_what_was_synced_and_at_most_the_write_under_way() -> None:
+def test_disk_keeps_synced_data_and_at_most_the_write_in_flight() -> None:
     survivors = set()
     for seed in range(50):
         clock = Clock()
@@ -56,7 +56,7 @@ def test_the_disk_keeps_what_was_synced_and_at_most_the_write_under_way() -> Non
     assert len(survivors) > 1
 
 
-def test_a_snapshot_may_be_on_disk_before_the_log_has_heard_of_its_term() -> None:
+def test_snapshot_may_be_durable_before_its_term_is_logged() -> None:
     found = set()
     for seed in range(50):
         clock = Clock()

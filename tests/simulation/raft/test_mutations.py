@@ -1,5 +1,4 @@
-"""The simulator can fail: each rule of Raft, broken alone, is noticed within a bounded number of seeds. So are those of
-client sessions."""
+"""Mutation tests: the simulator detects each broken Raft or client session rule within a bounded number of seeds."""
 
 from __future__ import annotations
 
@@ -63,7 +62,7 @@ def send_votes_before_durable(patch: Patch) -> None:
 
 def truncate_on_overlap(patch: Patch) -> None:
     def extend(state: State, source: str, first_index: int, entries: list[Any]) -> None:
-        state.matched_index = min(state.matched_index, first_index - 1)  # what guards against it
+        state.matched_index = min(state.matched_index, first_index - 1)  # bypass the guard
         real(state, source, first_index, entries)
 
     real = follower._extend
@@ -90,7 +89,7 @@ def vote_against_a_lease(patch: Patch) -> None:
 
 
 def take_a_broken_link_for_a_death(patch: Patch) -> None:
-    """The leader may live, and hold its lease."""
+    """Campaign early although the leader may be alive and hold a lease."""
     for module in (election, roles):
         patch.setattr(module, "patience", lambda state: 1 if state.is_leader_link_lost else 10)
 
@@ -145,7 +144,7 @@ def count_a_minority(patch: Patch) -> None:
 
 
 def commit_what_the_leader_committed(patch: Patch) -> None:
-    """Without regard to how much of it is known to agree."""
+    """Adopt the leader's commit index without checking that the logs match."""
     real = follower.receive_append
 
     def receive(state: State, source: str, message: Any) -> None:
@@ -157,7 +156,7 @@ def commit_what_the_leader_committed(patch: Patch) -> None:
 
 
 def count_who_lost_its_log(patch: Patch) -> None:
-    """As the voter that it was."""
+    """Count a node that lost its log as the same voter."""
     for module in (configuration, replication):
         patch.setattr(module, "voters_in", lambda nodes, _: [(node, 0) for node in nodes])
     patch.setattr(node, "load", lambda name, settings, rng, stored: load(name, settings, rng, _in_no_life(stored)))
@@ -172,7 +171,7 @@ def give_no_vote_back_to_who_lost_its_log(patch: Patch) -> None:
 
 
 def take_the_term_from_the_log_alone(patch: Patch) -> None:
-    """Though a snapshot of a later one may have been on disk before."""
+    """Ignore a stored snapshot from a later term."""
     real = recovery.RecoveredLog.catch_up_batch
 
     def behind(self: recovery.RecoveredLog, index: int, term: int | None) -> Batch | None:
@@ -186,8 +185,8 @@ def forget_the_reserve(patch: Patch) -> None:
     patch.setattr(deferred_followers, "spread", lambda _: None)
 
 
-# What a test aims at, where a random history seldom comes to what a rule is for. Beside each: of how many histories it
-# was noticed (without an aim).
+# Scenarios for rules that random histories rarely exercise. The comments give detection rates, with the untargeted rate
+# in parentheses.
 READERS = Aim(pace_s=0.05, founders=3, churns=False, leases=False, think_s=0.005, pack_share=0.0)
 PACKERS = Aim(write_share=0.8, pack_share=1.0, reply_loss=0.3, think_s=0.005)
 LOSERS = Aim(
@@ -278,6 +277,6 @@ def test_a_broken_rule_is_noticed(mutate: Callable[[Patch], None], monkeypatch: 
                 print(f"{mutate.__name__}: seed {seed}: {noticed}")
                 break
     else:
-        pytest.fail(f"nobody noticed in {ENOUGH_TO_CATCH} seeds")
-    if aim != Aim():  # what no aim brings about, test_seeds lives through
-        World(seed, aim).run()  # that very history, with the rule
+        pytest.fail(f"the mutation was not detected in {ENOUGH_TO_CATCH} seeds")
+    if aim != Aim():  # test_seeds covers untargeted histories
+        World(seed, aim).run()  # must pass without the mutation

@@ -1,4 +1,4 @@
-"""The production core lives through seeded disasters; a failing seed says how to see it again."""
+"""Runs the production Raft core under seeded faults; failures print a replay command."""
 
 from __future__ import annotations
 
@@ -28,6 +28,6 @@ def live_through(seed: int) -> World:
 
 
 @pytest.mark.parametrize("group", range(GROUPS))
-def test_no_promise_is_broken_in_any_history(group: int) -> None:
+def test_invariants_hold_in_every_history(group: int) -> None:
     for seed in range(FIRST_SEED + group, FIRST_SEED + SEEDS, GROUPS):
         live_through(seed)

@@ -1,6 +1,6 @@
-"""A whole cluster under a virtual clock: `World(seed).run()` lives through one history and raises if a promise broke.
+"""Simulates a Raft cluster in virtual time. `World(seed).run()` raises if an invariant is violated.
 
-The seed decides everything: how many nodes, their settings, every delay and every fault.
+The seed determines the node count, settings, delays and faults.
 """
 
 from __future__ import annotations
@@ -33,9 +33,9 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class Aim:
-    """What a history is made of, where the seed alone would draw it: so that a rule that seldom matters does so soon.
+    """Overrides of the seed's random choices, to reach rare cases sooner. None keeps the random choice.
 
-    acts: what the nemesis does, by the names of its methods, with weights; nothing else then. None: as the seed has it.
+    `acts` maps nemesis method names to weights; if set, only those faults occur.
     """
 
     acts: Mapping[str, int] = field(default_factory=dict)
@@ -110,7 +110,7 @@ class World:
         self.nemesis = Nemesis(self)
 
     def add_host(self, stored: Stored | None = None) -> None:
-        """A founder, or a newcomer with nothing on its disk."""
+        """Add a founder, or a new node with an empty disk."""
         name = f"n{len(self.hosts) + 1}"
         host = self.hosts[name] = Host(self, name, stored or Stored())
         if self.lease_reads:
@@ -118,7 +118,7 @@ class World:
         self.network.attach(name, host.receive)
 
     def lose_links(self, name: str) -> None:
-        """The others' links to a node break. Some notice, at once or later: the node may live again by then."""
+        """Break the links to a node. Peers may notice late, after it has restarted, or not at all."""
         rng = self.link_rng
         for host in self.hosts.values():
             if host.name != name and rng.random() < self.link_notice:
@@ -130,7 +130,7 @@ class World:
         self.network.send(source, target, message)
 
     def leader_at_peace(self) -> str | None:
-        """Once all is mended, clients that are lost are told where to go: they might ask removed nodes forever."""
+        """Return the leader once faults have ended, so that clients stop retrying removed nodes."""
         leaders = [host for host in self.hosts.values() if host.core.leader == host.name]
         return max(leaders, key=lambda host: host.core.term).name if self.nemesis.is_over and leaders else None
 
@@ -144,13 +144,13 @@ class World:
         return True
 
     def note(self, *what: str) -> None:
-        """One step of the trace: all notes, in order, make its fingerprint."""
+        """Record a trace event and update the trace checksum."""
         line = f"{self.clock.now:.4f} {' '.join(what)}"
         self.trace = zlib.crc32(line.encode(), self.trace)
         self.notes.append(line)
 
     def run(self) -> World:
-        """Chaos, then healing, then all must agree, serve, and have told clients nothing but the truth."""
+        """Inject faults, heal, then check liveness, convergence and linearizability."""
         self.clock.run_until(CHAOS_S)
         self.nemesis.end()
         goal = {client.name: client.done + 2 for client in self.clients}
@@ -173,7 +173,7 @@ class World:
         configuration, index = leaders[0].core.configuration, leaders[0].core.state.log.last_index
         states = [self.hosts[node].core.state for node in configuration.members]
         if any(self.hosts[node].core.state.life != life for node, life in configuration.epoch_of.items()):
-            return False  # who lost its log has its vote back
+            return False  # a node that lost its log must regain its vote
         return not configuration.outgoing and all(
             state.applied_index == index and state.restoring is None for state in states
         )

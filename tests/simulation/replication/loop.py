@@ -1,4 +1,4 @@
-"""An event loop whose time goes by only when nobody has anything to do: a minute of a mesh takes a second."""
+"""A virtual-time event loop that jumps to the next timer whenever it is idle."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 
 
 class Busy(AssertionError):
-    """Time stands still."""
+    """The loop is spinning without advancing time."""
 
 
 class _Time(selectors.DefaultSelector):
@@ -19,15 +19,15 @@ class _Time(selectors.DefaultSelector):
     def __init__(self) -> None:
         super().__init__()
         self.now = 1000.0
-        self._turns = 0  # of the loop, since time last went by
+        self._turns = 0  # iterations since time last advanced
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         if timeout is None:
-            raise AssertionError("everybody waits, and no timer is set")
+            raise AssertionError("deadlock: all tasks are waiting and no timer is set")
         self._turns = 0 if timeout > 0 else self._turns + 1
         if self._turns > 20_000:
             self._turns = 0
-            raise Busy("somebody does something without end, and no time goes by")
+            raise Busy("livelock: tasks keep running but time does not advance")
         self.now += max(timeout, 0.0)
         return []
 
@@ -41,11 +41,11 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         return self._virtual.now
 
     def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> Any:
-        raise AssertionError(f"{func}: a thread would take its own time")
+        raise AssertionError(f"{func}: threads cannot run in virtual time")
 
 
 def run(loop: VirtualLoop, work: Coroutine[Any, Any, None]) -> None:
-    """Like `asyncio.run`. What goes on after the work has ended, or was busy without end, is cancelled."""
+    """Like `asyncio.run`; cancel the remaining tasks after completion or livelock."""
     try:
         loop.run_until_complete(work)
     finally:

@@ -1,5 +1,4 @@
-"""Production's whole replicated state on simulated nodes: its service with placing, following, submission and reads,
-and the facade of variables above it. Below it are a mesh and a disk of ours."""
+"""Runs the production replication service and variables API on a simulated mesh and disk."""
 
 from __future__ import annotations
 
@@ -22,7 +21,7 @@ from meshnode.state.variables import Variables
 from meshnode.state.wal.repair import new_log_epoch
 from tests.simulation.raft.disk import Disk
 
-DEAD_S = 3.0  # how long gossip takes to tell that somebody is gone
+DEAD_S = 3.0  # failure detection delay
 VOTERS = 3
 
 
@@ -75,7 +74,7 @@ class SimulatedStore:
 
 
 class Node:
-    """One life of a node, from its start to its crash. Implements `meshnode.mesh.Mesh` for the service it runs."""
+    """One node process, from start to crash. Implements `meshnode.mesh.Mesh` for its service."""
 
     def __init__(self, nodes: Nodes, name: str, incarnation: int) -> None:
         self._nodes = nodes
@@ -101,7 +100,7 @@ class Node:
         return list(self._seen.values())
 
     def look(self) -> None:
-        """What gossip would tell by now."""
+        """Update the membership view as gossip would."""
         now = asyncio.get_running_loop().time()
         for name, home in self._nodes.homes.items():
             if not home.incarnation:
@@ -151,7 +150,7 @@ class Node:
         return target, await answer if inspect.isawaitable(answer) else answer
 
     async def _back_from(self, target: Node, timeout_s: float) -> None:
-        """An answer travels; it never arrives if the link is cut by now."""
+        """Simulate response latency; time out if the link has been cut."""
         await self._nodes.travel()
         if self._nodes.reach(target, self.name) is not self:
             await asyncio.sleep(timeout_s)
@@ -177,7 +176,7 @@ class Node:
 
 
 class Home:
-    """What outlives a node's crash: its name and its disk."""
+    """The parts of a node that survive a crash: its name and disk."""
 
     def __init__(self, rng: random.Random, name: str) -> None:
         self.name = name
@@ -205,7 +204,7 @@ class Home:
 
 
 class Nodes:
-    """Several, and the wires between them. `cut`: names that reach nobody."""
+    """The simulated nodes and their network. `cut` names the isolated nodes."""
 
     def __init__(self, rng: random.Random, count: int) -> None:
         self.rng = rng
@@ -240,7 +239,7 @@ class Nodes:
             closing.add_done_callback(self._closing.discard)
 
     async def close(self) -> None:
-        """End all of them."""
+        """Stop all nodes."""
         for name in self.homes:
             self.crash(name)
         if self._closing:
@@ -256,7 +255,7 @@ class Nodes:
         await asyncio.sleep(self.rng.uniform(0.0005, 0.002))
 
     def deliver(self, source: Node, target: str, arrive: Callable[[Node], None]) -> bool:
-        """In order, as a connection does; what is under way when one of the two crashes is lost."""
+        """Deliver a message in order; it is lost if either end crashes first."""
         loop, found = asyncio.get_running_loop(), self.reach(source, target)
         if found is None:
             return False

@@ -1,4 +1,4 @@
-"""What stands around the core lives through seeded disasters, too; and each of its rules, broken alone, is noticed."""
+"""Seeded fault and mutation tests of the replication services around the Raft core."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ FIRST_SEED = int(os.environ.get("FIRST_SEED", "0"))
 
 
 @pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + SEEDS))
-def test_no_promise_is_broken_in_any_history(seed: int) -> None:
+def test_invariants_hold_in_every_history(seed: int) -> None:
     live_through(seed)
 
 
@@ -94,4 +94,4 @@ def test_a_broken_rule_is_noticed(mutate: Callable[[Patch], None], monkeypatch: 
             except (AssertionError, MeshError) as noticed:
                 print(f"{mutate.__name__}: seed {seed}: {noticed}")
                 return
-    pytest.fail("nobody noticed in 12 seeds")
+    pytest.fail("the mutation was not detected in 12 seeds")

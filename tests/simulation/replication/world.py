@@ -65,7 +65,7 @@ class World:
         await self.nodes.close()
 
     async def harm(self) -> None:
-        """One node after the other: that is what three voters are for."""
+        """Inject faults on one node at a time, which three voters must tolerate."""
         end = self.loop.time() + CHAOS_S
         while self.loop.time() < end:
             await asyncio.sleep(self.rng.uniform(0.5, 5))
@@ -78,7 +78,7 @@ class World:
                 self.nodes.crash(name, loses_log=self.rng.random() < 0.3)
                 await asyncio.sleep(away)
                 await self.nodes.start(name)
-            await self.until(lambda: self.has_votes(), "a majority that is whole")
+            await self.until(lambda: self.has_votes(), "all voters to recover")
 
     async def blackout(self) -> None:
         """Crash all nodes, restart each alone, then all together."""
@@ -110,7 +110,7 @@ class World:
         await self.until(lambda: len({node.state.machine.digest() for node in nodes}) == 1, "the same state")
 
     def has_votes(self) -> bool:
-        """Whether another node may go: all that vote are there, in the life that counts."""
+        """Whether every voter has caught up in its current epoch, so that another fault is tolerable."""
         leaders = [node for node in self.nodes.living if node.state.status().leader == node.name]
         for node in leaders:
             core = node.state._replica.core  # type: ignore[union-attr]
@@ -134,7 +134,7 @@ class World:
         return f"{node.name}: leader {status.leader} voters {status.voters} at {status.applied_index};"
 
     def is_at_rest(self, node: Node) -> bool:
-        """Whether it follows the one leader there is, who has all voters. (Who has no vote knows them by hearsay.)"""
+        """Whether all nodes follow one leader that has a full set of voters."""
         leaders = {each.state.status().leader for each in self.nodes.living}
         leader = self.nodes.homes.get(node.state.status().leader or "")
         return (
@@ -145,7 +145,7 @@ class World:
         )
 
     async def use(self, name: str) -> None:
-        """One client on a node: it does one thing after the other, as long as there is time."""
+        """Run sequential client operations on a node until the simulation ends."""
         watched: Node | None = None
         while not self.is_over:
             await asyncio.sleep(self.rng.expovariate(2.0))
@@ -206,7 +206,7 @@ class World:
 
 @contextlib.contextmanager
 def simulated(world: World, seed: int) -> Iterator[None]:
-    """Production's service with our clock and our disks, and all its chance from the seed."""
+    """Patch the production service to use the virtual clock, simulated disks and a seeded RNG."""
 
     async def open_store(directory: Path, _mesh: str, _node: str, *, founding: Any, **_: Any) -> Any:
         return await world.nodes.homes[directory.parts[0]].open(founding)
@@ -227,5 +227,5 @@ def simulated(world: World, seed: int) -> Iterator[None]:
 def live_through(seed: int, *, chaos: bool = True) -> None:
     loop = VirtualLoop()
     world = World(seed, loop)
-    with simulated(world, seed):  # out here, for what a broken rule leaves behind may never come to its end
+    with simulated(world, seed):  # outside the coroutine, which a mutant may never finish
         run(loop, world.run(chaos=chaos))
