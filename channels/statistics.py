@@ -1,8 +1,7 @@
-"""Counters cheap enough to leave on: a few integer additions per packet, one histogram bucket per packet.
+"""Always-on channel counters: a few integer additions and one histogram update per packet.
 
-Measured: 0.15 us for all counters of a packet there and back, 0.3 us for the histogram (three times that with a busy
-neighbour), so under 1 % of a lone call and next to nothing where packets hold many. Nothing here takes a lock or reads
-a clock.
+The counters cost 0.15 us per round trip and the histogram 0.3 us (three times that on a busy host): under 1 % of an
+unbatched call, and negligible for batches. Nothing here takes a lock or reads a clock.
 """
 
 from __future__ import annotations

@@ -104,7 +104,7 @@ class Channel(Protocol):
         ...
 
     def has_unsent_chunks(self) -> bool:
-        """Whether part of a large body is still queued; a later, small message would overtake it."""
+        """Whether part of a large body is still queued, so that a later small message would overtake it."""
         ...
 
     def is_linked(self, peer: str) -> bool:

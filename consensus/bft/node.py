@@ -144,7 +144,7 @@ class Simplex:
         self._verify = verify
         self._validate = validate
         self._timing = timing
-        # What we signed, by iteration and phase. Invariant: never two digests for one key, and never both DUMMY and
+        # Our signed digests, by iteration and phase. Invariant: never two digests for one key, and never both DUMMY and
         # FINALIZE in one iteration.
         self._signed = {(ballot.iteration, ballot.phase): ballot.value_digest for ballot in signed}
         self._own_votes: dict[tuple[int, int], Vote] = {}

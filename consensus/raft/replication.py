@@ -61,7 +61,7 @@ def append(state: State, entries: list[Entry]) -> None:
 
 
 def send_entries(state: State, node: str, peer: Progress) -> None:
-    """Send a follower what it lacks, as far as its mode and window allow."""
+    """Send a follower its missing entries, as far as its mode and window allow."""
     log = state.log
     if peer.next_index > log.last_index:
         return

@@ -26,7 +26,7 @@ def size_of(examples: Examples) -> int | None:
 
 
 async def batches(examples: Examples) -> AsyncIterator[Sequence[Any]]:
-    """The examples in order, in small batches; a source that may block is read in a thread, never all at once."""
+    """Yield the examples in order, in small batches. A source that may block is read incrementally in a thread."""
     if isinstance(examples, AsyncIterable):
         async for example in examples:
             yield (example,)
@@ -42,7 +42,7 @@ async def batches(examples: Examples) -> AsyncIterator[Sequence[Any]]:
 
 
 async def read_all(examples: Examples) -> list[Mapping[str, Any]]:
-    """All examples at once, each a mapping. Raises InvalidInput."""
+    """Read all examples into memory, as mappings. Raises InvalidInput."""
     found = [example async for batch in batches(examples) for example in batch]
     return [as_mapping(example, index) for index, example in enumerate(found)]
 

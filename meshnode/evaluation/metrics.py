@@ -102,13 +102,13 @@ def contains(example: Any, prediction: Any, trace: object = None) -> bool:
 
 
 def f1(example: Any, prediction: Any, trace: object = None) -> float:
-    """Token F1 of SQuAD against the best of the right answers; two empty texts are equal."""
+    """Return the best SQuAD token F1 over the reference answers. Two empty strings match."""
     given = text_of(_answer(prediction, "prediction"))
     return max(_token_f1(*words_of(given, text_of(right))) for right in _right_answers(example))
 
 
 def semantic(example: Any, prediction: Any, trace: object = None) -> float:
-    """TF-IDF cosine to the nearest of the right answers, 0 to 1."""
+    """Return the best TF-IDF cosine similarity over the reference answers, from 0 to 1."""
     given = text_of(_answer(prediction, "prediction"))
     return max(_tf_idf_cosine(*same_form(given, text_of(right))) for right in _right_answers(example))
 

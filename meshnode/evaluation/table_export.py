@@ -18,7 +18,7 @@ FORMULA = ("=", "+", "-", "@", "\t", "\r")
 
 
 def plain(value: Any) -> Any:
-    """A value in JSON's own types: dates as text, bytes as base64, not-a-number as null, else its repr."""
+    """Convert a value to JSON types: dates to strings, bytes to base64, NaN to null, other objects to their repr."""
     return from_json(to_json(value, _array_or_repr))
 
 

@@ -60,7 +60,8 @@ class BlockingMesh:
 
     def __init__(self, config: Config, app: App | None = None) -> None:
         self._closed = False
-        self._waiting: dict[Future[Any], tuple[Coroutine[Any, Any, Any], ...]] = {}  # for what runs on the loop
+        # for code that runs on the event loop
+        self._waiting: dict[Future[Any], tuple[Coroutine[Any, Any, Any], ...]] = {}
         self._answering: set[asyncio.Task[Any]] = set()
         self._ending = False
         self._warned_of_model = False
@@ -100,7 +101,7 @@ class BlockingMesh:
 
     @property
     def ecosystems(self) -> BlockingEcosystems:
-        """Roles that work together: `mesh.ecosystems.call("inference", {"question": "Why?"})`."""
+        """The ecosystem API: `mesh.ecosystems.call("inference", {"question": "Why?"})`."""
         return BlockingEcosystems(self._run, self._node.ecosystems)
 
     @overload
@@ -214,12 +215,12 @@ class BlockingMesh:
         return made
 
     def BootstrapFewShot(self, **options: Any) -> MeshBootstrapFewShot:  # noqa: N802 - as above
-        """A `dspy.BootstrapFewShot` that tries many examples at once and compiles the same program."""
+        """Return a `dspy.BootstrapFewShot` that tries examples concurrently and compiles the same program."""
         made: MeshBootstrapFewShot = self._dspy("optimizers").MeshBootstrapFewShot(mesh_slots=self.slots, **options)
         return made
 
     def RandomSearch(self, **options: Any) -> MeshRandomSearch:  # noqa: N802 - as above
-        """A `dspy.BootstrapFewShotWithRandomSearch` that tries all seeds at once and finds the same program."""
+        """Return a `dspy.BootstrapFewShotWithRandomSearch` that tries seeds concurrently, with the same result."""
         made: MeshRandomSearch = self._dspy("optimizers").MeshRandomSearch(mesh_slots=self.slots, **options)
         return made
 
@@ -297,7 +298,7 @@ class BlockingMesh:
 
     def close(self) -> None:
         """Leave the mesh and stop the thread; safe to call twice."""
-        if self._closed or os.getpid() != self._pid:  # a forked child that ends must not end its parent's
+        if self._closed or os.getpid() != self._pid:  # an exiting forked child must not close its parent's mesh
             return
         self._stop_offering()
         if self._shared_cache is not None:
@@ -306,7 +307,7 @@ class BlockingMesh:
             self._run(self._leave())
         finally:
             self._closed = True
-            self._stop_loop(self._leave())  # interrupted, it still runs to its end
+            self._stop_loop(self._leave())  # runs to completion even if interrupted
 
     async def _leave(self) -> None:
         if self._gateway is not None:

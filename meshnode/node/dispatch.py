@@ -222,11 +222,11 @@ class Dispatch:
         await self._channel(message.channel).cast(peer, message.command, _encode(message))
 
     def publish(self, message: Event) -> None:
-        """Send to all that subscribe to this kind."""
+        """Publish an event to all subscribers of its type."""
         self._channel(message.channel).publish(message.command, _encode(message))
 
     def subscribe(self, kind: type[Event], receive: Callable[[str, Any], None]) -> Callable[[], None]:
-        """Call `receive(peer, event)` for each event of a kind; what does not decode is dropped."""
+        """Call `receive(peer, event)` for each event of a type. Malformed events are dropped."""
         decode = msgspec.msgpack.Decoder(kind).decode
 
         def deliver(peer: str, topic: str, body: bytes) -> None:

@@ -54,7 +54,7 @@ class NodeMesh:
         return self._directory.members()
 
     def watch(self) -> AsyncIterator[MemberChange]:
-        """Every change from this call on, in order."""
+        """Stream all subsequent membership changes, in order."""
         return self._directory.watch()
 
     async def request(self, peer: str, message: Request[R], *, timeout_s: float = 30.0) -> R:
@@ -105,7 +105,7 @@ class NodeMesh:
             raise
 
     def publish(self, message: Event) -> None:
-        """Send to every node that subscribes to this kind."""
+        """Publish an event to all subscribers of its type."""
         self._dispatch.publish(message)
 
     def subscribe(self, kind: type[E], receive: Callable[[str, E], None]) -> Callable[[], None]:

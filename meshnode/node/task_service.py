@@ -189,12 +189,12 @@ class TaskService:
     async def _resize(self) -> None:
         assert self._pool is not None, "requires `may_resize`"
         had = 0
-        while had != self.workers:  # it may have changed while a reload was waited for
+        while had != self.workers:  # it may have changed while waiting for a reload
             had = self.workers
             try:
                 await self._pool.resize(had)
             except Closed:
-                return  # this node leaves
+                return  # this node is leaving
 
     async def run(self, message: RunTask, caller: Caller) -> TaskReply:
         """Run one task. See `RunTask` for errors."""
@@ -318,12 +318,12 @@ class TaskService:
         self.advertise()
 
     async def drain(self, timeout_s: float) -> None:
-        """Take no more tasks and wait for those that run."""
+        """Stop accepting tasks and wait for the running ones."""
         if self._pool is not None:
             await self._pool.drain(timeout_s)
 
     async def close(self) -> None:
-        """End the workers."""
+        """Stop the workers."""
         await self._receiver.close()
         for pushing in (self._pushing, self._pushing_beside):
             if pushing is not None:
@@ -339,7 +339,7 @@ class TaskService:
             await self._pool.close()
 
     async def _started(self) -> WorkerPool:
-        # Several first tasks may come at once; all wait for one start.
+        # Concurrent first tasks all wait for the same startup.
         if self._starting is None or (self._starting.done() and self._pool is None):
             self._starting = asyncio.get_running_loop().create_task(self._open())
         return await asyncio.shield(self._starting)

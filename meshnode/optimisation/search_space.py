@@ -36,10 +36,10 @@ Domain: TypeAlias = OneOf | Range
 
 @dataclass(frozen=True, kw_only=True)
 class Space:
-    """All states that may be tried.
+    """The set of candidate states.
 
-    base: what every state starts from, and the first candidate. demos: solved examples that may be shown, at most
-    `max_demos` at once. instructions: texts to choose among. variables: name to domain.
+    base: the starting state, and the first candidate. demos: labelled examples, of which a state holds at most
+    `max_demos`. instructions: the candidate instructions. variables: each variable's domain, by name.
     """
 
     base: State = field(default_factory=dict)
@@ -50,12 +50,12 @@ class Space:
 
     @property
     def shown(self) -> int:
-        """The most demos a state can hold."""
+        """The maximum number of demos in a state."""
         return min(self.max_demos, len(self.demos))
 
     @property
     def axes(self) -> tuple[str, ...]:
-        """Which parts of a state can vary at all."""
+        """The parts of a state that can vary."""
         some = {"demos": self.shown > 0, "instructions": len(self.instructions) > 0, "variables": bool(self.variables)}
         return tuple(name for name, varies in some.items() if varies)
 

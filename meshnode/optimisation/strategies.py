@@ -18,7 +18,7 @@ from meshnode.optimisation.search_space import Candidate, Space, Trial
 
 
 class Strategy(Protocol):
-    """Decides what to try. Made by `factory(space, rng, **options)`; see `registry`."""
+    """Proposes candidate states. Created by `factory(space, rng, **options)`; see `registry`."""
 
     def propose(self) -> Sequence[Candidate]:
         """Return the next candidates to evaluate concurrently, or none to stop. Truncated to the budget."""

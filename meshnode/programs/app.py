@@ -55,8 +55,8 @@ Keeps: TypeAlias = Literal["nothing", "caller", "worker"]
 KEEPS: tuple[Keeps, ...] = get_args(Keeps)
 
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_.-]{0,127}")
-#: What `__main__` is called when a worker loads its file again: as with multiprocessing, the part below
-#: `if __name__ == "__main__":` does not run a second time.
+#: The module name of `__main__` when a worker reimports it. As with multiprocessing, the block under `if __name__ ==
+#: "__main__":` does not run again.
 MAIN_AGAIN = "__meshnode_main__"
 _SHAPES = {
     "program": "no arguments: it is a builder, called once in each worker, that returns the program",
@@ -138,7 +138,7 @@ class App:
         return self._declare("on_query", name, self._query_listeners, arguments=2)
 
     def metric(self, name: str) -> Callable[[F], F]:
-        """Declare a metric as DSPy's: `(example, prediction, trace=None) -> float | bool`."""
+        """Declare a metric with DSPy's signature: `(example, prediction, trace=None) -> float | bool`."""
         return self._declare("metric", name, self._metrics, arguments=2)
 
     def tool(self, function: F) -> F:

@@ -68,12 +68,12 @@ class Assignment:
 
     @property
     def queued(self) -> int:
-        """How many jobs wait for a slot."""
+        """The number of jobs waiting for a slot."""
         return len(self.waiting) + len(self.suspects) + sum(len(worker.ahead) for worker in self.workers.values())
 
     @property
     def running(self) -> int:
-        """How many jobs hold a slot."""
+        """The number of jobs holding a slot."""
         return sum(len(worker.held) for worker in self.workers.values())
 
     def add(self, job: int) -> None:
@@ -162,7 +162,7 @@ class Assignment:
         return worker is not None and job in worker.held
 
     def assign(self) -> list[tuple[str, int]]:
-        """Give waiting jobs to workers with room: (worker, job), to be sent in this order."""
+        """Assign queued jobs to workers with free slots. Returns (worker, job) pairs in sending order."""
         assigned: list[tuple[str, int]] = []
         if self.suspects:
             self._assign_suspects(assigned)

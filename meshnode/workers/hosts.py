@@ -29,7 +29,7 @@ class Worker(Protocol):
 
     @property
     def pid(self) -> int | None:
-        """Its process id, if it is a process of its own."""
+        """The worker's process id, if it runs in a separate process."""
         ...
 
     def send(self, message: ToWorker) -> None:
@@ -50,23 +50,23 @@ class Worker(Protocol):
 
 
 class Host(Protocol):
-    """Makes workers. Each sends `Ready` or `Failed` first."""
+    """A worker factory. Each worker first sends `Ready` or `Failed`."""
 
     def open(self, received: Received, exited: Exited) -> None:
         """Register the pool's callbacks. Called once, on the pool's loop."""
         ...
 
     def launch(self, name: str, threads: int) -> Worker:
-        """Start a worker; `name` is new. Raises OSError if the system can't at present."""
+        """Start a worker with an unused `name`. Raises OSError if the system cannot start one now."""
         ...
 
     def close(self) -> None:
-        """Free everything; the workers have ended or are killed now."""
+        """Release all resources, killing any remaining workers."""
         ...
 
 
 class ThreadHost:
-    """Workers as threads of this process, each with a loop of its own."""
+    """Runs workers as threads of this process, each with its own event loop."""
 
     def __init__(self, app: App) -> None:
         self._app = app
@@ -93,7 +93,7 @@ class ThreadHost:
 
 
 class ThreadWorker:
-    """A runner on a loop of its own thread. Messages cross by `call_soon_threadsafe`, once for all of a tick."""
+    """A runner with its own thread and event loop. Messages cross by `call_soon_threadsafe`, batched per tick."""
 
     pid: int | None = None
 
@@ -151,7 +151,7 @@ class ThreadWorker:
             with contextlib.suppress(BaseException):
                 loop.run_forever()
         self._runner.close()
-        # A coroutine that will not be cancelled keeps its loop and this thread, which end with the process.
+        # A coroutine that ignores cancellation keeps its loop and this thread alive until the process exits.
         loop.run_until_complete(_ended(asyncio.all_tasks(loop)))
         loop.close()
 

@@ -187,10 +187,11 @@ class WorkerPool:
     # Work.
 
     async def run(self, task: Task) -> TaskReply:
-        """Run a task in a worker; what the program raises is in the result.
+        """Run a task in a worker. An exception raised by the program is returned in the result.
 
-        Raises Overloaded, MeshTimeout (it ran longer than `task.timeout_s`), WorkerCrashed, UnknownMethod, AppError
-        (its builder failed), InvalidInput, Closed. Cancelling it cancels a coroutine; a thread is interrupted soon.
+        Raises Overloaded, MeshTimeout (after `task.timeout_s`), WorkerCrashed, UnknownMethod, AppError (the builder
+        failed), InvalidInput, Closed. Cancellation cancels an async program, and interrupts a synchronous one soon
+        after.
         """
         self._check_serving()
         if not 0 < task.timeout_s <= MAX_TIMEOUT_S:  # also refuses nan
@@ -212,10 +213,10 @@ class WorkerPool:
         return reply if in_line == reply.in_line else replace(reply, in_line=in_line)
 
     async def call_tool(self, name: str, args: Mapping[str, Any], *, timeout_s: float = 30.0) -> Any:
-        """Call one of this app's tools in a worker, beside the slots: a program that waits for one can't block it.
+        """Call one of the app's tools in a worker. It takes no slot, so programs waiting for tools cannot deadlock.
 
-        Raises UnknownMethod, InvalidInput naming the argument, MeshTimeout, Overloaded, WorkerCrashed, and RemoteError
-        with what the tool raised.
+        Raises UnknownMethod, InvalidInput naming the argument, MeshTimeout, Overloaded, WorkerCrashed, or RemoteError
+        if the tool raised.
         """
         self._check_serving()
         packed = pack(dict(args), name=f"{name}'s arguments")
@@ -235,7 +236,7 @@ class WorkerPool:
         return unpack(result.prediction)
 
     def set_variables(self, values: Mapping[str, Any]) -> None:
-        """Push all variables to every worker, now and at its start; runs that start later see them."""
+        """Push all variables to current and future workers. Runs that start later see them."""
         self._variables = Variables(pack(dict(values), name="variables"))
         for member in self._supervisor.members.values():
             if member.ready.done():
@@ -258,7 +259,7 @@ class WorkerPool:
 
     @property
     def busy(self) -> int:
-        """How many tasks run or wait."""
+        """The number of running and queued tasks."""
         return self._assignment.running + self._assignment.queued
 
     def programs(self) -> frozenset[str]:

@@ -44,7 +44,7 @@ from meshnode.workers.runner import Runner
 HELLO_TIMEOUT_MS = 30_000
 FAREWELL_MS = 5_000
 PARENT_CHECK_S = 1.0
-SWITCH_S = 0.001  # Python's own 5 ms would let one computing thread hold up the answers of all others
+SWITCH_S = 0.001  # with the default 5 ms, one CPU-bound thread would delay all other responses
 _PR_SET_PDEATHSIG = 1  # prctl(2)
 
 
@@ -113,7 +113,7 @@ class _Link:
         self.stopped = False
 
     def open(self, runner: Runner, first: list[ToWorker], parent: int) -> None:
-        """Begin to receive."""
+        """Start receiving messages."""
         self._runner = runner
         self._parent = parent
         self._pid = os.getpid()
@@ -123,7 +123,7 @@ class _Link:
         self._check_parent()
 
     def send(self, message: FromWorker) -> None:
-        """Send at the end of this tick."""
+        """Queue a message for the end of this loop iteration."""
         self._out.append(message)
         if len(self._out) == 1:
             self._loop.call_soon(self._flush)
@@ -142,7 +142,7 @@ class _Link:
                 self._runner.handle(message)
 
     def _check_parent(self) -> None:
-        # For systems without PR_SET_PDEATHSIG; where it exists we do not come here after the parent's death.
+        # Fallback for systems without PR_SET_PDEATHSIG; elsewhere the kernel has already killed this process.
         if os.getpid() != self._pid:
             os._exit(0)  # a child that an async program has forked, and left running here
         if os.getppid() != self._parent:
@@ -151,7 +151,7 @@ class _Link:
 
 
 def _is_unguarded(location: str) -> bool:
-    """Whether the app is a script that uses a mesh, and does so again when it is loaded again."""
+    """Whether the app is a script that would connect to a mesh again on every import."""
     file = Path(location.rpartition(":")[0])
     try:
         source = file.read_text(errors="replace") if file.suffix == ".py" else ""

@@ -65,7 +65,7 @@ class ProcessHost:
         self._socket = self._context.socket(zmq.ROUTER)
         self._socket.setsockopt(zmq.LINGER, 0)
         self._socket.setsockopt(zmq.ROUTER_MANDATORY, 1)
-        self._socket.setsockopt(zmq.SNDHWM, 0)  # what is in flight is bounded by the pool
+        self._socket.setsockopt(zmq.SNDHWM, 0)  # the pool bounds the messages in flight
         self._socket.setsockopt(zmq.RCVHWM, 0)
         try:
             self._listen()
@@ -191,7 +191,7 @@ class ProcessWorker:
                 raise OSError(errno.EAGAIN, str(error)) from None
 
     def send(self, message: ToWorker) -> None:
-        """Send at the end of this tick."""
+        """Queue a message for the end of this loop iteration."""
         self._host.send(self.name, message)
 
     def interrupt(self) -> None:
@@ -242,7 +242,7 @@ def _import_path(folder: Path | None) -> list[str]:
 
 
 def _start(endpoint: str, name: str, more: Mapping[str, str], folder: Path | None) -> subprocess.Popen[bytes]:
-    # -P: the current directory comes into sys.path with the app, after our own imports; a `types.py` there harms none.
+    # -P: add the current directory to sys.path only after our imports, so a `types.py` there cannot shadow them.
     command = [sys.executable, "-P", "-u", "-m", "meshnode.workers.process", endpoint, name, str(os.getpid())]
     environment = {**os.environ, **more}
     if "site-packages" not in _ROOT.parts:

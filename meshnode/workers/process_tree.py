@@ -16,7 +16,7 @@ _PASSES = 10  # processes may fork during a pass
 
 
 def kill_marked(mark: str) -> int:
-    """Kill every process whose mark begins with this one; returns how many. Nothing happens where there is no /proc."""
+    """Kill every process whose marker starts with this one, and return the count. Does nothing without /proc."""
     wanted = f"{VARIABLE}={mark}".encode()
     killed = 0
     for _ in range(_PASSES):

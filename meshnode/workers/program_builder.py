@@ -124,9 +124,9 @@ def _reached_by(declared: _Declared) -> ReferencedGlobals:
 
 
 def build(app: App, name: str, state: bytes | None, modules: dict[str, Any] | None = None) -> Program:
-    """Call a program's builder and give the program its state.
+    """Call a program's builder and load its state.
 
-    `modules` keeps what has a `with_state`, by name: another state of it needs no other build.
+    `modules` caches programs that have `with_state`, by name, so that another state needs no rebuild.
     """
     builder = app.programs.get(name)
     if builder is None:
@@ -145,7 +145,7 @@ def build(app: App, name: str, state: bytes | None, modules: dict[str, Any] | No
                 modules[name] = instance
         copies = hasattr(instance, "with_state")
         if copies and state is not None:
-            instance = instance.with_state(state)  # it reads the bytes itself, and refuses what it doesn't expect
+            instance = instance.with_state(state)  # the program parses and validates the bytes itself
         values = None if state is None else _read_state(state)
         if values is not None and not copies:
             check_keys(values, app.variables)
@@ -193,7 +193,7 @@ def _read_state(state: bytes) -> Mapping[str, Any]:
 
 
 def _give_state(instance: Any, values: Mapping[str, Any]) -> Mapping[str, Any] | None:
-    """Load the state into the program, or return what each of its calls is to be given."""
+    """Load the state into the program, or return the state to pass to each call."""
     load = getattr(instance, "load_state", None)
     if callable(load):
         load(values)

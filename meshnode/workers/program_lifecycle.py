@@ -33,7 +33,7 @@ _MISSING = object()
 
 
 def has_life_cycle(instance: Any) -> bool:
-    """Whether a builder's program is one with `init(session)` and `forward`."""
+    """Whether a program has `init(session)` and `forward`."""
     return callable(getattr(instance, "init", None)) and callable(getattr(instance, "forward", None))
 
 

@@ -79,10 +79,9 @@ class ProgramSession:
 
 
 class Tools:
-    """The session owner's tools, wherever it is: `session.tools.lookup(word="x")`, awaited in an async program.
+    """The session owner's tools, on any node: `session.tools.lookup(word="x")`, awaited in an async program.
 
-    Raises what the mesh raises: UnknownMethod, InvalidInput naming the argument, MeshTimeout, RemoteError with what
-    the tool raised.
+    Calls raise UnknownMethod, InvalidInput naming the argument, MeshTimeout, or RemoteError if the tool raised.
     """
 
     __slots__ = ("_call",)

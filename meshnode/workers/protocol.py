@@ -91,7 +91,7 @@ class Ping(msgspec.Struct, array_like=True, frozen=True, tag=5):
 
 
 class Variables(msgspec.Struct, array_like=True, frozen=True, tag=6):
-    """All variables as they are now, a packed mapping; runs that start later see them."""
+    """The current values of all variables, as a serialized mapping. Runs that start later see them."""
 
     values: bytes
 
@@ -141,7 +141,7 @@ class Done(msgspec.Struct, array_like=True, frozen=True, tag=23):
 
 
 class Declined(msgspec.Struct, array_like=True, frozen=True, tag=24):
-    """A job could not be run; `code` is a MeshError's. It holds its slot no longer."""
+    """A job could not be run, and its slot is free. `code` is a MeshError code."""
 
     job: int
     code: str
@@ -149,7 +149,7 @@ class Declined(msgspec.Struct, array_like=True, frozen=True, tag=24):
 
 
 class TimedOut(msgspec.Struct, array_like=True, frozen=True, tag=25):
-    """A job took longer than it may; `code` is a MeshError's. It still holds its slot: `Done` or `Stuck` follows."""
+    """A job timed out. `code` is a MeshError code. The job keeps its slot until `Done` or `Stuck` follows."""
 
     job: int
     code: str

@@ -73,7 +73,7 @@ class SupervisedWorker:
     stuck_at: float = 0.0  # when the first job got stuck
     built: set[tuple[str, bytes | None]] = field(default_factory=set)  # programs it has run, with their states
     kill_reason: str = ""  # why we killed it
-    innocent: frozenset[int] | None = None  # of its jobs, those known not to have caused that
+    innocent: frozenset[int] | None = None  # jobs known not to have caused the kill
 
     @property
     def name(self) -> str:
@@ -87,7 +87,7 @@ class SupervisedWorker:
 
     @property
     def is_up(self) -> bool:
-        """Whether it has loaded the app."""
+        """Whether the worker has loaded the app."""
         return self.ready.done() and not self.ready.cancelled() and self.ready.exception() is None
 
 
@@ -174,7 +174,7 @@ class WorkerSupervisor:
         return sorted({one.version for one in self.members.values() if one.serving and not one.retiring})
 
     async def start(self) -> None:
-        """Start all and wait until they are ready; raises AppError if the app does not load in one."""
+        """Start all workers and wait until they are ready. Raises AppError if one cannot load the app."""
         self._loop = asyncio.get_running_loop()
         await self.renew()
 
@@ -245,7 +245,7 @@ class WorkerSupervisor:
         return new
 
     async def close(self) -> None:
-        """Ask all to stop, wait a little; the host kills the rest."""
+        """Ask all workers to stop and wait briefly. The host kills any that remain."""
         self._closing = True
         for position in self._positions:
             if position.retry is not None:
@@ -374,7 +374,7 @@ class WorkerSupervisor:
         worked = self._pool.on_left(member, why)
         position = member.place
         if self._closing or member.retiring or position.worker != name or position.retry is not None:
-            return  # another is there, or on its way, if one is needed
+            return  # a replacement is running or starting, if one is needed
         if self._on_ended is not None:
             self._on_ended(why)
             return

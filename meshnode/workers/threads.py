@@ -31,10 +31,9 @@ class Job:
 
 
 class Threads:
-    """At most `limit` daemon threads, made as they are needed.
+    """A pool of up to `limit` daemon threads, started on demand.
 
-    `submit(work, ended)`: `work` runs in a thread and must not raise; `ended` is called in that thread once it is over,
-    however it ended.
+    `submit(work, ended)` runs `work`, which must not raise, and then always calls `ended` in the same thread.
     """
 
     def __init__(self, limit: int, name: str) -> None:
@@ -85,7 +84,7 @@ class Threads:
                         os._exit(0)  # a child forked by user code; it has no loop to report to
                 finally:
                     self._end(job, thread)
-            except Interrupted:  # it came late, after the work or while we were ending it
+            except Interrupted:  # the interrupt arrived after the work, or during cleanup
                 if job is not None and job.thread is not None:
                     self._end(job, thread)
 

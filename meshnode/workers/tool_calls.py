@@ -49,7 +49,7 @@ class ToolCalls:
             call.cancel()
 
     def close(self) -> None:
-        """Cancel all."""
+        """Cancel all pending tool calls."""
         for job in list(self._in_flight):
             self.cancel(job)
 

@@ -52,7 +52,7 @@ class Source:
 
     @property
     def is_parquet(self) -> bool:
-        """Whether it is Parquet."""
+        """Whether the file is in Parquet format."""
         return self.head.startswith(b"PAR1")
 
     @property
@@ -100,7 +100,7 @@ class Text:
         return self._checked(self._file.read(64 * 1024))
 
     def read_line(self, limit: int = MAX_LINE_BYTES + 1) -> str:
-        """The next line with its end, or the first `limit` characters of it; empty at the end."""
+        """Read the next line with its terminator, up to `limit` characters. Returns an empty string at EOF."""
         return self._checked(self._file.readline(limit))
 
     def lines(self) -> Iterator[str]:

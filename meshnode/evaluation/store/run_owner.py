@@ -36,7 +36,7 @@ class RunOwner(msgspec.Struct, frozen=True):
 
     @property
     def is_us(self) -> bool:
-        """Whether it is this process."""
+        """Whether the owner is the current process."""
         return self.is_here and (self.pid, self.started) == (os.getpid(), _started(os.getpid()))
 
 

@@ -45,7 +45,7 @@ class MeshCacheClient(Protocol):
         ...
 
     def put(self, key: bytes, value: bytes) -> None:
-        """Share a value."""
+        """Store a value in the shared cache."""
         ...
 
     def hit(self) -> None:

@@ -101,7 +101,7 @@ class ForwardScheduler:
             del self._forwards[number]
 
     def statistics(self) -> dict[str, int]:
-        """Sends, and how many of them were retries and hedges."""
+        """Return the counts of requests, retries and hedges."""
         return {"sends": self._plan.sends, "retries": self._plan.retries, "hedges": self._plan.hedges}
 
     def _tick(self) -> None:

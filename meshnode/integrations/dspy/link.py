@@ -363,7 +363,7 @@ class Link:
             log.warning(what)
 
     def statistics(self) -> dict[str, int]:
-        """Forwards by where they ran, and the sends they took with their retries and hedges."""
+        """Return the counts of local and remote forward calls, and of requests, retries and hedges."""
         totals = Counter(self.counts)
         for forwards in list(self._forwards.values()):
             totals.update(forwards.statistics())
@@ -387,9 +387,9 @@ class Known:
 
 @dataclass
 class _ForwardResult:
-    """One finished forward in DSPy's own objects.
+    """A completed forward call, deserialized into DSPy objects.
 
-    history: entries, each with the modules that made the call; changes: what it did to its program, as data.
+    history: LM history entries, each with the modules that made the call. changes: serialized changes to the program.
     """
 
     trace: list[tuple[Any, Any, Any]]

@@ -33,7 +33,7 @@ BY_REFERENCE_PREFIX = "dspy-local-"  # name prefix of models passed by reference
 
 
 class Proxying:
-    """Programs made while this is open are remote."""
+    """A context in which newly created programs run remotely."""
 
     def __init__(self) -> None:
         self._templates: dict[str, Any] = {}

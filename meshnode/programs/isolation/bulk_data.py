@@ -11,7 +11,7 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-#: Types whose objects can't be changed and hold no others.
+#: Immutable types that contain no other objects.
 ATOMIC = frozenset({type(None), bool, int, float, complex, str, bytes, range, type, type(len)})
 
 

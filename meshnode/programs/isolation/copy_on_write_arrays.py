@@ -58,7 +58,7 @@ class SharedArray:
 
 
 def _new_file() -> int:
-    # In memory where the system has that: a folder for temporary files may be small, or on a slow disk.
+    # Prefer a memory-backed file: the temporary directory may be small or slow.
     if hasattr(os, "memfd_create"):
         return os.memfd_create("meshnode-array")
     with tempfile.TemporaryFile() as file:

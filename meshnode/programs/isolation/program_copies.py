@@ -57,7 +57,7 @@ class Built:
     def __init__(self, made: Any, *, home: str = "") -> None:
         self.home = home.partition(".")[0]
         self.arrays: dict[int, tuple[Any, SharedArray]] = {}  # by its id, the array that stands for it in the program
-        self.records: ShapeCache | None = None  # none yet: what is known of `made` is of no use once it is gone
+        self.records: ShapeCache | None = None  # empty: cached facts about `made` are invalid once it is freed
         self.program = _Copier(self, maps=True).copy(made)
         self._look_for_records(None)
         self.is_changeless = _Copier(self).copy(self.program) is self.program
@@ -144,7 +144,7 @@ class _Copier:
 
     def copy_tuple(self, value: tuple[Any, ...]) -> Any:
         items = [self.copy(item) for item in value]
-        if id(value) in self._memo:  # it holds itself, by way of a list
+        if id(value) in self._memo:  # it contains itself through a list
             return self._memo[id(value)]
         return value if all(map(is_, items, value)) else tuple(items)
 

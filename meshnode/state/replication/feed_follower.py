@@ -105,7 +105,7 @@ class FeedFollower:
 
     @property
     def is_cut_off(self) -> bool:
-        """Whether no source with a leader has been heard for longer than a change of source takes."""
+        """Whether the feed has lacked a source with a leader for longer than a failover takes."""
         return self._clock() - self._led_at > SILENCE_S + LEADERLESS_S
 
     def wrote(self, first_index: int, entries: list[bytes]) -> None:

@@ -159,7 +159,7 @@ class WriteAheadLog:
         self._buffer.set_hard_state(HardState(term, voted_for, life))
 
     def sync(self) -> asyncio.Future[None]:
-        """Wait until all that was buffered before this call is on disk. Raises WriteFailed, StorageFull, Closed."""
+        """Wait until all previously buffered writes are durable. Raises WriteFailed, StorageFull, Closed."""
         future = asyncio.get_running_loop().create_future()
 
         def on_done(error: Exception | None) -> None:

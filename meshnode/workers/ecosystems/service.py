@@ -118,9 +118,9 @@ class Ecosystems:
     # Public API.
 
     async def call(self, name: str, inputs: Mapping[str, Any], *, timeout_s: float = 120.0) -> Any:
-        """Call an ecosystem, or any other program, once, and return its outputs.
+        """Call an ecosystem or any other program once, and return its outputs.
 
-        Raises RemoteError with what its coordinator raised, MeshTimeout, UnknownMethod, Unreachable.
+        Raises RemoteError if its coordinator raised, MeshTimeout, UnknownMethod, Unreachable.
         """
         with within(self._spans, f"call {name}"):
             return await run_program(self._mesh, name, inputs, timeout_s=timeout_s)
@@ -241,7 +241,7 @@ class Ecosystems:
         await self._hosting.drain(max(0.0, ends - loop.time()))
 
     async def close(self) -> None:
-        """End all roles."""
+        """Stop all roles."""
         if self._pushing is not None:
             self._pushing.stop()
         if self._following is not None:
