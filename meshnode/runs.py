@@ -22,6 +22,8 @@ from meshnode.core.text.json_text import from_json
 from meshnode.evaluation import forward_rows
 from meshnode.evaluation.comparison import Comparison, compare, diff_of
 from meshnode.evaluation.journal import SPAN
+from meshnode.evaluation.options import NO_METRIC
+from meshnode.evaluation.outages import is_infrastructure_failure
 from meshnode.evaluation.results import percent
 from meshnode.evaluation.store import default_url, open_runs
 from meshnode.evaluation.store.run_liveness import run_status
@@ -88,8 +90,8 @@ class KeptRun:
 
     @property
     def is_scored(self) -> bool:
-        """Whether the run has scores. A named DSPy run stores only forward calls."""
-        return self.run.kind != forward_rows.KIND
+        """Whether the run has scores. `meshnode run` and named DSPy runs store only predictions."""
+        return self.run.kind != forward_rows.KIND and self.settings.get("metric") != NO_METRIC
 
     @property
     def score(self) -> float:
@@ -139,6 +141,10 @@ class KeptRun:
             found = {row.index: row for row in self._store.load_rows(self.run_id, page)}
             yield from (to_stored_row(found[index], first) for index in page if index in found)
 
+    def infrastructure_failures(self) -> set[int]:
+        """Return the indexes of the rows that failed because of a server or the network."""
+        return {row.index for row in self.rows(failed=True) if is_infrastructure_failure(row.error)}
+
     def predicted(self) -> Collection[str]:
         """Return the output field names of the first successful row; empty if all rows failed."""
         first = next((one.index for one in self.scores() if not one.failed), None)
@@ -186,7 +192,8 @@ class KeptRun:
         apart = {what: names for what, names in both.items() if all(names) and names[0] != names[1]}
         if not (self.is_scored and later.is_scored):
             apart["metric"] = (both["metric"][0] or "none", both["metric"][1] or "none")
-        return msgspec.structs.replace(compare(self.scores(), later.scores()), apart=apart)
+        unscored = self.infrastructure_failures(), later.infrastructure_failures()
+        return msgspec.structs.replace(compare(self.scores(), later.scores(), unscored=unscored), apart=apart)
 
     def diff(self, later: KeptRun) -> list[str]:
         """Return a unified diff of the two program states, as lines."""

@@ -70,6 +70,8 @@ EXIT_UNDER = 3
     help="Stop once the run has spent this much on mesh models.",
 )
 @click.option("--resume", metavar="RUN", help="Resume a stored run, skipping completed examples.")
+@click.option("--retry-failed", is_flag=True, help="With --resume: also run the failed rows again.")
+@click.option("--wait-out-outages", is_flag=True, help="Wait for an unavailable model server instead of failing rows.")
 @click.option("--out", metavar="FILE", type=FILE, help="Write each row to a .jsonl or .csv file.")
 @click.option(
     "--junit", metavar="FILE", type=FILE, help="Write a JUnit report for CI servers, with a test case for each row."
@@ -115,6 +117,7 @@ def evaluate(
     from meshnode.cli.eval_run import evaluate_in_process, evaluate_on_node
     from meshnode.cli.file_options import config_files, read_object
     from meshnode.cli.output_files import check_outputs
+    from meshnode.cli.run_rows import warn_of_infrastructure_failures
     from meshnode.cli.temporary_node import temporary_node_config
     from meshnode.evaluation.options import EvaluationOptions
 
@@ -123,6 +126,8 @@ def evaluate(
         raise click.BadParameter(f"expected dollars above 0, got {budget}", param_hint="--budget-usd")
     if node is not None and (app or seed):
         raise click.BadParameter("uses a running node; leave out --app and --seed", param_hint="--node")
+    if flags["retry_failed"] and resume is None:
+        raise click.BadParameter("needs the run whose rows failed: add --resume RUN", param_hint="--retry-failed")
     found = look_at(data, columns, metric)
     if repeat > 1 and (found.total is None or resume is not None or out is not None or junit is not None):
         what = "needs data that can be read again, and excludes --resume, --out and --junit"
@@ -152,6 +157,7 @@ def evaluate(
             elif not as_json:
                 print_line(f"{number + 1:>4}  {results[-1]['score']:.2f}")
     for result in results:
+        warn_of_infrastructure_failures(result)
         if "save_error" in result:
             print_status(f"warning: {result['save_error']}")
     if repeat > 1:
@@ -192,7 +198,7 @@ def _print_repeats(results: list[dict[str, Any]], *, as_json: bool) -> None:
 
 
 def _print(result: dict[str, Any], worst: list[KeptRow], predicted: list[str]) -> None:
-    from meshnode.cli.run_rows import format_spend, print_rows
+    from meshnode.cli.run_rows import format_failed, format_spend, print_rows
 
     examples = result["examples"]
     rate = examples / result["seconds"] if result["seconds"] else 0.0
@@ -205,7 +211,7 @@ def _print(result: dict[str, Any], worst: list[KeptRow], predicted: list[str]) -
         {
             "score": f"{result['score']:.2f}",
             "examples": examples,
-            "failed": result["failed"],
+            "failed": format_failed(result),
             "retries": result["retries"],
             "time": f"{result['seconds']:.2f} s ({rate:.1f} examples/s)",
             "mode": result["mode"],

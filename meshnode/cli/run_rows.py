@@ -14,6 +14,8 @@ if TYPE_CHECKING:
     from meshnode.evaluation.stored_row import KeptRow
     from meshnode.runs import KeptRun
 
+RETRY_HINT = "run them again with --resume RUN --retry-failed"
+
 
 def print_rows(
     rows: Iterable[KeptRow],
@@ -31,7 +33,7 @@ def print_rows(
     from meshnode.evaluation.stored_row import ANSWER, split
 
     if as_json:
-        print_json_list(to_json(plain(row)).decode() for row in rows)
+        print_json_list(to_json(_row_json(row)).decode() for row in rows)
         return
     table: list[tuple[object, ...]] = []
     for row in rows:
@@ -48,10 +50,17 @@ def print_rows(
     print_table(columns, table)
 
 
+def _row_json(row: KeptRow) -> dict[str, Any]:
+    fields = plain(row)
+    return {**fields, "error": fields["error"] and fields["error"][:3]}  # released as [type, message, traceback]
+
+
 def print_comparison(before: KeptRun, after: KeptRun, most: int) -> None:
     """Print the score difference, its significance, the most changed rows and the program diff."""
     if unscored := next((run for run in (before, after) if not run.is_scored), None):
-        difference = f"unknown: {unscored.run_id} is a named DSPy run, which stores forwards and no scores"
+        is_dspy = unscored.run.kind == "dspy"
+        why = "is a named DSPy run, which stores forwards and no scores" if is_dspy else "ran without a metric"
+        difference = f"unknown: {unscored.run_id} {why}"
         print_pairs({"before": before.run_id, "after": after.run_id, "difference": difference})
         return
     found = before.compare(after)
@@ -71,6 +80,10 @@ def print_comparison(before: KeptRun, after: KeptRun, most: int) -> None:
     )
     if unpaired := found.only_first + found.only_second:
         print_line(f"{unpaired} examples are in one of the runs only and were left out")
+    if found.infrastructure_failed:
+        print_line(
+            f"{found.infrastructure_failed} examples had infrastructure failures and were left out; {RETRY_HINT}"
+        )
     if shown := found.changed[:most]:
         old = {row.index: row for row in before.rows(indexes=[pair.first for pair in shown])}
         new = {row.index: row for row in after.rows(indexes=[pair.second for pair in shown])}
@@ -98,6 +111,8 @@ def verdict(found: Comparison) -> str:
     if found.apart.get("metric"):
         what = "program and metric differ" if "program" in found.apart else "the metric differs"
         return f"unknown: {what}, so the scores can't be compared"
+    if not found.pairs and found.infrastructure_failed:
+        return f"unknown: all common examples had infrastructure failures; {RETRY_HINT}"
     if not found.pairs:
         return "unknown: the two have no example in common, so the scores can't be compared"
     if not found.beyond_chance:
@@ -108,6 +123,19 @@ def verdict(found: Comparison) -> str:
 def output_cell(row: KeptRow) -> str:
     """Return a row's output or error as a table cell."""
     return (error_line(row) or line_of(row.prediction, CELL))[:CELL]
+
+
+def format_failed(result: Mapping[str, Any]) -> str:
+    """Format a result's number of failed rows, with infrastructure failures apart."""
+    count = result.get("infrastructure_failed")
+    return str(result["failed"]) + (f" ({count} infrastructure, {result['failed'] - count} program)" if count else "")
+
+
+def warn_of_infrastructure_failures(result: Mapping[str, Any]) -> None:
+    """Print a warning if an outage affected a result."""
+    if count := result.get("infrastructure_failed"):
+        hint = RETRY_HINT.replace("RUN", result["run"]) if "run" in result else "try --wait-out-outages"
+        print_status(f"warning: {count} rows failed because of a server or the network, not the program; {hint}")
 
 
 def format_spend(spent: Mapping[str, Any]) -> str:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import difflib
 import random
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from statistics import NormalDist, fmean, stdev
 from typing import Any, Literal, TypeAlias
 
@@ -42,6 +42,7 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True):
     beyond_chance: whether that interval excludes 0.
     changed: the pairs whose scores differ, worst first.
     apart: both values of "program" or "metric" if they differ. Scores of different metrics are not comparable.
+    infrastructure_failed: pairs that were left out, because a server or the network failed in either run.
     """
 
     pairs: int
@@ -58,11 +59,15 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True):
     method: Method
     changed: list[Pair]
     apart: dict[str, tuple[str, str]] = {}
+    infrastructure_failed: int = 0
 
 
-def compare(first: Iterable[Scored], second: Iterable[Scored]) -> Comparison:
-    """Pair two runs' examples and measure the difference."""
-    pairs, unpaired = _pair(first, second)
+def compare(
+    first: Iterable[Scored], second: Iterable[Scored], *, unscored: tuple[Container[int], Container[int]] = ((), ())
+) -> Comparison:
+    """Pair two runs' examples and measure the difference. unscored: each run's rows with an infrastructure failure."""
+    matched, unpaired = _pair(first, second)
+    pairs = [pair for pair in matched if pair.first not in unscored[0] and pair.second not in unscored[1]]
     differences = [pair.after - pair.before for pair in pairs]
     low, high, method = _interval(differences)
     changed = sorted((pair for pair in pairs if pair.after != pair.before), key=lambda one: one.after - one.before)
@@ -82,6 +87,7 @@ def compare(first: Iterable[Scored], second: Iterable[Scored]) -> Comparison:
         beyond_chance=low > 0 or high < 0,
         method=method,
         changed=changed,
+        infrastructure_failed=len(matched) - len(pairs),
     )
 
 

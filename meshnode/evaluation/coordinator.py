@@ -32,6 +32,7 @@ from meshnode.evaluation.dataset import Examples, as_mapping, batches, size_of
 from meshnode.evaluation.journal import Journal, open_journal
 from meshnode.evaluation.metrics import Metric
 from meshnode.evaluation.options import EvaluationOptions
+from meshnode.evaluation.outages import OutageRetries
 from meshnode.evaluation.results import EvaluationResult, Progress, Row, Spent
 from meshnode.evaluation.row_aggregator import RowAggregator
 from meshnode.evaluation.scheduler.effects import Fail, Send, Starved, Stuck
@@ -52,6 +53,7 @@ Local: TypeAlias = Callable[[RunTask], Awaitable[TaskReply]]
 
 READ_AHEAD = 64  # minimum number of examples to queue in the plan
 PROGRESS_EVERY_S = 0.1
+SPEND_EVERY_S = 3.0
 NAMED = 4  # nodes named in a progress line
 LAST_ROWS_S = 60.0  # grace period for in-flight rows once a budget is exhausted
 TRIED_ONCE = "; it is tried again only with retry_timeouts"
@@ -117,6 +119,8 @@ async def evaluate(
     """
     overrides = EvaluationOptions(**options).overrides()
     settings = Settings(metric=metric, state=state, tags=tags or {}, keep_results=keep_results, **overrides)
+    if settings.retry_failed and run is None:
+        raise InvalidInput("retry_failed needs the run whose rows failed; pass run=RUN")
     if settings.same_app:
         require_single_version(mesh.members(), program)
     async with AsyncExitStack() as stack:
@@ -184,8 +188,10 @@ class Evaluation:
             distributed=settings.distributed,
             tags=settings.tags,
             local_slots=settings.local_slots,
+            wait_for_nodes=settings.wait_out_outages,
         )
-        self._scorer = Scorer(None if isinstance(settings.metric, str) else settings.metric, self._finish)
+        self._scorer = Scorer(settings.metric, self._finish)
+        self._outages = OutageRetries()
         self._tally = RowAggregator(keep=settings.keep_results, on_row=on_row, now=self._loop.time())
         self._total = settings.total if settings.total is not None else size_of(examples)
         self._pending: dict[int, _PendingExample] = {}
@@ -206,7 +212,7 @@ class Evaluation:
             await self._asking.ready()
             self._fleet.open()
             waits = report_wait_reasons(self._mesh, lambda: self._tally.done, self._crowded, self._wait_for)
-            for helper in (self._read(), self._tick_loop(), self._fleet.follow(), waits):
+            for helper in (self._read(), self._tick_loop(), self._fleet.follow(), waits, self._poll_spend()):
                 helpers.append(self._loop.create_task(helper))
                 helpers[-1].add_done_callback(self._helper_ended)
             await self._done
@@ -243,7 +249,7 @@ class Evaluation:
         result = self._tally.result(
             self._loop.time(),
             self._fleet.mode,
-            retries=self._plan.retries,
+            retries=self._plan.retries + self._outages.retries,
             hedges=self._plan.hedges,
             complete=ended and self._done.result(),
             unable=unable,
@@ -269,12 +275,13 @@ class Evaluation:
                         raise InvalidInput(
                             f"example {index} differs from the one this run evaluated; resume with the same data"
                         )
-                    self._tally.resumed += 1
-                    self._accept(finished[0])
-                    finished = await anext(earlier, None)
-                else:
-                    self._pending[index] = _PendingExample(example, packed)
-                    self._executor.perform(self._plan.add(index))
+                    row, finished = finished[0], await anext(earlier, None)
+                    if row.error is None or not self._settings.retry_failed:
+                        self._tally.resumed += 1
+                        self._accept(row)
+                        continue
+                self._pending[index] = _PendingExample(example, packed)
+                self._executor.perform(self._plan.add(index))
         if not self._admitted:
             raise InvalidInput("the data set is empty; give at least one example")
         self._total = self._admitted
@@ -293,13 +300,22 @@ class Evaluation:
             self._executor.perform(self._plan.tick())
             if self._loop.time() >= report_at:
                 report_at = self._loop.time() + PROGRESS_EVERY_S
+                for index in self._outages.take_due(self._loop.time()):
+                    self._executor.perform(self._plan.add(index))
                 self._report()
+
+    async def _poll_spend(self) -> None:
+        while self._on_progress is not None and self._settings.run_id:
+            await asyncio.sleep(SPEND_EVERY_S)
+            self._spent = await spent_on(self._mesh, self._settings.run_id) or self._spent
 
     def _report(self) -> None:
         if self._on_progress is not None:
             run = None if self._journal is None else self._journal.run_id
-            progress = self._tally.progress(self._loop.time(), self._total, self._plan.retries, run=run)
-            self._on_progress(replace_in(progress, waiting=self._waiting) if self._waiting else progress)
+            retries = self._plan.retries + self._outages.retries
+            progress = self._tally.progress(self._loop.time(), self._total, retries, run=run)
+            waiting = self._fleet.wait_reason or self._outages.reason or self._waiting
+            self._on_progress(replace_in(progress, waiting=waiting, spent=self._spent))
 
     def _crowded(self) -> str | None:
         names = sorted(self._fleet.names[node] for node in self._plan.crowded())
@@ -326,7 +342,7 @@ class Evaluation:
             program=self._program,
             example=self._pending[send.index].packed,
             state=settings.state,
-            metric=settings.metric if isinstance(settings.metric, str) else None,
+            metric=self._scorer.worker_metric,
             timeout_s=settings.task_timeout_s,
             attempt=send.attempt,
             run_id=settings.run_id,
@@ -337,6 +353,7 @@ class Evaluation:
     def judge(self, send: Send, reply: TaskReply) -> HostFailure | None:
         """Store and classify a reply. An unreadable one counts as a worker crash and is retried elsewhere."""
         pending = self._pending[send.index]
+        self._fleet.wait_reason = None
         if reply.error is not None and (spent := used_up(reply.error.message)) is not None:
             if self._ending is None:  # all later examples would fail too
                 self._plan.stop()
@@ -411,6 +428,8 @@ class Evaluation:
 
     def _finish(self, row: Row) -> None:
         if self._done.done():
+            return
+        if self._settings.wait_out_outages and self._outages.defer(row.index, row.error, self._loop.time()):
             return
         pending = self._pending.pop(row.index)
         written = partial(self._written, row)

@@ -14,6 +14,9 @@ import msgspec
 from meshnode.errors import InvalidInput
 from meshnode.programs.adapters import adapter_for
 
+#: The metric name of a run that only collects predictions. Its rows score 0.
+NO_METRIC = "(none)"
+
 
 class _Rule(NamedTuple):
     fits: Callable[[Any], bool]
@@ -56,6 +59,8 @@ class EvaluationOptions(msgspec.Struct, frozen=True, kw_only=True):
     same_app: refuse to start while nodes run different code for the program.
     total: the number of examples, for progress reports when they cannot be counted.
     budget: the spending limit on the mesh's models, in dollars. Rows finished before it is reached are kept.
+    retry_failed: when resuming, run the failed rows again and replace them.
+    wait_out_outages: wait for an unavailable model server or for nodes, instead of recording failed rows or giving up.
     """
 
     distributed: Annotated[Literal["auto"] | bool, _DISTRIBUTED] = "auto"
@@ -64,6 +69,8 @@ class EvaluationOptions(msgspec.Struct, frozen=True, kw_only=True):
     same_app: Annotated[bool, _FLAG] = False
     total: Annotated[int | None, _INTEGER.or_none()] = None
     budget: Annotated[float | None, _NUMBER.or_none()] = None
+    retry_failed: Annotated[bool, _FLAG] = False
+    wait_out_outages: Annotated[bool, _FLAG] = False
 
     def overrides(self) -> dict[str, Any]:
         """Return the shared options that differ from their defaults, as keyword arguments."""

@@ -55,6 +55,7 @@ class EvaluationResult(msgspec.Struct, frozen=True, kw_only=True):
     unable: nodes that offer the program but could not run it, with the reason.
     spent: mesh model usage since the run first started.
     save_error: why autosave failed; `run` is then None.
+    infrastructure_failed: how many of the failed rows are due to a server or the network.
     """
 
     score: float
@@ -73,12 +74,13 @@ class EvaluationResult(msgspec.Struct, frozen=True, kw_only=True):
     unable: dict[str, str] = {}
     spent: Spent | None = None
     save_error: str | None = None
+    infrastructure_failed: int = 0
 
     def to_json(self) -> dict[str, Any]:
         """Return the output of `meshnode eval --json`.
 
-        "run", "unable" and "spent" appear only if set, "complete" only if false, and "versions" only if there are
-        several.
+        "run", "unable", "spent" and "infrastructure_failed" appear only if set, "complete" only if false, and
+        "versions" only if there are several.
         """
         value: dict[str, Any] = {
             "score": self.score,
@@ -90,6 +92,8 @@ class EvaluationResult(msgspec.Struct, frozen=True, kw_only=True):
             "seconds": round(self.seconds, 3),
             "mode": self.mode,
         }
+        if self.infrastructure_failed:
+            value["infrastructure_failed"] = self.infrastructure_failed
         if self.run is not None:
             value["run"] = self.run
         if self.save_error is not None:
@@ -123,6 +127,7 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True):
     nodes: finished examples by node name.
     run: the id for resuming.
     waiting: why rows are slow, such as "waiting for the limit of gpt: 500 a minute".
+    spent: mesh model usage so far, refreshed every few seconds.
     """
 
     done: int
@@ -136,6 +141,8 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True):
     retries: int
     run: str | None = None
     waiting: str | None = None
+    infrastructure_failed: int = 0
+    spent: Spent | None = None
 
 
 def percent(total: float, count: int) -> float:

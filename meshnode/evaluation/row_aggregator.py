@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Callable
 
+from meshnode.evaluation.outages import is_infrastructure_failure
 from meshnode.evaluation.results import EvaluationResult, Mode, Progress, Row, percent
 
 RATE_OVER_S = 10.0
@@ -29,6 +30,7 @@ class RowAggregator:
         self.next_index = 0
         self.done = 0
         self.failed = 0
+        self.infrastructure_failed = 0
         self.resumed = 0
 
     def accept(self, row: Row) -> None:
@@ -37,6 +39,7 @@ class RowAggregator:
         assert not twice, f"example {row.index} was counted twice"
         self.done += 1
         self.failed += row.error is not None
+        self.infrastructure_failed += is_infrastructure_failure(row.error)
         self._nodes[row.node] += 1
         self._early[row.index] = row
         while (ready := self._early.pop(self.next_index, None)) is not None:
@@ -65,6 +68,7 @@ class RowAggregator:
         return Progress(
             done=self.done,
             failed=self.failed,
+            infrastructure_failed=self.infrastructure_failed,
             total=total,
             score=percent(self._total_score(), self.done),
             rate=rate,
@@ -92,6 +96,7 @@ class RowAggregator:
             score=percent(self._total_score(), self.done),
             examples=self.done,
             failed=self.failed,
+            infrastructure_failed=self.infrastructure_failed,
             results=self._rows + early,
             nodes={name: self._nodes[name] for name in sorted(self._nodes)},
             retries=retries,

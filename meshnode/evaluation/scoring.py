@@ -9,9 +9,9 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from typing import Any
 
-from meshnode.core.tracebacks import describe_exception
 from meshnode.evaluation import metrics
 from meshnode.evaluation.metric_arguments import as_fields
+from meshnode.evaluation.options import NO_METRIC
 from meshnode.evaluation.results import Row
 from meshnode.evaluation.scheduler.messages import TaskError, TaskReply
 
@@ -19,20 +19,23 @@ METRIC_THREADS = 8
 
 
 class Scorer:
-    """Makes rows and hands each to `finished`, on the loop. `metric`: None if the workers compute it."""
+    """Makes rows and hands each to `finished`, on the loop. A named metric is computed by the workers."""
 
-    def __init__(self, metric: metrics.Metric | None, finished: Callable[[Row], None]) -> None:
-        self._metric = metric
+    def __init__(self, metric: str | metrics.Metric, finished: Callable[[Row], None]) -> None:
+        self._metric = None if isinstance(metric, str) else metric
+        self.worker_metric = metric if isinstance(metric, str) and metric != NO_METRIC else None
         self._finished = finished
         self._loop = asyncio.get_running_loop()
-        self._threads = None if metric is None else ThreadPoolExecutor(METRIC_THREADS, thread_name_prefix="metric")
+        self._threads = (
+            None if self._metric is None else ThreadPoolExecutor(METRIC_THREADS, thread_name_prefix="metric")
+        )
         self._closed = False
         self.measuring = 0  # replies being scored in threads
 
     def score(self, index: int, example: Any, reply: TaskReply, prediction: Any, node: str) -> None:
         """Score a reply whose prediction is already unpacked."""
         error = reply.error
-        if error is None and self._threads is None and reply.score is None:
+        if error is None and self.worker_metric is not None and reply.score is None:
             error = TaskError("LookupError", "the worker returned no score")
         if error is not None or self._threads is None:
             score = 0.0 if error is not None or reply.score is None else reply.score
@@ -56,7 +59,7 @@ class Scorer:
         try:
             return metrics.score(self._metric, as_fields(example), as_fields(prediction)), None
         except BaseException as error:  # whatever a user's metric raises, exit() too, is that row's outcome
-            return 0.0, TaskError(*describe_exception(error))
+            return 0.0, TaskError.from_exception(error)
 
     def _measured(
         self, index: int, prediction: Any, node: str, seconds: float, work: Future[tuple[float, TaskError | None]]

@@ -24,7 +24,7 @@ from meshnode import usage
 from meshnode.account import Keeping
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.task_context import tool_depth
-from meshnode.core.tracebacks import describe_exception, redacted_fault
+from meshnode.core.tracebacks import redacted_fault
 from meshnode.errors import Closed, InvalidInput, MeshError, MeshTimeout, UnknownMethod, from_fault
 from meshnode.models.gateway_address import running_here
 from meshnode.programs.app import App
@@ -514,7 +514,7 @@ def _propagate_depth(running: _Running) -> None:
 
 def describe(error: BaseException) -> TaskError:
     """Convert an exception to its serializable form."""
-    return TaskError(*describe_exception(error))
+    return TaskError.from_exception(error)
 
 
 def _pack_prediction(program: Program, value: Any) -> bytes:

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from typing import Literal, TypeAlias
 
-from meshnode.errors import MeshError, Unreachable
+from meshnode.errors import MeshError, UnknownMethod, Unreachable
 from meshnode.evaluation.results import Mode
 from meshnode.evaluation.scheduler.effects import Effect, Starved
 from meshnode.evaluation.scheduler.eligible_nodes import can_run, still_has, why_none
@@ -29,6 +29,7 @@ class NodeTracker:
     """Tracks the nodes of one evaluation. `names` maps the id of every past or present participant to its name.
 
     local_slots: local concurrency if this node advertises no slots, as with a client that runs its own app.
+    wait_for_nodes: wait without limit while no node is usable; `wait_reason` then says why.
     """
 
     def __init__(
@@ -41,7 +42,10 @@ class NodeTracker:
         distributed: Distributed,
         tags: Mapping[str, str],
         local_slots: int,
+        wait_for_nodes: bool = False,
     ) -> None:
+        self._wait_for_nodes = wait_for_nodes
+        self.wait_reason: str | None = None
         self._mesh = mesh
         self._program = program
         self._plan = plan
@@ -68,7 +72,8 @@ class NodeTracker:
         if self._distributed is not False and any(can_run(member, self._program, self._tags) for member in others):
             self.refresh()
         elif self._distributed is True:
-            raise why_none(others, self._program, self._tags)
+            if (error := self._unless_waiting(why_none(others, self._program, self._tags))) is not None:
+                raise error
         else:
             self._use_this_process()
 
@@ -85,6 +90,20 @@ class NodeTracker:
 
     def starved(self, starved: Starved, done: int, now: float) -> MeshError | None:
         """Handle starvation by running locally or waiting (None), or return the error that ends the evaluation."""
+        error = self._starvation_error(starved, done, now)
+        return None if error is None else self._unless_waiting(error)
+
+    def _unless_waiting(self, error: MeshError) -> MeshError | None:
+        """Return the error, or None if the evaluation waits for a node that could resolve it."""
+        is_offered = any(can_run(member, self._program, self._tags) for member in self._mesh.members())
+        lacks_nodes = isinstance(error, Unreachable) or (isinstance(error, UnknownMethod) and not is_offered)
+        has_peers = self._watch is not None and (self._me.role == "node" or len(self._mesh.members()) > 1)
+        if not (self._wait_for_nodes and lacks_nodes and has_peers):
+            return error
+        self.wait_reason = f"waiting for a node: {error}"
+        return None
+
+    def _starvation_error(self, starved: Starved, done: int, now: float) -> MeshError | None:
         if self._distributed == "auto" and not self.uses_this_process:
             self._use_this_process()
             return None

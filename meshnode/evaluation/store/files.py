@@ -41,6 +41,7 @@ from meshnode.evaluation.store.runs import (
     check_run_id,
     new_run,
     no_such_run,
+    one_per_index,
 )
 
 T = TypeVar("T")
@@ -147,8 +148,8 @@ class FileRuns(Runs):
         """Journal finished examples with one fsync; see `Runs`."""
         with self._lock:
             known = self._row_index(run_id)
-            new = {row.index: row for row in reversed(rows) if row.index not in known}
-        self._append(run_id, "finished.jsonl", [new[index] for index in sorted(new)])
+            new = [row for row in one_per_index(rows) if row.index not in known or known[row.index].failed]
+        self._append(run_id, "finished.jsonl", new)
 
     def load_finished(self, run_id: str, *, after: int = -1, limit: int = 500) -> list[Finished]:
         """Journalled rows with an index above `after`, ascending."""
@@ -227,7 +228,8 @@ class FileRuns(Runs):
         self.load_run(run_id)
         start, entries = self._row_indexes.get(run_id, (0, {}))
         for offset, end, row in _lines(self._directory / run_id / "finished.jsonl", Finished, start):
-            entries.setdefault(row.index, _RowIndexEntry(offset, row.digest, row.score, row.failed))
+            if row.index not in entries or entries[row.index].failed:
+                entries[row.index] = _RowIndexEntry(offset, row.digest, row.score, row.failed)
             start = end
         self._row_indexes[run_id] = (start, entries)
         return entries

@@ -102,7 +102,7 @@ class RunWriter(Protocol):
         ...
 
     def add_finished(self, run_id: str, rows: Sequence[Finished]) -> None:
-        """Store finished examples atomically. An existing index keeps its first row."""
+        """Store finished examples atomically. An existing index keeps its row, unless that row failed."""
         ...
 
     def load_finished(self, run_id: str, *, after: int = -1, limit: int = 500) -> list[Finished]:
@@ -178,6 +178,15 @@ def new_run(program: str, kind: str, settings: Mapping[str, Any] | None, run_id:
 def storable(settings: Mapping[str, Any]) -> dict[str, Any]:
     """Sanitize string settings that UTF-8 cannot encode, so that any store accepts them."""
     return {key: readable(value) if isinstance(value, str) else value for key, value in settings.items()}
+
+
+def one_per_index(rows: Sequence[Finished]) -> list[Finished]:
+    """Deduplicate a batch by the rule of `add_finished`, and sort it."""
+    chosen: dict[int, Finished] = {}
+    for row in rows:
+        if row.index not in chosen or chosen[row.index].failed:
+            chosen[row.index] = row
+    return [chosen[index] for index in sorted(chosen)]
 
 
 def check_run_id(run_id: str) -> str:

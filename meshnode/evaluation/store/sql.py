@@ -33,6 +33,7 @@ from meshnode.evaluation.store.runs import (
     StorageError,
     new_run,
     no_such_run,
+    one_per_index,
 )
 from meshnode.evaluation.store.sql_engines import acquire_engine, first_line, is_lost, release_engine
 
@@ -171,8 +172,13 @@ class SqlRuns(Runs):
 
     def add_finished(self, run_id: str, rows: Sequence[Finished]) -> None:
         """Journal finished examples in one transaction; see `Runs`."""
-        insert = self._upsert(_finished).on_conflict_do_nothing()
-        self._insert(run_id, insert, [{"run_id": run_id, **msgspec.structs.asdict(row)} for row in rows])
+        insert = self._upsert(_finished)
+        insert = insert.on_conflict_do_update(
+            index_elements=["run_id", "index"],
+            set_={name: insert.excluded[name] for name in ("digest", "score", "failed", "outcome")},
+            where=_finished.c.failed,
+        )
+        self._insert(run_id, insert, [{"run_id": run_id, **msgspec.structs.asdict(row)} for row in one_per_index(rows)])
 
     def load_finished(self, run_id: str, *, after: int = -1, limit: int = 500) -> list[Finished]:
         """Journalled rows with an index above `after`, ascending."""

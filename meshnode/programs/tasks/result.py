@@ -5,14 +5,25 @@ from __future__ import annotations
 import msgspec
 
 from meshnode.account import Account
+from meshnode.core.tracebacks import describe_exception
+from meshnode.errors import RemoteError, to_fault
 
 
 class TaskError(msgspec.Struct, array_like=True, frozen=True):
-    """An exception raised by the program or metric, without meshnode's traceback frames. It is never retried."""
+    """An exception raised by the program or metric, without meshnode's traceback frames.
+
+    code: the code of a `RemoteError`, such as "http_500".
+    """
 
     type: str
     message: str
     traceback: str = ""
+    code: str = ""
+
+    @classmethod
+    def from_exception(cls, error: BaseException) -> TaskError:
+        """Describe an exception, with secrets redacted. Never raises."""
+        return cls(*describe_exception(error), to_fault(error).code if type(error) is RemoteError else "")
 
 
 class TaskReply(msgspec.Struct, array_like=True, frozen=True):

@@ -126,12 +126,13 @@ def test_finished_rows_come_back_sorted_and_in_pages(runs: Runs, reopen: Open) -
     runs.add_finished(run, [])
 
 
-def test_first_row_of_an_index_stays(runs: Runs, reopen: Open) -> None:
+def test_only_a_failed_row_is_replaced(runs: Runs, reopen: Open) -> None:
     run = runs.create_run("qa").run_id
     runs.add_finished(run, [row(1, b"first")])
     runs.add_finished(run, [row(0), row(1, b"second"), row(2, b"a"), row(2, b"b")])
-    reopen().add_finished(run, [row(1, b"third")])
-    assert [found.outcome for found in runs.load_finished(run)] == [row(0).outcome, b"first", b"a"]
+    reopen().add_finished(run, [row(1, b"third"), row(2, b"c")])
+    assert (row(1).failed, row(2).failed) == (True, False)
+    assert [found.outcome for found in runs.load_finished(run)] == [row(0).outcome, b"third", b"a"]
 
 
 def test_many_threads_may_write_at_once(runs: Runs) -> None:
