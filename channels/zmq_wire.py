@@ -169,7 +169,7 @@ class ZmqWire:
         except zmq.ZMQError as error:
             if error.errno == zmq.EADDRINUSE:
                 raise AddressInUse(
-                    f"{address} ({self._spec.name}) is taken by another process; stop it or choose another port"
+                    f"{address} ({self._spec.name}) is in use by another process; stop it or choose another port"
                 ) from None
             raise ChannelError(f"cannot listen on {address} ({self._spec.name}): {error.strerror}") from None
         # Keep the configured host with the actual port; ZeroMQ reports 127.0.0.1 as [::ffff:127.0.0.1].
@@ -398,7 +398,7 @@ class ZmqWire:
             self.receiver.on_up(path)
         elif event & _HANDSHAKE_FAILED:
             self.disconnect(path)
-            self.receiver.on_down(path, "it refused our key" if self._security else "it does not speak our protocol")
+            self.receiver.on_down(path, "it rejected our key" if self._security else "it does not speak our protocol")
         elif path.up and value == path.source:
             # The descriptor check ignores late events from an earlier connection to the same address.
             self.disconnect(path)

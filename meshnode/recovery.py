@@ -112,9 +112,13 @@ _C = Category
 #: Keyed by class name. Classes that share a name have the same meaning.
 OURS: Mapping[str, Known] = {
     # Errors of the public API.
-    "MeshError": Known(_C.PROGRAM, "Something else went wrong.", "Read the message.", "mesh_error", 500),
+    "MeshError": Known(_C.PROGRAM, "An unclassified error.", "Read the message.", "mesh_error", 500),
     "ConfigError": Known(
-        _C.SETTING, "A setting or an argument is wrong.", "Change what the message names.", "config_error", 400
+        _C.SETTING,
+        "A setting or an argument is wrong.",
+        "Correct the setting named in the message.",
+        "config_error",
+        400,
     ),
     "AppError": Known(
         _C.ABSENT,
@@ -153,7 +157,7 @@ OURS: Mapping[str, Known] = {
     "MeshTimeout": Known(
         _C.FAILED,
         "No response arrived in time. The peer may have handled the request.",
-        "Try again if doing it twice is harmless, or allow more time.",
+        "Retry if the operation is idempotent, or raise the timeout.",
         "deadline_exceeded",
         504,
     ),
@@ -172,7 +176,7 @@ OURS: Mapping[str, Known] = {
         400,
     ),
     "TooLarge": Known(
-        _C.REQUEST, "A value exceeds a limit, and was not sent.", "Send less, or in parts.", "too_large", 413
+        _C.REQUEST, "A value exceeds a limit, and was not sent.", "Send a smaller value, or split it.", "too_large", 413
     ),
     "RemoteError": Known(
         _C.PROGRAM,
@@ -194,7 +198,7 @@ OURS: Mapping[str, Known] = {
     ),
     "NoWorker": Known(
         _C.ABSENT,
-        "No worker of this node stays alive.",
+        "This node's workers keep crashing.",
         "Fix the app and reload it; `meshnode health` shows the cause.",
     ),
     "NoLeader": Known(
@@ -214,7 +218,7 @@ OURS: Mapping[str, Known] = {
     "Closed": Known(_C.STOPPING, "The node is stopping or stopped.", "Try another node.", "closed", 503),
     "Missing": Known(
         _C.ABSENT,
-        "The installed DSPy lacks a part that is needed here.",
+        "The installed DSPy lacks a required API.",
         "Install the version that the message names.",
     ),
     # Storage errors.
@@ -223,7 +227,7 @@ OURS: Mapping[str, Known] = {
     ),
     "DirectoryUnusable": Known(
         _C.DISK,
-        "The data directory can't be made, read or written.",
+        "The data directory can't be created, read or written.",
         "Check its owner, its permissions and the disk.",
         "directory_unusable",
     ),
@@ -236,18 +240,18 @@ OURS: Mapping[str, Known] = {
     "ForeignDirectory": Known(
         _C.SETTING,
         "The data directory belongs to another mesh or another node.",
-        "Name the right directory, or a new one.",
+        "Use the correct directory, or a new one.",
         "foreign_directory",
     ),
     "LogDamaged": Known(
         _C.DISK,
-        "Bytes of the log have changed or are missing.",
+        "The log is corrupt or truncated.",
         "Restore the file, or accept the loss: `meshnode raft repair`.",
         "log_damaged",
     ),
     "SnapshotDamaged": Known(
         _C.DISK,
-        "Bytes of a snapshot have changed or are missing.",
+        "A snapshot is corrupt or truncated.",
         "Restore the file; with other voters alive, an empty directory will do.",
         "snapshot_damaged",
     ),
@@ -258,31 +262,33 @@ OURS: Mapping[str, Known] = {
         _C.DISK, "The disk is full, or a quota was reached.", "Free disk space, then restart the node.", "storage_full"
     ),
     # Errors of the channels and consensus packages, when used directly.
-    "ChannelError": Known(_C.PROGRAM, "Something else went wrong on a channel.", "Read the message."),
+    "ChannelError": Known(_C.PROGRAM, "An unclassified channel error.", "Read the message."),
     "DeadlineExceeded": Known(
         _C.FAILED,
         "No reply came in time. Whether the peer acted is not known.",
-        "Try again if doing it twice is harmless, or allow more time.",
+        "Retry if the operation is idempotent, or raise the timeout.",
     ),
     "AddressInUse": Known(
-        _C.SETTING, "Another process has the port.", "Stop that process, or choose another port: `--port 0`."
+        _C.SETTING, "Another process is using the port.", "Stop that process, or choose another port: `--port 0`."
     ),
     "Refused": Known(_C.REQUEST, "The peer rejected the request without acting on it.", "The message says why."),
     "UnknownCommand": Known(_C.ABSENT, "The peer has no handler of that name.", "Check the name."),
-    "Malformed": Known(_C.REQUEST, "The peer could not decode what was sent.", "Run one version on both sides."),
+    "Malformed": Known(_C.REQUEST, "The peer could not decode what was sent.", "Run the same version on both sides."),
     "ConsensusError": Known(_C.PROGRAM, "Another consensus error occurred.", "Read the message."),
     "NotLeader": Known(_C.BUSY, "This node is not the leader.", "Retry on `leader`, or wait for an election."),
     "TransferUnderWay": Known(_C.BUSY, "Leadership is being handed over.", "Try again in a moment."),
     "Backlogged": Known(_C.BUSY, "Too many proposals are uncommitted.", "Try again later."),
-    "EntryTooLarge": Known(_C.REQUEST, "A command is above the limit.", "Write less at once."),
+    "EntryTooLarge": Known(_C.REQUEST, "A command is above the limit.", "Split the write into smaller ones."),
     "EntryTooDeep": Known(_C.REQUEST, "A command nests too deep.", "Flatten the value."),
-    "ChangeRefused": Known(_C.SETTING, "A change of voters is not allowed now.", "The message says what it waits for."),
+    "ChangeRefused": Known(
+        _C.SETTING, "A change of voters is not allowed now.", "The message names the unmet condition."
+    ),
     "RefusedByRule": Known(_C.REQUEST, "A value breaks its variable's rule.", "The message names the rule."),
     "SnapshotRefused": Known(
         _C.ABSENT, "A snapshot comes from a newer release.", "Upgrade this node: `meshnode members` shows releases."
     ),
     "ProtocolViolation": Known(
-        _C.PROGRAM, "A peer violated the protocol.", "Run one version of meshnode on all nodes."
+        _C.PROGRAM, "A peer violated the protocol.", "Run the same version of meshnode on all nodes."
     ),
 }
 

@@ -78,7 +78,9 @@ def take(ctx: click.Context, decision: str, node: str | None, as_json: bool) -> 
     """Apply the change that DECISION advises."""
     done = _post(ctx, node, {"take": decision}, as_json)
     if done is not None:
-        _report(f"{done['knob']} is {_value(done, 'after')} now, was {_value(done, 'before')}; its effect is measured")
+        _report(
+            f"{done['knob']} is {_value(done, 'after')} now, was {_value(done, 'before')}; its effect is being measured"
+        )
 
 
 @advice.command("set")

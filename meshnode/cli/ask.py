@@ -72,7 +72,7 @@ def ask(
 def _require_question(question: str, model: str) -> str:
     """Return the question, rejecting an empty one because it would still be billed."""
     if not question.strip():
-        raise click.UsageError(f'there is no question; write for example: meshnode ask {model} "Why is the sky blue?"')
+        raise click.UsageError(f'no question given; write for example: meshnode ask {model} "Why is the sky blue?"')
     return question
 
 

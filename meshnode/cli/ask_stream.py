@@ -62,7 +62,7 @@ def _endpoint(response: http.client.HTTPResponse) -> str:
 def _error(payload: Any, prefix: str, status: int = 200) -> MeshError:
     error = payload.get("error") if isinstance(payload, dict) else None
     code = error.get("code") if isinstance(error, dict) else None
-    return error_of(str(code), prefix + (_message(payload) or f"the node answered HTTP {status}"))
+    return error_of(str(code), prefix + (_message(payload) or f"the node returned HTTP {status}"))
 
 
 def _message(payload: Any) -> str:

@@ -45,7 +45,7 @@ def call(method: str, args: str, to: str | None, timeout_s: float | None, node: 
 @node_option
 @json_option
 def leave(node: str | None, as_json: bool) -> None:
-    """Have a node leave the mesh and stop.
+    """Make a node leave the mesh and stop.
 
     The node finishes its tasks first.
     """

@@ -101,7 +101,7 @@ def down(in_docker: bool, project: str, as_json: bool) -> None:
     if as_json:
         print_json({"stopped": stopped, "forced": forced})
         return
-    print_status(f"stopped {', '.join(stopped)}" if stopped else "no node of a cluster was running")
+    print_status(f"stopped {', '.join(stopped)}" if stopped else "no cluster nodes were running")
     if forced:
         print_status(f"killed because they did not stop in time: {', '.join(forced)}")
 

@@ -226,7 +226,7 @@ def _check_image(image: str) -> None:
         if "no such image" not in str(error).lower():
             raise
         raise MeshError(
-            f"the image {image} is not here; build it, from meshnode's checkout: {BUILD.format(image=image)}"
+            f"the image {image} was not found; build it from meshnode's checkout: {BUILD.format(image=image)}"
         ) from None
 
 
@@ -243,7 +243,7 @@ def _docker_bytes(*arguments: str, given: bytes | None = None, include_stderr: b
     try:
         done = subprocess.run(["docker", *arguments], input=given or b"", capture_output=True, check=False)  # noqa: S607 - found on PATH
     except FileNotFoundError:
-        raise MeshError("there is no docker command here; install Docker, or leave --docker out") from None
+        raise MeshError("the docker command was not found; install Docker, or leave --docker out") from None
     if done.returncode:
         raise MeshError(_explain_error(done.stderr.decode(errors="replace")))
     return done.stdout + (done.stderr if include_stderr else b"")
@@ -252,7 +252,7 @@ def _docker_bytes(*arguments: str, given: bytes | None = None, include_stderr: b
 def _explain_error(output: str) -> str:
     """Turn Docker's error output into a one-line message with advice."""
     if "Cannot connect to the Docker daemon" in output or ("permission denied" in output and "docker.sock" in output):
-        return f"no Docker engine answers ({_first_line(output)}); start it, for example: sudo systemctl start docker"
+        return f"Docker is unreachable ({_first_line(output)}); start it, for example: sudo systemctl start docker"
     if taken := re.search(r'container name "/?([^"]+)" is already in use', output):
         return (
             f"the name {taken[1]} is in use by another container; remove that (docker rm -f {taken[1]}), "

@@ -192,4 +192,4 @@ def _wait(condition: Callable[[], bool], timeout_s: float) -> bool:
 def _last_line(log: Path) -> str:
     lines = [line for line in log.read_text(errors="replace").splitlines() if line.strip()]
     errors = [line for line in lines if line.startswith("error: ")]
-    return (errors or lines or ["it wrote nothing"])[-1].removeprefix("error: ")
+    return (errors or lines or ["it produced no output"])[-1].removeprefix("error: ")

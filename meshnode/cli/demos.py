@@ -80,7 +80,7 @@ def select(
     _print(found, as_json)
     if out is not None and found["proof"] is None:
         print_status(
-            f"nothing was written to {out}: only a choice of the whole mesh has a proof, and this node chose alone "
+            f"nothing was written to {out}: only a mesh-wide selection has a proof, and this node selected locally "
             f"({found['reason']})"
         )
     if not any(found["scores"]) and given.warning is None:

@@ -121,10 +121,10 @@ def _check_local_nodes(wanted: str | None, key_file: Path | None) -> Iterator[Do
     try:
         nodes = running() if wanted is None else [find(wanted)]
     except MeshError as error:
-        yield DoctorCheck("node", False, str(error), "name another with --node")
+        yield DoctorCheck("node", False, str(error), "choose another with --node")
         return
     if not nodes:
-        yield DoctorCheck("local node", True, "none runs here")
+        yield DoctorCheck("local node", True, "none is running here")
     health = dict(zip(nodes, _map_concurrently(_health, nodes), strict=True))
     silent = [node for node in nodes if isinstance(health[node], str)]
     yield from (_unresponsive_check(node, str(health[node])) for node in silent)
@@ -168,7 +168,7 @@ def _health(node: LocalNode) -> dict[str, Any] | str:
 
 def _unresponsive_check(node: LocalNode, why: str) -> DoctorCheck:
     advice = "see its log"
-    if node.pid is not None and "gave no answer" in why:
+    if node.pid is not None and "did not respond" in why:
         advice = f"process {node.pid} may be suspended (`kill -CONT {node.pid}` resumes it) or overloaded; {advice}"
     return DoctorCheck(node.name or node.http, False, why.removesuffix("; see its log"), advice)
 
@@ -284,7 +284,7 @@ def _own_address(
         return
     suspicions = membership.get("refuted", 0)
     suffix = f", and peers suspected this node {suspicions} times" if suspicions else ""
-    yield DoctorCheck(name, False, f"{address} does not answer from here{suffix}", advice)
+    yield DoctorCheck(name, False, f"{address} is unreachable from here{suffix}", advice)
 
 
 def _check_address(address: str, key_file: Path | None, name: str = "") -> Iterator[DoctorCheck]:
@@ -321,7 +321,7 @@ def _check_address(address: str, key_file: Path | None, name: str = "") -> Itera
     if silent is not None:
         follows = REFUSED in silent.found and all(failure == REFUSED for failure in failures)
         if follows:
-            shown = f"{host} is there, but no node listens on {port}"
+            shown = f"{host} is reachable, but no node listens on {port}"
             silent = replace(silent, advice="start the node, or correct the address", shown=shown)
         yield silent
     for (channel, target), failure in zip(channels.items(), failures, strict=True):
@@ -386,7 +386,7 @@ def _check_response(
         yield DoctorCheck(f"{title}: mesh key", True, "this mesh has none")
     else:
         advice = "leave --mesh-key (or MESHNODE_KEY_FILE) out to join this mesh, or start its nodes with the key"
-        yield DoctorCheck(f"{title}: mesh key", False, "this mesh has none, so it doesn't take yours", advice)
+        yield DoctorCheck(f"{title}: mesh key", False, "this mesh has no key, so it rejects yours", advice)
     yield _clock(title, result.ahead_s)
     yield _advertised(title, host, port, found, result, key_file)
 
@@ -429,10 +429,10 @@ def _advertised(
         None,
     )
     if again is None:
-        return DoctorCheck(name, False, f"{result.address} does not answer from here", advice)
+        return DoctorCheck(name, False, f"{result.address} is unreachable from here", advice)
     if again.node_id != result.node_id:
         return DoctorCheck(name, False, f"{result.address} is {again.name}, another node", advice)
-    return DoctorCheck(name, True, f"{result.address}, which answers, too")
+    return DoctorCheck(name, True, f"{result.address}, which also responds")
 
 
 def _loopback(targets: list[str]) -> bool:

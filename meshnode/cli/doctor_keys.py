@@ -89,7 +89,7 @@ def _check_key_files(one: NodeKeys, given: Path | None) -> DoctorCheck | None:
     if one.unread:
         return DoctorCheck(title, True, f"{uses}; {one.unread}", "pass the file with --mesh-key to enable more checks")
     if not _agree(one.held, one.accepted):
-        advice = f"have it read the file again: meshnode keys reload --node {one.name}"
+        advice = f"reload its key file: meshnode keys reload --node {one.name}"
         return DoctorCheck(title, False, f"{uses}, but its file {one.file} now has {', '.join(one.held)}", advice)
     return None
 

@@ -26,7 +26,7 @@ def event(name: str, payload: str | None, node: str | None, as_json: bool) -> No
     if as_json:
         print_json(answer)
     else:
-        print_status(f"{name} is on its way to every node")
+        print_status(f"{name} is being broadcast to every node")
 
 
 @click.command(cls=DashValueCommand)

@@ -207,7 +207,7 @@ class NodeExchange:
     ) -> None:
         self.connection.close()
         if isinstance(error, TimeoutError) and not isinstance(error, MeshError):
-            raise Unreachable(f"{self._node.http} gave no answer within {self._timeout_s:g} s; see its log") from None
+            raise Unreachable(f"{self._node.http} did not respond within {self._timeout_s:g} s; see its log") from None
         if isinstance(error, OSError | http.client.HTTPException) and not isinstance(error, MeshError):
             why = (
                 None if self.connection.has_answered else _local_port_hint(self._node) or _remote_port_hint(self._node)
@@ -276,7 +276,7 @@ def _value(response: http.client.HTTPResponse) -> Any:
 def _error(value: Any, status: int) -> MeshError:
     error = value.get("error") if isinstance(value, dict) else None
     if not isinstance(error, dict):
-        return MeshError(f"the node answered HTTP {status}")
+        return MeshError(f"the node returned HTTP {status}")
     message = str(error.get("message"))
     if error.get("code") == "unauthorized":
         message = "this node requires its token; save it in a file and set MESHNODE_TOKEN_FILE"

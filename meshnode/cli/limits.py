@@ -60,7 +60,7 @@ def limit(node: str | None, as_json: bool, **given: Any) -> None:
         print_json(found)
         return
     if not found["limits"]:
-        print_status("there is no limit; set one: meshnode models limit NAME --requests-per-minute 500 --budget 50/day")
+        print_status("no limits are set; set one: meshnode models limit NAME --requests-per-minute 500 --budget 50/day")
         return
     rows = [
         (one["for"], one["name"], _format_limits(one), dollars(one["spent_usd"]) if "spent_usd" in one else None)
@@ -107,7 +107,7 @@ def _format_limits(rules: dict[str, Any]) -> str:
     parts = [
         ("{:,} requests a minute", rules["requests_per_minute"]),
         ("{:,} tokens a minute", rules["tokens_per_minute"]),
-        ("{:,} at once", rules["parallel"]),
+        ("{:,} concurrent calls", rules["parallel"]),
         ("{}", None if budget is None else dollars(budget)),
     ]
     summary = ", ".join(form.format(value) for form, value in parts if value is not None)

@@ -22,7 +22,7 @@ def lm() -> None:
 
 @lm.command()
 @click.option("--host", metavar="ADDR", default="127.0.0.1", help="The address to listen on [127.0.0.1].")
-@click.option("--port", metavar="N", type=click.IntRange(0, 65535), default=0, help="The port; 0 takes a free one [0].")
+@click.option("--port", metavar="N", type=click.IntRange(0, 65535), default=0, help="The port; 0 picks a free one [0].")
 @click.option(
     "--latency", "latency_s", metavar="S", type=float, default=0.0, help="The delay before each response, in seconds."
 )

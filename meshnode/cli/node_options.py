@@ -23,7 +23,7 @@ _OPTIONS = (
     click.option(
         "--advertise",
         metavar="HOST[:PORT]",
-        help="The address by which others reach this node, if it is not the bind address.",
+        help="The address at which peers reach this node, if it is not the bind address.",
     ),
     click.option(
         "--tag", "tags", metavar="K=V", multiple=True, help="A capability that tasks can require; repeatable."
@@ -77,7 +77,11 @@ _OPTIONS = (
         help="Bootstrap a new mesh of N nodes, each with the others as seeds.",
     ),
     click.option(
-        "--join-timeout", "join_timeout_s", metavar="S", type=float, help="How many seconds to try the seeds [30]."
+        "--join-timeout",
+        "join_timeout_s",
+        metavar="S",
+        type=float,
+        help="How long to retry joining the seeds, in seconds [30].",
     ),
     click.option(
         "--http-bind",

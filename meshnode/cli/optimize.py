@@ -208,7 +208,7 @@ def _lines(path: Path) -> list[str]:
 
     found = [line.strip() for line in read_text(path, called="--instructions").splitlines() if line.strip()]
     if not found:
-        raise click.BadParameter(f"{path} has no line with text", param_hint="--instructions")
+        raise click.BadParameter(f"{path} has no non-empty lines", param_hint="--instructions")
     return found
 
 

@@ -51,6 +51,6 @@ def pairs_of(texts: Iterable[str], flag: str, example: str) -> dict[str, str]:
     for text in texts:
         key, equals, value = text.partition("=")
         if not equals or not key.strip():
-            raise click.BadParameter(f"{text!r} is not K=V; write for example {example}", param_hint=flag)
+            raise click.BadParameter(f"{text!r} is not K=V; for example: {example}", param_hint=flag)
         found[key.strip()] = value
     return found

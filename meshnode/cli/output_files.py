@@ -36,13 +36,13 @@ def check_outputs(outputs: Mapping[str, Path | None], inputs: Iterable[str | Pat
             if is_stream(path) and not path.is_file():
                 continue
             if conflict := taken.get(_identity(path)) or _protected_kind(path):
-                raise ConfigError(f"{flag} {path} would overwrite {conflict}; name another file")
+                raise ConfigError(f"{flag} {path} would overwrite {conflict}; choose another file")
             if path.is_dir() or not os.access(path if path.exists() else path.resolve().parent, os.W_OK):
-                raise ConfigError(f"{flag} {path}: can't be written; name a file in a folder of yours")
+                raise ConfigError(f"{flag} {path}: can't be written; choose a file in a writable folder")
             if not is_stream(path):
                 taken[_identity(path)] = f"the output of {flag}"
         except OSError as error:
-            raise ConfigError(f"{flag} {path}: {error.strerror}; name a file that can be written") from None
+            raise ConfigError(f"{flag} {path}: {error.strerror}; choose a writable file") from None
 
 
 class OutputFile:

@@ -34,7 +34,7 @@ def raft() -> None:
 @node_option
 @json_option
 def transfer(target: str, node: str | None, as_json: bool) -> None:
-    """Hand leadership to NODE, which must be a voter."""
+    """Transfer leadership to NODE, which must be a voter."""
     _change("transfer", target, node, as_json, lambda _: f"{target} is the leader")
 
 
@@ -121,9 +121,7 @@ def forget(data_dir: Path, yes: bool, as_json: bool) -> None:
     if as_json:
         print_json({"aside": str(aside) if aside is not None else None})
         return
-    print_status(
-        f"the old state is kept in {aside}" if aside is not None else "this node kept none of the mesh's state"
-    )
+    print_status(f"the old state is kept in {aside}" if aside is not None else "this node has no stored mesh state")
     print_status("start the node with --seed HOST:PORT of the mesh that it should join")
 
 

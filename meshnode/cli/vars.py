@@ -49,7 +49,7 @@ def list_(node: str | None, as_json: bool) -> None:
         print_json(known)
         return
     if not known:
-        print_status("there is no variable yet; register one: meshnode vars register NAME TYPE INITIAL")
+        print_status("there are no variables yet; register one: meshnode vars register NAME TYPE INITIAL")
         return
     rows = [
         (
@@ -236,7 +236,7 @@ def copy(target: str | None, source: str | None, node: str | None, as_json: bool
         rows = [(one.name, brief(_shown(one.value)), one.result, one.why) for one in found]
         print_table(["name", "value", "", "why"], rows)
     else:
-        print_status("there is no variable to copy")
+        print_status("there are no variables to copy")
     if any(one.result == "refused" for one in found):
         sys.exit(1)
 

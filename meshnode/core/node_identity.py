@@ -84,7 +84,7 @@ def load_identity(data_dir: Path | None) -> Identity:
             return identity
         secret = path.read_bytes()
     except OSError as error:
-        raise ConfigError(f"data directory {data_dir}: {error.strerror}; name one you can write to") from None
+        raise ConfigError(f"data directory {data_dir}: {error.strerror}; choose a writable directory") from None
     if len(secret) != 32:
         raise ConfigError(
             f"{path} is damaged ({len(secret)} bytes, not 32); restore it, or remove it to start as a new node"

@@ -211,7 +211,7 @@ def _make_hook(level: int) -> Callable[[int, bytes | memoryview], Any]:
             return _NESTED[code](items)
         decode = _DECODERS.get(code)
         if decode is None:
-            raise ValueError(f"extension {code} is not known here; run one version of meshnode")
+            raise ValueError(f"extension {code} is not known here; run the same version of meshnode")
         return decode(bytes(data))
 
     return hook

@@ -72,7 +72,7 @@ def score(metric: Metric, example: Any, prediction: Any) -> float:
     value = metric(example, prediction)
     if inspect.iscoroutine(value):
         value.close()
-        raise TypeError("the metric is asynchronous; write a plain function, it runs in a thread")
+        raise TypeError("the metric is asynchronous; use a regular function, which runs in a thread")
     if value is None or isinstance(value, str | bytes):
         raise TypeError(f"the metric returned {value!r}; return a number or a bool")
     try:
@@ -118,7 +118,7 @@ def number(example: Any, prediction: Any, trace: object = None) -> bool:
     given = number_of(_answer(prediction, "prediction"))
     right = [number_of(answer) for answer in _right_answers(example)]
     if None in right:
-        raise LookupError("the example's 'answer' holds no number to compare; use exact or f1")
+        raise LookupError("the example's 'answer' contains no number to compare; use exact or f1")
     return given is not None and any(math.isclose(given, one or 0.0, rel_tol=1e-9) for one in right)
 
 
@@ -191,7 +191,7 @@ def _right_answers(example: Any) -> Sequence[Any]:
     if not isinstance(answer, list | tuple):
         return (answer,)
     if not answer:
-        raise LookupError("the example's 'answer' is an empty list; give at least one right answer")
+        raise LookupError("the example's 'answer' is an empty list; give at least one reference answer")
     return answer
 
 

@@ -171,7 +171,11 @@ class RedisLog(Log):
                 await self._check_role(client)
             self._was_reached = True
         except TimeoutError:
-            why = "it does not answer; does it speak TLS there?" if self.name.startswith(_TLS) else "it does not answer"
+            why = (
+                "it does not answer; is TLS enabled on that port?"
+                if self.name.startswith(_TLS)
+                else "it does not answer"
+            )
             raise BackendUnavailable(why, is_sure=True) from None
         except (exceptions.RedisError, OSError) as error:
             tls_error = _tls_error(error, self.name, was_reached=self._was_reached)
@@ -243,7 +247,7 @@ def open_redis(url: StateBackendUrl) -> RedisLog:
         return RedisLog(url)
     except (TypeError, ValueError, exceptions.RedisError) as error:
         raise ConfigError(
-            f"{url.name}: its options are wrong ({type(error).__name__}); see redis-py's `from_url`"
+            f"{url.name}: its options are invalid ({type(error).__name__}); see redis-py's `from_url`"
         ) from None
 
 
@@ -279,13 +283,13 @@ _MEANINGS: dict[type[Exception] | str, tuple[str, bool]] = {
     exceptions.ClusterDownError: ("its cluster is down", True),
     "UNBLOCKED": (_REPLICA, True),
     "BUSY": ("it is busy with a script; see SCRIPT KILL", True),
-    "MISCONF": ("it can't save to its disk, and so takes no writes; see its log", True),
-    "NOREPLICAS": ("it has too few replicas to take writes", True),
+    "MISCONF": ("it can't save to its disk, so it rejects writes; see its log", True),
+    "NOREPLICAS": ("it has too few replicas to accept writes", True),
     "WRONGTYPE": ("its keys hold other data; choose different keys with ?prefix=NAME", False),
     exceptions.MovedError: ("another cluster node holds these keys; use that node's address", False),
     exceptions.NoPermissionError: ("this user may not run EVALSHA, SCRIPT LOAD, HMGET or XREAD on these keys", False),
-    exceptions.AuthenticationError: ("it refuses these credentials; check user and password in the URL", False),
-    exceptions.AuthorizationError: ("it refuses these credentials; check user and password in the URL", False),
+    exceptions.AuthenticationError: ("it rejected these credentials; check user and password in the URL", False),
+    exceptions.AuthorizationError: ("it rejected these credentials; check user and password in the URL", False),
 }
 
 

@@ -198,7 +198,11 @@ class HttpConnection(asyncio.Protocol):
         if self._ends_by_closing and error is None:
             self._finish(keep=False)
         else:
-            what = "hung up in the middle of its answer" if self.received_data else "hung up without an answer"
+            what = (
+                "closed the connection mid-response"
+                if self.received_data
+                else "closed the connection without a response"
+            )
             self._fail(self._server.fault(what, "broken_off"))
 
     # Parser callbacks.

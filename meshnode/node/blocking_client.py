@@ -48,7 +48,7 @@ log = structlog.get_logger("meshnode")
 
 T = TypeVar("T")
 LATE_S = 5.0  # grace period for calls still running at close
-_TOO_LATE = "this mesh was closed before it answered; connect again"
+_TOO_LATE = "this mesh was closed before the call completed; connect again"
 
 
 class BlockingMesh:
@@ -337,7 +337,9 @@ class BlockingMesh:
             raise Closed("this mesh is closed; connect again")
         if os.getpid() != self._pid:
             work.close()
-            raise Closed("this mesh is the parent process's, and a forked child can't use it; connect in the child")
+            raise Closed(
+                "this mesh belongs to the parent process, and a forked child can't use it; connect in the child"
+            )
         answering = self._answer(work)
         try:
             future = asyncio.run_coroutine_threadsafe(answering, self._loop)

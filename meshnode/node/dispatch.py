@@ -254,7 +254,7 @@ class Dispatch:
             return decoder.decode(body)
         except UNDECODABLE as error:
             raise MeshError(
-                f"{kind.command}: the peer's answer is malformed ({error}); run one version of meshnode"
+                f"{kind.command}: the peer's response is malformed ({error}); run the same version of meshnode"
             ) from None
 
     def _unknown(self, command: str) -> str:

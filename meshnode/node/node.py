@@ -118,7 +118,7 @@ class Node:
 
     async def _start(self) -> None:
         if self._stack is not None:
-            raise MeshError("this node was started before; make a new one")
+            raise MeshError("this node was already started; create a new one")
         self._stack = AsyncExitStack()
         self._stack.callback(register_node_context(self._log_fields))
         try:

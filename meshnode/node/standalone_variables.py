@@ -52,7 +52,7 @@ def _log_at(home: StateBackendUrl) -> Log:
     except ModuleNotFoundError as error:
         if error.name is None or error.name.partition(".")[0] != "redis":
             raise
-        raise ConfigError("variables in Redis need its client; pip install 'meshnode[redis]'") from None
+        raise ConfigError("the Redis backend needs the redis package; pip install 'meshnode[redis]'") from None
     return open_redis(home)
 
 

@@ -126,7 +126,9 @@ class TaskService:
         if not self._offers or self._app is None:
             raise InvalidInput("this node runs no programs; start one with --app and workers")
         if self._app.location is None:
-            raise InvalidInput("this node's app was made in its own process, not in a file; change it there")
+            raise InvalidInput(
+                "this node's app was defined in its own process, not loaded from a file; change it there"
+            )
         pool = self._pool or await self._started()
         await pool.reload()
         return Reloaded(pool.version, sorted(pool.programs()))

@@ -128,7 +128,7 @@ async def optimize(
         variables=dict(variables or {}),
     )
     if not space.axes:
-        raise InvalidInput("nothing varies: allow demos (max_demos), or give instructions or variables to try")
+        raise InvalidInput("nothing to optimise: allow demos (max_demos), or give instructions or variables to try")
     strategy = registry.make(plan.strategy, space, random.Random(plan.seed), plan.options)
     description = {**_resume_settings(plan, space), "examples": _digest(scored), "train": _digest(training)}
     async with open_history(run, runs, program, description, every=plan.checkpoint_every, keep=keep) as history:

@@ -177,4 +177,4 @@ def domain_of(name: str, described: Mapping[str, Any]) -> Domain:
         return OneOf((False, True))
     if kind in ("int", "float") and low is not None and high is not None:
         return Range(int(low), int(high)) if kind == "int" else Range(float(low), float(high))
-    raise InvalidInput(f"variable {name!r} has no choices and no bounds; say which values to try: {name}=A,B,C")
+    raise InvalidInput(f"variable {name!r} has no choices and no bounds; specify the values to try: {name}=A,B,C")

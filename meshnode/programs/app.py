@@ -112,7 +112,7 @@ class App:
         too large to copy.
         """
         if keeps not in KEEPS:
-            raise AppError(f"program {name!r}: keeps={keeps!r}; it is one of {', '.join(map(repr, KEEPS))}")
+            raise AppError(f"program {name!r}: keeps={keeps!r}; expected one of {', '.join(map(repr, KEEPS))}")
         declared = ProgramTimeouts(timeout_s, build_timeout_s)
         declared.check(name)
         declare = self._declare("program", name, self._programs, arguments=0)
@@ -187,7 +187,7 @@ class App:
         Programs that its roles refer to must be declared first.
         """
         if not isinstance(ecosystem, Ecosystem):
-            raise AppError(f"app.add takes what meshnode.ecosystem(...) makes, not a {type(ecosystem).__name__}")
+            raise AppError(f"app.add takes the result of meshnode.ecosystem(...), not a {type(ecosystem).__name__}")
         name, group = ecosystem.name, group_of(ecosystem)
         builders = dict(builders_of(ecosystem))
         for path, role in leaves(group):
@@ -195,7 +195,7 @@ class App:
                 known = ", ".join(sorted(self._programs)) or "none"
                 raise AppError(f"{path}: no program {role.program!r} is declared above; there is: {known}")
         if name in self._programs and name not in self._ecosystems:
-            raise AppError(f"ecosystem {name!r}: there is a program of that name; rename one")
+            raise AppError(f"ecosystem {name!r}: a program with that name already exists; rename one")
         self._add("ecosystem", name, self._ecosystems, group)
         for path, builder in builders.items():
             self._add("role", path, self._programs, builder)
@@ -293,7 +293,9 @@ class App:
 
     def _add(self, kind: str, name: str, known: dict[str, Any], value: Any) -> None:
         if not _NAME.fullmatch(name):
-            raise AppError(f"{kind} {name!r}: a name is a letter, then at most 127 letters, digits, '_', '.' or '-'")
+            raise AppError(
+                f"{kind} {name!r}: a name must be a letter followed by at most 127 letters, digits, '_', '.' or '-'"
+            )
         if name in known and not self.is_interactive:
             places = " and ".join(filter(None, (_source_location(known[name]), _source_location(value))))
             raise AppError(f"{kind} {name!r} is declared twice{f' ({places})' if places else ''}; rename one")
@@ -350,7 +352,7 @@ def load_app(location: str, folder: Path | None = None) -> App:
     for part in attribute.split("."):
         if not hasattr(found, part):
             apps = [f"{module_name}:{name}" for name, value in vars(module).items() if isinstance(value, App)]
-            hint = f"did you mean {' or '.join(apps)}?" if apps else "it holds no App; write `app = meshnode.App()`"
+            hint = f"did you mean {' or '.join(apps)}?" if apps else "it defines no App; write `app = meshnode.App()`"
             raise AppError(f"app {location!r}: {module_name} has no attribute {attribute!r}; {hint}")
         found = getattr(found, part)
     if not isinstance(found, App):

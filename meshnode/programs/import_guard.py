@@ -15,5 +15,5 @@ def refuse_while_loading(what: str) -> None:
     if loading_files:
         raise AppError(
             f"{Path(loading_files[-1]).name} would {what} each time that a worker loads it; "
-            'put what the script does below `if __name__ == "__main__":`'
+            'move its top-level code under `if __name__ == "__main__":`'
         )

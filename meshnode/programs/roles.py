@@ -115,7 +115,7 @@ def role(
     process.
     """
     if not isinstance(run, str | Ecosystem) and not callable(run):
-        raise AppError(f"a role is a program's name, a function or an ecosystem, not a {type(run).__name__}")
+        raise AppError(f"a role must be a program's name, a function or an ecosystem, not a {type(run).__name__}")
     if callable(run) and not inspect.isclass(run) and not (_takes(run, 1) or _takes(run, 2)):
         raise AppError(f"role {getattr(run, '__name__', run)!r}: the function must take (inputs) or (inputs, session)")
     if timeout_s is not None and not 0 < timeout_s < math.inf:
@@ -154,14 +154,18 @@ def ecosystem(
     """
     if strategy not in get_args(Strategy):
         allowed = ", ".join(map(repr, get_args(Strategy)))
-        raise AppError(f"ecosystem {name!r}: strategy={strategy!r}; it is one of {allowed}")
+        raise AppError(f"ecosystem {name!r}: strategy={strategy!r}; expected one of {allowed}")
     if restarts < 0 or not 0 < within_s < math.inf:
-        raise AppError(f"ecosystem {name!r}: restarts is 0 or more, within_s above 0; not {restarts} and {within_s}")
+        raise AppError(
+            f"ecosystem {name!r}: restarts must be 0 or more and within_s above 0, not {restarts} and {within_s}"
+        )
     if not isinstance(name, str) or not _NAME.fullmatch(name):
-        raise AppError(f"ecosystem {name!r}: a name is a letter, then letters, digits, '_' or '-'")
+        raise AppError(f"ecosystem {name!r}: a name must be a letter followed by letters, digits, '_' or '-'")
     for one in roles:
         if not _ROLE.fullmatch(one):
-            raise AppError(f"ecosystem {name!r}: a role's name is a letter, then letters, digits or '_', not {one!r}")
+            raise AppError(
+                f"ecosystem {name!r}: a role's name must be a letter followed by letters, digits or '_', not {one!r}"
+            )
     if COORDINATOR not in roles:
         raise AppError(f"ecosystem {name!r} has no coordinator; give it one: coordinator=a function (inputs, session)")
     parts = {one: given if isinstance(given, Part) else role(given) for one, given in roles.items()}

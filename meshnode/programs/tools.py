@@ -67,7 +67,7 @@ def _arguments_of(name: str, function: Callable[..., Any], text: str) -> type[ms
         hints = get_type_hints(function, include_extras=True)
         for parameter in inspect.signature(function).parameters.values():
             if parameter.kind not in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY):
-                raise AppError(f"tool {name!r}: {parameter} has no name of its own; give each argument one")
+                raise AppError(f"tool {name!r}: {parameter} is not a named parameter; name each argument")
             kind = hints.get(parameter.name, Any)
             if parameter.name in descriptions:
                 kind = Annotated[kind, msgspec.Meta(description=descriptions[parameter.name])]

@@ -12,8 +12,8 @@ from meshnode.server.node_protocol import ServedNode
 from meshnode.usage import FAILING
 
 _NOT_SERVING = {
-    "joining": "this node is joining its mesh; its log says what it waits for",
-    "serving": "this node has stopped serving; its log says why",
+    "joining": "this node is joining its mesh; see its log for progress",
+    "serving": "this node has stopped serving; see its log for the cause",
     "leaving": "this node is leaving: it is finishing its tasks and accepts no new ones",
 }
 SLOW_SYNC_S = 2.0  # a slower fsync delays every write that this node votes on

@@ -45,7 +45,8 @@ def listen(host: str, port: int) -> socket.socket:
         listener.close()
         if error.errno == errno.EADDRINUSE:
             raise ConfigError(
-                f"port {port} (HTTP) on {host} is in use; stop what uses it, or choose another base with --port"
+                f"port {port} (HTTP) on {host} is in use; stop the process using it, or choose another base "
+                f"port with --port"
             ) from None
         raise ConfigError(f"can't listen on {join_address(host, port)}: {error.strerror}") from None
     return listener

@@ -150,7 +150,7 @@ class Session:
                 log.warning("a session expired before it could be renewed", error=str(error))
                 return
             except MeshError as error:
-                log.debug("a session could not be renewed, trying again", error=str(error))
+                log.debug("cannot renew a session; retrying", error=str(error))
 
 
 class Sessions:

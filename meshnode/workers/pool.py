@@ -113,7 +113,7 @@ class WorkerPool:
     async def start(self) -> None:
         """Start the workers and wait until all are ready; raises AppError if the app does not load in one."""
         if self._state != "not started":
-            raise MeshError("this pool was started before; make a new one")
+            raise MeshError("this pool was already started; create a new one")
         self._loop = asyncio.get_running_loop()
         self._state = "starting"
         self._host.open(self._received, self._supervisor.exited)
@@ -200,7 +200,7 @@ class WorkerPool:
             raise WorkerCrashed(why)  # the retry belongs on another node
         if self._assignment.queued >= (max(8, self.slots) if self._queue is None else self._queue):
             wait_s = self._waiting_time()
-            raise self._overloaded(f"{self._assignment.queued} tasks wait for a worker already", wait_s)
+            raise self._overloaded(f"{self._assignment.queued} tasks are already waiting for a worker", wait_s)
         self._numbers += 1
         timeout_s = run_s(task.timeout_s, self._time_limits.get(task.program, UNDECLARED))
         task = replace(task, mark=f"{self._mark}{self._numbers}")
@@ -367,7 +367,7 @@ class WorkerPool:
 
     def _check_serving(self) -> None:
         if self._state != "serving":
-            raise Closed(f"this node's worker pool is {self._state}; send the task to another")
+            raise Closed(f"this node's worker pool is {self._state}; send the task to another node")
         if self._supervisor.broken:
             raise self._broken()
 
@@ -496,7 +496,7 @@ class WorkerPool:
         given_up = self._assignment.remove_worker(member.name, member.innocent)
         for number in given_up:
             job = self._jobs[number]
-            killed = f"{job.name} took its worker down {MAX_ATTEMPTS} times; the last one {why}"
+            killed = f"{job.name} crashed its worker {MAX_ATTEMPTS} times; the last worker {why}"
             if isinstance(job.message, Run):
                 self._lethal[digest_of(job.message.task)] = killed
                 while len(self._lethal) > MAX_LETHAL:

@@ -80,7 +80,7 @@ def main(arguments: list[str]) -> NoReturn:
     except BaseException as error:
         text = str(error) if isinstance(error, AppError) else f"app {begin.location!r}: {one_line(error)}"
         if "__main__" not in text and _is_unguarded(begin.location):
-            text += '; put what the script itself does below `if __name__ == "__main__":`'
+            text += '; move its top-level code under `if __name__ == "__main__":`'
         if error.__cause__ is not None:
             sys.stderr.write(user_traceback(error.__cause__))
         socket.send(encode([Failed(hide_in_text(text))]))

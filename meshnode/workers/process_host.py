@@ -150,7 +150,7 @@ class ProcessHost:
             messages: list[FromWorker] = decode_from_worker(parts[0])
         except (*UNDECODABLE, IndexError) as error:
             # User code can write to its worker's socket, but can corrupt only that worker's messages.
-            log.warning("a worker sent garbage", worker=name, error=str(error))
+            log.warning("a worker sent a malformed message", worker=name, error=str(error))
             return
         if messages and isinstance(messages[0], Hello):
             if worker is not None:

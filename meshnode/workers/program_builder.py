@@ -139,7 +139,7 @@ def build(app: App, name: str, state: bytes | None, modules: dict[str, Any] | No
             if inspect.isawaitable(instance):
                 if inspect.iscoroutine(instance):
                     instance.close()
-                raise AppError("its builder is async; make it plain, the program it returns may be async")
+                raise AppError("its builder is async; use a regular function (the program it returns may be async)")
             instance = _adapt_module(instance, app, name)
             if modules is not None and hasattr(instance, "with_state"):
                 modules[name] = instance

@@ -1,4 +1,4 @@
-"""Programs with a life cycle: `init(session)` prepares what `forward` then uses again and again.
+"""Programs with a life cycle: `init(session)` does the setup that `forward` reuses on every call.
 
     class Answer:
         def init(self, session):                     # plain or async; whatever is slow to build
@@ -7,7 +7,7 @@
         def forward(self, inputs, session=None):
             return self.strategy(inputs)
 
-`init` runs on a copy of its own of what the builder returned, before the first forward, and again, on a further copy,
+`init` runs on a fresh copy of the built program, before the first forward, and again, on a further copy,
 before a forward in a session where a variable that it read has another value. So a variable that is set anywhere in the
 mesh takes effect with the next run, nothing is restarted, and no run sees a program that is half prepared.
 """
@@ -75,7 +75,7 @@ class LifeCycle:
         self._lock = threading.Lock()
         self._async_lock = asyncio.Lock()
         if inspect.iscoroutinefunction(instance.init) and not inspect.iscoroutinefunction(instance.forward):
-            raise AppError("its init is async and its forward is not; make both async, or both plain")
+            raise AppError("its init is async and its forward is not; make both async, or neither")
 
     def call(self, inputs: Any, session: ProgramSession) -> Any:
         """Run a synchronous program."""

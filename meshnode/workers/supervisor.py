@@ -194,7 +194,7 @@ class WorkerSupervisor:
                 if member.name in self.members:
                     self._serve(member)
                 else:
-                    self._failed(position, "ended as soon as the app was loaded", 0.0)
+                    self._failed(position, "exited right after loading the app", 0.0)
             for member in old:
                 self.retire(member)
 
@@ -290,7 +290,7 @@ class WorkerSupervisor:
             await self.renew()
         except MeshError as error:
             log.error("the changed app does not load in all workers", error=str(error))
-            self.kill(changed, f"has another version of the app than the others, which do not load it ({error})")
+            self.kill(changed, f"runs an app version that the other workers failed to load ({error})")
 
     def retire(self, member: SupervisedWorker) -> None:
         """Stop assigning jobs to a worker, and kill it once idle."""
@@ -370,7 +370,7 @@ class WorkerSupervisor:
             return
         why = member.kill_reason or how
         if not member.ready.done():
-            member.ready.set_exception(AppError(f"a worker {why} before the app was loaded; its stderr says more"))
+            member.ready.set_exception(AppError(f"a worker {why} before the app was loaded; see its stderr"))
         worked = self._pool.on_left(member, why)
         position = member.place
         if self._closing or member.retiring or position.worker != name or position.retry is not None:
@@ -494,7 +494,7 @@ class WorkerSupervisor:
         for ready in done:
             ready.result()
         if pending:
-            raise AppError(f"the app was not loaded within {limit_s:g} s; see what its import waits for")
+            raise AppError(f"the app was not loaded within {limit_s:g} s; check whether its import blocks")
 
 
 def _consume_exception(future: asyncio.Future[Ready]) -> None:

@@ -80,7 +80,7 @@ class TimeoutEnforcer:
         if len(held) == 1 or culprit in late:
             late = {culprit} if culprit in late else held
             ended = sum(job.end(self._error(job)) for job in map(self._jobs.__getitem__, late))
-        self._supervisor.kill(member, "was blocked past its task's time", frozenset(held - late))
+        self._supervisor.kill(member, "was blocked past its task's timeout", frozenset(held - late))
         return ended
 
     def _time_of(self, job: Job, member: SupervisedWorker) -> float:

@@ -229,7 +229,7 @@ async def test_unknown_key_is_rejected_after_the_timeout(zeromq: Mesh) -> None:
     a = await zeromq.open("a", security=secured, introduce=False)
     b = await zeromq.open("b", security=keys.make("b", known_as=""), introduce=False)
     b.set_peer("a", a.addresses, keys.pairs["a"][0])
-    with pytest.raises(Unreachable, match="refused our key"):
+    with pytest.raises(Unreachable, match="rejected our key"):
         await b["inference"].request("a", "echo", b"", timeout_s=20)
     assert a["inference"].statistics()["received"] == 0
 

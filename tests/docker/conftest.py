@@ -41,7 +41,7 @@ def engine() -> Iterator[DockerClient]:
     try:
         client = DockerClient(**CLIENT)
     except Exception as error:  # our docker/ folder hides the library's types from mypy
-        lacking(f"no Docker engine answers: {error}")
+        lacking(f"Docker is unreachable: {error}")
         raise
     try:
         yield client

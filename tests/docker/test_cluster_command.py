@@ -82,7 +82,7 @@ def test_missing_image_error_shows_the_build_command(engine: DockerClient, clust
     up = cluster("up", "-n", "1", "--image", "meshnode-nowhere:1")
     assert up.returncode == 1
     assert up.stderr == (
-        "error: the image meshnode-nowhere:1 is not here; build it, from meshnode's checkout: "
+        "error: the image meshnode-nowhere:1 was not found; build it from meshnode's checkout: "
         "docker build -t meshnode-nowhere:1 -f docker/Dockerfile .\n"
     )
 

@@ -33,7 +33,7 @@ def test_dashboard_shows_decisions_with_reasons_and_effects(
     for number, (model, state) in enumerate((("<b>large</b>", "kept"), ("tiny", "undone")), 1):
         decision = Decision(
             number=number, knob="models best", before="small", after=model, reason=f"{model} takes 1 s", state=state,
-            measured=0.002, outcome="undone by a person" if state == "undone" else "", **told,
+            measured=0.002, outcome="undone by an operator" if state == "undone" else "", **told,
         )  # fmt: skip
         book.write(decision)
     node = cluster.start("node-1", app=None, arguments=("--data-dir", str(data)))
@@ -45,5 +45,5 @@ def test_dashboard_shows_decisions_with_reasons_and_effects(
     expect(kept).to_contain_text("<b>large</b> takes 1 s")
     expect(kept).to_contain_text("models.best.spent: 0.004, 0.001 expected, 0.002 measured")
     expect(kept).to_contain_text(" min ago")
-    expect(undone).to_contain_text("undone by a person")
+    expect(undone).to_contain_text("undone by an operator")
     assert complaints == []

@@ -183,7 +183,7 @@ def test_host_behind_nat_is_a_full_member(hidden: Lab) -> None:
     agree(hidden, "b", "hidden")
     wait_until(lambda: hidden.in_order("b", f"{OUTSIDE}:{MAPPED}"), "the doctor to reach it from outside")
     by_itself = hidden.meshnode("hidden", "doctor")
-    assert f"{OUTSIDE}:{MAPPED} does not answer from here" in by_itself.stdout, by_itself.stdout
+    assert f"{OUTSIDE}:{MAPPED} is unreachable from here" in by_itself.stdout, by_itself.stdout
 
 
 def test_doctor_diagnoses_a_wrong_advertised_address_locally_and_remotely(hosts: Lab) -> None:
@@ -199,7 +199,7 @@ def test_doctor_diagnoses_a_wrong_advertised_address_locally_and_remotely(hosts:
         here, there = (one.result() for one in looking)
     assert f"10.77.0.77:{PORT} does not answer" in here["found"]
     assert "--advertise" in here["advice"]
-    assert f"10.77.0.77:{PORT} does not answer from here" in there["found"]
+    assert f"10.77.0.77:{PORT} is unreachable from here" in there["found"]
     assert f"--advertise {ADDRESS['b']}" in there["advice"]
 
 

@@ -92,7 +92,7 @@ def open_socket(host: str, port: int, *, transport: Transport = "udp") -> socket
     try:
         family, _, _, _, address = socket.getaddrinfo(named, port, type=kind, flags=socket.AI_PASSIVE)[0]
     except socket.gaierror as error:
-        raise ConfigError(f"bind {host!r}: {error.strerror}; name an address of this machine") from None
+        raise ConfigError(f"bind {host!r}: {error.strerror}; use an address of this machine") from None
     bound = socket.socket(family, kind)
     try:
         if kind == socket.SOCK_STREAM:
@@ -107,9 +107,9 @@ def open_socket(host: str, port: int, *, transport: Transport = "udp") -> socket
         where = f"{join_address(host, port)}/{transport}"
         if error.errno == errno.EADDRINUSE:
             raise AddressInUse(
-                f"{where} is taken by another process; choose another --port, or 0 for a free one"
+                f"{where} is in use by another process; choose another --port, or 0 for a free one"
             ) from None
-        raise ConfigError(f"{where}: {error.strerror}; name an address of this machine") from None
+        raise ConfigError(f"{where}: {error.strerror}; use an address of this machine") from None
     return bound
 
 

@@ -55,7 +55,7 @@ class KeyFile:
     def installed(self, key: MeshKey) -> KeyFile:
         """Return a copy that also accepts `key`, without making it primary."""
         if any(key.key_id == known.key_id for known in self.keys):
-            raise ConfigError(f"key {key.key_id} is installed already")
+            raise ConfigError(f"key {key.key_id} is already installed")
         if len(self.keys) >= _KEYS_MAX:
             raise ConfigError(f"the file has {_KEYS_MAX} keys; remove those that no node uses any more")
         return replace(self, keys=(*self.keys, key))
@@ -134,7 +134,7 @@ def parse_keys(text: bytes, where: str) -> KeyFile:
     if not headed:
         raise _no_key_file(where, 1)
     if not keys:
-        raise ConfigError(f"{where} holds no mesh key; {_ADVICE}")
+        raise ConfigError(f"{where} contains no mesh key; {_ADVICE}")
     return KeyFile(tuple(keys), authority, tuple(revoked))
 
 
@@ -157,7 +157,9 @@ def write_secret(path: Path, content: bytes, *, new: bool) -> None:
     try:
         write_atomic(path, content, overwrite=not new)
     except FileExistsError:
-        raise ConfigError(f"{path} exists already; it is not overwritten: choose another name with --out") from None
+        raise ConfigError(
+            f"{path} already exists and will not be overwritten; choose another name with --out"
+        ) from None
     except OSError as error:
         raise ConfigError(f"{path}: {(error.strerror or str(error)).lower()}; choose another path with --out") from None
 

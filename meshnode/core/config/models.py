@@ -89,7 +89,7 @@ class ModelSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
         else:
             return None
         if not key or not key.isprintable() or not key.isascii():
-            raise ConfigError(f"{where}: there is no key in it")
+            raise ConfigError(f"{where}: no API key found")
         return key
 
 
@@ -157,7 +157,7 @@ def _read(path: Path) -> tuple[dict[str, Any], dict[str, Rules]]:
     models, limits = values.pop("models", {}), values.pop("limits", {})
     if values or not isinstance(models, dict):
         where = next(iter(values), "models")
-        raise ConfigError(f"{path}: {where}: this file holds sections [models.NAME] and [limits.user.NAME] only")
+        raise ConfigError(f"{path}: {where}: this file may contain sections [models.NAME] and [limits.user.NAME] only")
     try:
         found = resolve_paths(models, path.parent)
         for name, one in found.items():
@@ -218,6 +218,6 @@ def _check_group(name: str, settings: ModelSettings, values: Mapping[str, Any]) 
     if settings.floor is not None and not 0 < settings.floor <= 1:
         raise ConfigError(f"models.{name}.floor: must be above 0 and at most 1, got {settings.floor}")
     if settings.floor is not None and settings.examples is None:
-        raise ConfigError(f"models.{name}.examples: a floor needs examples to be measured on; name a data file")
+        raise ConfigError(f"models.{name}.examples: a quality floor needs examples to measure; specify a data file")
     if settings.second_usd < 0:
         raise ConfigError(f"models.{name}.second_usd: must be 0 or more, got {settings.second_usd}")

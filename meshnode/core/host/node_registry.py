@@ -122,7 +122,7 @@ def runtime_dir() -> Path:
     except OSError as error:
         raise ConfigError(f"{path}: {error.strerror}; set MESHNODE_RUNTIME_DIR to another directory") from None
     if found.st_uid != os.getuid():
-        raise ConfigError(f"{path} belongs to another user; name a directory of your own in MESHNODE_RUNTIME_DIR")
+        raise ConfigError(f"{path} belongs to another user; set a directory that you own in MESHNODE_RUNTIME_DIR")
     return path
 
 

@@ -21,7 +21,7 @@ def clear_ready_file(path: Path) -> None:
         with path.open("rb") as file:
             content = file.read(_MAX_BYTES).strip()
         if content and not _is_ready_record(content):
-            raise ConfigError(f"--ready-file {path} exists and is not a ready file; remove it or name another file")
+            raise ConfigError(f"--ready-file {path} exists and is not a ready file; remove it or choose another file")
         path.resolve().unlink(missing_ok=True)
     except OSError as error:
         raise ConfigError(f"ready file {path}: {error.strerror}") from None

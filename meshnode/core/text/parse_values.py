@@ -62,7 +62,7 @@ def json_or_text(text: str) -> Any:
         return json.loads(text)
     except ValueError as error:
         if text.lstrip().startswith(("{", "[", '"')):
-            raise InvalidInput(f"{text!r} is not valid JSON ({error}); write for example '{{\"x\": 1}}'") from None
+            raise InvalidInput(f"{text!r} is not valid JSON ({error}); for example: '{{\"x\": 1}}'") from None
         return text
 
 

@@ -26,10 +26,10 @@ def _likely_cause(text: str, error: str) -> str:
     line = text.splitlines()[int(where[1]) - 1] if where else ""
     causes = (
         (r"```", "copy only what is within the code fence"),
-        (r".*\u00a0", "there is a no-break space; write a plain one"),
-        (r"[\w-]+\s*:", "TOML has = between name and value"),
-        (r".*=\s*(True|False)\b", "TOML writes true and false"),
-        (r".*=\s*[\u201c\u201d\u201e\u2018\u2019«]", "write plain quotes"),
+        (r".*\u00a0", "found a no-break space; use a regular space"),
+        (r"[\w-]+\s*:", "TOML requires = between name and value"),
+        (r".*=\s*(True|False)\b", "TOML booleans are true and false"),
+        (r".*=\s*[\u201c\u201d\u201e\u2018\u2019«]", "use straight quotes"),
         (r".*=\s*\d+,\d", "write a decimal point"),
         (r".*=\s*\"[^\"]*\\", "put a path with \\ in single quotes"),
         (r".*=\s*[^\W\d]", "put strings in quotes"),

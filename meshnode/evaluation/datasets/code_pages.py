@@ -28,7 +28,7 @@ def page_of(source: Source) -> str | None:
         raise InvalidInput(f"{source.name}: {not_unicode(source.name, head)}")
     [page] = likely
     warnings.warn(
-        f"{source.name} is not UTF-8; it was read as {page}. If letters are wrong, save it as CSV UTF-8",
+        f"{source.name} is not UTF-8; it was read as {page}. If characters look wrong, save it as CSV UTF-8",
         DataWarning,
         stacklevel=2,
     )

@@ -59,7 +59,7 @@ def read_table(text: Text, *, has_table_extension: bool) -> Iterator[dict[str, s
         try:
             row = next(rows, None)
         except csv.Error as error:
-            raise _bad_row(text.name, rows, skipped, f"{error}; a quote within a cell is written twice") from None
+            raise _bad_row(text.name, rows, skipped, f"{error}; escape a quote inside a cell by doubling it") from None
         if row is None:
             return
         if not any(cell.strip() for cell in row):

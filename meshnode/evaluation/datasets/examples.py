@@ -41,7 +41,7 @@ class DataFiles(Iterable[dict[str, Any]]):
                 except InvalidInput as error:
                     raise InvalidInput(f"{path}, example {count}: {error}") from None
             if not count:
-                raise InvalidInput(f"{path}: there is no example in it; write one JSON object per line")
+                raise InvalidInput(f"{path}: the file contains no examples; write one JSON object per line")
 
     @property
     def can_be_read_again(self) -> bool:

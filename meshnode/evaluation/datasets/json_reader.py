@@ -31,7 +31,7 @@ def read_json(text: Text) -> Iterator[dict[str, Any]]:
     if char == "[":
         yield from values.items()
         if values.peek():
-            raise values.error("more follows after the array; give one array, or one JSON object per line")
+            raise values.error("unexpected data after the array; give one array, or one JSON object per line")
         return
     yield from _concatenated_objects(values)
 
@@ -53,7 +53,7 @@ def _concatenated_objects(values: _JsonValueReader) -> Iterator[dict[str, Any]]:
         if char == "," and values.skip_comma():  # a trailing comma left over from an array
             continue
         if not values.on_new_line:
-            raise values.error(f"JSON is malformed: more follows after the object; {_EACH_LINE}")
+            raise values.error(f"JSON is malformed: unexpected data after the object; {_EACH_LINE}")
         yield _as_object(values.take(), values, _EACH_LINE)
 
 
@@ -136,7 +136,7 @@ class _JsonValueReader:
         self._go_to(self._at + 1)
         while (char := self.peek()) != "]":
             if not char:
-                raise self.error("the file ends within the array; it was cut off")
+                raise self.error("the file ends inside the array; it is truncated")
             yield _as_object(self.take(), self, "each item of the array must be an object")
             if not self.skip_comma() and self.peek() not in ("]", ""):
                 raise self.error("JSON is malformed: a comma or ] is missing after an item of the array")
@@ -184,7 +184,7 @@ class _JsonValueReader:
 
     def _malformed(self, problem: json.JSONDecodeError, *, is_whole: bool) -> InvalidInput:
         if is_whole and self._may_be_truncated(problem):
-            return self.error(f"JSON is malformed: the value that begins here has no end; {_EACH_LINE}")
+            return self.error(f"JSON is malformed: the value that starts here is unterminated; {_EACH_LINE}")
         line = self._line + self._buffer.count("\n", self._at, problem.pos)
         where = f"{self._text.name}, line {line}"
         begins = self._buffer.rfind("\n", 0, problem.pos) + 1
@@ -197,9 +197,9 @@ class _JsonValueReader:
 
 def _likely_cause(text: str) -> str:
     if text.startswith(("{'", "['")):
-        return "these are Python's quotes; write it with json.dumps"
+        return "these are Python-style quotes; write it with json.dumps"
     if re.match(r"[{\[]\s*[“”„«]", text):
-        return "these are typographic quotes; JSON has plain ones"
+        return "these are typographic quotes; JSON requires straight quotes"
     if text.startswith(("//", "#", "/*")):
         return "a comment, which JSON does not allow"
     if text.startswith("```"):

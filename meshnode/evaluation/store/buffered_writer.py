@@ -105,7 +105,7 @@ class Autosave(RunWriter):
 
     def _readable(self) -> Runs:
         if self._store is None:
-            raise StorageError(self.problem or "the store of runs is closed")
+            raise StorageError(self.problem or "the run store is closed")
         return self._store
 
     def _write(self, write: Callable[[Runs], object], size: int = 0) -> None:

@@ -52,7 +52,7 @@ class ForwardJournal:
             self._runs.create_run("*", kind=KIND, run_id=run)
         else:
             if known.kind != KIND:
-                raise InvalidInput(f"run {run!r} is of kind {known.kind!r}, not a session of DSPy; take another id")
+                raise InvalidInput(f"run {run!r} is of kind {known.kind!r}, not a DSPy session; choose another id")
             claim_run(self._runs, run)
             self._load()
         self._heartbeat = RunHeartbeat(self._runs, run)

@@ -58,7 +58,9 @@ def apply(data: bytes, module: Any, classes: Classes, models: Sequence[Any]) -> 
     state = _read(data)
     predictors = named_predictors(module)
     if "structure" in state and state["structure"] != digest(module):
-        raise AppError("the state belongs to a program of another shape; run one version of the app on all nodes")
+        raise AppError(
+            "the state belongs to a program with a different structure; run the same version of the app on all nodes"
+        )
     state = {name: value for name, value in state.items() if name not in _NON_PREDICTOR_KEYS}
     if type(state.get(_INSTRUCTIONS)) is str and _INSTRUCTIONS not in predictors:
         _instruct(predictors, state.pop(_INSTRUCTIONS))
@@ -105,7 +107,7 @@ def _checked(
 ) -> tuple[list[Any], Any, dict[str, Any], Any]:
     given = _object(given, name)
     if refused := sorted(given.keys() - _KEYS):
-        raise InvalidInput(f"{name}: a state holds demos and a signature, not {', '.join(refused)[:200]}")
+        raise InvalidInput(f"{name}: a state may contain only demos and a signature, not {', '.join(refused)[:200]}")
     if given.get("traces") or given.get("train"):
         raise InvalidInput(f"{name}: traces and train sets are not allowed in a state")
     demos = given.get("demos", [])

@@ -1,4 +1,4 @@
-"""An honest tiny model: it answers a prompt by the label of the nearest demonstration in it.
+"""A minimal model that answers a prompt with the label of the nearest demonstration in it.
 
 It is not a language model. It knows nothing, generates nothing and cannot follow an instruction: it finds, among the
 solved examples that the prompt itself shows, the one that has most words in common with the question, and repeats its

@@ -105,7 +105,7 @@ def format_limit(rules: Rules, kind: Kind) -> str:
         case "tokens":
             return f"{rules.tokens:,} tokens a minute"
         case "parallel":
-            return f"{rules.parallel:,} at once"
+            return f"{rules.parallel:,} concurrent calls"
         case "money":
             return dollars(rules.money / NANO) + ("" if rules.per == "ever" else f" a {rules.per}")
 

@@ -60,7 +60,7 @@ class TokenEstimator:
 def warn_without_price(name: str, settings: ModelSettings) -> None:
     """Warn early if a model has a budget but no price, since all its requests will be rejected."""
     if settings.budget_usd and price_of(name, settings) is None:
-        log.warning(f"{_unpriced(name)}; until then each call is refused")
+        log.warning(f"{_unpriced(name)}; until then all calls are rejected")
 
 
 def _unpriced(name: str) -> str:

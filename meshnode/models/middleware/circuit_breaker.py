@@ -104,7 +104,7 @@ def with_breaker(backend: Backend, breaker: Breaker | None = None) -> Backend:
                 circuit.record_failure(str(error))
             raise
         if answer.status >= 500 and not is_busy(answer.status):
-            circuit.record_failure(f"the model server answers with status {answer.status}")
+            circuit.record_failure(f"the model server returned status {answer.status}")
             return answer
         if circuit.is_open:
             circuit.record_success()  # close on the first token, so that waiting callers can proceed

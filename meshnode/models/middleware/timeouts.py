@@ -60,7 +60,7 @@ class _Timed:
             if isinstance(error, MeshTimeout):
                 raise
             what = f"sent nothing for {self._gap_s:g} s" if due <= self._deadline else "exceeded the request timeout"
-            raise MeshTimeout(f"the model server {what}, in the middle of its answer") from None
+            raise MeshTimeout(f"the model server {what}, in the middle of its response") from None
 
     async def aclose(self) -> None:
         """Close the source."""

@@ -32,7 +32,7 @@ def buffered_response(reply: UpstreamResponse, api: str) -> Answer:
         kind = reply.headers.get("content-type", "nothing").partition(";")[0]
         mark_reached(a_model="json" in kind)  # a web page or proxy login is not a model
         raise RemoteError(
-            f"the model server answered with {kind} instead of JSON; is its address right? Most end in /v1",
+            f"the model server returned {kind} instead of JSON; check its base URL, which usually ends in /v1",
             code="bad_answer",
         ) from None
 

@@ -153,7 +153,7 @@ class TuningEngine:
             )
             after = None
         elif proposal is not None and after == value:
-            tuning.note = f"at its bound; without it, it would be {proposal.after}"
+            tuning.note = f"at its bound; the unbounded value would be {proposal.after}"
         if proposal is None or after is None or after == value:
             if tuning.decision is not None and now_s - tuning.proposed_at > ADVICE_S:
                 self._drop(tuning, "no longer needed")
@@ -176,7 +176,7 @@ class TuningEngine:
         try:
             tuning.knob.write(decision.after)
         except MeshError as error:
-            self._undone(decision, f"it could not be done: {error}", now_s + COOLDOWN_S)
+            self._undone(decision, f"could not be applied: {error}", now_s + COOLDOWN_S)
             tuning.decision = tuning.proposal = None
             return
         tuning.decision, tuning.proposal, tuning.measured = decision, proposal, []
@@ -210,7 +210,7 @@ class TuningEngine:
 
     def _hold(self, tuning: _Tuning, reason: str, now_s: float) -> None:
         """Fall back to the configured value and record the reason."""
-        tuning.note = f"the configured value holds: {reason}"
+        tuning.note = f"using the configured value: {reason}"
         settings = self.mode_of(tuning.knob.kind)
         if settings.mode == "act":
             fixed = tuning.knob.clamp(tuning.knob.fixed, settings)
@@ -278,7 +278,7 @@ class TuningEngine:
         for one in later:
             if one.state == "advised":
                 self._end(one, "past", f"decision {number} before it was undone")
-        self._undone(decision, "undone by a person", now_s + OPERATOR_COOLDOWN_S)
+        self._undone(decision, "undone by an operator", now_s + OPERATOR_COOLDOWN_S)
         return decision
 
     def take(self, number: int, now_s: float) -> Decision:
@@ -302,7 +302,7 @@ class TuningEngine:
             raise InvalidInput(f"there is no decision {number} here; see `meshnode advice`")
         tuning = self._tunings.get(decision.knob)
         if tuning is None:
-            raise InvalidInput(f"decision {number} is about {decision.knob}, which is no longer there")
+            raise InvalidInput(f"decision {number} is about {decision.knob}, which no longer exists")
         return decision, tuning
 
     # Reporting.

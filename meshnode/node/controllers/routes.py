@@ -67,7 +67,7 @@ class AdviceRoutes:
         if wanted.allow is not None:
             return json_response({"nodes": await self._allow(wanted.allow, wanted)})
         if (decision := wanted.undo or wanted.take) is None:
-            raise InvalidInput("say what to do: undo, take or allow")
+            raise InvalidInput("specify an action: undo, take or allow")
         member, number = await self._found(decision)
         turn = ResolveDecision("undo" if wanted.undo is not None else "take", number)
         done = await self._node.mesh.request(member.node_id, turn, timeout_s=REQUEST_TIMEOUT_S)
@@ -78,7 +78,7 @@ class AdviceRoutes:
         values = {name: value for name, value in given.items() if value is not msgspec.UNSET}
         members = [member for member in self._living() if wanted.node in (None, member.name, member.node_id)]
         if not members:
-            raise InvalidInput(f"no living node is called {wanted.node!r}")
+            raise InvalidInput(f"no live node is named {wanted.node!r}")
         done = await self._fan_out(members, Allow(kind, values))
         if not done:
             raise InvalidInput("none of these nodes has controllers: they are clients, or of an older release")
@@ -98,7 +98,7 @@ class AdviceRoutes:
             raise InvalidInput(f"there is no decision {decision}; see `meshnode advice`")
         if len(found) > 1:
             candidates = ", ".join(f"{member.name if not name else member.node_id}:{number}" for member in found)
-            raise InvalidInput(f"{len(found)} nodes have a decision {decision}; write which: {candidates}")
+            raise InvalidInput(f"{len(found)} nodes have a decision {decision}; specify one: {candidates}")
         return found[0], number
 
     async def _advised(self) -> list[tuple[Member, Advice]]:

@@ -56,7 +56,7 @@ class WorkerCountController:
             return Proposal(
                 after=enough,
                 reason=f"for {QUIET_S / 60:.0f} min {enough} of {value} workers would have been enough, "
-                f"and {usual:.0f} tasks at once are usual at {_clock(now_s + LEAD_S)}",
+                f"and {usual:.0f} concurrent tasks are expected at {_clock(now_s + LEAD_S)}",
                 figure=WAITING,
                 was=waiting,
                 expected=0.0,
@@ -86,12 +86,12 @@ class WorkerCountController:
             clock = _clock(now_s + LEAD_S)
             return Proposal(
                 after=after,
-                reason=f"{usual:.0f} tasks at once are usual at {clock}, and there is room for {slots}",
+                reason=f"{usual:.0f} concurrent tasks are expected at {clock}, and capacity is {slots}",
                 figure=WAITING,
                 was=waiting,
                 expected=0.0,
             )
-        reason = f"{facts[BUSY]:.0f} tasks are here, and there is room for {slots}"
+        reason = f"{facts[BUSY]:.0f} tasks are running or queued, and capacity is {slots}"
         if pace is None:
             return Proposal(after=after, reason=reason, figure=WAITING, was=waiting, expected=0.0, measure_s=30.0)
         gain = pace * (after / value - 1)

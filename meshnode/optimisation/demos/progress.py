@@ -87,13 +87,13 @@ def describe(progress: RoundProgress) -> str:
             return f"scoring {progress.candidates} candidates: {progress.scored} scored here, {of} validators are done"
         case "reveals":
             best = "" if progress.best is None else f", best {progress.best:.3f}"
-            return f"scores shown: {of} validators{best}"
+            return f"scores revealed: {of} validators{best}"
         case "vote":
             return f"voting, iteration {progress.iteration}: {progress.spoken} of {progress.quorum} votes"
         case "decided":
             return f"decided by the mesh: {progress.result[:16]}, certificate {progress.certificate[:16]}"
         case "local":
-            return f"choosing alone: {progress.reason}"
+            return f"selecting locally: {progress.reason}"
     return f"over: {progress.reason}"
 
 

@@ -38,11 +38,11 @@ def of_proof(proof: Proof) -> Selection:
     """Verify a proof and return its selection. Raises InvalidInput if verification fails."""
     for node_id, key in proof.validators.items():
         if node_id_of(key) != node_id:
-            raise InvalidInput(f"the key given for {node_id} is not its own")
+            raise InvalidInput(f"the key given for {node_id} does not match that node id")
     try:
         chosen = check_proof(proof, verify)
     except ValueError as error:
-        raise InvalidInput(f"the proof does not hold: {error}") from None
+        raise InvalidInput(f"the proof is invalid: {error}") from None
     return selection_of(chosen, decided="mesh", round_id=proof.round_id.partition("@")[0], proof=proof)
 
 

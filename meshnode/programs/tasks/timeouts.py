@@ -23,7 +23,9 @@ class ProgramTimeouts(msgspec.Struct, frozen=True):
         """Raise AppError if a timeout is invalid."""
         for name, value in (("timeout_s", self.timeout_s), ("build_timeout_s", self.build_timeout_s)):
             if value is not None and not (isinstance(value, int | float) and 0 < value <= MAX_TIMEOUT_S):
-                raise AppError(f"program {program!r}: {name} is a number of seconds, at most a week, not {value!r}")
+                raise AppError(
+                    f"program {program!r}: {name} must be a number of seconds, at most a week, not {value!r}"
+                )
 
 
 UNDECLARED = ProgramTimeouts()

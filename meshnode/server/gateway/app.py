@@ -207,8 +207,8 @@ class _ResponseWriter:
         if answer.status in (401, 403):
             # The node's upstream key was rejected, not the client's. Hide the body, which may quote it.
             raise RemoteError(
-                f"the model server of {answer.endpoint or 'this model'} refuses the node's key ({answer.status}); "
-                "`meshnode doctor` says what to correct"
+                f"the model server of {answer.endpoint or 'this model'} rejected the node's API key ({answer.status}); "
+                "run `meshnode doctor` for details"
             )
         if answer.status >= 500 and "x-should-retry" not in answer.headers:
             headers.append(_NO_RETRY)

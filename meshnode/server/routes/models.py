@@ -113,7 +113,7 @@ class ModelRoutes:
 def _error_message(part: ResponsePart) -> str:
     """Extract the message from an error response in any format."""
     if part.status in (401, 403):
-        return "the model server refuses the node's key"  # the upstream message may quote the key
+        return "the model server rejected the node's API key"  # the upstream message may quote the key
     try:
         fields = msgspec.json.decode(part.body)
         error = fields.get("error", fields)

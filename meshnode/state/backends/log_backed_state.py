@@ -471,6 +471,6 @@ def _differences(before: dict[str, Value], machine: Machine, seen: int) -> list[
         if name not in before or before[name] != value
     ]
     return [
-        VariableChange(name, what, value, version, 0, {"reason": "the variables' home lost changes"})  # type: ignore[arg-type]
+        VariableChange(name, what, value, version, 0, {"reason": "the state backend lost changes"})  # type: ignore[arg-type]
         for version, (name, what, value) in enumerate(changed, seen + 1)
     ]

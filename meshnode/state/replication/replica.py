@@ -277,7 +277,7 @@ class Replica:
         self._append_untracked(lambda: self.core.change_configuration(configuration.voters, configuration.learners))
 
     def transfer(self, target: str) -> None:
-        """Hand leadership to a voter. Raises Refused."""
+        """Transfer leadership to a voter. Raises Refused."""
         self._run(self.core.transfer(target))
 
     def tick(self) -> Iterable[Effect]:

@@ -456,7 +456,7 @@ class WriteSubmitter(Generic[C, T]):
         self._forget(write)
         if outcome == MALFORMED:
             self._fail(
-                write.future, MeshError("the mesh can't read this write: run one version of meshnode on all nodes")
+                write.future, MeshError("the mesh can't read this write: run the same version of meshnode on all nodes")
             )
         else:
             self._fail(write.future, OutcomeUnknown("the client session was dropped; read before writing again"))

@@ -25,7 +25,7 @@ _NO_SPACE = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 
 
 class DirectoryUnusable(StorageError):
-    """The data directory can't be made, read or written."""
+    """The data directory can't be created, read or written."""
 
     code = "directory_unusable"
 

@@ -98,7 +98,7 @@ def open_log(
     if recovered.torn is not None:
         torn = recovered.torn
         logger.warning(
-            "torn tail of the log cut off",
+            "truncated the torn tail of the log",
             file=str(torn.file),
             offset=torn.offset,
             bytes_cut=torn.bytes_cut,

@@ -71,7 +71,7 @@ class AppStore:
         try:
             self.root.mkdir(mode=0o700, parents=True, exist_ok=True)
             if self.root.stat().st_mode & (stat.S_IWGRP | stat.S_IWOTH):
-                raise ConfigError(f"{root}: others may write there, and so run code as you; chmod go-w {root}")
+                raise ConfigError(f"{root}: writable by other users, who could run code as you; chmod go-w {root}")
             self.state = self._read_state()
         except OSError as error:
             raise ConfigError(f"{root}: cannot store apps there: {error.strerror}") from None
@@ -83,7 +83,7 @@ class AppStore:
             fcntl.flock(held, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError:
             held.close()
-            raise ConfigError(f"{self.root}: another node keeps its apps there; name another directory") from None
+            raise ConfigError(f"{self.root}: another node stores its apps there; choose another directory") from None
         self._held = held
         self.prune()
 

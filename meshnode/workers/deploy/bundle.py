@@ -38,7 +38,7 @@ def file_of(path: str, data: bytes, *, executable: bool = False) -> File:
 def check(files: Sequence[File]) -> None:
     """Raise TooLarge if the files exceed the limits, or InvalidInput for an unsafe or conflicting path."""
     if not files:
-        raise InvalidInput("there is no file to send")
+        raise InvalidInput("there are no files to send")
     if len(files) > MAX_FILES:
         raise TooLarge(f"an app may have at most {MAX_FILES:,} files; exclude some in .meshnodeignore")
     if sum(max(0, one.size) for one in files) > MAX_BYTES:
@@ -90,7 +90,7 @@ def _path_error(path: str) -> str:
     if any(unicodedata.category(letter) == "Cc" for letter in path):
         return "it has a control character"
     if "\\" in path or ":" in path:
-        return "'\\' and ':' mean something else on some hosts"
+        return "'\\' and ':' are reserved on some platforms"
     for part in path.split("/"):
         if part in ("", ".", ".."):
             return f"{part!r} is not a valid name"
@@ -99,5 +99,5 @@ def _path_error(path: str) -> str:
         if part[-1] in ". ":
             return "some hosts strip a trailing dot or space"
         if _DEVICE.fullmatch(part):
-            return f"{part!r} is a device on some hosts"
+            return f"{part!r} is a device name on some platforms"
     return ""

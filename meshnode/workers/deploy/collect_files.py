@@ -74,7 +74,7 @@ def gather(folder: Path, secrets: ConfiguredSecrets | None = None) -> tuple[list
     InvalidInput, or TooLarge before reading any content.
     """
     if not folder.is_dir():
-        raise InvalidInput(f"{folder}: there is no such folder")
+        raise InvalidInput(f"{folder}: no such folder")
     root = folder.resolve()
     rules = _IgnoreRules(root)
     found: list[tuple[str, Path, os.stat_result]] = []

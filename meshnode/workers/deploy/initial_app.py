@@ -35,5 +35,5 @@ async def load_accepted(config: Config, location: str) -> App:
     try:
         return await load_app_aside(location, store.folder)
     except AppError as error:
-        log.warning("this node waits for an app: `meshnode app push`", why=str(error))
+        log.warning("this node is waiting for an app: `meshnode app push`", why=str(error))
         return PendingApp(location)

@@ -138,7 +138,7 @@ class AppReceiver:
         store = self._accepting()
         previous = store.state.previous
         if previous is None:
-            raise InvalidInput("this host has no earlier app to go back to")
+            raise InvalidInput("this host has no earlier app to roll back to")
 
         async def back() -> DeployResult:
             changes = await asyncio.to_thread(store.changes_to, previous)

@@ -145,9 +145,9 @@ class Ecosystems:
         """
         living = [one for one in self._mesh.members() if one.state == "alive" and one.role == "node"]
         if node is not None and not any(node in (one.name, one.node_id) for one in living):
-            raise InvalidInput(f"no living node is called {node!r}; see `meshnode members`")
+            raise InvalidInput(f"no live node is named {node!r}; see `meshnode members`")
         found = {}
-        reason: MeshError = InvalidInput(f"no living node has a role or ecosystem {path!r}")
+        reason: MeshError = InvalidInput(f"no live node has a role or ecosystem {path!r}")
         for member in living:
             if node in (None, member.name, member.node_id):
                 try:

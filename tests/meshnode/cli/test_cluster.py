@@ -67,7 +67,7 @@ async def test_without_an_engine_the_error_says_how_to_start_one(
     outcome = await meshnode.run("cluster", *arguments, "--docker", PATH=path)
     assert (outcome.code, outcome.out) == (1, "")
     assert outcome.error == (
-        "no Docker engine answers (Cannot connect to the Docker daemon at unix:///var/run/docker.sock.); "
+        "Docker is unreachable (Cannot connect to the Docker daemon at unix:///var/run/docker.sock.); "
         "start it, for example: sudo systemctl start docker"
     )
 
@@ -76,7 +76,7 @@ async def test_without_docker_the_error_says_so(meshnode: CommandLine, tmp_path:
     outcome = await meshnode.run("cluster", "up", "--docker", PATH=str(tmp_path))
     assert (outcome.code, outcome.error) == (
         1,
-        "there is no docker command here; install Docker, or leave --docker out",
+        "the docker command was not found; install Docker, or leave --docker out",
     )
 
 

@@ -25,7 +25,7 @@ def test_unresponsive_nodes_are_probed_concurrently_and_reported_once(monkeypatc
         assert path == "/health"
         assert timeout_s <= 5
         together.wait(60)  # fails if the probes are sequential
-        raise Unreachable(f"{node.http} gave no answer within 5 s; see its log")
+        raise Unreachable(f"{node.http} did not respond within 5 s; see its log")
 
     monkeypatch.setattr(node_registry, "running", lambda: nodes)
     monkeypatch.setattr(doctor, "get", get)
@@ -45,7 +45,7 @@ def test_a_model_that_waits_for_a_leader_is_not_blamed(monkeypatch: pytest.Monke
     def post(node: LocalNode, path: str, asked: list[tuple[str, str]], *, timeout_s: float) -> Any:
         assert timeout_s <= 5
         if asked == [("1", "tiny")]:
-            raise Unreachable(f"{node.http} gave no answer within 5 s")
+            raise Unreachable(f"{node.http} did not respond within 5 s")
         return [{"model": "free", "node": "alpha", "status": 200, "error": "", "took_s": 0.1}]
 
     monkeypatch.setattr(doctor_models, "get", lambda node, path: answers[path])

@@ -32,7 +32,7 @@ async def test_init_writes_a_working_app_and_overwrites_nothing(meshnode: Comman
         command.make_context(name, arguments)  # raises for invalid arguments
     again = await meshnode.run("init")
     assert again.code == 1
-    assert "holds app.py, dev.jsonl, README.md already; name a new folder" in again.error
+    assert "holds app.py, dev.jsonl, README.md already; choose a new folder" in again.error
 
 
 async def test_init_quotes_the_folder_in_its_hint(meshnode: CommandLine) -> None:
@@ -45,7 +45,7 @@ async def test_init_quotes_the_folder_in_its_hint(meshnode: CommandLine) -> None
     [
         (("evaluate", "sums", "dev.jsonl"), "did you mean 'eval'?"),
         (("vars", "regster", "x"), "did you mean 'register'?"),
-        (("ask", "small", " "), "there is no question"),
+        (("ask", "small", " "), "no question given"),
         (("eval", "sums", "dev.jsonl"), "specify how answers are scored, for example --metric exact"),
         (
             ("start", "--port", "0", "--seed", "http://127.0.0.1:7705/runs"),

@@ -72,7 +72,7 @@ def contents(folder):
         ("ca sign --data-dir node --ca ca.key --out ca.key", "the input"),
         ("ca sign --data-dir node --ca ca.key --out mesh.key", "a key file"),
         ("ca sign --data-dir node --ca ca.key --out node/identity.key", "a key file"),
-        ("ca init --mesh-key mesh.key --out mesh.key", "exists already"),
+        ("ca init --mesh-key mesh.key --out mesh.key", "already exists"),
         ("start --port 0 --ready-file dev.jsonl", "not a ready file"),
         ("lm serve --port 0 --ready-file dev.jsonl", "not a ready file"),
     ],

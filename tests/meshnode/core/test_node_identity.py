@@ -43,7 +43,7 @@ def test_a_damaged_key_is_refused_and_left_alone(tmp_path: Path) -> None:
 
 def test_a_data_directory_that_is_a_file_is_refused(tmp_path: Path) -> None:
     (tmp_path / "data").write_text("")
-    with pytest.raises(ConfigError, match="name one you can write to"):
+    with pytest.raises(ConfigError, match="choose a writable directory"):
         load_identity(tmp_path / "data")
 
 

@@ -65,7 +65,7 @@ async def test_async_metric_fails_each_row() -> None:
     mesh, _ = mesh_of(1, double)
     result = await evaluate(as_mesh(mesh), "qa", examples(1), metric=metric)
     assert result.results[0].error is not None
-    assert "write a plain function" in result.results[0].error.message
+    assert "use a regular function" in result.results[0].error.message
 
 
 @pytest.mark.parametrize("value", [float("nan"), None, "0.5", [1], float("inf")])

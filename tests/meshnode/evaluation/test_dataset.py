@@ -38,8 +38,8 @@ def test_blank_lines_byte_order_mark_and_windows_line_ends_are_tolerated(tmp_pat
         (b'{"a": "\xff"}\n', "data.jsonl, line 1: .*(?i:utf-8)"),
         (b'{"a": NaN}\n', "data.jsonl, line 1: JSON is malformed"),
         (b"[" * 100_000 + b"\n", "data.jsonl, line 1: (nested too deeply|.*)"),
-        (b"", "data.jsonl: there is no example in it"),
-        (b"\n \n", "data.jsonl: there is no example in it"),
+        (b"", "data.jsonl: the file contains no examples"),
+        (b"\n \n", "data.jsonl: the file contains no examples"),
     ],
 )
 def test_bad_line_is_named_by_file_and_number(tmp_path: Path, data: bytes, message: str) -> None:

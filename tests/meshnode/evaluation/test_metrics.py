@@ -172,7 +172,7 @@ def test_choice(right: Any, given: Any, same: bool) -> None:
 
 
 def test_wrong_answer_type_is_reported() -> None:
-    with pytest.raises(LookupError, match="holds no number"):
+    with pytest.raises(LookupError, match="contains no number"):
         number(*pair("Paris", "3"))
     with pytest.raises(LookupError, match="is not a multiple-choice letter"):
         choice(*pair("Paris", "B"))

@@ -317,7 +317,7 @@ async def test_cancelled_request_releases_its_slot() -> None:
         stub.answer_by(wait)
         held = [asyncio.ensure_future(node.models.ask(call(n))) for n in range(5)]
         await until(lambda: len(stub.asked) == 2)
-        await until(lambda: node.models.limits.waiting() == {"the limit of gpt: 2 at once": 3})
+        await until(lambda: node.models.limits.waiting() == {"the limit of gpt: 2 concurrent calls": 3})
         stub.answer_by(completion("hello"))
         held[0].cancel()
         await asyncio.wait_for(asyncio.gather(*held[2:]), 10)

@@ -105,7 +105,7 @@ async def test_broken_stream_has_estimated_usage() -> None:
         answer = await ask(call(stream=True))
         over: list[Any] = []
         answer.when_read(lambda error, usage: over.append((type(error), usage)))
-        with pytest.raises(RemoteError, match="hung up in the middle"):
+        with pytest.raises(RemoteError, match="closed the connection mid-response"):
             await answer.read()
         assert over == [(RemoteError, Usage(0, 3, 0, estimated=True))]
 
@@ -131,10 +131,10 @@ async def test_leading_error_event_becomes_an_error_response() -> None:
 @pytest.mark.parametrize(
     ("way", "match"),
     [
-        (whole(200, b"<html>login</html>", {"content-type": "text/html"}), "answered with text/html instead of JSON"),
+        (whole(200, b"<html>login</html>", {"content-type": "text/html"}), "returned text/html instead of JSON"),
         (raw(b"SSH-2.0-OpenSSH\r\n"), "did not respond with HTTP"),
-        (raw(b"", then_close=True), "hung up without an answer"),
-        (raw(b"HTTP/1.1 200 OK\r\ncontent-length: 99\r\n\r\n{", then_close=True), "hung up in the middle"),
+        (raw(b"", then_close=True), "closed the connection without a response"),
+        (raw(b"HTTP/1.1 200 OK\r\ncontent-length: 99\r\n\r\n{", then_close=True), "closed the connection mid-response"),
         (raw(b"HTTP/1.1 200 OK\r\n" + b"x: " + b"y" * 70_000 + b"\r\n"), "bytes of headers"),
         (events(), "sent an empty response"),
     ],

@@ -78,5 +78,5 @@ async def test_startup_tolerates_a_redis_outage_but_not_a_wrong_password(
     async with client.Redis.from_url(own_redis.url) as server:
         await server.config_set("requirepass", "right-horse")
         monkeypatch.setattr("meshnode.node.state_backend.CONNECT_TIMEOUT_S", 60)  # now there is an answer to wait for
-    with pytest.raises(meshnode.ConfigError, match="refuses these credentials"):
+    with pytest.raises(meshnode.ConfigError, match="rejected these credentials"):
         await nodes.start("two", variables_url=own_redis.url.replace("//", "//:wrong@"))

@@ -55,7 +55,7 @@ async def test_reload_advertises_and_runs_the_new_code(tmp_path: Path, monkeypat
         await work.close()
 
 
-@pytest.mark.parametrize(("app", "why"), [(None, "start one with --app"), (App(), "made in its own process")])
+@pytest.mark.parametrize(("app", "why"), [(None, "start one with --app"), (App(), "defined in its own process")])
 async def test_impossible_reload_is_reported(app: App | None, why: str) -> None:
     with pytest.raises(InvalidInput, match=why):
         await TaskService(app, Config(port=0), Nowhere(), None).reload(Reload(), ANYBODY)

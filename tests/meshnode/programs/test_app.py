@@ -65,7 +65,7 @@ def test_declarations_are_stored_by_name() -> None:
 
 @pytest.mark.parametrize("name", ["", "1st", "two words", "a/b", "x" * 129, "é", "a\n"])
 def test_a_bad_name_is_refused(name: str) -> None:
-    with pytest.raises(AppError, match=r"a name is a letter"):
+    with pytest.raises(AppError, match=r"a name must be a letter"):
         App().program(name)(reverse)
 
 
@@ -203,7 +203,7 @@ def test_an_app_in_a_package_or_a_namespace_is_found(here: Path) -> None:
         ("", "no.such.module:app", "there is no module 'no.such.module'"),
         ("", "missing.py:app", "there is no file missing.py"),
         ("app = meshnode.App()\n", "broken:ap", r"broken has no attribute 'ap'; did you mean broken:app\?$"),
-        ("", "broken:app", "it holds no App"),
+        ("", "broken:app", "it defines no App"),
         ("app = 3\n", "broken:app", "expected a meshnode.App, got int; `meshnode init DIR` creates an example app"),
         (
             "\n\n1 / 0\n",

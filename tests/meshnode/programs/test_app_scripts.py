@@ -83,7 +83,7 @@ os._exit(0)
 """,
     )
     told, members = done.stdout.splitlines()
-    assert told == "this mesh is the parent process's, and a forked child can't use it; connect in the child"
+    assert told == "this mesh belongs to the parent process, and a forked child can't use it; connect in the child"
     assert members == "1"
 
 
@@ -95,4 +95,4 @@ def test_missing_main_guard_is_reported(tmp_path: Path) -> None:
     )
     done = run("script.py", cwd=tmp_path)
     assert done.returncode == 1
-    assert 'put what the script does below `if __name__ == "__main__":`' in done.stderr.splitlines()[-1]
+    assert 'move its top-level code under `if __name__ == "__main__":`' in done.stderr.splitlines()[-1]

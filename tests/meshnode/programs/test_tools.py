@@ -90,8 +90,8 @@ def test_tools_that_can_not_be_called_by_name_are_refused() -> None:
     def strange(word: "NoSuchType") -> None: ...  # type: ignore[name-defined]  # noqa: F821, UP037 - the mistake itself
 
     for function, message in [
-        (starred, r"^tool 'starred': \*words.* has no name of its own"),
-        (positional, r"^tool 'positional': word.* has no name of its own"),
+        (starred, r"^tool 'starred': \*words.* is not a named parameter"),
+        (positional, r"^tool 'positional': word.* is not a named parameter"),
         (strange, r"^tool 'strange': cannot resolve an annotation .*NoSuchType"),
     ]:
         with pytest.raises(AppError, match=message):

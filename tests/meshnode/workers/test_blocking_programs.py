@@ -81,6 +81,6 @@ async def test_only_the_run_holding_the_gil_fails(one_worker: WorkerPool, tmp_pa
 async def test_crashing_task_is_not_retried_on_the_same_node(one_worker: WorkerPool) -> None:
     lethal = task("lethal")
     for attempt in (1, 2):
-        with pytest.raises(WorkerCrashed, match="took its worker down 3 times"):
+        with pytest.raises(WorkerCrashed, match="crashed its worker 3 times"):
             await one_worker.run(msgspec.structs.replace(lethal, attempt=attempt))
         assert one_worker.statistics()["crashes"] == 3

@@ -94,7 +94,7 @@ def test_keeps_setting_preserves_mutations() -> None:
     other.program("callers", keeps="caller")(closure)
     with pytest.raises(AppError, match=r"'callers': keeps=\"caller\" is for a dspy\.Module"):
         Programs(other).build("callers", None)
-    with pytest.raises(AppError, match="keeps='all'; it is one of 'nothing', 'caller', 'worker'"):
+    with pytest.raises(AppError, match="keeps='all'; expected one of 'nothing', 'caller', 'worker'"):
         other.program("x", keeps="all")  # type: ignore[arg-type]  # it is what is tried
 
 

@@ -34,7 +34,7 @@ async def test_full_queue_rejects_with_retry_after(pool: WorkerPool, tmp_path: P
         for n in range(104)
     ]
     await until(lambda: pool.busy == 104 and (tmp_path / "3").exists())
-    with pytest.raises(Overloaded, match="100 tasks wait for a worker already; retry in") as refused:
+    with pytest.raises(Overloaded, match="100 tasks are already waiting for a worker; retry in") as refused:
         await pool.run(task("echo", text="x"))
     assert refused.value.retry_after_s > 0
     (tmp_path / "end").touch()

@@ -83,7 +83,9 @@ async def test_a_killed_worker_loses_nothing(processes: WorkerPool, tmp_path: Pa
 async def test_a_task_that_kills_its_worker_fails_alone(processes: WorkerPool, how: str, said: str) -> None:
     poison = asyncio.create_task(processes.run(task("misbehave", how=how)))
     others = await asyncio.gather(*[processes.run(task("echo", text=n)) for n in range(30)])
-    with pytest.raises(WorkerCrashed, match=f"program 'misbehave' took its worker down 3 times; the last one .*{said}"):
+    with pytest.raises(
+        WorkerCrashed, match=f"program 'misbehave' crashed its worker 3 times; the last worker .*{said}"
+    ):
         await poison
     assert [answer(result) for result in others] == list(range(30))
     assert processes.statistics()["given_up"] == []
@@ -255,7 +257,7 @@ def is_written(path: Path) -> str:
     ("text", "message"),
     [
         ("1 / 0\n", r"importing it raised ZeroDivisionError: division by zero \(.*own\.py, line 3\)$"),
-        ("os._exit(9)\n", r"a worker exited with code 9 before the app was loaded; its stderr says more$"),
+        ("os._exit(9)\n", r"a worker exited with code 9 before the app was loaded; see its stderr$"),
         ("app = 3\n", "expected a meshnode.App, got int; `meshnode init DIR` creates an example app"),
     ],
 )

@@ -260,7 +260,7 @@ class SelectionWorld(World):
             assert proof is not None
             chosen = check_proof(proof, self.keys.verify)
         except ValueError as error:
-            return [f"the proof does not hold: {error}"]
+            return [f"the proof is invalid: {error}"]
         for one in chosen:
             said = [scores[places[one.digest]] for scores in self.honest_scores.values()]
             if not min(said) <= one.quality <= max(said):

@@ -351,9 +351,9 @@ async def test_the_answer_to_a_join_is_not_longer_than_the_request() -> None:
 
 
 def test_bind_errors_are_reported() -> None:
-    with open_socket("127.0.0.1", 0) as taken, pytest.raises(AddressInUse, match="taken by another process"):
+    with open_socket("127.0.0.1", 0) as taken, pytest.raises(AddressInUse, match="in use by another process"):
         open_socket("127.0.0.1", taken.getsockname()[1])
-    with pytest.raises(ConfigError, match="name an address of this machine"):
+    with pytest.raises(ConfigError, match="use an address of this machine"):
         open_socket("no-such-host.invalid", 0)
 
 

@@ -24,7 +24,7 @@ def test_a_key_file_reads_back_and_only_its_owner_can_read_it(tmp_path: Path) ->
 def test_a_key_file_is_never_overwritten_by_a_new_one(tmp_path: Path) -> None:
     path = tmp_path / "mesh.key"
     save_keys(path, first := KeyFile((make_key(),)), new=True)
-    with pytest.raises(ConfigError, match="exists already"):
+    with pytest.raises(ConfigError, match="already exists"):
         save_keys(path, KeyFile((make_key(),)), new=True)
     assert load_keys(path) == first
     assert [each.name for each in tmp_path.iterdir()] == ["mesh.key"]
@@ -53,7 +53,7 @@ def test_parse_error_gives_the_line_number_but_no_content() -> None:
             parse_keys(text.encode("latin-1"), "mesh.key")
         assert secret not in str(caught.value)
         assert caught.value.__cause__ is None
-    with pytest.raises(ConfigError, match="holds no mesh key"):
+    with pytest.raises(ConfigError, match="contains no mesh key"):
         parse_keys(b"meshnode-mesh-key 1\n", "mesh.key")
 
 
@@ -76,7 +76,7 @@ def test_rotation_installs_uses_and_removes() -> None:
     with pytest.raises(ConfigError, match="is in use"):
         content.removed(new.key_id)
     assert content.removed(old.key_id).keys == (new,)
-    with pytest.raises(ConfigError, match="installed already"):
+    with pytest.raises(ConfigError, match="already installed"):
         content.installed(new)
     with pytest.raises(ConfigError, match=f"no key begins with 'zz'.*{new.key_id}"):
         content.find("zz")

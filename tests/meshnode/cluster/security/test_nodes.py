@@ -257,7 +257,7 @@ async def test_a_key_file_that_became_unusable_changes_nothing(nodes: Nodes) -> 
     a = await nodes.start("a")
     before = a.security()
     nodes.key_file().write_text("meshnode-mesh-key 1\n")
-    with pytest.raises(ConfigError, match="holds no mesh key"):
+    with pytest.raises(ConfigError, match="contains no mesh key"):
         a.reload_keys()
     assert a.security() == before
     keyless = await nodes.start("keyless", key_file=None)

@@ -67,7 +67,10 @@ def test_errors_name_the_setting_and_hide_secrets(section: object, match: str) -
 
 def test_an_invalid_models_file_is_rejected(tmp_path: Path) -> None:
     file = tmp_path / "models.toml"
-    for text, match in (("[models.a]\nbase = 7", r"models\.toml: models\.a"), ("port = 1", "port: this file holds")):
+    for text, match in (
+        ("[models.a]\nbase = 7", r"models\.toml: models\.a"),
+        ("port = 1", "port: this file may contain"),
+    ):
         file.write_text(text)
         with pytest.raises(ConfigError, match=match):
             Config(models_file=file)

@@ -114,7 +114,7 @@ def test_worker_builds_a_program_once_for_all_its_states() -> None:
 
 
 def test_state_of_another_shape_says_so() -> None:
-    with pytest.raises(AppError, match="another shape"):
+    with pytest.raises(AppError, match="different structure"):
         served(lambda: dspy.ChainOfThought("question, more -> answer")).with_state(json.dumps(good()).encode())
 
 

@@ -34,7 +34,7 @@ async def test_advice_is_read_taken_and_undone(
         crowd(node, busy=20)
         output = (await meshnode.run("advice")).out
         assert "1 to 2" in output
-        assert "20 tasks are here, and there is room for 2" in output
+        assert "20 tasks are running or queued, and capacity is 2" in output
         assert "workers is 2 now, was 1" in (await meshnode.run("advice", "take", "1")).err
         (one,) = (await meshnode.run("advice", "--json")).json
         assert (one["knobs"][0]["value"], one["knobs"][0]["max"]) == (2, 2)

@@ -127,7 +127,7 @@ def test_only_reversals_are_allowed_during_measurement() -> None:
 def test_proposals_are_clamped_with_a_note() -> None:
     bench = Bench(ScriptedController(to(100)), max=5)
     bench.advance(600)
-    assert (bench.value, bench.note) == (5, "at its bound; without it, it would be 100")
+    assert (bench.value, bench.note) == (5, "at its bound; the unbounded value would be 100")
 
 
 def test_new_settings_apply_immediately() -> None:
@@ -164,7 +164,7 @@ def test_hold_restores_the_configured_value() -> None:
     bench.advance(5)
     controller.answer = Hold("worker statistics are unavailable")
     bench.advance(5)
-    assert (bench.value, bench.note) == (2, "the configured value holds: worker statistics are unavailable")
+    assert (bench.value, bench.note) == (2, "using the configured value: worker statistics are unavailable")
 
 
 @pytest.mark.parametrize("jump_s", [-3600.0, 86_400.0])
@@ -193,7 +193,7 @@ def test_undo_also_reverts_later_changes() -> None:
     controller.answer = to(1)
     bench.advance(5)
     assert bench.value == 1, "the other way is free"
-    with pytest.raises(InvalidInput, match="decision 1 was already undone: undone by a person"):
+    with pytest.raises(InvalidInput, match="decision 1 was already undone: undone by an operator"):
         bench.engine.undo(1, bench.now_s)
     with pytest.raises(InvalidInput, match="there is no decision 77 here"):
         bench.engine.undo(77, bench.now_s)
@@ -219,7 +219,7 @@ def test_failure_to_apply_is_recorded() -> None:
     bench.refuses = True
     bench.advance(30)
     assert (bench.value, bench.decisions) == (2, [(2, 4, "undone")])
-    assert next(iter(bench.engine.decisions)).outcome == "it could not be done: no room"
+    assert next(iter(bench.engine.decisions)).outcome == "could not be applied: no room"
 
 
 def test_decisions_and_undos_survive_a_restart(tmp_path: Path) -> None:

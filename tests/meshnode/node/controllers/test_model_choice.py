@@ -73,7 +73,7 @@ def test_fast_but_failing_model_is_dropped() -> None:
         ({"any_of": ["a", "best"]}, r"models\.best\.any_of: must not contain duplicates or the model itself"),
         ({"any_of": ["a", "a"]}, r"models\.best\.any_of: must not contain duplicates or the model itself"),
         ({"any_of": ["a"], "floor": 2, "examples": "x"}, r"models\.best\.floor: must be above 0 and at most 1, got 2"),
-        ({"any_of": ["a"], "floor": 0.5}, r"models\.best\.examples: a floor needs examples"),
+        ({"any_of": ["a"], "floor": 0.5}, r"models\.best\.examples: a quality floor needs examples"),
         ({"any_of": []}, r"models\.best: set base = URL"),
     ],
 )

@@ -51,10 +51,10 @@ async def test_workers_scale_up_and_undo_scales_down(node: meshnode.Node) -> Non
     told = await page.advice()
     (decision,) = told["decisions"]
     assert (decision["before"], decision["after"], decision["state"]) == (1, 2, "measured")
-    assert decision["reason"] == "20 tasks are here, and there is room for 2"
+    assert decision["reason"] == "20 tasks are running or queued, and capacity is 2"
     assert told["knobs"][0]["value"] == 2
     undone = await page.post(undo="1")
-    assert (undone["node"], undone["state"], undone["outcome"]) == ("node-1", "undone", "undone by a person")
+    assert (undone["node"], undone["state"], undone["outcome"]) == ("node-1", "undone", "undone by an operator")
     await until(lambda: processes(node) == 1)
     assert node.mesh.me.slots == 2
     async with httpx.AsyncClient() as client:
@@ -74,7 +74,7 @@ async def test_bounds_change_at_run_time(node: meshnode.Node) -> None:
 
 async def test_invalid_requests_are_rejected() -> None:
     wrong: tuple[tuple[dict[str, Any], str], ...] = (
-        ({}, "say what to do: undo, take or allow"),
+        ({}, "specify an action: undo, take or allow"),
         ({"undo": "7"}, "there is no decision 7; see `meshnode advice`"),
         ({"undo": "node-9:1"}, "there is no decision node-9:1"),
         ({"undo": "last"}, "'last' is not a decision id; use NUMBER or NODE:NUMBER"),
@@ -83,7 +83,7 @@ async def test_invalid_requests_are_rejected() -> None:
         ({"allow": "workers", "min": 9}, "controllers.workers: min 9 is above max 3"),
         ({"allow": "workers", "max": 0}, "controllers.workers.max: expected an integer, at least 1, got 0"),
         ({"allow": "models", "max": 2}, "controllers.models has no min and max"),
-        ({"allow": "workers", "node": "node-9"}, "no living node is called 'node-9'"),
+        ({"allow": "workers", "node": "node-9"}, "no live node is named 'node-9'"),
         ({"please": 1}, "unknown field `please`"),
     )
     async with meshnode.Node(meshnode.Config(name="node-1", port=0, controllers={"workers": {"max": 3}})) as node:

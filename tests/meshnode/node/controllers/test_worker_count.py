@@ -31,7 +31,7 @@ def test_workers_are_added_before_the_usual_peak() -> None:
     chosen = controller.observe(quiet, 1, NINE - 10 * 60)
     assert isinstance(chosen, Proposal)
     assert chosen.after == 5
-    assert chosen.reason == "30 tasks at once are usual at 09:05 UTC, and there is room for 8"
+    assert chosen.reason == "30 concurrent tasks are expected at 09:05 UTC, and capacity is 8"
 
 
 def test_scales_down_only_after_a_quiet_period() -> None:

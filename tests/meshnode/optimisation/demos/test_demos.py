@@ -97,9 +97,9 @@ async def test_honest_nodes_agree_though_one_lies_and_the_proof_holds(nodes: Nod
     assert again.demos == chosen.demos
     assert list((tmp_path / "n1" / "demos").iterdir()), "what was signed is on disk"
     _check_by_command(tmp_path / "proof.json", chosen)
-    with pytest.raises(meshnode.InvalidInput, match="does not hold"):
+    with pytest.raises(meshnode.InvalidInput, match="proof is invalid"):
         of_proof(msgspec.structs.replace(chosen.proof, round_id="another"))
-    with pytest.raises(meshnode.InvalidInput, match="not its own"):
+    with pytest.raises(meshnode.InvalidInput, match="does not match that node id"):
         of_proof(msgspec.structs.replace(chosen.proof, validators={"0" * 32: bytes(32)}))
     # With two of four silent there is no majority, so the initiator selects locally.
     for node in others[1:]:

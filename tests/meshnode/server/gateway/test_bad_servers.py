@@ -100,7 +100,7 @@ def test_truncated_anthropic_stream_raises(server: Served, of_anthropic: anthrop
     with of_anthropic.messages.stream(model=hurried, messages=MESSAGES, max_tokens=9) as stream:
         texts = stream.text_stream
         assert next(texts) == "Hel"
-        with pytest.raises(anthropic.APIStatusError, match=r"hung up|broke off"):
+        with pytest.raises(anthropic.APIStatusError, match=r"closed the connection|broke off"):
             next(texts)
 
 
@@ -109,7 +109,7 @@ def test_upstream_key_is_never_leaked(
 ) -> None:
     refusal = {"error": {"message": f"Incorrect API key provided: {SECRET}", "code": "invalid_api_key"}}
     server.server.answer_by(whole(401, refusal))
-    with pytest.raises(openai.InternalServerError, match="refuses the node's key") as refused:
+    with pytest.raises(openai.InternalServerError, match="rejected the node's API key") as refused:
         of_openai.chat.completions.create(model="small", messages=MESSAGES)
     assert SECRET not in str(refused.value.body)
     spans = server.mesh._node.spans

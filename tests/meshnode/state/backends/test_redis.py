@@ -220,7 +220,7 @@ async def test_wrong_credentials_are_reported_but_not_shown(own_redis: RedisServ
     async with client.Redis.from_url(own_redis.url) as server:
         await server.config_set("requirepass", "right-horse")
     address = f"127.0.0.1:{own_redis.port}/0"
-    for given, says in ((":wr0ng-h0rse@", "refuses these credentials"), ("", "refuses these credentials")):
+    for given, says in ((":wr0ng-h0rse@", "rejected these credentials"), ("", "rejected these credentials")):
         with pytest.raises(meshnode.ConfigError, match=says) as caught:
             async with meshnode.variables_at(f"redis://{given}{address}"):
                 pass

@@ -406,5 +406,5 @@ async def test_in_doubt_write_does_not_move_to_a_new_session(asking: SubmitHarne
 async def test_write_the_leader_cannot_decode_fails(asking: SubmitHarness) -> None:
     write = asking.submit(b"x")
     asking.answer([MALFORMED])
-    with pytest.raises(MeshError, match="run one version of meshnode on all nodes"):
+    with pytest.raises(MeshError, match="run the same version of meshnode on all nodes"):
         await write

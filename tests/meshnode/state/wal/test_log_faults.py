@@ -266,7 +266,7 @@ async def test_a_torn_tail_is_logged_when_a_node_opens_its_log(tmp_path: Path) -
         log, recovered = open_log(tmp_path, *OWNER)
     await log.close()
     assert indexes(recovered) == [1]
-    (line,) = [line for line in logs if line["event"] == "torn tail of the log cut off"]
+    (line,) = [line for line in logs if line["event"] == "truncated the torn tail of the log"]
     assert (line["file"], line["offset"], line["bytes_cut"]) == (str(path), ends[1], size - ends[1])
 
 

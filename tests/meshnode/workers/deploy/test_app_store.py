@@ -114,7 +114,7 @@ def test_identical_stored_rollback_target_is_ignored(tmp_path):
 def test_store_is_exclusive_and_cleans_up_after_a_crash(tmp_path):
     first, second = AppStore(tmp_path), AppStore(tmp_path)
     first.lock()
-    with pytest.raises(ConfigError, match="another node keeps its apps there"):
+    with pytest.raises(ConfigError, match="another node stores its apps there"):
         second.lock()
     take(first, a="1")
     first.write([file_of("a", b"2")], "")  # and there it died
@@ -127,7 +127,7 @@ def test_store_is_exclusive_and_cleans_up_after_a_crash(tmp_path):
 
 def test_directory_writable_by_others_is_rejected(tmp_path):
     tmp_path.chmod(0o777)
-    with pytest.raises(ConfigError, match="others may write there"):
+    with pytest.raises(ConfigError, match="writable by other users"):
         AppStore(tmp_path)
 
 

@@ -92,7 +92,7 @@ def test_too_many_files_are_refused(tmp_path, monkeypatch):
 def test_missing_or_empty_folder_is_rejected(tmp_path):
     with pytest.raises(InvalidInput, match="no such folder"):
         gather(tmp_path / "nowhere")
-    with pytest.raises(InvalidInput, match="no file to send"):
+    with pytest.raises(InvalidInput, match="no files to send"):
         gather(tmp_path)
 
 

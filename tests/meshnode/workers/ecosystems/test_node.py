@@ -83,7 +83,7 @@ async def test_roles_restart_together_and_cool_down_after_repeated_crashes(app, 
         await until(lambda: states(node) == ["resting"] * 3, "the ecosystem to rest")
         assert node.ecosystems.health()["status"] == "degraded"
         assert "2 times within 300 s" in node.ecosystems.describe()[0]["trouble"]
-        with pytest.raises(meshnode.InvalidInput, match="no living node is called 'nobody'"):
+        with pytest.raises(meshnode.InvalidInput, match="no live node is named 'nobody'"):
             await node.ecosystems.restart("together", node="nobody")
         assert await node.ecosystems.restart("together") == {
             node.name: ["together.coordinator", "together.first", "together.second"]
@@ -122,14 +122,14 @@ def nothing():
     [
         (lambda: meshnode.ecosystem("e", processor=none), "has no coordinator"),
         (lambda: meshnode.ecosystem("e", coordinator=none, strategy="all"), "one of 'one_for_one'"),
-        (lambda: meshnode.ecosystem("e", coordinator=none, restarts=-1), "restarts is 0 or more"),
-        (lambda: meshnode.ecosystem("e", coordinator=none, _x=none), "a role's name is a letter"),
+        (lambda: meshnode.ecosystem("e", coordinator=none, restarts=-1), "restarts must be 0 or more"),
+        (lambda: meshnode.ecosystem("e", coordinator=none, _x=none), "a role's name must be a letter"),
         (lambda: meshnode.role(3), "not a int"),
         (lambda: meshnode.role(nothing), r"must take \(inputs\) or \(inputs, session\)"),
         (lambda: meshnode.role(none, timeout_s=0), "timeout_s must be above 0"),
-        (lambda: meshnode.App().add(none), "takes what meshnode.ecosystem"),
+        (lambda: meshnode.App().add(none), "takes the result of meshnode.ecosystem"),
         (lambda: meshnode.App().add(meshnode.ecosystem("e", coordinator="qa")), "no program 'qa' is declared above"),
-        (lambda: meshnode.ecosystem("a.b", coordinator=none), "a name is a letter"),
+        (lambda: meshnode.ecosystem("a.b", coordinator=none), "a name must be a letter"),
     ],
 )
 def test_a_bad_declaration_is_refused_with_its_reason(declare, said):
