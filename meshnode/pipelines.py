@@ -97,7 +97,7 @@ class Pipeline:
     def add(self, step: Step) -> Pipeline:
         """Add a step. Raises AppError for a duplicate name or an invalid `run`."""
         if not step.name or step.name in self.steps:
-            raise AppError(f"pipeline {self.name!r}: there is a step {step.name!r} already; use unique names")
+            raise AppError(f"pipeline {self.name!r}: step {step.name!r} already exists; use unique names")
         if not isinstance(step.run, str) and not callable(step.run):
             raise AppError(
                 f"step {step.name!r}: run a program by its name or a function, not a {type(step.run).__name__}"

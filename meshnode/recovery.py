@@ -265,7 +265,7 @@ OURS: Mapping[str, Known] = {
     "ChannelError": Known(_C.PROGRAM, "An unclassified channel error.", "Read the message."),
     "DeadlineExceeded": Known(
         _C.FAILED,
-        "No reply came in time. Whether the peer acted is not known.",
+        "No response arrived in time. The peer may have handled the request.",
         "Retry if the operation is idempotent, or raise the timeout.",
     ),
     "AddressInUse": Known(

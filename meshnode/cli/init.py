@@ -53,7 +53,7 @@ def init(directory: Path, as_json: bool) -> None:
     files = {"app.py": APP, "dev.jsonl": "".join(map(_example, SUMS)), "README.md": README}
     if taken := [name for name in files if os.path.lexists(directory / name)]:
         raise MeshError(
-            f"{directory.resolve()} holds {', '.join(taken)} already; choose a new folder: meshnode init DIR"
+            f"{directory.resolve()} already contains {', '.join(taken)}; choose a new folder: meshnode init DIR"
         )
     try:
         directory.mkdir(parents=True, exist_ok=True)

@@ -22,7 +22,7 @@ def print_rows(
     *,
     as_json: bool,
     predicted: Collection[str] = (),
-    none: str = "there is no row",
+    none: str = "there are no rows",
     scored: bool = True,
 ) -> None:
     """Print rows as a table, or stream them as one JSON array.

@@ -56,7 +56,7 @@ PROGRESS_EVERY_S = 0.1
 SPEND_EVERY_S = 3.0
 NAMED = 4  # nodes named in a progress line
 LAST_ROWS_S = 60.0  # grace period for in-flight rows once a budget is exhausted
-TRIED_ONCE = "; it is tried again only with retry_timeouts"
+TRIED_ONCE = "; it is retried only with retry_timeouts"
 
 
 class Settings(EvaluationOptions, frozen=True, kw_only=True):
@@ -206,7 +206,7 @@ class Evaluation:
         self._done: asyncio.Future[bool] = self._loop.create_future()  # True: complete, False: stopped
 
     async def run(self) -> EvaluationResult:
-        """Evaluate; see `evaluate`."""
+        """Run the evaluation; see `evaluate`."""
         helpers: list[asyncio.Task[None]] = []
         try:
             await self._asking.ready()
@@ -238,7 +238,7 @@ class Evaluation:
         return result
 
     def stop(self) -> None:
-        """End early: `run` cancels what is in flight and returns what is done, marked as not complete."""
+        """Stop early: `run` cancels in-flight calls and returns a partial result, marked as incomplete."""
         if not self._done.done():
             self._done.set_result(False)
 
@@ -322,7 +322,7 @@ class Evaluation:
         if not names:
             return None
         more = f" and {len(names) - NAMED} more" if len(names) > NAMED else ""
-        return f"waiting for other work to end on {', '.join(names[:NAMED])}{more}"
+        return f"waiting for other work to finish on {', '.join(names[:NAMED])}{more}"
 
     def _wait_for(self, what: str | None) -> None:
         self._waiting = what
@@ -331,7 +331,7 @@ class Evaluation:
 
     @property
     def over(self) -> bool:
-        """Whether it is complete, stopped or failed."""
+        """Whether the evaluation has completed, stopped or failed."""
         return self._done.done()
 
     def task(self, send: Send) -> RunTask:
@@ -406,7 +406,7 @@ class Evaluation:
     def lose(self, stuck: Stuck) -> None:
         """Abort, because one unknown score makes the overall score unknown."""
         what = f"example {stuck.index} was lost with {stuck.losses} nodes, most recently: {stuck.reason}"
-        self._abort(WorkerCrashed(f"{what}; its score can't be known, evaluate without it"))
+        self._abort(WorkerCrashed(f"{what}; it cannot be scored, so evaluate without it"))
 
     def abort(self, index: int, error: Exception) -> None:
         """Abort the evaluation with this error."""

@@ -56,7 +56,7 @@ class RowAggregator:
             self._versions.setdefault(version, set()).add(node)
 
     def progress(self, now: float, total: int | None, retries: int, *, run: str | None = None) -> Progress:
-        """A snapshot; the rate is that of the last seconds and leaves out resumed rows."""
+        """Return a progress snapshot. The rate covers the last few seconds and excludes resumed rows."""
         worked = self.done - self.resumed
         while len(self._marks) > 1 and self._marks[0][0] < now - RATE_OVER_S:
             self._marks.popleft()

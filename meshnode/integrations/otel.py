@@ -53,7 +53,7 @@ def traces_url(given: str) -> str:
     if url.path.rstrip("/") and not url.path.rstrip("/").endswith("/otlp"):
         return given
     if url.port == GRPC_PORT:
-        raise ConfigError(f"otlp {given}: at {GRPC_PORT} collectors speak gRPC; give the port for HTTP, {HTTP_PORT}")
+        raise ConfigError(f"otlp {given}: at {GRPC_PORT} collectors expect gRPC; use the HTTP port, {HTTP_PORT}")
     netloc = url.netloc if url.port or "://" in given else f"{url.netloc}:{HTTP_PORT}"
     return f"{url.scheme}://{netloc}{url.path.rstrip('/')}/v1/traces"
 

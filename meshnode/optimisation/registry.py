@@ -26,7 +26,7 @@ _known: dict[str, Factory] = {"random": RandomSearch, "bootstrap": Bootstrap, "b
 def register(name: str, factory: Factory) -> None:
     """Register a strategy in this process. Raises AppError if the name is taken."""
     if name in _known:
-        raise AppError(f"there is a strategy {name!r} already; choose another name")
+        raise AppError(f"strategy {name!r} already exists; choose another name")
     _known[name] = factory
 
 

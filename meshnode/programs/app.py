@@ -193,7 +193,7 @@ class App:
         for path, role in leaves(group):
             if role.program not in self._programs and role.program not in builders:
                 known = ", ".join(sorted(self._programs)) or "none"
-                raise AppError(f"{path}: no program {role.program!r} is declared above; there is: {known}")
+                raise AppError(f"{path}: no program {role.program!r} is declared above; available: {known}")
         if name in self._programs and name not in self._ecosystems:
             raise AppError(f"ecosystem {name!r}: a program with that name already exists; rename one")
         self._add("ecosystem", name, self._ecosystems, group)

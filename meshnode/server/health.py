@@ -27,7 +27,7 @@ def why_not_ready(node: ServedNode) -> str | None:
         if not state.freshness.is_known:
             return hide_in_text(str(state.freshness.problem))
     if trouble := (node.health().get("workers") or {}).get("trouble"):
-        return f"no worker runs here; the last one {hide_in_text(trouble)}"
+        return f"no worker is running; the last one {hide_in_text(trouble)}"
     return None
 
 

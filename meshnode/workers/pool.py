@@ -373,7 +373,7 @@ class WorkerPool:
 
     def _broken(self) -> NoWorker:
         why = self._supervisor.gave_up[0]
-        return NoWorker(f"no worker of this node stays alive (the last one {why}); fix the app and reload it")
+        return NoWorker(f"this node's workers keep crashing (the last one {why}); fix the app and reload it")
 
     async def _own_tool(self, name: str, args: dict[str, Any], task: Task) -> Any:
         return await self.call_tool(name, args, timeout_s=task.timeout_s)

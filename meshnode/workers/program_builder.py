@@ -131,7 +131,7 @@ def build(app: App, name: str, state: bytes | None, modules: dict[str, Any] | No
     builder = app.programs.get(name)
     if builder is None:
         known = ", ".join(sorted(app.programs)) or "none"
-        raise UnknownMethod(f"no program {name!r}; there is: {known}")
+        raise UnknownMethod(f"no program {name!r}; available: {known}")
     try:
         instance = modules.get(name) if modules is not None and state is not None else None
         if instance is None:

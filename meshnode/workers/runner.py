@@ -63,8 +63,8 @@ TOOL_THREADS = 32
 #: prediction -> score; raises what the user's metric raises
 Metric: TypeAlias = Callable[[Any], float]
 
-#: A value, or what was raised instead. Futures don't carry every exception: a loop ends with SystemExit, and refuses
-#: StopIteration.
+#: A value or an exception. Futures cannot carry every exception: SystemExit stops the loop, and StopIteration is
+#: rejected.
 _Outcome: TypeAlias = tuple[Any, BaseException | None]
 
 _NOTHING: Mapping[str, Any] = MappingProxyType({})
@@ -93,7 +93,7 @@ _current_job: ContextVar[_Running | None] = ContextVar("running_here", default=N
 
 
 class Runner:
-    """Runs jobs of one app. `send` is called on `loop`, as is every method here that is public."""
+    """Runs the jobs of one app. `send` and all public methods are called on `loop`."""
 
     def __init__(
         self, app: App, name: str, threads: int, send: Callable[[FromWorker], None], loop: asyncio.AbstractEventLoop
@@ -146,7 +146,7 @@ class Runner:
             self._variables = MappingProxyType(unpack(message.values))
 
     def close(self) -> None:
-        """Begin nothing more, cancel coroutines, and let idle threads end; threads at work are left alone."""
+        """Stop starting jobs, cancel coroutines and stop idle threads. Busy threads keep running."""
         self._ahead.clear()
         for running in list(self._running.values()):
             self._cancel(running.job)
@@ -172,7 +172,7 @@ class Runner:
         try:
             if tool is None:
                 known = ", ".join(sorted(self._app.tools)) or "none"
-                raise UnknownMethod(f"no tool {message.name!r}; there is: {known}")
+                raise UnknownMethod(f"no tool {message.name!r}; available: {known}")
             args = tool.check(unpack(message.args))
         except MeshError as error:
             running.outcome = Declined(message.job, error.code, str(error))
@@ -207,7 +207,7 @@ class Runner:
     def _timeout_error(self, running: _Running) -> MeshError:
         work = running.work
         if isinstance(work, RunTool):
-            return MeshTimeout(f"tool {work.name!r} ran longer than {work.timeout_s:g} s, the time it was given")
+            return MeshTimeout(f"tool {work.name!r} ran longer than {work.timeout_s:g} s, its timeout")
         declared = self._app.time_limits.get(work.program, UNDECLARED)
         return (run_timeout_error if running.is_built else build_timeout_error)(work.program, work.timeout_s, declared)
 
@@ -314,7 +314,7 @@ class Runner:
     # Running programs.
 
     def _run_sync(self, running: _Running, task: Task) -> None:
-        """In a thread: build if need be, run, score."""
+        """Build the program if needed, run it and score the result. Runs in a thread."""
         name_thread(running.job)
         try:
             self._build_and_run(running, task)
@@ -361,7 +361,7 @@ class Runner:
             prediction = _pack_prediction(program, value)
             if metric is not None:
                 score = metric(value)
-        except BaseException as raised:  # SystemExit, too: user code ends its run with it, not this worker
+        except BaseException as raised:  # includes SystemExit, which must end only the run, not the worker
             error = describe(raised)
         seconds = time.perf_counter() - started
         account = None if recorder is None else recorder.told()
@@ -385,7 +385,7 @@ class Runner:
             prediction = _pack_prediction(program, value)
             if metric is not None:
                 score = metric(value) if is_immediate else await self._in_thread(partial(metric, value))
-        except BaseException as raised:  # also a cancellation: if it was not ours, it is the program's own doing
+        except BaseException as raised:  # includes a cancellation that the program caused itself
             error = describe(raised)
         finally:
             if running.outcome is None:
@@ -489,7 +489,7 @@ class Runner:
 
     def _send_call(self, running: _Running, name: str, args: bytes, future: Future[bytes]) -> None:
         if running.dropped or running.job not in self._running:
-            future.set_exception(Closed("the run that called this tool is over"))
+            future.set_exception(Closed("the run that called this tool has ended"))
             return
         self._next_call += 1
         running.calls[self._next_call] = future

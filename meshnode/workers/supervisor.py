@@ -484,7 +484,7 @@ class WorkerSupervisor:
         except OSError as error:
             position.trouble = _start_error(error)
             if not position.gave_up:
-                log.warning("a worker can't be started; trying again", why=position.trouble)
+                log.warning("cannot start a worker; retrying", why=position.trouble)
             self._failed(position, position.trouble, 0.0, tries=LAUNCH_TRIES)
 
     async def _all_ready(self, members: Iterable[SupervisedWorker]) -> None:

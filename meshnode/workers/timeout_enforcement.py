@@ -94,6 +94,6 @@ class TimeoutEnforcer:
 
     def _error(self, job: Job) -> MeshError:
         if isinstance(job.message, RunTool):
-            return MeshTimeout(f"{job.name} ran longer than {job.timeout_s:g} s, the time it was given")
+            return MeshTimeout(f"{job.name} ran longer than {job.timeout_s:g} s, its timeout")
         task = job.message.task
         return run_timeout_error(task.program, task.timeout_s, self._time_limits.get(task.program, UNDECLARED))

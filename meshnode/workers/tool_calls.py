@@ -30,7 +30,7 @@ class ToolCalls:
     def start(self, worker: Worker, job: Job | None, message: ToolCall) -> None:
         """Start a tool call for a program."""
         if job is None or not isinstance(job.message, Run) or job.future.done():
-            worker.send(ToolAnswer(message.call, b"", Closed.code, "the run that called this tool is over"))
+            worker.send(ToolAnswer(message.call, b"", Closed.code, "the run that called this tool has ended"))
             return
         task = job.message.task
         call = asyncio.get_running_loop().create_task(self._answer(worker, task, message))

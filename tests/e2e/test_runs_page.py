@@ -216,7 +216,7 @@ def test_run_from_the_first_release_renders_on_a_phone(address, page, complaints
     expect(rows(page)).to_contain_text("forty-two")
     assert page.evaluate("document.documentElement.scrollWidth") == 375
     page.goto(f"{address}/runs/missing")
-    expect(page.locator("#trouble")).to_contain_text("no run 'missing'; the newest: killed, old, ")
+    expect(page.locator("#trouble")).to_contain_text("no run 'missing'; recent runs: killed, old, ")
     assert [one for one in complaints if "404" not in one and "400" not in one] == []
 
 

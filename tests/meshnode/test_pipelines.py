@@ -102,7 +102,7 @@ def test_invalid_graphs_are_rejected() -> None:
         Pipeline("p").step("a", "upper", after=["z"]).check()
     with pytest.raises(InvalidInput, match="pipeline 'p' has no steps"):
         Pipeline("p").check()
-    with pytest.raises(AppError, match="there is a step 'a' already"):
+    with pytest.raises(AppError, match="step 'a' already exists"):
         Pipeline("p").step("a", "upper").step("a", "count")
     with pytest.raises(AppError, match="a program by its name or a function, not a int"):
         Pipeline("p").step("a", 3)  # type: ignore[arg-type]  # the mistake itself

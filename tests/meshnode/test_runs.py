@@ -78,7 +78,7 @@ async def test_two_runs_are_compared_example_by_example(url):
 
 
 def test_an_unknown_run_lists_the_newest_runs(url, tmp_path):
-    with pytest.raises(InvalidInput, match="there is no run 'missing'; the newest: "):
+    with pytest.raises(InvalidInput, match="there is no run 'missing'; recent runs: "):
         meshnode.runs.load("missing", runs=url)
     with pytest.raises(InvalidInput, match="none yet"):
         meshnode.runs.load(runs=f"sqlite:///{tmp_path}/empty.db")

@@ -60,7 +60,7 @@ def read_url(url: str) -> StateBackendUrl:
     options = dict(parse_qsl(parts.query, keep_blank_values=True))
     prefix = options.pop("prefix", PREFIX)
     if not _PREFIX.fullmatch(prefix):
-        raise ConfigError("a prefix has at most 64 letters, digits and _ . : -")
+        raise ConfigError("a prefix may have at most 64 letters, digits and _ . : -")
     if scheme == "unix" and options.get("db", "0") != "0":
         where += f"?db={options['db']}"
     name = where if prefix == PREFIX else f"{where} (prefix {prefix})"

@@ -31,7 +31,7 @@ def is_holder(name: str) -> bool:
 def examples_within(value: dict[str, Any], error: Callable[[str], InvalidInput]) -> Sequence[dict[str, Any]]:
     """Return the examples in a file's only object: the object itself or its list. `error` builds exceptions."""
     if _is_by_column(value):
-        raise error(f"the columns of a table, not its examples; {_BY_ROWS}")
+        raise error(f"the data is arranged by column, not by example; {_BY_ROWS}")
     if _LABEL in value:
         return [value]
     lists = {name: rows for name, rows in value.items() if _are_objects(rows)}

@@ -79,7 +79,8 @@ def why_none(others: Iterable[Member], program: str, tags: Mapping[str, str]) ->
     if not any(member.slots for member in able):
         names = ", ".join(sorted(member.name for member in able))
         return Unreachable(
-            f"the nodes that have {program!r} take no work: {names}; `meshnode health` there says why no worker starts"
+            f"the nodes that have {program!r} take no work: {names}; `meshnode health` on them shows why no "
+            f"worker starts"
             ", unless the node is draining"
         )
     wanted = ", ".join(f"{key}={value}" for key, value in tags.items())

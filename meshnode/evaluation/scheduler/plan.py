@@ -46,7 +46,7 @@ SAMPLES = 256  # recent durations across all nodes, used for the hedging thresho
 
 
 class Failure(enum.Enum):
-    """Why a call brought no reply; see the module's table."""
+    """The reason a call got no response; see the table in the module docstring."""
 
     REFUSED = enum.auto()
     UNREACHED = enum.auto()
@@ -428,7 +428,7 @@ class Plan:
             self._late.append(call)
 
     def _hedge(self) -> list[Effect]:
-        """Send late calls a second time, each to another node that has room."""
+        """Hedge slow calls: resend each to another node with spare capacity."""
         effects: list[Effect] = []
         for call in list(self._late) if self._open else ():
             held = self._calls.get(call)

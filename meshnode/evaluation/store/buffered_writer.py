@@ -145,7 +145,7 @@ class Autosave(RunWriter):
                 try:
                     prune_autosaved(self._store)
                 except MeshError as error:
-                    log.warning("old runs can't be pruned", error=str(error))
+                    log.warning("cannot prune old runs", error=str(error))
                 self._close_store()
             self._failed_writes.clear(self)
 

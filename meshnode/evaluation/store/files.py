@@ -82,7 +82,7 @@ class FileRuns(Runs):
         try:
             folder.mkdir(mode=0o700)
         except FileExistsError:
-            raise InvalidInput(f"there is a run {run.run_id!r} already; resume it, or choose another id") from None
+            raise InvalidInput(f"run {run.run_id!r} already exists; resume it, or choose another id") from None
         except OSError as error:
             raise _storage_error(folder, error) from None
         try:

@@ -210,4 +210,4 @@ def resolve_run(store: Runs, run: str) -> Run:
 def no_such_run(run_id: str, known: Sequence[Run]) -> InvalidInput:
     """Build the error for an unknown run, listing the newest ones."""
     there = ", ".join(run.run_id for run in known[:5]) or "none yet"
-    return InvalidInput(f"there is no run {run_id!r}; the newest: {there}")
+    return InvalidInput(f"there is no run {run_id!r}; recent runs: {there}")

@@ -120,7 +120,7 @@ class SqlRuns(Runs):
         try:
             self._insert_once(_runs, row, known_by=("run_id", "created"))
         except IntegrityError:
-            raise InvalidInput(f"there is a run {run.run_id!r} already; resume it, or choose another id") from None
+            raise InvalidInput(f"run {run.run_id!r} already exists; resume it, or choose another id") from None
         return run
 
     def end_run(self, run_id: str, state: State, summary: Mapping[str, Any] | None = None) -> None:

@@ -45,7 +45,7 @@ def describe(lm: Any) -> dict[str, Any] | None:
 def make(description: Any, known: Iterable[Any]) -> Any:
     """Rebuild a model from a known one of the same name. Raises InvalidInput, or NotCarried if there is none."""
     if type(description) is not dict or description.keys() != {"model", "type", "cache", "kwargs"}:
-        raise InvalidInput("a language model is described by model, type, cache and kwargs")
+        raise InvalidInput("a language model description must have model, type, cache and kwargs")
     wanted = check_sampling(description["kwargs"])
     for lm in known:
         if lm.model == description["model"] and _same_kind(getattr(lm, "model_type", None), description["type"]):

@@ -128,7 +128,7 @@ class DecisionLog:
         except FileNotFoundError:
             return
         except OSError as error:
-            log.warning("earlier decisions can't be read", file=str(path), error=error.strerror)
+            log.warning("cannot read earlier decisions", file=str(path), error=error.strerror)
             return
         for line in lines:
             try:

@@ -350,7 +350,7 @@ class Demos:
         if task.round_id in self._begun:
             return False  # never rejoin: without a data directory, the node could equivocate
         if len(self._validators) >= MAX_CONCURRENT_ROUNDS:
-            raise Overloaded(f"this node takes part in {MAX_CONCURRENT_ROUNDS} rounds already; retry later")
+            raise Overloaded(f"this node is already in {MAX_CONCURRENT_ROUNDS} rounds; retry later")
         if not task.round_id.isalnum() or not 0 < task.deadline_s <= 24 * 3600:
             raise InvalidInput("a round needs an alphanumeric id and a deadline of at most a day")
         self._mesh.state.follow()

@@ -197,7 +197,7 @@ class Snapshots:
             try:
                 self._disk.remove(path)
             except OSError as error:  # only wastes space
-                logger.warning("an old snapshot can't be removed", file=str(path), error=str(error))
+                logger.warning("cannot remove an old snapshot", file=str(path), error=str(error))
         return written
 
     def _paths(self) -> list[Path]:

@@ -32,7 +32,7 @@ async def test_init_writes_a_working_app_and_overwrites_nothing(meshnode: Comman
         command.make_context(name, arguments)  # raises for invalid arguments
     again = await meshnode.run("init")
     assert again.code == 1
-    assert "holds app.py, dev.jsonl, README.md already; choose a new folder" in again.error
+    assert "already contains app.py, dev.jsonl, README.md; choose a new folder" in again.error
 
 
 async def test_init_quotes_the_folder_in_its_hint(meshnode: CommandLine) -> None:

@@ -138,7 +138,7 @@ async def test_an_empty_run_store_is_reported(meshnode: CommandLine) -> None:
     assert (await meshnode.run("runs", "list", "--runs", store, "--json")).json == []
     assert (
         await meshnode.run("runs", "show", "x", "--runs", store)
-    ).error == "there is no run 'x'; the newest: none yet"
+    ).error == "there is no run 'x'; recent runs: none yet"
     assert (await meshnode.run("runs", "list", "--runs", "mysql://x/y")).code == 2
 
 

@@ -207,7 +207,7 @@ async def test_timed_out_example_is_retried_only_on_request() -> None:
     result = await evaluate(as_mesh(mesh), "qa", examples(1))
     row = result.results[0]
     assert row.error is not None
-    assert row.error.message.endswith("; it is tried again only with retry_timeouts")
+    assert row.error.message.endswith("; it is retried only with retry_timeouts")
     assert result.retries == 0
     with pytest.raises(RemoteError, match=r"ran longer than 1 s$") as alone:
         await run_program(as_mesh(mesh), "qa", {"n": 1})

@@ -126,7 +126,7 @@ async def test_resuming_with_other_data_or_another_metric_is_refused(runs: Runs)
         resume_run(runs, "mine", "qb", metric="exact")
     with pytest.raises(InvalidInput, match="run mine has state None"):
         resume_run(runs, "mine", "qa", metric="exact", state=b"{}")
-    with pytest.raises(InvalidInput, match="there is no run 'yours'; the newest: mine"):
+    with pytest.raises(InvalidInput, match="there is no run 'yours'; recent runs: mine"):
         resume_run(runs, "yours", "qa", metric="exact")
 
 
@@ -280,7 +280,7 @@ async def test_evaluation_opens_starts_and_resumes_runs_by_url_and_id(tmp_path: 
     again = await evaluate(as_mesh(mesh), "qa", examples(5), runs=url, run=first.run)
     assert again.resumed == 5
     assert max(nodes[0].seen.values()) == 1
-    with pytest.raises(InvalidInput, match=f"there is no run 'yours'; the newest: {first.run}"):
+    with pytest.raises(InvalidInput, match=f"there is no run 'yours'; recent runs: {first.run}"):
         await evaluate(as_mesh(mesh), "qa", examples(5), runs=url, run="yours")
 
 
@@ -292,7 +292,7 @@ async def test_resume_uses_the_default_store(tmp_path: Path, monkeypatch: pytest
     assert (tmp_path / "meshnode" / "runs.db").exists()
     assert (await evaluate(as_mesh(mesh), "qa", examples(5), run=first.run)).resumed == 5
     monkeypatch.setenv("MESHNODE_RUNS", f"file://{tmp_path}/elsewhere")
-    with pytest.raises(InvalidInput, match="the newest: none yet"):
+    with pytest.raises(InvalidInput, match="recent runs: none yet"):
         await evaluate(as_mesh(mesh), "qa", examples(5), run=first.run)
 
 

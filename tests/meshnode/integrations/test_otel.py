@@ -132,5 +132,5 @@ def test_common_collector_address_forms_are_accepted(given: str, url: str) -> No
 def test_the_port_for_grpc_is_refused_with_the_right_one() -> None:
     from meshnode.integrations.otel import traces_url
 
-    with pytest.raises(meshnode.ConfigError, match="speak gRPC; give the port for HTTP, 4318"):
+    with pytest.raises(meshnode.ConfigError, match="expect gRPC; use the HTTP port, 4318"):
         traces_url("http://collector:4317")

@@ -105,7 +105,7 @@ async def test_load_from_a_burst_of_tasks_is_advertised() -> None:
             whole(429, {"error": {"message": "Rate limit reached"}}),
             r"waiting: small on \S+ refuses .*Rate limit",
         ),
-        (silence, "waiting for other work to end on "),
+        (silence, "waiting for other work to finish on "),
     ],
 )
 async def test_evaluation_reports_its_wait_reason(way: StubHandler, said: str) -> None:

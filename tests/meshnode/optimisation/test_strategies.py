@@ -132,7 +132,7 @@ def test_an_unknown_strategy_or_option_is_refused() -> None:
 def test_strategies_register_by_call_and_by_entry_point(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(registry, "_known", dict(registry._known))
     registry.register("same", registry._known["random"])
-    with pytest.raises(AppError, match="a strategy 'same' already"):
+    with pytest.raises(AppError, match="strategy 'same' already exists"):
         registry.register("same", registry._known["random"])
 
     info = tmp_path / "annealing-1.0.dist-info"

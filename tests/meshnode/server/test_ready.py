@@ -34,7 +34,7 @@ async def test_a_node_without_a_worker_is_not_ready_and_says_why(node: StandIn, 
     node.components["workers"] = {"status": "degraded", "trouble": "could not be started: no sk-abcdef123456"}
     ready = await client.get("/readyz")
     assert ready.status_code == 503
-    assert "no worker runs here; the last one could not be started" in ready.text
+    assert "no worker is running; the last one could not be started" in ready.text
     assert "sk-abcdef123456" not in ready.text
 
 

@@ -299,7 +299,7 @@ async def test_a_crash_loop_meets_its_limit_and_is_reported(tmp_path: Path, monk
         assert reports == ["exited with code 5"]
         assert pool.slots == 0
         assert pool.statistics()["restarts"] == 2
-        with pytest.raises(WorkerCrashed, match=r"no worker of this node stays alive .*exited with code 5"):
+        with pytest.raises(WorkerCrashed, match=r"this node's workers keep crashing .*exited with code 5"):
             await pool.run(task("version"))
         (tmp_path / "break").unlink()
         await pool.reload()

@@ -108,7 +108,7 @@ async def test_invalid_prediction_is_a_program_error(pool: WorkerPool, what: str
 
 
 async def test_unrunnable_task_is_declined(pool: WorkerPool) -> None:
-    with pytest.raises(UnknownMethod, match=r"no program 'nope'; there is: block_loop, "):
+    with pytest.raises(UnknownMethod, match=r"no program 'nope'; available: block_loop, "):
         await pool.run(task("nope"))
     with pytest.raises(
         AppError, match=r"'broken_builder': its builder raised RuntimeError: no model here \(.*crowd\.py, line"
@@ -194,7 +194,7 @@ async def test_a_tool_is_called_with_checked_arguments(pool: WorkerPool) -> None
     assert await pool.call_tool("whisper", {"text": "HI"}) == "hi"
     with pytest.raises(InvalidInput, match=r"^tool 'shout': times: Expected `int`, got `str`$"):
         await pool.call_tool("shout", {"text": "hi", "times": "2"})
-    with pytest.raises(UnknownMethod, match="no tool 'sing'; there is: how_deep, shout, whisper"):
+    with pytest.raises(UnknownMethod, match="no tool 'sing'; available: how_deep, shout, whisper"):
         await pool.call_tool("sing", {})
     with pytest.raises(RemoteError, match="not that") as raised:
         await pool.call_tool("shout", {"text": "bad"})

@@ -125,7 +125,7 @@ async def test_crash_loop_is_reported_and_recovers(pool: WorkerPool, stage: Stag
     stage.refusal = OSError(12, "Cannot allocate memory")
     stage.living["worker-1"].end("killed by SIGKILL")
     waiting = asyncio.ensure_future(pool.run(task("echo")))
-    with pytest.raises(NoWorker, match=r"no worker of this node stays alive .*Cannot allocate memory"):
+    with pytest.raises(NoWorker, match=r"this node's workers keep crashing .*Cannot allocate memory"):
         await waiting
     assert pool.slots == 0
     assert pool.statistics()["given_up"] == ["could not be started: Cannot allocate memory"]

@@ -138,7 +138,7 @@ def test_legacy_code_pages_are_read_with_a_warning(tmp_path: Path, page: str, qu
         ("numbers.json", "[1, 2]", "line 1: a number; each item of the array must be an object"),
         ("columns.json", '{"question": {"0": "a", "1": "b"}, "answer": {"0": "A", "1": "B"}}', 'orient="records"'),
         ("split.json", '{"columns": ["a"], "index": [0], "data": [["x"]]}', 'orient="records", lines=True'),
-        ("lists.json", '{"question": ["a", "b"], "answer": ["A", "B"]}', "columns of a table"),
+        ("lists.json", '{"question": ["a", "b"], "answer": ["A", "B"]}', "arranged by column"),
         ("splits.json", json.dumps({"train": ROWS, "test": ROWS}), "under 'train' and 'test'; take one list: jq"),
         ("names.json", json.dumps({"q1": ROWS[0], "q2": ROWS[1]}), r"keyed by name; .*jq -c '\.\[\]'"),
         ("both.csv", "a,b;c\nd,e;f\n", "commas and semicolons split its rows equally well; add a first line .* sep=;"),

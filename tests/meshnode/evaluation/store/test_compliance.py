@@ -56,7 +56,7 @@ def test_runs_are_listed_newest_first(runs: Runs) -> None:
 
 def test_id_may_be_chosen_once(runs: Runs) -> None:
     assert runs.create_run("qa", run_id="mine").run_id == "mine"
-    with pytest.raises(InvalidInput, match="there is a run 'mine' already"):
+    with pytest.raises(InvalidInput, match="run 'mine' already exists"):
         runs.create_run("qa", run_id="mine")
 
 
@@ -80,7 +80,7 @@ def test_every_method_rejects_an_unknown_run_and_lists_known_ones(runs: Runs) ->
         lambda: runs.load_finished("missing"),
     ]
     for call in calls:
-        with pytest.raises(InvalidInput, match="there is no run 'missing'; the newest: there"):
+        with pytest.raises(InvalidInput, match="there is no run 'missing'; recent runs: there"):
             call()
 
 

@@ -205,7 +205,7 @@ def test_partially_created_run_is_invisible(tmp_path: Path) -> None:
     runs = FileRuns(tmp_path)
     (tmp_path / "half").mkdir()
     assert runs.list_runs() == []
-    with pytest.raises(InvalidInput, match="there is no run 'half'; the newest: none yet"):
+    with pytest.raises(InvalidInput, match="there is no run 'half'; recent runs: none yet"):
         runs.load_run("half")
 
 

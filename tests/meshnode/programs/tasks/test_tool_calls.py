@@ -114,7 +114,7 @@ async def test_local_run_uses_local_tools(mesh: tuple[WorkerPool, Wire]) -> None
     for caller in ("", "worker"):
         error = (await pool.run(asked_by(caller, "shout", text="hi"))).error
         assert error is not None
-        assert (error.type, error.message) == (UnknownMethod.__name__, "no tool 'shout'; there is: none")
+        assert (error.type, error.message) == (UnknownMethod.__name__, "no tool 'shout'; available: none")
     assert wire.passed == []
 
 

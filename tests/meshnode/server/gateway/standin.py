@@ -24,7 +24,7 @@ class StandIn:
         self.calls.append(call)
         self.asked.set()
         if call.model != "small":
-            raise UnknownMethod(f"no node offers a model {call.model!r}; there is: small")
+            raise UnknownMethod(f"no node offers a model {call.model!r}; available: small")
         return await self.answer(call)
 
     def offers(self) -> list[tuple[str, Any]]:
