@@ -1,4 +1,4 @@
-"""Speed, measured: each benchmark runs its anchor beside meshnode in the same run and reports the ratio of medians.
+"""Benchmarks that run meshnode and a baseline side by side and report the ratio of medians.
 
-`make bench` runs all; `python -m benchmarks.rpc` runs one. All traffic stays on loopback and is bounded in count.
+`make bench` runs all; `python -m benchmarks.rpc` runs one. All traffic is bounded and stays on loopback.
 """

@@ -1,7 +1,6 @@
-"""Run every benchmark that is there, one after the other: `python -m benchmarks [--quick]`, or name some of them.
+"""Runs all benchmarks, or the named ones, and prints a summary: `python -m benchmarks [--quick] [NAME...]`.
 
-Each also runs by itself (`python -m benchmarks.rpc`) and says at its head what it does. The output of each is shown as
-it comes; a summary of what ran, and how long it took, ends the run.
+Each also runs on its own (`python -m benchmarks.rpc`) and is described in its module docstring.
 """
 
 from __future__ import annotations
@@ -15,21 +14,21 @@ import time
 
 #: Benchmarks in the order they run: their arguments for a quick run, and what they measure.
 ALL: dict[str, tuple[list[str], str]] = {
-    "rpc": (["1"], "request and reply through the full stack, beside nats-py and pyzmq"),
-    "channels": (["1"], "one real_time message and large bodies, beside plain pyzmq"),
-    "isolation": (["--quick"], "what floods on one channel do to the others"),
-    "urgent": ([], "what stands before an urgent message on a loop that is busy with bulk"),
-    "encryption": (["1"], "what a mesh key costs"),
+    "rpc": (["1"], "full-stack RPC vs. nats-py and pyzmq"),
+    "channels": (["1"], "real_time latency and bulk throughput vs. plain pyzmq"),
+    "isolation": (["--quick"], "effect of flooding one channel on the others"),
+    "urgent": ([], "queueing delay of urgent messages under bulk load"),
+    "encryption": (["1"], "encryption overhead"),
     "consensus": ([], "writes and reads of the replicated log"),
-    "variables": (["1"], "shared variables in Redis, beside plain redis-py"),
-    "gossip": ([], "how fast news spreads, on a virtual clock"),
-    "idle": (["10"], "what nodes take while nothing happens"),
+    "variables": (["1"], "shared variables in Redis vs. plain redis-py"),
+    "gossip": ([], "gossip convergence, idle traffic and failure detection"),
+    "idle": (["10"], "resource usage of idle nodes"),
     "evaluation": ([], "evaluation on one node and on several"),
     "workers": ([], "worker processes"),
-    "ecosystems": (["1"], "a call through several roles, beside a program that does all itself"),
-    "demos": (["--quick"], "demos the mesh agrees on: what they are worth, and what a round costs"),
-    "models": (["--seconds", "3"], "a call to a model through the mesh, beside nginx and LiteLLM's proxy"),
-    "spans": ([], "what tracing costs"),
+    "ecosystems": (["1"], "a call through several roles vs. a single program"),
+    "demos": (["--quick"], "quality and cost of consensus demo selection"),
+    "models": (["--seconds", "3"], "model gateway vs. nginx and LiteLLM's proxy"),
+    "spans": ([], "tracing overhead"),
 }
 
 
@@ -45,7 +44,7 @@ def main() -> int:
     here = [name for name in ALL if found(name)]
     parser = argparse.ArgumentParser(prog="python -m benchmarks", description="Run the benchmarks.")
     parser.add_argument("names", nargs="*", metavar="NAME", help=f"of {', '.join(here)}; all by default")
-    parser.add_argument("--quick", action="store_true", help="one short round where a benchmark can")
+    parser.add_argument("--quick", action="store_true", help="run one short round where supported")
     options = parser.parse_args()
     unknown = set(options.names) - set(here)
     if unknown:
@@ -60,9 +59,7 @@ def main() -> int:
         ).returncode
         failed = failed or code != 0
         lines.append(f"  {name:<12} {time.monotonic() - begin:>5.0f} s   {'done' if code == 0 else f'failed ({code})'}")
-    print(
-        f"\nload now {os.getloadavg()[0]:.1f} on {os.cpu_count()} cores; figures from a busy machine are worth little"
-    )
+    print(f"\nload now {os.getloadavg()[0]:.1f} on {os.cpu_count()} cores; results from a busy machine are unreliable")
     print("\n".join(lines))
     return int(failed)
 

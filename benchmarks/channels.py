@@ -1,7 +1,7 @@
-"""The channels by themselves beside plain pyzmq: the way of one real_time message, and bodies of 1 MiB.
+"""Compares the channels with plain pyzmq: one-way real_time latency and throughput with 1 MiB bodies.
 
-`python -m benchmarks.channels [ROUNDS]`. The systems take turns, ROUNDS times (5 by default); medians and ratios. What
-encryption costs is in `benchmarks.encryption`.
+`python -m benchmarks.channels [ROUNDS]` alternates the systems (5 rounds by default) and prints medians and ratios. See
+`benchmarks.encryption` for encryption overhead.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Bars on a logarithmic scale as SVG, by hand: no plotting library, readable on light and dark pages."""
+"""Renders log-scale SVG bar charts for light and dark pages, without a plotting library."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ STYLE = """
 
 
 def bars(title: str, panels: dict[str, Panel]) -> str:
-    """One panel below the other, groups side by side, one bar per series, up to three. Values must be positive."""
+    """Render stacked panels of grouped bars, with up to three series. Values must be positive."""
     height = TOP + len(panels) * (PANEL + 60)
     out = [
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}" role="img" '

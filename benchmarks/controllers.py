@@ -1,8 +1,7 @@
-"""What controllers are worth: python -m benchmarks.controllers [WEEKS]
+"""Measures the benefit of controllers: python -m benchmarks.controllers [WEEKS]
 
-Simulated weeks in which they act, beside the best setting that stays as it is; the forecast of work on real traffic of
-a language model, beside two simple ones; and what the cache of answers saves, beside one that keeps what was used last.
-All of it is counted under a virtual clock, so it is the same on any machine.
+Compares active controllers with the best fixed setting, the demand forecast with two simple ones on real LM traffic,
+and the response cache with LRU. It uses virtual time, so results are machine-independent.
 """
 
 from __future__ import annotations
@@ -24,9 +23,9 @@ def main(weeks: int) -> None:
         print(f"{seed:>4}   {money} {acting.waited_s:>24.2f} {fixed.waited_s:>11.2f}")
     for ahead in (1, 2):
         told = ", ".join(f"{name} {error:.0f}" for name, error in errors(ahead).items())
-        print(f"requests a minute off, {15 * ahead} min ahead: {told}")
+        print(f"forecast error in requests/min, {15 * ahead} min ahead: {told}")
     ours, theirs = saved_s()
-    print(f"the cache saves {ours / theirs:.2f} times what one of the same size saves that keeps what was used last")
+    print(f"the cache saves {ours / theirs:.2f}x as much as an LRU cache of the same size")
 
 
 if __name__ == "__main__":

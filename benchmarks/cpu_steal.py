@@ -1,17 +1,11 @@
-"""How much of the processors somebody outside took: what a benchmark of latencies on a virtual machine has to know.
+"""Detects CPU steal, which distorts latency benchmarks on virtual machines.
 
-    with Canaries() as canaries:
-        canaries.absences()  # forgets what was before
-        ...
-        away = canaries.absences()  # when a processor was away since the last question: (from, until), monotonic clock
+One real-time process per CPU wakes every millisecond. Ordinary programs cannot delay it, so a late wake-up means that
+the hypervisor took the CPU. (Kernel delays stay below `NOTED_S`.) Detection is independent of the measurement, so
+dropping samples from those intervals does not select by outcome.
 
-One process per processor, under the real-time policy, wants to run every millisecond. No program of the machine can
-keep it from that, however busy it is; so when it comes late, the processor was not there: its host ran somebody else.
-(Or the kernel held it, which takes some tenths of a millisecond: `NOTED_S` is above that.) It knows nothing of what is
-being measured, so what was due at that time may be left out on its word without choosing among outcomes.
-
-The real-time policy needs a privilege (root, or CAP_SYS_NICE). Without it nothing is noticed, for a canary that has to
-wait its turn like any program would take load for absence.
+Call `Canaries.absences` before a measurement to reset it, and afterwards to get the intervals. Real-time scheduling
+needs root or CAP_SYS_NICE; without it nothing is reported, because load would look like steal.
 """
 
 from __future__ import annotations
@@ -25,15 +19,15 @@ import time
 from typing import Self
 
 EVERY_S = 0.001
-#: Lateness up to this is the kernel's own.
+#: Shorter delays are attributed to the kernel.
 NOTED_S = 0.001
 
 
 class Canaries:
-    """One for each processor we may use."""
+    """One steal detector process per available CPU."""
 
     def __init__(self) -> None:
-        self.real_time = False  # whether they have their privilege
+        self.real_time = False  # whether real-time scheduling was granted
         self._children: list[subprocess.Popen[str]] = []
 
     def __enter__(self) -> Self:
@@ -55,13 +49,13 @@ class Canaries:
             child.stdout.close()
 
     def absences(self) -> list[tuple[float, float]]:
-        """From when until when some processor was not there, since this was last asked; of all, in no order."""
+        """Return the steal intervals of all CPUs since the last call, unordered, as monotonic (start, end) times."""
         told = [json.loads(_ask(child)) for child in self._children]
         return [(begin, end) for absences in told for begin, end in absences] if self.real_time else []
 
 
 def watch(processor: int) -> None:
-    """Be a canary: print whether we are privileged, then for each line read when the processor was away since."""
+    """Run a detector: print whether it is privileged, then the new steal intervals for each input line."""
     os.sched_setaffinity(0, {processor})
     try:
         os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(10))

@@ -1,9 +1,8 @@
-"""DSPy over four nodes of eight slots: bootstrap of 150 examples, and Evaluate, with DSPy itself beside them.
+"""Compares DSPy bootstrap and Evaluate on four nodes of eight slots with plain DSPy, using 150 examples.
 
-`python -m benchmarks.dspy [ROUNDS]`; needs `pip install meshnode[dspy]`. The model is the embedded one in a process of
-its own, 0.5 s an answer. Anchors in the same run: DSPy's serial BootstrapFewShot (75 s; measured over the first
-`SERIAL` examples and scaled, for each takes the same), and dspy.Evaluate with 32 threads in one process. Then follows
-`benchmarks.dspy_scaling`: when a mesh pays.
+`python -m benchmarks.dspy [ROUNDS]`; needs `pip install meshnode[dspy]`. The embedded model takes 0.5 s per response.
+The baselines are serial BootstrapFewShot (extrapolated from `SERIAL` examples) and dspy.Evaluate with 32 threads.
+`benchmarks.dspy_scaling` runs afterwards.
 """
 
 from __future__ import annotations
@@ -70,7 +69,7 @@ def measure(mesh: meshnode.BlockingMesh, rounds: int) -> None:
         "evaluate mesh": lambda: mesh.Evaluate(**evaluation)(remote),
     }
     scaled = {"bootstrap serial": EXAMPLES / SERIAL}
-    mesh.Evaluate(devset=data[: 2 * NODES * SLOTS], metric=any_answer)(remote)  # links are made, programs built
+    mesh.Evaluate(devset=data[: 2 * NODES * SLOTS], metric=any_answer)(remote)  # warm-up
     taken: dict[str, list[float]] = {name: [] for name in runs}
     for _ in range(rounds):
         for name, run in runs.items():

@@ -1,6 +1,6 @@
-"""A model server as one host has it: each answer takes a while, so many are made at once, and all others queue.
+"""A model server stub with fixed latency and limited concurrency; excess requests queue.
 
-`python -m benchmarks.dspy_endpoint SECONDS AT_ONCE` prints its base address once it serves.
+`python -m benchmarks.dspy_endpoint SECONDS CONCURRENCY` prints its base URL when ready.
 """
 
 from __future__ import annotations
@@ -11,13 +11,13 @@ import threading
 import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-#: The same answer in the forms that DSPy asks for: with marks, as its prompt then has some, or else in XML.
+#: The same answer in DSPy's two formats: field markers and XML.
 MARKED = "[[ ## reasoning ## ]]\nnone\n\n[[ ## answer ## ]]\nyes\n\n[[ ## completed ## ]]"
 XML = "<plan>\nnone\n</plan>\n<answer>\nyes\n</answer>"
 
 
 def reply(text: str) -> bytes:
-    """A chat's completion."""
+    """Encode a chat completion."""
     return json.dumps(
         {
             "id": "1",

@@ -28,7 +28,7 @@ def texts() -> list[frozenset[str]]:
 
 
 def search(question: str) -> str:
-    """Retrieval in plain Python, which holds the interpreter for as long as it takes."""
+    """Run CPU-bound retrieval that holds the GIL."""
     asked = frozenset(question.split())
     return " ".join(sorted(max(texts(), key=lambda text: len(text & asked) / len(text | asked))))
 

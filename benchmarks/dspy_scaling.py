@@ -34,7 +34,7 @@ UNLIMITED = 1_000
 
 
 def main(rounds: int) -> None:
-    """Start all of it, measure, print a table."""
+    """Start the hosts and endpoints, measure, and print a table."""
     with ExitStack() as stack:
         os.environ["DSPY_CACHEDIR"] = stack.enter_context(tempfile.TemporaryDirectory(prefix="dspy-bench-"))
         os.environ["LITELLM_LOCAL_MODEL_COST_MAP"] = "true"
@@ -45,7 +45,7 @@ def main(rounds: int) -> None:
         os.environ["SHARED"] = endpoint(UNLIMITED)
         seeds: list[str] = []
         for _ in range(HOSTS):
-            os.environ["OWN"] = endpoint(SLOTS)  # the last host's is also the one machine's
+            os.environ["OWN"] = endpoint(SLOTS)  # the baseline reuses the last one
             seeds.append(stack.enter_context(process("benchmarks.dspy_host", *seeds[:1])))
         mesh = stack.enter_context(meshnode.connect(seeds[0], app=app, log_level="error"))
         while mesh.slots() < HOSTS * SLOTS:

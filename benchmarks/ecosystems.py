@@ -1,7 +1,7 @@
-"""A call through a coordinator that asks N roles, beside one program that does the same by itself.
+"""Compares a coordinator that calls N roles with a single program.
 
-`python -m benchmarks.ecosystems [ROUNDS]`. Both run on one node, in processes, taking turns, ROUNDS times (3 by
-default). No role does anything, so what is shown is what each costs. Then a role is killed: how long until it answers.
+`python -m benchmarks.ecosystems [ROUNDS]` alternates them on one node (3 rounds by default). Roles do no work, so the
+result is their overhead. It also measures the recovery time of a killed role.
 """
 
 from __future__ import annotations

@@ -29,7 +29,7 @@ CONNECTIONS = 30
 
 @contextmanager
 def mesh(key_file: Path | None) -> Iterator[None]:
-    """Nodes started meanwhile have this key, or none."""
+    """Set the mesh key, or none, for nodes started in this block."""
     os.environ.pop("MESHNODE_KEY_FILE", None)
     if key_file is not None:
         os.environ["MESHNODE_KEY_FILE"] = str(key_file)
@@ -55,7 +55,7 @@ async def serve() -> None:
 
 
 async def bulk(address: str) -> float:
-    """MiB a second, 8 bodies in flight."""
+    """Return the throughput in MiB/s with 8 bodies in flight."""
     import meshnode
 
     async with meshnode.Node(meshnode.Config(port=0, role="client", http=False, seeds=(address,))) as node:
@@ -67,7 +67,7 @@ async def bulk(address: str) -> float:
 
 
 async def first_calls(*, secured: bool) -> float:
-    """Milliseconds of a call to a peer without a connection, both in this process."""
+    """Return the median latency in ms of a call that must first connect; both peers are in-process."""
     from channels.security import Security, new_keys
     from channels.zeromq import open_channels
 
@@ -90,14 +90,14 @@ async def first_calls(*, secured: bool) -> float:
         await a["inference"].request("b", "echo", b"", timeout_s=10)
         took.append((time.perf_counter() - start) * 1e3)
         a.drop_peer("b")
-        while b["inference"].statistics()["links"]:  # noqa: ASYNC110 - else the answer may take the old way
+        while b["inference"].statistics()["links"]:  # noqa: ASYNC110 - or the reply may use the old link
             await asyncio.sleep(0.001)
     await asyncio.gather(a.close(), b.close())
     return statistics.median(took)
 
 
 def pieces() -> Iterator[tuple[str, float]]:
-    """Microseconds of each step, alone."""
+    """Yield the time of each cryptographic operation in microseconds."""
     from meshnode.cluster.security.datagram_encryption import SealedEnvelope
     from meshnode.cluster.security.keyfile import KeyFile, make_key
     from meshnode.cluster.security.keyring import KeyRing
@@ -111,9 +111,9 @@ def pieces() -> Iterator[tuple[str, float]]:
 
     ring, identity, body = KeyRing(KeyFile((make_key(),))), make_identity(), os.urandom(700)
     a, b = SealedEnvelope(ring, "a"), SealedEnvelope(ring, "b")
-    yield "seal a datagram of 700 bytes", timed(lambda: a.seal(body, "mesh"))
+    yield "encrypt a 700-byte datagram", timed(lambda: a.seal(body, "mesh"))
     sealed = iter([a.seal(body, "mesh") for _ in range(1000)])
-    yield "open one", timed(lambda: b.open(next(sealed), "mesh"))
+    yield "decrypt a datagram", timed(lambda: b.open(next(sealed), "mesh"))
     strangers = iter([SealedEnvelope(ring, "x").seal(body, "mesh")[:-1] + b"!" for _ in range(200)])
 
     def forged() -> None:
@@ -122,10 +122,10 @@ def pieces() -> Iterator[tuple[str, float]]:
         except Exception:
             return
 
-    yield "refuse a forged one", timed(forged, 200)
+    yield "reject a forged datagram", timed(forged, 200)
     yield "sign a claim", timed(lambda: identity.sign(body))
     signature = identity.sign(body)
-    yield "check a claim heard for the first time", timed(lambda: verify(identity.public_key, signature, body), 300)
+    yield "verify a new claim", timed(lambda: verify(identity.public_key, signature, body), 300)
 
 
 def main() -> None:
@@ -151,7 +151,7 @@ def main() -> None:
                     with process("benchmarks.encryption", "bulk", address) as line:
                         note("bodies of 1 MiB through a node, MiB/s", secured, float(line))
                 note(
-                    "first call to a peer (connection, handshake, knock), ms",
+                    "first call to a peer (with connection setup), ms",
                     secured,
                     run(first_calls(secured=secured)),
                 )

@@ -1,9 +1,9 @@
-"""Evaluation: what the mesh adds to the time that models take, how it scales with nodes, and what an example costs.
+"""Measures evaluation overhead, scaling with node count, and cost per example.
 
-`python -m benchmarks.evaluation [ROUNDS]`. Real nodes as processes on loopback; the programs wait as a model would.
+`python -m benchmarks.evaluation [ROUNDS]` runs real nodes on loopback; programs sleep to simulate a model.
 
-Anchors in the same run: the ideal (examples / slots * latency), a bare asyncio loop over the same waits, and, where
-dspy is installed, its own threaded `Evaluate` on one machine with as many threads as one node has slots.
+The baselines are the ideal (examples / slots * latency), a bare asyncio loop and, if installed, DSPy's `Evaluate` with
+as many threads as one node has slots.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ async def on_mesh(node: meshnode.Node, latency_ms: int, count: int) -> float:
 
 
 async def bare_loop(latency_ms: int, count: int, slots: int) -> float:
-    """The same waits, `slots` at a time, with nothing around them."""
+    """Time the same sleeps on a bare event loop, `slots` at a time."""
     left = iter(range(count))
 
     async def slot() -> None:
@@ -98,7 +98,7 @@ async def latencies(rounds: int) -> None:
                             seconds["dspy"] = await asyncio.to_thread(with_dspy, latency_ms, count)
                         for name, value in seconds.items():
                             taken.setdefault((name, latency_ms), []).append(value)
-    print(f"\nwaits of a model, {WAVES} per slot, {SLOTS} slots a node, median of {rounds}")
+    print(f"\nsimulated model calls, {WAVES} per slot, {SLOTS} slots per node, median of {rounds}")
     for latency_ms in LATENCIES_MS:
         ideal_s = WAVES * latency_ms / 1000
         figures = {name: statistics.median(values) for (name, ms), values in taken.items() if ms == latency_ms}
@@ -110,7 +110,7 @@ async def latencies(rounds: int) -> None:
 
 
 class Instant:
-    """A mesh whose nodes answer at once: what is left is the coordinator's own work."""
+    """A mesh stub that responds immediately, to isolate the coordinator's overhead."""
 
     def __init__(self, nodes: int) -> None:
         self.me = Member(name="me", node_id="me", state="alive", address="", role="client")
@@ -142,7 +142,7 @@ async def cost() -> None:
     def stream(count: int) -> Iterator[dict[str, Any]]:
         return ({"question": f"which module is this docstring of, number {n}?", "answer": "7"} for n in range(count))
 
-    print("\nthe coordinator's own cost, rows not kept")
+    print("\ncoordinator overhead, without retaining rows")
     for nodes, count in ((4, STREAM // 10), (4, STREAM), (100, STREAM // 10)):
         mesh: Any = Instant(nodes)
         start = time.process_time()

@@ -27,7 +27,7 @@ async def measure(count: int) -> None:
         began = time.monotonic()
         await asyncio.gather(*(mesh.start(f"n{i}", seed) for i in range(1, count)))
         await until(mesh.converged, within_s=60)
-        print(f"{count} nodes join one seed at once: all know all after {time.monotonic() - began:.2f} s")
+        print(f"{count} nodes join one seed concurrently: converged after {time.monotonic() - began:.2f} s")
         await asyncio.sleep(SETTLE_S)
         counters = [peer.membership.statistics() for peer in mesh.peers]
         began, cpu = time.monotonic(), time.process_time()
@@ -44,7 +44,7 @@ async def measure(count: int) -> None:
         await mesh.kill(mesh.peers[-1])
         others = mesh.peers[:-1]
         await until(lambda: all(peer.state_of(f"n{count - 1}") == "dead" for peer in others), within_s=60)
-        print(f"one killed: all know after {time.monotonic() - began:.1f} s")
+        print(f"one node killed: detected by all after {time.monotonic() - began:.1f} s")
 
 
 if __name__ == "__main__":

@@ -1,11 +1,9 @@
-"""What three nodes with data directories take of this machine while nothing happens, and what it takes to start one.
+"""Measures the resource usage of three idle nodes with data directories, and start-up times.
 
-`python -m benchmarks.idle [SECONDS]` (40 by default; half as long again is for them to settle). Needs psutil.
+`python -m benchmarks.idle [SECONDS]` (40 by default, plus half as long to settle). Needs psutil.
 
-Of each node: processor time, and its resident memory (RSS) in MB of 10^6 bytes, of which so much is its own (private)
-and the rest are pages of libraries, which processes share. Then, as medians of the time that passes and of processor
-time: a node from its start until it serves, and until it has answered over
-HTTP; `import meshnode`, and `meshnode members`. Last, the memory of a node that was asked over HTTP.
+Reports CPU, RSS and private memory per node (1 MB = 10^6 bytes); median times for node start-up, the first HTTP
+response, `import meshnode` and `meshnode members`; and a node's memory after it has served HTTP.
 """
 
 from __future__ import annotations
@@ -31,7 +29,7 @@ PYTHON = (sys.executable, "-m", "meshnode")
 
 
 def start(name: str, folder: Path, *seed: str) -> tuple[psutil.Popen, dict[str, str]]:
-    """A node, once it serves, and where to reach it."""
+    """Start a node and return its process and addresses once it is ready."""
     ready = folder / f"{name}.json"
     command = [*PYTHON, "start", "--port", "0", "--name", name, "--log-level", "error"]
     command += ["--data-dir", str(folder / name), "--ready-file", str(ready), *seed]
@@ -43,24 +41,24 @@ def start(name: str, folder: Path, *seed: str) -> tuple[psutil.Popen, dict[str, 
 
 
 def environment(folder: Path) -> dict[str, str]:
-    """Where nodes find each other, no settings, and compiled modules, as pip installs them."""
+    """Return an environment with a private runtime directory, no config file and bytecode caching enabled."""
     places = {"MESHNODE_RUNTIME_DIR": str(folder), "MESHNODE_CONFIG_FILE": ""}
     return {**os.environ, **places, "PYTHONDONTWRITEBYTECODE": ""}
 
 
 def used_s(node: psutil.Popen) -> float:
-    """Processor time so far, of its workers, too."""
+    """Return the CPU time of a node and its workers."""
     return sum(sum(one.cpu_times()[:2]) for one in (node, *node.children(recursive=True)))
 
 
 def memory(node: psutil.Popen) -> str:
-    """Resident, and what of it is the node's own."""
+    """Format a node's resident and private memory."""
     told = node.memory_full_info()
     return f"{told.rss / 1e6:.1f} MB, {told.uss / 1e6:.1f} of them private"
 
 
 def started(folder: Path, number: int) -> tuple[float, float, float]:
-    """A node until it serves: seconds, and seconds of processor time; and seconds until it has answered over HTTP."""
+    """Return a node's wall and CPU seconds until ready, and wall seconds until its first HTTP response."""
     began = time.monotonic()
     node, ready = start(f"s{number}", folder)
     try:
@@ -75,7 +73,7 @@ def started(folder: Path, number: int) -> tuple[float, float, float]:
 
 
 def ran(folder: Path, *command: str) -> tuple[float, float]:
-    """What a command takes: seconds, and seconds of processor time."""
+    """Return a command's wall and CPU seconds."""
     before, began = resource.getrusage(resource.RUSAGE_CHILDREN), time.monotonic()
     subprocess.run(command, env=environment(folder), stdout=subprocess.DEVNULL, check=True)
     passed, after = time.monotonic() - began, resource.getrusage(resource.RUSAGE_CHILDREN)
@@ -83,15 +81,15 @@ def ran(folder: Path, *command: str) -> tuple[float, float]:
 
 
 def told(times: Sequence[float]) -> str:
-    """Their median."""
+    """Format the median in milliseconds."""
     return f"{median(times) * 1e3:.0f} ms"
 
 
 def main(seconds: float) -> None:
-    """Print a line a node."""
+    """Measure and print the results."""
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        started(folder, TRIES)  # it compiles what has changed, which takes 2 MB that a node doesn't give back
+        started(folder, TRIES)  # compile bytecode first; compiling adds 2 MB to a node
         nodes, seed = [], []
         for number in range(NODES):
             node, ready = start(f"n{number}", folder, *seed)
@@ -107,16 +105,16 @@ def main(seconds: float) -> None:
             share = (used_s(node) - used) / passed
             print(f"n{number}{' (leads)' if number == 0 else '':<9} {share:6.2%} of a core, {memory(node)}")
         served, used, answered = zip(*(started(folder, number) for number in range(TRIES)), strict=True)
-        print(f"a node until it serves: {told(served)}, {told(used)} of processor time")
-        print(f"a node until it has answered over HTTP: {told(answered)}")
+        print(f"node start-up: {told(served)}, {told(used)} of CPU time")
+        print(f"first HTTP response: {told(answered)}")
         importing = [sys.executable, "-c", "import meshnode"]
         for name, command in (
             ("import meshnode", importing),
             ("meshnode members", [*PYTHON, "members", "--node", "n0"]),
         ):
             passed, used = zip(*(ran(folder, *command) for _ in range(TRIES)), strict=True)
-            print(f"{name}: {told(passed)}, {told(used)} of processor time")
-        print(f"n0, once it was asked over HTTP: {memory(nodes[0])}")
+            print(f"{name}: {told(passed)}, {told(used)} of CPU time")
+        print(f"n0 after serving HTTP: {memory(nodes[0])}")
 
 
 if __name__ == "__main__":

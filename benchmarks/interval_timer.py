@@ -1,4 +1,4 @@
-"""A steady beat on the event loop, kept by the kernel: uvloop's own timers count milliseconds, which is too coarse."""
+"""A timerfd-based interval timer; uvloop's millisecond timers are too coarse."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ def _timespec(seconds: float) -> _Timespec:
 
 
 def beat(interval_s: float, act: Callable[[float], None]) -> Callable[[], None]:
-    """Call `act(scheduled)` every `interval_s` from now on; `scheduled` is on time.monotonic(). Returns how to stop.
+    """Call `act(scheduled)` every `interval_s` with the monotonic due time. Return a function that stops it.
 
-    A beat that the loop was too busy for is made up for at once, with the time it was due: the load is open.
+    Missed ticks fire immediately with their original due times, so the load is open-loop.
     """
     loop = asyncio.get_running_loop()
     descriptor = _LIBC.timerfd_create(_MONOTONIC, _NONBLOCK)

@@ -1,26 +1,20 @@
-"""Isolation of channels, measured: what a flood on one kind of traffic does to the others.
+"""Measures how flooding one kind of traffic affects the others.
 
 `python -m benchmarks.isolation [--quick] [--rounds N] [--seconds S] [--chart PATH] [--docs PATH] [--delay MS]`
 
-Three arms carry the same traffic between the same two processes on loopback: (A) one shared socket, (A4) four sockets
-alike with mixed traffic, (B) the four channels. Two probes run all the time: coordination, a request 50 times a second,
-and real_time, a message there and one back 100 times a second; both are timed from when they were due, not from when
-the loop came to send them. The floods are telemetry of 256 bytes at 50, 90 and 120 % of what arm B takes, and inference
-with bodies of 64 KiB (64 requests at a time) and 1 MiB (16). Arms and floods take turns, each round begins with the
-idle baseline. `--delay` puts a relay of so long a round trip between the processes.
+Three arms carry the same traffic between two processes on loopback: (A) one shared socket, (A4) four identical sockets
+with mixed traffic, (B) the four channels. Coordination probes (50/s) and real_time probes (100/s) are timed from their
+scheduled send time. The floods are 256-byte telemetry at 50, 90 and 120 % of arm B's capacity, and inference bodies of
+64 KiB (64 in flight) and 1 MiB (16). Arms and floods alternate, and each round starts with the idle baseline. `--delay`
+adds a relay with that round-trip time.
 
-What the figures mean, and why they are taken so:
+Percentiles pool all rounds, because one round has too few probes for a p99. With about 450 and 900 probes, the p99 is
+the fifth and tenth slowest. Ratios have a 90 % bootstrap interval over rounds; a wide one means that the run was too
+short or noisy.
 
-- A percentile is that of all rounds' probes together. One round has too few for a p99 of its own: that would be its
-  slowest probe, and a median of such maxima says how unlucky a usual round is. All together have some 450 and 900, so
-  the p99 is the fifth and the tenth slowest.
-- A ratio to idle comes with the interval in which it lies for nine of ten draws of rounds with replacement: if it is
-  wide, the run was too short or too disturbed to tell.
-- A virtual machine's host takes processors away, 3 to 60 ms at a time; one hiccup of 15 ms is 1 % of a piece, so it
-  alone would be the p99. Canaries (`benchmarks.cpu_steal`) notice without knowing what is measured. Probes that were
-  due around such a time are left out, on all arms and idle alike, and by when they were due alone: how long they took
-  plays no part. What part that was is in the table: should floods lose much more than idle pieces, floods would be what
-  disturbs the host, and the table flatter. What a flood piles up for longer than that counts.
+CPU steal lasts 3 to 60 ms, and a single 15 ms pause would set the p99. Probes scheduled near steal (see
+`benchmarks.cpu_steal`) are therefore excluded in all arms, regardless of their latency; longer backlogs still count.
+The table shows the excluded fraction: if it is much higher under floods than when idle, the results are optimistic.
 """
 
 from __future__ import annotations
@@ -79,8 +73,8 @@ def client(arm: str, addresses: str) -> Iterator[Client]:
 
 
 def capacity(flooding: Client, seconds: float) -> float:
-    """How many telemetry messages a second an arm takes."""
-    everything = Flood("as much as goes", "telemetry")
+    """Measure an arm's telemetry capacity in messages per second."""
+    everything = Flood("unthrottled", "telemetry")
     pieces = [flooding.run(everything, 0, seconds / 2) for _ in range(3)]
     return statistics.median(piece["bytes_per_s"] for piece in pieces) / everything.body
 
@@ -97,9 +91,9 @@ def measure(rounds: int, seconds: float, delay_s: float) -> Outcomes:
                 addresses = stack.enter_context(delayed(addresses, delay_s))
             clients[arm] = stack.enter_context(client(arm, addresses))
         telemetry = capacity(clients["B"], seconds)
-        print(f"arm B takes {telemetry:,.0f} telemetry messages of {IDLE.body} bytes a second", flush=True)
+        print(f"arm B capacity: {telemetry:,.0f} telemetry messages/s of {IDLE.body} bytes", flush=True)
         if not canaries.real_time:
-            print("no real-time policy for the canaries: short absences of the processors go unnoticed")
+            print("real-time scheduling is unavailable, so CPU steal is not detected")
         for _ in range(rounds):
             for flood in FLOODS:
                 for arm in SPECS:
@@ -111,13 +105,13 @@ def measure(rounds: int, seconds: float, delay_s: float) -> Outcomes:
 
 @contextmanager
 def delayed(addresses: str, delay_s: float) -> Iterator[str]:
-    """The same addresses behind relays of a process of their own, `delay_s` there and back together."""
+    """Yield the addresses of a relay process that adds a round-trip time of `delay_s`."""
     with process("tests.relay", str(delay_s / 2), addresses) as behind:
         yield behind
 
 
 def chart(outcomes: Outcomes, path: Path) -> None:
-    """The p99s as bars."""
+    """Write a bar chart of the p99 latencies."""
     panels = {
         f"{probe}: p99 of the round trip, ms": {
             flood.title: {TITLES[arm]: outcomes[arm, flood.title].at(probe, 0.99) * 1000 for arm in SPECS}
@@ -133,9 +127,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(description="Isolation of channels.")
     parser.add_argument("--quick", action="store_true", help="one round, about 40 s, no chart")
     parser.add_argument("--rounds", type=int, default=8)
-    parser.add_argument("--seconds", type=float, default=1.2, help="of each flood on each arm in each round")
+    parser.add_argument("--seconds", type=float, default=1.2, help="duration per flood, arm and round")
     parser.add_argument("--chart", type=Path, default=Path("docs/isolation.svg"))
-    parser.add_argument("--docs", type=Path, help="put the table there, too, in the place that is marked for it")
+    parser.add_argument("--docs", type=Path, help="also write the table to this document")
     parser.add_argument("--delay", type=float, default=0.0, metavar="MS", help="round trip of a relay in between")
     options = parser.parse_args()
     rounds = 1 if options.quick else options.rounds

@@ -14,7 +14,7 @@ from channels.errors import ChannelError
 from channels.spec import CHANNELS, MIB, ChannelSpec
 from channels.transport import CHANNEL_NAMES, ChannelName
 
-#: A channel as one would have it without a plan: everything may come, whole, and is taken in the order it came.
+#: An untuned channel: first in, first out, with no chunking.
 _PLAIN: dict[str, Any] = {"loss_rule": "refuse", "body_bytes": 64 * MIB, "chunk_from": 0}
 _ALIKE = tuple(ChannelSpec(name=name, port_offset=n + 1, **_PLAIN) for n, name in enumerate(CHANNEL_NAMES))
 
@@ -32,11 +32,11 @@ class Arm:
         self._turns = cycle(spec.name for spec in SPECS[name])
 
     def coordinate(self, body: bytes) -> Awaitable[bytes]:
-        """One request of the kind that must arrive."""
+        """Send a reliable coordination request."""
         return self._channels[self._name("coordination")].request(self._peer, "coordinate", body, timeout_s=20)
 
     def real_time(self, body: bytes) -> None:
-        """One message of the kind that matters now; the peer sends it back. Its key is its own: none is replaced."""
+        """Send a real_time message for the peer to echo, with a unique key so that none is replaced."""
         name = self._name("real_time")
         sent = self._channels[name].cast(self._peer, "real_time", body, timeout_s=20, key=body.hex())
         _ignore(sent)
@@ -46,7 +46,7 @@ class Arm:
         return self._channels[self._name("inference")].request(self._peer, "infer", body, timeout_s=60)
 
     def telemeter(self) -> Callable[[bytes], None]:
-        """How to send one message of the kind that may be lost."""
+        """Return a function that sends one lossy telemetry message."""
         if self._own:
             publish = self._channels["telemetry"].publish
             return lambda body: publish("telemeter", body)
@@ -57,7 +57,7 @@ class Arm:
 
 
 def _ignore(sent: Awaitable[None]) -> None:
-    """A cast is refused by an exception in its future; it is counted as lost at the other end."""
+    """Ignore a rejected cast; the receiver counts it as lost."""
     refusal = getattr(sent, "exception", None)
     if refusal is not None and not isinstance(error := refusal(), ChannelError):
         raise error

@@ -1,8 +1,7 @@
-"""The floor under `benchmarks.isolation`: what floods over the four channels do to plain TCP beside them.
+"""Measures plain TCP latency during channel floods, as a lower bound for `benchmarks.isolation`.
 
-`python -m benchmarks.isolation_baseline [--rounds N] [--seconds S]`. Two threads of their own send 16 bytes there and
-back 200 times a second, and do nothing else. What these wait longer beside a flood than on an idle machine, they wait
-for a processor: no order of work on a node's loop could spare an urgent message that.
+`python -m benchmarks.isolation_baseline [--rounds N] [--seconds S]`. Two dedicated threads echo 16 bytes 200 times per
+second. Any added latency is CPU scheduling delay, which no prioritization within a node could avoid.
 """
 
 from __future__ import annotations
@@ -19,12 +18,12 @@ from benchmarks.measure import process
 from channels.thread_priority import set_time_slice
 
 EVERY_S = 0.005
-#: The shortest time slice that Linux grants: as a channel's urgent threads ask for.
+#: Linux's shortest time slice, which urgent channel threads also request.
 SLICE_S = 0.0001
 
 
 def echo() -> None:
-    """Send back what comes over one connection."""
+    """Echo data on one connection."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         print(server.getsockname()[1], flush=True)
         connection, _ = server.accept()
@@ -36,7 +35,7 @@ def echo() -> None:
 
 
 def probes(connection: socket.socket, seconds: float) -> list[tuple[float, float]]:
-    """When each probe was due, and how long it took from then on."""
+    """Return each probe's scheduled time and its latency from that time."""
     due = time.monotonic() + EVERY_S
     until, took = due + seconds, []
     while due < until:
@@ -49,7 +48,7 @@ def probes(connection: socket.socket, seconds: float) -> list[tuple[float, float
 
 
 def measure(rounds: int, seconds: float) -> dict[Flood, Outcome]:
-    """Plain TCP's round trips, in the place of real_time's."""
+    """Measure plain TCP round trips, recording them as the real_time probe."""
     outcomes = {flood: Outcome() for flood in FLOODS}
     with (
         Canaries() as canaries,
@@ -72,10 +71,10 @@ def measure(rounds: int, seconds: float) -> dict[Flood, Outcome]:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="What floods do to plain TCP beside them.")
-    parser.add_argument("--echo", action="store_true", help="be the other side")
+    parser = argparse.ArgumentParser(description="Plain TCP latency during channel floods.")
+    parser.add_argument("--echo", action="store_true", help="run the echo server")
     parser.add_argument("--rounds", type=int, default=8)
-    parser.add_argument("--seconds", type=float, default=1.2, help="of each flood in each round")
+    parser.add_argument("--seconds", type=float, default=1.2, help="duration per flood and round")
     options = parser.parse_args()
     if options.echo:
         echo()

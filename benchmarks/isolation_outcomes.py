@@ -1,4 +1,4 @@
-"""What came of the isolation benchmark's pieces: percentiles, how sure they are, the table and the verdict."""
+"""Statistics and reports for the isolation benchmark."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ PROBES = ("coordination", "real_time")
 KIB, MIB = 1024, 1024 * 1024
 SHARES = (50, 90, 120)  # % of capacity
 RESAMPLES = 400
-#: A probe is left out by when it was due, never by how long it took: if that was from so long before a processor went
-#: away (it may have been under way) until so long after it came back, and as long again as it was away (what piled up).
+#: Exclude probes scheduled from BEFORE_S before CPU steal (they may be in flight) until AFTER_S plus the steal's
+#: duration after it (the backlog drains). Their latency plays no part.
 BEFORE_S, AFTER_S = 0.03, 0.01
 
 
@@ -41,14 +41,14 @@ FLOODS = (
 
 @dataclass
 class Outcome:
-    """What came of one flood on one arm: of each probe the round trips in each round, in seconds."""
+    """Results of one flood on one arm, with round-trip seconds per probe and round."""
 
     round_trips: dict[str, list[list[float]]] = field(default_factory=lambda: {probe: [] for probe in PROBES})
     lost: dict[str, int] = field(default_factory=dict)
     violations: int = 0
     offered: int = 0
     moved: list[float] = field(default_factory=list)
-    left_out: int = 0  # probes due while a processor was away
+    left_out: int = 0  # probes excluded for CPU steal
     probes: int = 0
 
     def add(self, piece: dict[str, Any], absences: Sequence[tuple[float, float]]) -> None:
@@ -71,7 +71,7 @@ class Outcome:
 
 
 def percentile(rounds: Sequence[Sequence[float]], quantile: float) -> float:
-    """Of all rounds' values together."""
+    """Return a percentile of the pooled rounds."""
     values = sorted(value for one in rounds for value in one)
     return values[min(len(values) - 1, int(len(values) * quantile))]
 
@@ -89,9 +89,9 @@ class Ratio:
 
 
 def latency_ratio(outcome: Outcome, baseline: Outcome, probe: str, quantile: float = 0.99) -> Ratio:
-    """The ratio of percentiles; the interval by drawing whole rounds, of both, with replacement (bootstrap).
+    """Return the ratio of percentiles with a bootstrap interval.
 
-    Rounds are drawn and not probes, for the probes of one round share its luck.
+    Whole rounds are resampled because the probes within a round are correlated.
     """
     chance = random.Random(1)
     mine, theirs = outcome.round_trips[probe], baseline.round_trips[probe]

@@ -26,13 +26,13 @@ from channels.transport import Incoming
 from channels.zeromq import open_channels
 
 PROBE = struct.Struct(">Qd")  # number, scheduled at
-#: Between two probes. The one is no multiple of the other, or both would always leave in one turn of the loop.
+#: Probe intervals. Neither is a multiple of the other, so the probes do not always coincide.
 COORDINATE_S, TELL_S = 0.0203, 0.01
-BURST = 16  # messages a flood sends before it lets the loop turn
+BURST = 16  # messages sent before yielding to the loop
 
 
 async def serve(arm: str) -> None:
-    """Answer everything at once; what a real node would do with it is not the question here."""
+    """Respond to every message immediately."""
     taken = 0
     channels: ChannelSet
 
@@ -66,12 +66,12 @@ async def serve(arm: str) -> None:
 
 
 class Probe:
-    """Sends the probes and the flood, and keeps what came of them."""
+    """Sends the probes and the flood, and records the results."""
 
     def __init__(self, name: str, server: dict[str, str]) -> None:
         self._name = name
         self._server: Any = server
-        self._late: dict[int, float] = {}  # real_time probes under way: when each was due
+        self._late: dict[int, float] = {}  # due times of real_time probes in flight
         self._round_trips: dict[str, list[tuple[float, float]]] = {}  # when each probe was due, how long it took
         self._lost: dict[str, int] = {}
         self._last_back = 0
@@ -128,7 +128,7 @@ class Probe:
         }
 
     async def _settle(self) -> None:
-        """Until what is under way has arrived, or surely will not."""
+        """Wait until messages in flight have arrived or are lost."""
         async with asyncio.timeout(30):
             if self._asking:
                 await asyncio.wait(self._asking)
@@ -144,8 +144,7 @@ class Probe:
     async def _taken(self) -> int:
         return int(await self._channels["inference"].request("server", "taken", b"", timeout_s=30))
 
-    # Probes: each is timed from when it was due, whenever the loop came to send it. It leaves there and then, and ends
-    # when who awaits it is called: a task of its own for each would first wait a turn of the loop for its start.
+    # Probes are timed from their scheduled time. They use callbacks because a task would start one loop iteration late.
 
     def _ask(self, due: float) -> None:
         reply = asyncio.ensure_future(self._arm.coordinate(PROBE.pack(0, due)))
@@ -165,7 +164,7 @@ class Probe:
         self._arm.real_time(PROBE.pack(self._number, due))
 
     def _handle(self, incoming: Incoming) -> bytes:
-        """What the server sends back of real_time."""
+        """Record a real_time echo."""
         number, due = PROBE.unpack(incoming.body)
         if self._late.pop(number, None) is not None:
             self._round_trips["real_time"].append((due, time.monotonic() - due))
@@ -176,7 +175,7 @@ class Probe:
     # Floods
 
     async def _telemetry(self, rate: float, size: int, until: float) -> int:
-        """Offer `rate` messages a second (0: as many as go); returns how many were due."""
+        """Offer `rate` messages per second (0: unthrottled); return how many were due."""
         send: Callable[[bytes], None] = self._arm.telemeter()
         body = bytes(size)
         begin, sent, now = time.monotonic(), 0, 0.0
@@ -189,7 +188,7 @@ class Probe:
         return max(sent, int((now - begin) * rate))
 
     async def _inference(self, window: int, size: int, until: float) -> int:
-        """Keep `window` requests under way; returns the bytes that arrived."""
+        """Keep `window` requests in flight; return the bytes delivered."""
         body, moved = bytes(size), 0
 
         async def caller() -> None:

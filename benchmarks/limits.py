@@ -1,10 +1,8 @@
-"""Whether a limit holds: real nodes ask a server that counts, one of them is killed, and one is cut off.
+"""Checks a mesh-wide rate limit against a counting server while one node is killed and another paused.
 
-`python -m benchmarks.limits [--nodes 5] [--calls 2000] [--limit 600]`: all nodes offer the model, and each is asked its
-part of the calls at once. After 20 s the leader is killed; after 50 s another node is stopped for 20 s (SIGSTOP), which
-is to the others as if its cable were pulled, and to itself as if a virtual machine had slept. Calls that died with a
-node are asked again at others. Prints the most that any 60 s have seen; before that, what limits cost
-(`benchmarks.limits_cost`).
+`python -m benchmarks.limits [--nodes 5] [--calls 2000] [--limit 600]` spreads concurrent requests over all nodes. The
+leader is killed at 20 s; at 50 s another node is paused for 20 s (SIGSTOP). Failed requests are retried on other nodes.
+Prints the overhead of limits (`benchmarks.limits_cost`), then the peak request count in any 60 s.
 """
 
 from __future__ import annotations
@@ -28,7 +26,7 @@ KILL_S, CUT_S, FOR_S = 20.0, 50.0, 20.0
 
 
 async def measure(count: int, calls: int, limit: int) -> None:
-    """Run it once."""
+    """Run the scenario once."""
     arrived: list[tuple[float, int]] = []
 
     async def counted(asked: Any, write: Any) -> None:
@@ -52,14 +50,16 @@ async def measure(count: int, calls: int, limit: int) -> None:
         finally:
             cluster.close()
     seconds = arrived[-1][0] - arrived[0][0]
-    print(f"{calls} calls answered in {seconds:.0f} s, {sum(tries) - calls} asked again; {len(arrived)} arrived")
-    print(f"most in any 60 s: {most_within(arrived)} of {limit}")
+    print(
+        f"{calls} calls completed in {seconds:.0f} s, {sum(tries) - calls} retries; {len(arrived)} reached the server"
+    )
+    print(f"peak in any 60 s: {most_within(arrived)} of {limit}")
     steady = [at for at, _ in arrived if arrived[0][0] + 60 <= at < arrived[0][0] + 120]
     print(f"in the second minute, with a node stopped: {len(steady)}")
 
 
 async def _ask(client: httpx.AsyncClient, nodes: list[RunningNode], number: int) -> int:
-    """Until it is answered; how often that was."""
+    """Retry a request until it succeeds; return the number of attempts."""
     body = {"model": "gpt", "messages": [{"role": "user", "content": str(number)}]}
     for tries in range(1, 50):
         node = nodes[(number + tries) % len(nodes)]
@@ -69,7 +69,7 @@ async def _ask(client: httpx.AsyncClient, nodes: list[RunningNode], number: int)
         except httpx.HTTPError:
             pass
         await asyncio.sleep(0.5)
-    raise AssertionError("nobody answers")
+    raise AssertionError("no node responded")
 
 
 async def _harm(cluster: Cluster, nodes: list[RunningNode]) -> None:

@@ -1,7 +1,7 @@
-"""What limits cost where they are far away: time that they add to a call, and writes to the replicated log.
+"""Measures the overhead of limits that are far from exhausted: added latency and replicated log writes.
 
-The time is that of a lone node, which keeps its log on the disk, with a model that answers at once. The writes are
-counted in the simulator, by the ledger and the shares that nodes have, each asked twice a second.
+Latency is measured on one node with an on-disk log and an instant model. Writes are counted in the simulator, with two
+requests per node and second.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from tests.simulation.ledger.world import World
 
 ROUNDS, CALLS = 40, 100
 PAUSE_S = 0.05  # between two rounds
-IDLE_S = 3.0  # then shares have run out
+IDLE_S = 3.0  # long enough for leases to expire
 CALL = Call(
     "gpt", "chat", b'{"model": "gpt", "messages": [{"role": "user", "content": "hi"}], "max_tokens": 50}',
     origin=Origin(program="qa", run="r1"),
@@ -38,12 +38,12 @@ LIMITS = {
 
 
 async def answer(_: Call) -> Answer:
-    """At once."""
+    """Respond immediately."""
     return Answer(200, b"{}", usage=Usage(9, 2))
 
 
 async def added() -> None:
-    """The median time that the limits' guard adds to calls one after the other, and to the first after a while."""
+    """Print the median latency that limits add to sequential calls, and the latency after an idle period."""
     settings = ModelSettings(base="http://127.0.0.1:1/v1", price_input=1.0, price_output=2.0)
     with tempfile.TemporaryDirectory() as folder:
         async with Node(Config(port=0, http=False, data_dir=Path(folder))) as node:
@@ -64,9 +64,7 @@ async def added() -> None:
                     began = time.perf_counter()
                     await guarded(CALL)
                     first_us = (time.perf_counter() - began) * 1e6
-                print(
-                    f"{name:<20} {took - bare:5.1f} us, {first_us:5.0f} us to the first; {writes:.1f} writes a second"
-                )
+                print(f"{name:<20} {took - bare:5.1f} us, {first_us:5.0f} us after idling; {writes:.1f} writes/s")
 
 
 async def _median_us(backend: Backend) -> float:
@@ -81,7 +79,7 @@ async def _median_us(backend: Backend) -> float:
 
 
 def written(nodes: int, rules: Rules) -> float:
-    """Writes to the log a second, of all nodes together."""
+    """Return the total log writes per second."""
     mesh = World(1, rules, nodes=nodes, faults=False)
     for_s = 120
     for number, node in enumerate(mesh.nodes):
@@ -96,7 +94,7 @@ def main() -> None:
     asyncio.run(added())
     for nodes in (1, 10, 50):
         rates, money = (written(nodes, rules) for rules in (Rules(FAR, FAR), Rules(money=FAR)))
-        print(f"{nodes:>2} nodes: {rates:.1f} writes a second for limits a minute, {money:.1f} for a budget")
+        print(f"{nodes:>2} nodes: {rates:.1f} writes/s for rate limits, {money:.1f} for a budget")
 
 
 if __name__ == "__main__":

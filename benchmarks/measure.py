@@ -1,4 +1,4 @@
-"""What every benchmark needs: drive calls, take medians over alternated runs, run servers as processes of their own."""
+"""Shared benchmark helpers: load generation, medians and server subprocesses."""
 
 from __future__ import annotations
 
@@ -46,13 +46,13 @@ async def drive(call: Callable[[], Awaitable[object]], *, in_flight: int, count:
 
 
 def median(runs: list[Rate]) -> Rate:
-    """Each figure's median over the runs."""
+    """Return the median of each statistic over the runs."""
     return Rate(*(statistics.median(getattr(run, field) for run in runs) for field in ("per_s", "p50_us", "p99_us")))
 
 
 @contextmanager
 def process(*arguments: str, env: dict[str, str] | None = None) -> Iterator[str]:
-    """Run `python -m …` beside us; yields the first line it prints (its address), ends it on the way out."""
+    """Run `python -m …`, yield its first output line (its address), and terminate it on exit."""
     child = subprocess.Popen([sys.executable, "-m", *arguments], stdout=subprocess.PIPE, text=True, env=env)
     try:
         assert child.stdout is not None
@@ -69,27 +69,27 @@ def process(*arguments: str, env: dict[str, str] | None = None) -> Iterator[str]
 
 @contextmanager
 def quiet() -> Iterator[None]:
-    """Show nothing of what is printed meanwhile."""
+    """Suppress stdout and stderr."""
     with redirect_stdout(io.StringIO()), redirect_stderr(io.StringIO()):
         yield
 
 
 class Stolen:
-    """What part of the processors' time a virtual machine's host has given to others, of that since this was made."""
+    """Measures the fraction of CPU time stolen by the hypervisor since construction."""
 
     def __init__(self) -> None:
         self._before = _processor_times()
 
     def told(self) -> str:
-        """In words, for the foot of a table; empty where the system does not say."""
+        """Return a sentence for a table footer; empty if steal time is unavailable."""
         spent = [after - before for before, after in zip(self._before, _processor_times(), strict=True)]
         if len(spent) < 8 or not sum(spent):
             return ""
-        return f" The host kept {spent[7] / sum(spent):.1%} of the processors' time for others."
+        return f" CPU steal: {spent[7] / sum(spent):.1%}."
 
 
 def _processor_times() -> list[int]:
-    """User, nice, system, idle, waiting, interrupts, soft interrupts, stolen: by Linux, in its ticks."""
+    """Return Linux CPU ticks: user, nice, system, idle, iowait, irq, softirq, steal."""
     path = Path("/proc/stat")
     return [int(each) for each in path.read_text().split()[1:9]] if path.exists() else []
 

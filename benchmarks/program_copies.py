@@ -1,9 +1,8 @@
-"""What it costs that each call has a program as it was built.
+"""Measures the cost of giving each call a fresh copy of its program.
 
     python -m benchmarks.program_copies
 
-For programs that hold more and more: the copy that a worker makes for a call, and the look for what the call changed.
-Beside it what `copy.deepcopy`, as DSPy copies programs, takes for the same.
+Times the worker's copy and change detection for several program sizes, against the `copy.deepcopy` that DSPy uses.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ RUNS, REPEATS = 10, 5
 
 
 class Program:
-    """It holds an index."""
+    """A program with an index."""
 
     def __init__(self, index: Any) -> None:
         self.index = index
@@ -33,18 +32,18 @@ class Program:
 PROGRAMS: dict[str, Callable[[], Any]] = {
     "nothing else": lambda: [1],
     "a numpy array of 60 MiB": lambda: numpy.ones((60, 2**17)),
-    "100,000 texts": lambda: [f"text {number}" for number in range(100_000)],
+    "100,000 strings": lambda: [f"text {number}" for number in range(100_000)],
     "10,000 documents, each a dict": lambda: [{"text": f"text {number}", "number": number} for number in range(10_000)],
 }
 
 
 def milliseconds(work: Callable[[], Any]) -> float:
-    """The best of a few rounds, for one."""
+    """Return the best per-call time of several rounds."""
     return min(timeit.repeat(work, number=RUNS, repeat=REPEATS)) / RUNS * 1000
 
 
 def changes(built: Built, now: Any) -> list[Any]:
-    """What differs."""
+    """Return the differences from the program as built."""
     return list(differences(built, now, lambda *_: frozenset()))
 
 

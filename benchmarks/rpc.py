@@ -1,8 +1,9 @@
-"""Request and reply, two processes on loopback: meshnode's full stack, with 64 bytes and with a dictionary of three
-fields, beside its anchors, which take 64 bytes. meshnode runs with a mesh key, on ZeroMQ alone and with direct links;
-the anchors are not encrypted.
+"""Compares full-stack RPC with nats-py and pyzmq, between two processes on loopback.
 
-`python -m benchmarks.rpc [ROUNDS]`. The systems take turns, ROUNDS times (5 by default); medians and ratios are shown.
+All send 64 bytes; meshnode also sends a three-field dictionary. meshnode uses a mesh key, on ZeroMQ alone and with
+direct links; the baselines are unencrypted.
+
+`python -m benchmarks.rpc [ROUNDS]` alternates the systems (5 rounds by default) and prints medians and ratios.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""What tracing costs on call throughput: the same calls with spans off and on, alternated in one run.
+"""Measures tracing overhead by alternating runs with spans off and on.
 
     python -m benchmarks.spans
 
-A server as a process of its own, a client here with 256 calls in flight. Off on both sides is the anchor. Prints the
-median of the ratios of neighbouring arms: 0.97 means that tracing takes 3 %.
+A client keeps 256 calls in flight to a server process. Prints the median throughput ratio of adjacent runs: 0.97 means
+3 % overhead.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ ROUNDS = 9
 
 
 async def calls_per_cpu_s(node: meshnode.Node) -> float:
-    """Calls answered in one arm, per second of this process's own CPU time: others on the machine don't disturb it."""
+    """Return calls per CPU second of this process, which is insensitive to other load."""
     done = 0
     end = time.perf_counter() + ARM_S
 

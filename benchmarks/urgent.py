@@ -1,8 +1,8 @@
-"""What stands before an urgent message on a loop that is busy with bulk: packets, and the loop's processor time.
+"""Measures the queueing delay of urgent messages on a busy loop, in packets and CPU time.
 
-`python -m benchmarks.urgent`. A socket brings packets that take 25 us each, under telemetry's bounds; now and then
-something comes in for another one, which is told to be urgent or not. Counts and processor time mean the same on a busy
-machine as on a quiet one, unlike the round trips of `benchmarks.isolation`.
+`python -m benchmarks.urgent`. One socket delivers packets that take 25 us each, under telemetry's limits; a second,
+urgent or not, receives occasional messages. Unlike the round trips of `benchmarks.isolation`, these units are
+insensitive to machine load.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ PACKETS, PACKET_NS = 20_000, 25_000
 
 
 async def waits(*, urgent: bool) -> list[tuple[int, float]]:
-    """For each message: the packets that were taken before it, after the one at which it came, and microseconds."""
+    """Return each message's wait, in bulk packets and in microseconds."""
     loop, rng = asyncio.get_running_loop(), random.Random(1)
     taken, next_at = 0, 20
     sent: list[tuple[int, int]] = []

@@ -1,8 +1,7 @@
-"""Shared variables in Redis beside plain redis-py in the same run, on a redis-server of our own.
+"""Compares Redis-backed variables with plain redis-py on a private redis-server.
 
-`python -m benchmarks.variables [RUNS]`: a SET that is one command to Redis, and a `variables.set` that is checked by
-its rule, versioned, kept in a history and told to watchers; a GET, and a linearizable read; and a cached read, which
-asks nobody. Needs redis-server.
+`python -m benchmarks.variables [RUNS]` compares SET with `variables.set` (which validates, versions, records history
+and notifies watchers) and GET with a linearizable read. It also times cached reads.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ async def measure(runs: int) -> None:
                 for in_flight, count in COUNT.items():
                     found: dict[str, list[Rate]] = {name: [] for name in arms}
                     for _ in range(runs):
-                        for name, call in arms.items():  # alternated: a busy machine is busy for all
+                        for name, call in arms.items():  # alternate, so that noise affects all arms
                             found[name].append(await drive(call, in_flight=in_flight, count=count))
                     print(f"\n{in_flight} in flight, median of {runs}")
                     for name, rates in found.items():

@@ -1,8 +1,7 @@
-"""One small task through the worker pool, there and back, beside the standard library's ProcessPoolExecutor.
+"""Compares a small task's round trip through the worker pool with ProcessPoolExecutor.
 
-`python -m benchmarks.workers [ROUNDS]`. The systems take turns, ROUNDS times (5 by default); medians and ratios are
-shown. Both run a function that does nothing in one worker process; the pool also packs, queues, times, and answers
-from a thread that can be interrupted.
+`python -m benchmarks.workers [ROUNDS]` alternates the systems (5 rounds by default). Both run a no-op in one worker
+process; the pool also serializes, queues and times it, and runs it in an interruptible thread.
 """
 
 from __future__ import annotations
@@ -86,7 +85,7 @@ def main() -> None:
             ratio = f"   {rate.per_s / anchor.per_s:.2f}x its rate, {rate.p50_us / anchor.p50_us:.2f}x its p50"
             print(line + ("" if system == "executor" else ratio), flush=True)
     starts = sorted(uvloop.run(start_once()) for _ in range(rounds))
-    print(f"\nstart of a worker until it is ready: {starts[len(starts) // 2]:.2f} s")
+    print(f"\nworker start-up: {starts[len(starts) // 2]:.2f} s")
 
 
 if __name__ == "__main__":

@@ -1,11 +1,10 @@
-"""The command line as processes that start at once: a server which has imported it forks for each command.
+"""A fork server that starts CLI processes without paying for imports each time.
 
-A command has its arguments, environment, working directory, output files, signals and exit code, as `python -m
-meshnode` has; only its imports, most of its time otherwise, are done already. What is particular to starting Python
-(what is imported, what a terminal gets) is tested with real starts.
+Each command has its own arguments, environment, working directory, output files, signals and exit code. Interpreter
+start-up behaviour is tested separately with real processes.
 
-    test  --- a line of JSON, with stdout and stderr as descriptors --->  server  --- fork --->  command
-          <-- "+ PID", and when it has ended "- PID CODE" --------------          <-- waitpid --
+A test sends one JSON line, with descriptors for stdout and stderr. The server forks and replies "+ PID", then "- PID
+CODE" when the command exits.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ from tests.node_logs import NODE_LOGS
 ROOT = Path(__file__).parents[1]
 _LONGEST = 1 << 20
 _CLONE_NEWNET = 0x40000000
-#: What commands import late, or only when something is asked of them; none of it has to be there.
+#: Lazily imported modules to preload, if installed.
 _LATE = (
     "anyio._backends._asyncio",
     "httpcore",
@@ -53,7 +52,7 @@ _LATE = (
 
 
 class Process(Protocol):
-    """What a command and a `subprocess.Popen` both are."""
+    """The interface shared by `Command` and `subprocess.Popen`."""
 
     pid: int
 
@@ -69,7 +68,7 @@ class Process(Protocol):
 
 
 class Command:
-    """A command at work, or ended. As of `subprocess.Popen`; a signal to one that has ended is nothing."""
+    """A Popen-like handle for a forked command. Signals are ignored after it exits."""
 
     def __init__(self, pid: int) -> None:
         self.pid = pid
@@ -103,7 +102,7 @@ class Command:
 
 
 class Commands:
-    """The tests' side. The server starts with the first command, and ends with this process."""
+    """The fork server's client. The server starts on first use and exits with this process."""
 
     def __init__(self) -> None:
         self._starting = threading.Lock()
@@ -122,7 +121,7 @@ class Commands:
         cwd: Path,
         namespace: str | None = None,
     ) -> Command:
-        """`meshnode ARGUMENTS…` in a process. `namespace`: of which network, by name."""
+        """Start `meshnode ARGUMENTS…`, optionally in a named network namespace."""
         request = {"arguments": arguments, "env": dict(env), "cwd": str(cwd), "namespace": namespace}
         line = json.dumps(request).encode() + b"\n"
         log_offset = os.fstat(err.fileno()).st_size
@@ -132,7 +131,7 @@ class Commands:
             server.sendall(line[sent:])
             with self._told:
                 self._told.wait_for(lambda: self._begun or self._is_over)
-                assert not self._is_over, "the server of commands ended; what it said is above"
+                assert not self._is_over, "the fork server exited; see its output above"
                 command = self._begun.pop()  # it may have ended already
             command.arguments = arguments
             if arguments[:1] == ("start",) and isinstance(err.name, str):
@@ -142,7 +141,7 @@ class Commands:
     def run(
         self, *arguments: str, env: Mapping[str, str], cwd: Path, timeout_s: float, namespace: str | None = None
     ) -> subprocess.CompletedProcess[str]:
-        """The same, and its end. Raises TimeoutExpired; the command is killed then."""
+        """Run a command to completion. On timeout, kill it and raise TimeoutExpired."""
         with tempfile.TemporaryFile() as out, tempfile.TemporaryFile() as err:
             command = self.start(*arguments, out=out, err=err, env=env, cwd=cwd, namespace=namespace)
             try:
@@ -162,7 +161,7 @@ class Commands:
                     [sys.executable, "-m", "tests.commands", str(theirs.fileno())],
                     cwd=ROOT, pass_fds=[theirs.fileno()], stdin=subprocess.DEVNULL,
                 )  # fmt: skip
-            server.returncode = 0  # it ends when our end is closed, at the latest with this process: nobody waits
+            server.returncode = 0  # never waited for; it exits when our socket closes
             threading.Thread(target=self._read, args=(self._ours,), name="commands", daemon=True).start()
         return self._ours
 
@@ -182,12 +181,12 @@ class Commands:
             self._told.notify_all()
 
 
-#: Of this test process.
+#: One per test process.
 COMMANDS = Commands()
 
 
 def serve(requests: socket.socket) -> dict[str, Any] | None:
-    """Fork for each request until there are no more. In a child: returns its request, the child being set up."""
+    """Fork for each request. Return the request in the child, and None in the server at EOF."""
     children: set[int] = set()
     woken, wake = os.pipe()
     os.set_blocking(wake, False)
@@ -254,7 +253,7 @@ def _import_all() -> None:
 
 
 def _run() -> NoReturn:
-    """The command line, to its end: as Python ends, but that it takes no module down."""
+    """Run the CLI and exit as Python does, but skip module teardown."""
     from meshnode.cli import main
 
     code: object = 0
@@ -277,6 +276,6 @@ if __name__ == "__main__":
     gc.disable()
     _import_all()
     gc.enable()
-    gc.freeze()  # nothing of it will ever be garbage: no child shall look
+    gc.freeze()  # keep the children's GC from scanning the imports
     if serve(socket.socket(fileno=int(sys.argv[1]))) is not None:
         _run()

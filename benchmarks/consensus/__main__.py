@@ -41,7 +41,7 @@ LOADS = ((1, 1_000), (16, 6_000), (256, 20_000), (1024, 30_000))
 
 @contextlib.contextmanager
 def children() -> Iterator[list[subprocess.Popen[str]]]:
-    """Processes that end with the block."""
+    """Yield a list of processes to terminate on exit."""
     started: list[subprocess.Popen[str]] = []
     try:
         yield started
@@ -56,12 +56,12 @@ def children() -> Iterator[list[subprocess.Popen[str]]]:
 
 
 def spawn(*arguments: str, env: dict[str, str] | None = None) -> subprocess.Popen[str]:
-    """A Python module of ours as a process, heard on stdout."""
+    """Start a Python module with stdout piped."""
     return subprocess.Popen([sys.executable, "-m", *arguments], stdout=subprocess.PIPE, text=True, env=env)
 
 
 def line(process: subprocess.Popen[str]) -> str:
-    """The next it prints."""
+    """Read the process's next output line."""
     assert process.stdout is not None
     return process.stdout.readline().strip()
 
@@ -80,7 +80,7 @@ class Meshnode:
             self.start(*names)
 
     def start(self, *names: str) -> None:
-        """Start nodes, or start them again with what their disks have; returns when they are voters."""
+        """Start or restart nodes and wait until they are voters."""
         seeds = list(self.seeds.values())[:1]
         for name in names:
             self.nodes[name] = spawn(NODE, "serve", name, f"{self.folder}/{name}", *seeds, env=self.env)
@@ -89,7 +89,7 @@ class Meshnode:
             self.seeds[name] = line(self.nodes[name])
 
     def run(self, in_flight: int, count: int, what: str = "write") -> Rate:
-        """One load from a client in a process of its own."""
+        """Run one workload from a separate client process."""
         command = [sys.executable, "-m", NODE, "drive", self.seeds["n1"], str(in_flight), str(count), what]
         done = subprocess.run(command, capture_output=True, text=True, check=True, env=self.env)
         return Rate(**json.loads(done.stdout))
@@ -129,9 +129,9 @@ class Etcd:
         self.port = self._leader_port()
 
     def run(self, in_flight: int, count: int) -> Rate:
-        """One load."""
+        """Run one workload."""
         log = self.request.with_name("times")
-        log.unlink(missing_ok=True)  # h2load writes behind what is there
+        log.unlink(missing_ok=True)  # h2load appends
         connections = max(1, in_flight // 64) if in_flight > 16 else 1
         command = ["h2load", "-n", str(count), "-c", str(connections), "-m", str(in_flight // connections)]
         command += ["-H", "content-type: application/grpc", "-H", "te: trailers", "-d", str(self.request)]

@@ -1,10 +1,10 @@
-"""What one replicated write costs the leader, a follower and its caller, in figures that a busy machine changes little.
+"""Measures the cost of a replicated write to the leader, followers and caller, in load-insensitive units.
 
     python -m benchmarks.consensus.calls [WRITES] [--functions]
 
-Calls of Python's functions and of those in C, processor time and how often a thread slept, each per write, with one and
-with 16 and 256 in flight, on ZeroMQ with a mesh key. Heartbeats and gossip count too, more so where writes are slow.
-Calls are counted in a run of their own, for counting takes time. `--functions` names the functions.
+Reports Python calls, C calls, CPU time and thread sleeps per write, with 1, 16 and 256 in flight, on ZeroMQ with a mesh
+key. Heartbeats and gossip are included. Calls are counted in a separate run because profiling is slow. `--functions`
+lists the functions.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ LOADS = (1, 16, 256)
 
 
 async def serve(name: str, folder: str, *seeds: str) -> None:
-    """The benchmark's node. SIGUSR1 begins to count its loop's calls, SIGUSR2 leaves them in FOLDER.calls."""
+    """Run a node. SIGUSR1 starts profiling; SIGUSR2 writes the profile to FOLDER.calls."""
     profile = cProfile.Profile()
 
     def leave() -> None:
@@ -49,7 +49,7 @@ async def serve(name: str, folder: str, *seeds: str) -> None:
 
 
 def used(pid: int) -> tuple[float, int]:
-    """Processor time of a process so far in microseconds, and how often one of its threads went to sleep."""
+    """Return a process's CPU time in microseconds and its voluntary context switches."""
     time_us, sleeps = 0.0, 0
     for task in Path(f"/proc/{pid}/task").iterdir():
         time_us += int((task / "schedstat").read_text().split()[0]) / 1000
@@ -59,7 +59,7 @@ def used(pid: int) -> tuple[float, int]:
 
 
 async def counted(folder: Path, processes: dict[str, Popen[str]], work: Callable[[], Any]) -> dict[str, pstats.Stats]:
-    """The calls of each process while the work is done."""
+    """Profile every process while `work` runs."""
     for name, process in processes.items():
         folder.joinpath(f"{name}.calls").unlink(missing_ok=True)
         process.send_signal(signal.SIGUSR1)
@@ -72,21 +72,21 @@ async def counted(folder: Path, processes: dict[str, Popen[str]], work: Callable
         process.send_signal(signal.SIGUSR2)
     found = {"caller": pstats.Stats(profile)}
     for name in processes:
-        while not folder.joinpath(f"{name}.calls").exists():  # noqa: ASYNC110 - a file tells nobody
+        while not folder.joinpath(f"{name}.calls").exists():  # noqa: ASYNC110 - polls for a file
             await asyncio.sleep(0.01)
         found[name] = pstats.Stats(str(folder / f"{name}.calls"))
     return found
 
 
 def calls(stats: pstats.Stats) -> tuple[int, int]:
-    """Of Python's functions, and of those in C."""
+    """Return the numbers of Python and C calls."""
     rows: dict[tuple[str, int, str], Any] = stats.stats  # type: ignore[attr-defined]  # not in the stubs
     in_c = sum(row[1] for (file, _, _), row in rows.items() if file == "~")
     return sum(row[1] for row in rows.values()) - in_c, in_c
 
 
 def show_functions(stats: pstats.Stats, count: int) -> None:
-    """Those called at least once in ten writes."""
+    """Print the functions called at least once per ten writes."""
     rows: dict[tuple[str, int, str], Any] = stats.stats  # type: ignore[attr-defined]  # not in the stubs
     for (file, number, name), row in sorted(rows.items(), key=lambda item: -item[1][1]):
         if row[1] * 10 >= count:

@@ -1,11 +1,12 @@
-"""How long a cluster is without a leader after one is killed, by the production core under a virtual clock.
+"""Measures leader failover time with the production Raft core in virtual time.
 
     python -m benchmarks.consensus.elections [SEEDS]
 
-From the kill, under a write every 5 ms, to the first commit of the next leader. Messages take 0.1 to 1 ms, a
-sync 0.1 to 3 ms; each node ticks at its own time. "Terms" above 1 are split votes. `heard`: the others' links to the
-leader break with it, as they do when a process dies; `silent`: they don't, as when a machine loses its power. `stalls`:
-now and then a process gets no processor for up to 0.4 s, as on a busy host; nobody dies there, so elections are false.
+Times run from the kill to the next leader's first commit, with a write every 5 ms. Messages take 0.1 to 1 ms, syncs 0.1
+to 3 ms, and nodes tick independently. More than one term means a split vote.
+
+`heard`: followers see the links break, as when a process dies. `silent`: they do not, as in a power failure. `stalls`:
+processes pause for up to 0.4 s but none dies, so every election is spurious.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ SETTINGS = Settings(reserve_ticks=1)
 
 
 class Cluster:
-    """Cores that leave out no tick, and the messages between them."""
+    """Raft cores that process every tick, on a simulated network."""
 
     def __init__(self, seed: int, count: int) -> None:
         self.rng = random.Random(seed)
@@ -33,14 +34,14 @@ class Cluster:
         names = [f"n{number}" for number in range(count)]
         stored = founding(Configuration(tuple(names)))
         self.cores = {name: Raft(name, SETTINGS, random.Random(f"{seed} {name}"), stored) for name in names}
-        self.awake_at = dict.fromkeys(names, 0.0)  # until then a process gets no processor
+        self.awake_at = dict.fromkeys(names, 0.0)  # end of each node's stall
         self.synced_at = dict.fromkeys(names, 0.0)
         self.led: list[float] = []  # when a leader committed its first entry
         for name in names:
             self.clock.call_later(self.rng.uniform(0, TICK_S), partial(self.tick, name, 0.0))
 
     def at(self, name: str, delay_s: float, step: partial[list[Effect]]) -> None:
-        """Take a step of a node then, or as soon as it has a processor."""
+        """Run a node's step after a delay, or once its stall ends."""
 
         def take() -> None:
             if name not in self.cores:
@@ -67,7 +68,7 @@ class Cluster:
             if isinstance(effect, Send) and effect.to in self.cores:
                 core = self.cores[effect.to]
                 self.at(effect.to, self.rng.uniform(0.0001, 0.001), partial(core.step, name, effect.message))
-            elif isinstance(effect, Persist):  # in order: none is done before the one before
+            elif isinstance(effect, Persist):  # syncs complete in order
                 done = self.synced_at[name] = max(
                     self.synced_at[name] + 1e-9, self.clock.now + self.rng.uniform(0.0001, 0.003)
                 )
@@ -82,7 +83,7 @@ class Cluster:
         return next((name for name, core in self.cores.items() if core.role is Role.LEADER), None)
 
     def write(self) -> None:
-        """A write every 5 ms, as long as somebody leads."""
+        """Propose a write every 5 ms while there is a leader."""
         leader = self.leader()
         if leader is not None and self.clock.now >= self.awake_at[leader]:
             self.perform(leader, self.cores[leader].propose([bytes(64)]))
@@ -112,7 +113,7 @@ def without_leader(seed: int, count: int, *, heard: bool) -> tuple[float, int]:
 
 
 def false_elections(seed: int, count: int, minutes: float) -> int:
-    """How many leaders are replaced though all live."""
+    """Count leader changes while all nodes are alive."""
     cluster = Cluster(seed, count)
     cluster.clock.run_until(3.0)
     cluster.led.clear()

@@ -38,7 +38,7 @@ async def serve(name: str, folder: str, *seeds: str) -> None:
     async with meshnode.Node(config) as node:
         if not seeds:
             await node.variables.register(VARIABLE, str, "x" * 64)
-        while seeds and node.node_id not in node.status()["voters"]:  # noqa: ASYNC110 - the node tells nobody
+        while seeds and node.node_id not in node.status()["voters"]:  # noqa: ASYNC110 - no event to wait for
             await asyncio.sleep(0.02)
         print(node.ready["gossip"], flush=True)
         stop = asyncio.Event()
@@ -53,7 +53,7 @@ def client(seed: str) -> meshnode.Node:
 
 
 async def load(seed: str, in_flight: int, count: int, what: str) -> None:
-    """Writes or linearizable reads, so many at a time."""
+    """Run writes or linearizable reads at the given concurrency."""
     async with client(seed) as node:
         variables, value = node.variables, "x" * 64
         await variables.get(VARIABLE, consistency="linearizable")
@@ -69,7 +69,7 @@ async def load(seed: str, in_flight: int, count: int, what: str) -> None:
 
 
 async def failover(seed: str) -> None:
-    """How long until the next write is acknowledged after the leader is killed?"""
+    """Print the leader's name, then the longest gap between acknowledged writes while it is killed."""
     async with client(seed) as node:
         for _ in range(100):
             await node.variables.set(VARIABLE, "x")

@@ -1,4 +1,7 @@
-"""PySyncObj as is recommended: a journal without fsync, batches, three processes; the client is the first of them."""
+"""PySyncObj baseline in its recommended setup: batching and a journal without fsync.
+
+It runs three processes, the first of which is also the client.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ ADDRESSES = [f"127.0.0.1:{7400 + number}" for number in range(3)]
 
 
 class Store(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
-    """A dictionary."""
+    """A replicated dictionary."""
 
     def __init__(self, number: int, folder: str) -> None:
         self.values: dict[str, str] = {}
@@ -25,13 +28,13 @@ class Store(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
 
     @replicated  # type: ignore[untyped-decorator]  # pysyncobj has no types
     def put(self, key: str, value: str) -> int:
-        """Set one."""
+        """Set a key."""
         self.values[key] = value
         return 1
 
 
 def measure() -> list[tuple[int, float]]:
-    """Writes a second by the number in flight."""
+    """Return writes per second for each concurrency level."""
     found = []
     with tempfile.TemporaryDirectory() as folder:
         others = [subprocess.Popen([sys.executable, "-m", __name__, str(n), folder]) for n in (1, 2)]

@@ -1,7 +1,7 @@
-"""What the Raft core alone costs: a leader and two followers in one process, no network, no disk.
+"""Measures the Raft core alone: a leader and two followers in one process, without network or disk.
 
-Every message is encoded once and decoded by each receiver, as on the wire; writes are durable at once. All three
-nodes share one core here, so a cluster of three processes has about three times this to spend. 64-byte commands.
+Commands are 64 bytes and durable immediately. Each message is encoded once and decoded by each receiver. The nodes
+share one CPU core, so three processes would have about three times the capacity.
 
     python -m benchmarks.consensus.raft_core [--profile]
 """

@@ -1,4 +1,4 @@
-"""The command line; see the package."""
+"""Measures the quality and cost of consensus demo selection."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from benchmarks.demos import figures, plot, sockets, study
 KS = (8, 32)
 PROCESSES = 2
 QUICK_TRAIN = 60
-#: The first seed of those that are for tuning. The way of scoring, the number of runs and the weight of diversity were
-#: chosen on them, so they are none of the seeds that are reported: figures of those would flatter.
+#: The first tuning seed. Scoring, run count and diversity weight were tuned on these seeds, so they are excluded from
+#: the reported results.
 TUNED_ON = 1000
 
 

@@ -1,7 +1,6 @@
-"""A round in one process: the production validators, bench, replicated machine, scores, choice and vote.
+"""Runs a selection round in one process with the production validators, state machine and vote.
 
-What is not here is what is below them: no sockets (a message is handed over), no Raft (what is proposed is applied at
-once), no worker processes (the program is called). `sockets` shows that a round of real nodes comes to the same digest.
+Sockets, Raft and worker processes are replaced by direct calls. `sockets` checks that real nodes reach the same digest.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ from meshnode.optimisation.demos.round_spec import RoundSpec
 from meshnode.optimisation.demos.validator import Said, Validator
 from tests.meshnode.instant_state import InstantState
 
-DEADLINE_S = 3600.0  # never reached: no step is cut short, so what is chosen does not hang on this machine's speed
+DEADLINE_S = 3600.0  # never reached, so results do not depend on machine speed
 MakeBench = Callable[[Mesh, RoundSpec], CandidateRunner]
 
 
@@ -45,11 +44,11 @@ def _shown(state: bytes) -> Quick:
 
 
 _KEPT = 1 << 17
-_answers: dict[bytes, tuple[bytes, float]] = {}  # by a digest of what was asked: a key would hold a whole prompt
+_answers: dict[bytes, tuple[bytes, float]] = {}  # keyed by request digest to save memory
 
 
 def _answer(state: bytes, packed: bytes) -> tuple[bytes, float]:
-    """The model's answer is a function of its prompt: what one validator asked, the others needn't."""
+    """Return the prediction and score, cached across validators because the model is deterministic."""
     asked = digest_of(state + packed)
     if asked not in _answers:
         if len(_answers) >= _KEPT:
@@ -62,7 +61,7 @@ def _answer(state: bytes, packed: bytes) -> tuple[bytes, float]:
 
 @dataclass
 class Desk:
-    """What one validator sees of the mesh. `everyone`: all desks by node id, this one among them."""
+    """One validator's mesh stub. `everyone` maps node IDs to all stubs, including this one."""
 
     me: Member
     state: State
@@ -75,13 +74,13 @@ class Desk:
         return TaskReply(prediction, score if message.metric is not None else None)
 
     async def cast(self, peer: str, message: Said) -> None:
-        """Hand a message of the vote over."""
+        """Deliver a vote message directly."""
         self.everyone[peer].hear(self.me.node_id, message.raw)
 
 
 @dataclass(frozen=True)
 class Held:
-    """A round that was held: the log's state of it, what was chosen, and each node's bench."""
+    """A finished round: its state, its selection and each node's scorer."""
 
     state: RoundState
     chosen: Selection
@@ -89,13 +88,13 @@ class Held:
 
 
 def keys_of(seed: int, nodes: int) -> dict[str, Ed25519PrivateKey]:
-    """So many nodes' keys by node id; a seed gives the same each time."""
+    """Derive deterministic keys from a seed, by node ID."""
     keys = [Ed25519PrivateKey.from_private_bytes(digest_of(f"node {n} of seed {seed}".encode())) for n in range(nodes)]
     return {node_id_of(key.public_key().public_bytes_raw()): key for key in keys}
 
 
 def task_of(round_id: str, train: Sequence[Example]) -> RoundSpec:
-    """What the validators of a round are told."""
+    """Build the task for a round's validators."""
     state = msgspec.json.encode(teacher(train))
     return RoundSpec(round_id, PROGRAM, "exact", pack([dict(one) for one in train]), DEADLINE_S, state=state)
 

@@ -1,10 +1,8 @@
-"""What a round costs with 4, 7, 31 and 100 validators: messages, bytes, virtual time, CPU.
+"""Measures a round's messages, bytes, virtual time and CPU with 4, 7, 31 and 100 validators.
 
-The log's part is every entry of a round as the log carries it, applied once to the production machine, with candidates
-from the docstring task. The vote is production `Simplex` cores with the node's tick and timing, a virtual clock and a
-network that loses nothing and delays every message by DELAYS_S, one way. Signatures are Ed25519 as nodes make them.
-Virtual time holds delays only: no CPU time, no bandwidth. CPU time is this process's own, so others on the machine do
-not count; sizes are those of encoded messages, without the channels' frames.
+The log phase applies each entry once to the production state machine, with candidates from the docstring task. The vote
+runs production `Simplex` cores, timing and Ed25519 signatures on a lossless network with one-way delays of DELAYS_S.
+Virtual time includes only those delays. CPU time is this process's own; sizes exclude channel framing.
 """
 
 from __future__ import annotations
@@ -84,7 +82,7 @@ class Meter:
 
 @dataclass(frozen=True)
 class Logged:
-    """The log's part of a round: its entries, and what applying them all costs each node."""
+    """The log phase of a round: its entries and the per-node cost of applying them."""
 
     state: RoundState
     entries: int
@@ -130,7 +128,7 @@ class _Log:
 
 
 def _held(keys: dict[str, Ed25519PrivateKey]) -> _Log:
-    """A round up to where all have shown their scores."""
+    """Run a round until all validators have revealed their scores."""
     chance = random.Random(len(keys))
     log = _Log()
     public = {name: key.public_key().public_bytes_raw() for name, key in keys.items()}
@@ -161,7 +159,7 @@ def _held(keys: dict[str, Ed25519PrivateKey]) -> _Log:
 
 
 def _trace(example: Example) -> bytes:
-    """As a run of the program that got it right leaves it."""
+    """Build the trace of a correct run."""
     return trace_of([{"inputs": dict(example), "outputs": {"answer": example["answer"]}, "score": 1.0}])
 
 
@@ -221,12 +219,12 @@ def vote(state: RoundState, keys: dict[str, Ed25519PrivateKey], delay_s: float) 
         clock.call_later(TICK_S, lambda name=name: tick(name))  # type: ignore[misc]  # mypy can't infer a default's type
     clock.run_until(60.0, lambda: len(found.decided_s) == len(keys))
     assert len(found.decided_s) == len(keys), "a good network decides"
-    clock.run_until(clock.now + delay_s)  # what is under way arrives; those who have decided drop it
+    clock.run_until(clock.now + delay_s)  # deliver the messages in flight
     return found
 
 
 def measure(nodes: int, delays_s: Sequence[float] = DELAYS_S) -> tuple[Logged, list[Vote]]:
-    """A round of so many validators: the log's part, and a vote for each delay."""
+    """Measure a round's log phase, and one vote per delay."""
     keys = keys_of(nodes, nodes)
     log = _held(keys)
     before = log.state

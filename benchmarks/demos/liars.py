@@ -1,10 +1,7 @@
-"""Nodes that lie, as benches: what they propose is bad, and what they say of candidates is the worst they can say.
+"""Byzantine nodes that give their own candidates the top score and all others zero.
 
-Both give their own candidates the highest score and all others the lowest. They differ in what they propose:
-
-    Clumsy    examples of the share with a wrong module each, drawn at random; the training set gives it the lie
-    Cunning   true examples, all of as few modules as the share allows: nothing is wrong with any, and the set they
-              make is poor
+`Clumsy` proposes randomly mislabelled examples, which the training set contradicts. `Cunning` proposes correct examples
+from as few modules as possible, which make a poor set.
 """
 
 from __future__ import annotations
@@ -25,7 +22,7 @@ _TRACE = msgspec.json.encode([{"says": "a run that never was"}])
 
 
 class Clumsy(CandidateRunner):
-    """Praises its own candidates, which teach what is wrong, and damns the others'."""
+    """Proposes mislabelled demos and scores only its own highly."""
 
     async def demos(self, indices: Iterable[int], most: int, seed: str, until: float) -> list[tuple[bytes, bytes]]:
         del until
@@ -47,7 +44,7 @@ class Clumsy(CandidateRunner):
 
 
 class Cunning(Clumsy):
-    """Proposes what is true and says little."""
+    """Proposes correct but redundant demos."""
 
     async def demos(self, indices: Iterable[int], most: int, seed: str, until: float) -> list[tuple[bytes, bytes]]:
         del seed, until

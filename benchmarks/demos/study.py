@@ -57,8 +57,7 @@ _T |= {11: 2.201, 12: 2.179, 13: 2.160, 14: 2.145, 15: 2.131, 16: 2.120, 17: 2.1
 
 @dataclass(frozen=True)
 class Seed:
-    """Scores of one seed by arm, 0 to 1; by diversity weight, what the honest round's scores would have given with it;
-    and how many of those chosen with one liar are the liar's, by arm."""
+    """One seed's results: scores (0 to 1) by arm and by diversity weight, and Byzantine demos chosen by arm."""
 
     scores: dict[str, float]
     by_diversity: dict[int, float]
@@ -78,13 +77,13 @@ DIVERSITIES = (0, 30, 100, 300, 1000, 10_000)
 
 
 def interval(values: Sequence[float]) -> Interval:
-    """Of at least two values."""
+    """Compute the confidence interval of at least two values."""
     t = _T.get(len(values) - 1, 1.96)
     return Interval(statistics.mean(values), t * statistics.stdev(values) / math.sqrt(len(values)))
 
 
 async def one_seed(seed: int, k: int, size: int | None = None) -> Seed:
-    """All arms of a seed. size: so many examples to train on and as many to score on; None for all."""
+    """Run all arms for a seed. `size` caps the train and dev sets."""
     begin = time.perf_counter()
     check(seed)
     train, dev = (part[:size] for part in split(seed))
@@ -129,7 +128,7 @@ def tune_seed(seed: int, k: int) -> dict[int, float]:
 
 
 async def _bootstrapped(bench: CandidateRunner, task: RoundSpec, place: int, name: str, k: int) -> list[Any]:
-    """The first k of a node's share that went well."""
+    """Return the first k successful demos from a node's partition."""
     until = asyncio.get_running_loop().time() + task.deadline_s
     found = await bench.demos(bench.source[place::NODES], candidates_each(NODES), f"{task.round_id}/{name}", until)
     return [msgspec.json.decode(demo) for demo, _ in found[:k]]
@@ -209,5 +208,5 @@ def _signed(values: Iterable[float]) -> str:
 
 
 def run_seed(seed: int, k: int, size: int | None = None) -> Seed:
-    """`one_seed` in a loop of its own, for a process of its own."""
+    """Run `one_seed` in a new event loop, for use in a process pool."""
     return asyncio.run(one_seed(seed, k, size))

@@ -32,7 +32,7 @@ app = meshnode.App()
 
 @app.program(PROGRAM)
 def docstring() -> Callable[..., dict[str, str]]:
-    """{"docstring"} to {"answer"}, by the demos in its state."""
+    """Predict `answer` from `docstring`, using the demos in the state."""
 
     def run(
         inputs: Mapping[str, Any],
@@ -52,7 +52,7 @@ def _all() -> tuple[Example, ...]:
 
 
 def split(seed: int) -> tuple[list[Example], list[Example]]:
-    """(train, dev) of a seed: of each module, another DEV_SHARE is dev."""
+    """Return a seed's (train, dev) split, with DEV_SHARE of each module in dev."""
     chance = random.Random(f"split {seed}")
     by_module: defaultdict[str, list[Example]] = defaultdict(list)
     for example in _all():
@@ -81,7 +81,7 @@ def _counted(text: str) -> tuple[tuple[str, float], ...]:
 
 
 class Quick:
-    """`nearest.Index` over demos, with what it counts in each text kept for the next time."""
+    """A fast equivalent of the embedded model's index that caches term counts."""
 
     def __init__(self, demos: Sequence[Mapping[str, Any]]) -> None:
         self._answers = [demo["answer"] for demo in demos]
@@ -96,10 +96,10 @@ class Quick:
                 self._postings[term].append((place, weight / norm))
 
     def answer(self, question: str) -> str:
-        """That of the demo with most in common; the first of equals."""
+        """Return the answer of the most similar demo; the first wins ties."""
         likeness = [0.0] * len(self._answers)
         for term, frequency in _counted(question):
-            idf = self._idf.get(term)  # a term that no demo has makes all likenesses smaller alike
+            idf = self._idf.get(term)  # unknown terms do not affect the ranking
             if idf is not None:
                 weight = frequency * idf
                 for place, other in self._postings[term]:
@@ -109,7 +109,7 @@ class Quick:
 
 
 def check(seed: int, times: int = 100) -> None:
-    """Raises AssertionError if `Quick` answers anything else than the model."""
+    """Assert that `Quick` agrees with the model."""
     train, dev = split(seed)
     chance = random.Random(f"check {seed}")
     run = docstring()
@@ -119,6 +119,6 @@ def check(seed: int, times: int = 100) -> None:
 
 
 def score(demos: Sequence[Mapping[str, Any]], dev: Sequence[Example]) -> float:
-    """The part of dev that the program gets right when it shows these demos, 0 to 1."""
+    """Return the dev accuracy with these demos, from 0 to 1."""
     quick = Quick(demos)
     return sum(metrics.exact(example, {"answer": quick.answer(example["docstring"])}) for example in dev) / len(dev)

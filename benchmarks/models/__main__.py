@@ -1,11 +1,10 @@
-"""Calls to a model through the mesh, beside LiteLLM's proxy and nginx, all in front of one stub in one run.
+"""Compares the model gateway with LiteLLM's proxy and nginx, all in front of one stub.
 
-`python -m benchmarks.models [--seconds S] [--litellm BIN] [--calls N]`. Needs wrk; nginx and LiteLLM's proxy are shown
-if they are there: BIN is the `litellm` of an environment that has `litellm[proxy]`, for it wants other versions of what
-meshnode uses.
+`python -m benchmarks.models [--seconds S] [--litellm BIN] [--calls N]`. Needs wrk; nginx and LiteLLM are optional. BIN
+is `litellm` from a separate environment with `litellm[proxy]`, whose dependencies conflict with meshnode's.
 
-Columns: latency with one call in flight and with 64; calls a second at 64; how long the first token of a streamed
-answer takes; processor time that the proxy spends on a call (of two nodes: both); memory before and after.
+Columns: latency at 1 and 64 in flight, throughput at 64, time to first token, proxy CPU time per call (summed over
+nodes), and memory before and after.
 """
 
 from __future__ import annotations
@@ -39,7 +38,7 @@ UNITS = {"us": 1e-3, "ms": 1.0, "s": 1e3}
 
 @dataclass
 class System:
-    """Something that answers at an address. `processes`: those whose time and memory it costs."""
+    """A system under test. `processes` lists the PIDs whose CPU and memory are measured."""
 
     name: str
     address: str
@@ -60,7 +59,7 @@ class System:
 
 @contextmanager
 def running(*command: str, where: Path, **environment: str) -> Iterator[int]:
-    """A server of somebody else's; ended on the way out."""
+    """Run a server process and terminate it on exit."""
     with (where / f"{Path(command[0]).name}.log").open("w") as log:
         child = subprocess.Popen(command, cwd=where, stdout=log, stderr=log, env={**os.environ, **environment})
         try:
@@ -117,7 +116,7 @@ def start_litellm(stack: ExitStack, where: Path, stub: str, binary: str) -> Syst
 
 
 def start_nodes(stack: ExitStack, where: Path, stub: str) -> list[System]:
-    """Two nodes as people start them: one offers the stub, the other has joined it and offers nothing."""
+    """Start two nodes through the CLI; only the first offers the stub model."""
     key_file = where / "model.key"
     key_file.write_text(KEY)
     key_file.chmod(0o600)
@@ -149,12 +148,12 @@ def answers(system: System) -> bool:
 
 
 def children() -> list[int]:
-    """The processes that this one has begun, oldest first."""
+    """Return the child PIDs in ascending order."""
     return sorted(map(int, Path(f"/proc/self/task/{os.getpid()}/children").read_text().split()))
 
 
 def load(system: System, in_flight: int, seconds: float, where: Path) -> tuple[float, float, float, int]:
-    """p50 and p99 in ms, calls a second, and how many there were."""
+    """Run wrk; return p50 and p99 in ms, calls per second and the call count."""
     script = where / "post.lua"
     script.write_text(
         'wrk.method = "POST"; wrk.headers["Content-Type"] = "application/json"\n'
@@ -174,7 +173,7 @@ def load(system: System, in_flight: int, seconds: float, where: Path) -> tuple[f
 
 
 def first_token_ms(system: System, calls: int) -> float:
-    """The median time from sending a streamed call to the first word."""
+    """Return the median time to first token."""
     host, _, port = system.address.partition(":")
     body = json.dumps({**BODY, "stream": True}).encode()
     head = f"POST {PATH} HTTP/1.1\r\nhost: {system.address}\r\nauthorization: Bearer {KEY}\r\n"
@@ -225,10 +224,10 @@ def show(systems: list[System]) -> None:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.models", description="What asking a model costs.")
-    parser.add_argument("--seconds", type=float, default=8.0, help="of each load")
-    parser.add_argument("--litellm", metavar="BIN", default=None, help="its command, in an environment of its own")
-    parser.add_argument("--calls", type=int, default=0, help="then so many calls to one node, to see its memory")
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.models", description="Model gateway overhead.")
+    parser.add_argument("--seconds", type=float, default=8.0, help="duration of each workload")
+    parser.add_argument("--litellm", metavar="BIN", default=None, help="path of litellm in a separate environment")
+    parser.add_argument("--calls", type=int, default=0, help="extra calls to one node, to check memory growth")
     options = parser.parse_args()
     if shutil.which("wrk") is None:
         print("this needs wrk: apt-get install wrk", file=sys.stderr)

@@ -1,6 +1,6 @@
-"""A model server that answers at once, so that all that is measured is what stands before it.
+"""A model server that responds immediately, so that only proxy overhead is measured.
 
-`python -m benchmarks.models.stub` prints its address. A streamed answer begins at once and ends 5 ms later.
+`python -m benchmarks.models.stub` prints its address. A streamed response lasts 5 ms.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ ENDS = chunk({"content": " there"}) + chunk({}, "stop") + event("[DONE]") + b"0\
 
 
 class Answering(asyncio.Protocol):
-    """One connection. It reads no more of HTTP than where a request ends: the stub is to cost as little as can be."""
+    """One connection. To stay cheap, it parses only enough HTTP to find the end of a request."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = transport

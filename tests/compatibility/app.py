@@ -1,4 +1,4 @@
-"""What the nodes of all releases run here. What a release lacks is asked for only when a later one runs it."""
+"""The app for nodes of every release. Newer features are imported lazily so that old releases can load it."""
 
 import time
 

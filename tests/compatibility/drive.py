@@ -1,6 +1,6 @@
-"""A program of a release at work on a mesh: it counts by compare-and-set, watches, and evaluates, until stdin closes.
+"""A client workload, run with a release's code: increments by compare-and-set, watches and evaluates.
 
-Run by that release's code. Prints a line at each thing done, at last what it saw as JSON.
+It prints a line per completed operation, and a JSON report when stdin closes.
 """
 
 import asyncio
@@ -15,7 +15,7 @@ DATA = [{"text": str(number), "answer": str(number)[::-1]} for number in range(1
 
 
 async def main(name, seeds):
-    """Work on the mesh of these seeds; name: of this node, and of what it counts."""
+    """Run the workload. `name` names both this node and its counter variable."""
     config = meshnode.Config(seeds=seeds, port=0, role="client", http=False, name=name, gossip_profile="local")
     told = {"count": 0, "seen": [], "evaluated": 0, "failed": 0, "scores": []}
     stop = asyncio.Event()

@@ -1,4 +1,4 @@
-"""The releases whose programs and data must go on working, and their code, from git."""
+"""The releases that must stay compatible, with their source from git."""
 
 import subprocess
 import tempfile
@@ -17,7 +17,7 @@ def _folder():
 
 @cache
 def code_of(release):
-    """A folder with the release's source, to be put on PYTHONPATH; gone with this process."""
+    """Return a temporary directory with the release's source, for use on PYTHONPATH."""
     folder = Path(_folder().name) / release
     folder.mkdir()
     archive = subprocess.run(["git", "archive", release], cwd=ROOT, capture_output=True, check=True).stdout

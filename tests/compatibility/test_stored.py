@@ -1,4 +1,4 @@
-"""What every release stored opens whole with today's code: nothing lost, nothing changed."""
+"""The current code reads every release's stored data without loss or change."""
 
 import asyncio
 import json
@@ -22,7 +22,7 @@ DATA[-1]["answer"] = "?"
 
 @pytest.fixture(params=RELEASES)
 def stored(request, tmp_path):
-    """A copy of a release's files: what is opened is also written."""
+    """A copy of a release's files, because opening them also modifies them."""
     shutil.copytree(HERE / "stored" / request.param, tmp_path / "stored")
     for key in (tmp_path / "stored").rglob("*.key"):
         key.chmod(0o600)  # which git does not keep
@@ -33,9 +33,9 @@ async def asked(node, path):
     return await asyncio.to_thread(get, node.ready["http"], path)
 
 
-async def test_a_node_goes_on_with_its_identity_its_mesh_all_variables_and_limits(stored):
+async def test_node_keeps_its_identity_mesh_variables_and_limits(stored):
     told = json.loads((stored / "told.json").read_text())
-    for attempt in range(2):  # what today's code wrote meanwhile opens, too
+    for attempt in range(2):  # the second pass reads what the current code wrote
         config = meshnode.Config(name="keeper", port=0, data_dir=stored / "data", key_file=stored / "mesh.key")
         async with meshnode.Node(config, app=app) as node:
             assert (node.node_id, node.mesh_id) == (told["node_id"], told["mesh_id"])
@@ -78,7 +78,7 @@ async def test_an_exhausted_budget_stays_exhausted_and_spending_accumulates(stor
 
 @pytest.fixture(params=["sqlite", "files", "postgres"])
 def runs(request, stored):
-    """The address of the runs that the release kept in each way."""
+    """The URL of the release's runs, for each storage backend."""
     if request.param != "postgres":
         return {"sqlite": f"sqlite:///{stored}/runs.db", "files": f"file://{stored}/runs"}[request.param]
     url = request.getfixturevalue("postgres")
@@ -87,7 +87,7 @@ def runs(request, stored):
     return url
 
 
-def test_kept_runs_show_what_they_have(stored, runs):
+def test_stored_runs_are_readable(stored, runs):
     store = open_runs(runs)
     found = {(run.kind, run.program): KeptRun(store, run) for run in store.list_runs()}
     run = found.pop(("evaluation", "reverse"))
@@ -108,7 +108,7 @@ def test_kept_runs_show_what_they_have(stored, runs):
     store.close()
 
 
-async def test_a_kept_evaluation_is_gone_on_with(runs):
+async def test_stored_evaluation_resumes(runs):
     store = open_runs(runs)
     (run,) = (run for run in store.list_runs() if (run.kind, run.program) == ("evaluation", "reverse"))
     store.close()
