@@ -19,6 +19,7 @@ from meshnode.models.middleware.circuit_breaker import Breaker, with_breaker
 from meshnode.models.middleware.redaction import with_redaction
 from meshnode.models.middleware.throttle import Throttle, with_throttle
 from meshnode.models.middleware.timeouts import with_time_limits
+from meshnode.models.native_formats import with_native_formats
 from meshnode.models.providers import Findable, provider_of
 from meshnode.models.request_types import Answer, Backend, BackendMiddleware, Call, Usage
 
@@ -57,11 +58,12 @@ class Endpoint:
         self._version = 0
         self.on_answered: Callable[[float, float, float], None] | None = None
         limited = with_time_limits(
-            with_redaction(backend_of(self._provider)),
+            with_redaction(with_native_formats(backend_of(self._provider), self._provider)),
             first_token_s=settings.first_token_timeout_s,
             gap_s=settings.gap_timeout_s,
             total_s=settings.timeout_s,
         )
+        self._unmetered = with_throttle(limited, Throttle(settings.parallel))
         if guard is not None:
             limited = billable_only(guard)(limited)
         limited = self._with_pace(limited)
@@ -105,7 +107,8 @@ class Endpoint:
 
     def answer(self, call: Call) -> Awaitable[Answer]:
         """Send a request to the server through all middleware."""
-        return self._backend(call)
+        # Counting tokens is free, and vendors rate-limit it separately.
+        return self._unmetered(call) if call.form == "count_tokens" else self._backend(call)
 
     @property
     def state(self) -> OfferState:

@@ -19,13 +19,21 @@ from typing import Literal, Protocol, TypeAlias
 import msgspec
 
 #: A request's API format, which determines its path under /v1.
-Form: TypeAlias = Literal["chat", "responses", "messages", "embeddings"]
+Form: TypeAlias = Literal["chat", "responses", "messages", "embeddings", "completions", "rerank", "count_tokens"]
 PATHS: Mapping[Form, str] = {
     "chat": "chat/completions",
     "responses": "responses",
     "messages": "messages",
     "embeddings": "embeddings",
+    "completions": "completions",
+    "rerank": "rerank",
+    "count_tokens": "messages/count_tokens",
 }
+#: Formats that are never translated (`native_formats`).
+NATIVE_ONLY: frozenset[Form] = frozenset({"completions", "rerank", "count_tokens"})
+#: Formats that generate no tokens, and so never stream.
+INPUT_ONLY: frozenset[Form] = frozenset({"embeddings", "rerank", "count_tokens"})
+ANTHROPIC_FORMS: frozenset[Form] = frozenset({"messages", "count_tokens"})
 
 
 class Usage(msgspec.Struct, array_like=True):
@@ -64,6 +72,7 @@ class Call(msgspec.Struct, array_like=True, frozen=True):
     headers: client headers to forward upstream (anthropic-version, anthropic-beta, …).
     timeout_s: total timeout; None uses the endpoint's setting.
     reuse: whether an identical request's response may be reused; None allows it for embeddings and temperature 0.
+    cache_control: the client's `Cache-Control` header.
     """
 
     model: str
@@ -74,6 +83,7 @@ class Call(msgspec.Struct, array_like=True, frozen=True):
     origin: Origin = Origin()
     timeout_s: float | None = None
     reuse: bool | None = None
+    cache_control: str = ""
 
 
 class Pieces(Protocol):

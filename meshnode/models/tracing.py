@@ -13,9 +13,14 @@ import msgspec
 
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.tracing import HEADER, OpenSpan, SpanRecorder, await_begun
-from meshnode.models.request_types import Answer, Backend, Call, Form, Usage
+from meshnode.models.request_types import ANTHROPIC_FORMS, INPUT_ONLY, Answer, Backend, Call, Form, Usage
 
-_OPERATIONS: dict[Form, str] = {"embeddings": "embeddings"}  # all others are chats
+_OPERATIONS: dict[Form, str] = {  # all others are chats
+    "embeddings": "embeddings",
+    "completions": "text_completion",
+    "rerank": "rerank",
+    "count_tokens": "count_tokens",
+}
 
 
 class _RequestParameters(msgspec.Struct):
@@ -59,7 +64,7 @@ def begin_span(spans: SpanRecorder, call: Call) -> OpenSpan | None:
     attributes: dict[str, Any] = {
         "gen_ai.operation.name": operation,
         # Derived from the API format, since the client does not know the actual provider.
-        "gen_ai.provider.name": "anthropic" if call.form == "messages" else "openai",
+        "gen_ai.provider.name": "anthropic" if call.form in ANTHROPIC_FORMS else "openai",
         "gen_ai.request.model": call.model,
         "gen_ai.request.stream": "true" if call.stream else None,
         "meshnode.program": origin.program,
@@ -102,7 +107,7 @@ async def answer_within(span: OpenSpan, backend: Backend, call: Call) -> Answer:
         span.attributes["error.type"] = str(answer.status)
     elif answer.body is None:
         span.attributes["gen_ai.response.time_to_first_chunk"] = f"{perf_counter() - span.began:.6f}"
-    elif call.form != "embeddings":
+    elif call.form not in INPUT_ONLY:
         _set_attributes(span, _response_attributes(answer.body))
     answer.when_read(on_done)
     return answer

@@ -12,7 +12,7 @@ from meshnode.core.sse import DONE_EVENT
 from meshnode.models.http_client import HttpConnectionPool, UpstreamResponse
 from meshnode.models.json_bodies import encode, object_of, with_fields
 from meshnode.models.providers.http_responses import as_openai, buffered_response, forwarded_headers, open_stream
-from meshnode.models.request_types import Answer, Call, Form
+from meshnode.models.request_types import ANTHROPIC_FORMS, PATHS, Answer, Call, Form
 from meshnode.models.token_usage import UsageCountingStream
 from meshnode.models.translation.chat_to_anthropic import ChatOfMessages, to_chat, to_messages
 from meshnode.models.translation.stream import TranslatedStream
@@ -25,7 +25,7 @@ _API = "anthropic"
 class Anthropic:
     """Provider for the Anthropic API."""
 
-    forms: Collection[Form] = ("messages", "chat")
+    forms: Collection[Form] = ("messages", "chat", "count_tokens")
 
     def __init__(self, settings: ModelSettings, key: str | None) -> None:
         headers = {"x-api-key": key} if key is not None else {}
@@ -35,7 +35,7 @@ class Anthropic:
     async def generate(self, call: Call) -> Answer:
         """Return a complete response."""
         answer = buffered_response(await self._post(call), _API)
-        if call.form == "messages":
+        if call.form in ANTHROPIC_FORMS:
             return answer
         if answer.status >= 400:
             return as_openai(answer)
@@ -73,9 +73,9 @@ class Anthropic:
 
     async def _post(self, call: Call) -> UpstreamResponse:
         model = self._model or call.model
-        if call.form == "messages":
+        if call.form in ANTHROPIC_FORMS:
             body = with_fields(call.body, {"model": model})
-            return await self._server.post("messages", body, {**VERSION, **call.headers})
+            return await self._server.post(PATHS[call.form], body, {**VERSION, **call.headers})
         body = encode({**to_messages(object_of(call.body)), "model": model})
         return await self._server.post("messages", body, VERSION)
 

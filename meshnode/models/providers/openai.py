@@ -24,7 +24,7 @@ BASE = "https://api.openai.com/v1"
 class OpenAI:
     """Provider for an OpenAI-compatible API."""
 
-    forms: Collection[Form] = ("chat", "embeddings", "responses", "messages")
+    forms: Collection[Form] = tuple(PATHS)
 
     def __init__(self, settings: ModelSettings, key: str | None) -> None:
         headers = {}
@@ -41,7 +41,7 @@ class OpenAI:
 
     async def stream(self, call: Call) -> Answer:
         """Return a streamed response."""
-        if call.form != "chat" or not self._reports_usage:
+        if call.form not in ("chat", "completions") or not self._reports_usage:
             return await self._stream(call, {}, show=True)
         given = fields_of(call.body).get("stream_options")
         options = msgspec.json.decode(given) if given is not None else None

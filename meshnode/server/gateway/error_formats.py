@@ -73,18 +73,22 @@ def error_event(error: MeshError, form: Form) -> bytes:
     if form == "messages":
         return b"\n\nevent: error\ndata: " + error_body(error, "anthropic") + b"\n\n"
     if form == "responses":
-        event = {"type": "error", "code": error.code, "message": str(error), "param": None, "sequence_number": 0}
+        fields = {"code": error.code, "message": str(error), "param": None}
+        # The documented event is flat, but OpenAI's SDK raises only for a nested `error`.
+        event = {"type": "error", **fields, "sequence_number": 0, "error": {"type": "server_error", **fields}}
         return b"\n\nevent: error\ndata: " + msgspec.json.encode(event) + b"\n\n"
     return b"\n\ndata: " + error_body(error, "openai") + b"\n\n"
 
 
 def as_events(form: Form, body: bytes) -> bytes:
-    """Convert a buffered chat response to a one-chunk stream, for servers that ignore `stream`.
+    """Convert a buffered completion to a one-chunk stream, for servers that ignore `stream`.
 
     Raises RemoteError for an invalid response or another API format.
     """
     try:
         answer = msgspec.json.decode(body, type=dict[str, Any])
+        if form == "completions":  # its chunks have the shape of a complete response
+            return b"data: " + msgspec.json.encode(answer) + b"\n\ndata: [DONE]\n\n"
         choices = [
             {
                 "index": choice.get("index", at),

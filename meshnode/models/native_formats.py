@@ -1,0 +1,40 @@
+"""Serves the API formats that have no chat equivalent: text completions, reranking and token counting."""
+
+from __future__ import annotations
+
+from meshnode.errors import InvalidInput
+from meshnode.models.json_bodies import encode, object_of
+from meshnode.models.providers import Provider
+from meshnode.models.request_types import NATIVE_ONLY, PATHS, Answer, Backend, Call
+
+ESTIMATED = "x-meshnode-estimated"
+_NO_SUCH_PATH = frozenset({404, 405, 501})
+
+
+def with_native_formats(backend: Backend, provider: Provider) -> Backend:
+    """Send `NATIVE_ONLY` requests straight to the provider, and all others to `backend`."""
+
+    async def request(call: Call) -> Answer:
+        if call.form not in NATIVE_ONLY:
+            return await backend(call)
+        if call.form == "count_tokens":
+            return await _count_tokens(provider, call)
+        if call.form not in provider.forms:
+            raise InvalidInput(
+                f"the model {call.model!r} does not support /v1/{PATHS[call.form]}; "
+                "use a model on an OpenAI-compatible server"
+            )
+        return await (provider.stream(call) if call.stream else provider.generate(call))
+
+    return request
+
+
+async def _count_tokens(provider: Provider, call: Call) -> Answer:
+    """Return the server's count, or a marked estimate if it cannot count."""
+    if call.form in provider.forms:
+        response = await provider.generate(call)
+        if response.status not in _NO_SUCH_PATH:
+            return response
+    if not isinstance(object_of(call.body).get("messages"), list):
+        raise InvalidInput("`messages` must be a list of messages")
+    return Answer(200, encode({"input_tokens": len(call.body) // 4}), headers={ESTIMATED: "true"})
