@@ -1,7 +1,7 @@
 """One side of the channels benchmark: `python -m benchmarks.channels_peers SYSTEM serve` or `… WHAT ADDRESS COUNT`.
 
 Systems: meshnode (the channels by themselves, no node), pyzmq (blocking sockets, large frames not copied). WHAT is
-one_way (64 bytes, one a millisecond: prints the p50 and p99 of the way there, us) or bodies (1 MiB, 16 under way:
+one_way (64 bytes, one a millisecond: prints the p50 and p99 one-way latency, us) or bodies (1 MiB, 16 in flight:
 prints MB/s).
 """
 

@@ -1,4 +1,4 @@
-"""When a mesh pays: 400 examples at 0.5 s a call, on four hosts of 16 slots and by 64 threads on one machine.
+"""Compares four hosts of 16 slots with 64 local threads, on 400 examples at 0.5 s per call.
 
 `python -m benchmarks.dspy_scaling [ROUNDS]`; needs `pip install meshnode[dspy]`. `python -m benchmarks.dspy` ends with
 it.
@@ -7,7 +7,7 @@ it.
     one endpoint a host      each host serves the model itself, 16 requests at once; one machine has one of them
     CPU-heavy retrieval      50 ms of Python before each call: threads of one process share one core
 
-All hosts are processes of this machine, so what is gained by more cores ends at its own number of them.
+All hosts run on this machine, so CPU-bound gains are limited by its core count.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
-"""What a mesh key costs: every figure of an open mesh and of a sealed one, alternated in the same run.
+"""Measures encryption overhead by alternating runs with and without a mesh key.
 
-`python -m benchmarks.encryption [ROUNDS] [DOCUMENT]`: one call and many through the full stack, bodies of 1 MiB, the
-first call to a peer (a new connection: CURVE's handshake and, in a mesh, the knock before it), and the pieces by
-themselves. Half a minute a round; the table goes into DOCUMENT, too (docs/benchmarks.md has a place for it).
+`python -m benchmarks.encryption [ROUNDS] [DOCUMENT]` covers full-stack calls, 1 MiB bodies, connection setup and
+individual cryptographic operations. A round takes about 30 s. The table is also written to DOCUMENT, if given.
 """
 
 from __future__ import annotations

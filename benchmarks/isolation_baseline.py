@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from benchmarks.cpu_steal import Canaries
 from benchmarks.isolation import capacity, client
-from benchmarks.isolation_outcomes import FLOODS, IDLE, Flood, Outcome, times_idle
+from benchmarks.isolation_outcomes import FLOODS, IDLE, Flood, Outcome, latency_ratio
 from benchmarks.measure import process
 from channels.thread_priority import set_time_slice
 
@@ -82,7 +82,7 @@ def main() -> None:
     outcomes = measure(options.rounds, options.seconds)
     for flood, outcome in outcomes.items():
         times = " / ".join(f"{outcome.at('real_time', quantile) * 1e3:.2f}" for quantile in (0.5, 0.99))
-        ratio = "" if flood is IDLE else f"   p99 {times_idle(outcome, outcomes[IDLE], 'real_time')}x idle"
+        ratio = "" if flood is IDLE else f"   p99 {latency_ratio(outcome, outcomes[IDLE], 'real_time')}x idle"
         print(f"{flood.title:<18} p50 / p99 {times} ms{ratio}")
 
 

@@ -1,12 +1,12 @@
-"""Links as they are between machines, on loopback: relays that delay, narrow, cut, lose and reorder.
+"""Loopback proxies that simulate latency, bandwidth limits, partitions, packet loss and reordering.
 
     async with TcpRelay("tcp://127.0.0.1:7701", delay_s=0.01, bytes_per_s=10e6) as relay:
         a.set_peer("b", {"inference": relay.address})
         relay.cut()      # every connection is lost, none is let in
         relay.mend()
 
-A relay of a process of its own, for benchmarks: `python -m tests.relay DELAY_S '{"inference": "tcp://…", …}'` prints
-the same addresses behind relays, each way DELAY_S long.
+Benchmarks run it as a separate process: `python -m tests.relay DELAY_S '{"inference": "tcp://…", …}'` prints
+the proxied addresses, with a one-way delay of DELAY_S.
 """
 
 from __future__ import annotations

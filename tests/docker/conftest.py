@@ -1,7 +1,7 @@
-"""One image and one mesh for all tests here; whatever happens, nothing of them stays.
+"""Fixtures for one shared image and mesh, which are always cleaned up.
 
-They need a Docker engine: CI brings one (.ci/docker), elsewhere they are skipped without. Testcontainers' reaper is an
-image of its own that can't be had everywhere, so what bears this session's label is removed here, at the end.
+The tests need a Docker engine: CI provides one (.ci/docker); elsewhere they are skipped without it. Testcontainers'
+reaper image is not available everywhere, so these fixtures remove everything with the session's label.
 
 MESHNODE_TEST_BASE_IMAGE   what to build on, instead of the Dockerfile's own
 MESHNODE_TEST_CA           certificate authorities (PEM) that building needs to reach the package index

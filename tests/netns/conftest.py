@@ -5,8 +5,8 @@
       |-- mn…-b   10.77.0.2
       `-- mn…-c   10.77.0.3      (and mn…-d, where four are needed)
 
-Nothing outside these namespaces is touched, and all goes with them. A direction is cut by a wrong, permanent neighbour
-entry: what is sent leaves and reaches nobody, silently, as with a broken cable; so iproute2 is all this takes.
+All changes are confined to these namespaces. A link is cut in one direction with a wrong permanent neighbour entry,
+which drops packets silently and needs only iproute2.
 """
 
 from __future__ import annotations

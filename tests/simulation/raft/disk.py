@@ -1,9 +1,7 @@
-"""A disk that keeps what was synced, and of the rest whatever it likes: the log and the snapshots each for themselves.
+"""A simulated disk that may lose unsynced writes, independently for the log and for snapshots.
 
-What is written when, what it is reduced to, and how it is read back is production's: `WriteSequencer`,
-`LogWriteBuffer`, `RecoveredLog`.
-Ours are the delays, and the crash: a write under way comes out of it whole or not at all. (That its bytes can be torn,
-and how that is told from damage, is tried in tests/meshnode/state/wal.)
+`WriteSequencer`, `LogWriteBuffer` and `RecoveredLog` are production code; delays and crashes are simulated. A write in
+flight survives a crash completely or not at all. Torn writes are tested in tests/meshnode/state/wal.
 """
 
 from __future__ import annotations

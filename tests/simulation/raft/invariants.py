@@ -1,13 +1,12 @@
-"""What must hold after every step, of all nodes together (figure 3 of the paper), checked at the cost of the step.
+"""Cluster-wide invariants (figure 3 of the Raft paper), checked incrementally after every step.
 
 election safety       at most one leader a term
-log matching          entries of one index and term hold the same, and stand behind entries of the same term; as
-                      each is checked against the one before it, all before agree
-leader completeness   who takes office in a term has all that was committed in earlier ones
-commit safety         nobody who lacks what a leader commits could be elected, were all to crash now
+log matching          entries with the same index and term are identical, and so are all earlier ones
+leader completeness   a new leader has every entry committed in earlier terms
+commit safety         if all nodes crashed now, none that lacks a committed entry could be elected
 lease safety          while a leader holds a lease, nobody has taken office in a later term
 state-machine safety  no two nodes apply different entries at one index, nor get different outcomes
-durability            no message says what its sender's disk would not confirm after a crash
+durability            every message is backed by its sender's durable state
 monotony              commit_index never falls while a node runs; entries are applied in order, once
 applied once          no command of a client session runs twice
 configuration         a snapshot carries the configuration that was committed at its index
