@@ -101,7 +101,7 @@ class Node:
         self._admission = Admission(self.node_id, self.name)
         self.dispatch.admit = self._admission.assembling
         self.mesh = NodeMesh(self.identity.node_id, self.directory, self.dispatch)
-        self.under_way = ActiveEvaluations()
+        self.active_evaluations = ActiveEvaluations()
         self._failed_writes = failed_writes.FailedWrites()
         self._parts: NodeComponents | None = None
         self._stack: AsyncExitStack | None = None
@@ -282,7 +282,7 @@ class Node:
             "channels": self._running().channels.statistics(),
             "security": self.security(),
             "log": self._running().replication.statistics(),
-            "evaluated": {"examples": self.under_way.examples, "failed": self.under_way.failed},
+            "evaluated": {"examples": self.active_evaluations.examples, "failed": self.active_evaluations.failed},
             "errors": {category.value: count for category, count in sorted(self.dispatch.failures.items())},
         }
 
@@ -311,7 +311,7 @@ class Node:
 
     def progress(self) -> list[dict[str, Any]]:
         """The evaluations this node runs now and the last few it ran, in plain values."""
-        return self.under_way.describe()
+        return self.active_evaluations.describe()
 
     def security(self) -> dict[str, Any]:
         """Return the node's security status, with key ids but no keys."""
@@ -405,7 +405,7 @@ class Node:
             options["state"] = state = state_as_json(state)
             check_values(state, self._described())
         async with AsyncExitStack() as scope:
-            note = scope.enter_context(self.under_way.watch(program, on_progress))
+            note = scope.enter_context(self.active_evaluations.watch(program, on_progress))
             scope.enter_context(within(self.spans, f"evaluate {program}"))
             scope.enter_context(self._failed_writes.active())
             if keep and options.get("run") is None and options.get("runs") is None:

@@ -297,12 +297,12 @@ class SqlRuns(Runs):
         def add(connection: Connection) -> None:
             connection.execute(table.insert(), row)
 
-        def add_unless_there(connection: Connection) -> None:
+        def insert_if_absent(connection: Connection) -> None:
             same = sa.and_(*(table.c[column] == row[column] for column in known_by))
             if connection.execute(sa.select(sa.literal(1)).select_from(table).where(same).limit(1)).first() is None:
                 add(connection)
 
-        self._run(add, again=add_unless_there)
+        self._run(add, again=insert_if_absent)
 
     def _run(self, work: Callable[[Connection], T], *, again: Callable[[Connection], T] | None = None) -> T:
         """Run `work` in one transaction, retrying if the connection is lost.

@@ -19,7 +19,7 @@ from meshnode.mesh import Member
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.request_body import read_body
 from meshnode.server.responses import json_response
-from meshnode.state.replication.messages import Steer
+from meshnode.state.replication.messages import RaftAdminRequest
 
 MAX_BODY_BYTES = 4096
 
@@ -52,7 +52,7 @@ class RaftRoutes:
         leader = status["leader"]
         if leader is None:
             raise NoLeader("no leader is known; retry", retry_after_s=1.0)
-        await self._node.mesh.request(leader, Steer(body.op, target), timeout_s=10.0)
+        await self._node.mesh.request(leader, RaftAdminRequest(body.op, target), timeout_s=10.0)
         status = self._node.status()
         return json_response({key: status[key] for key in ("leader", "term", "voters", "learners")} | {"node": target})
 

@@ -389,9 +389,9 @@ class LogState:
             self._own,
             leader=lambda: _HERE,
             look=_nothing,
-            heard=lambda _: None,
+            on_leader_hint=lambda _: None,
             propose=partial(self._propose, self._epoch),
-            tell=lambda *_: False,
+            send_one_way=lambda *_: False,
             applied=lambda _, __: None,
         )
 

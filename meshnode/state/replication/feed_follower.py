@@ -58,8 +58,8 @@ class FeedFollower:
     """Keeps a state machine up to date from any replica's feed.
 
     sources(): candidate nodes, best first. is_needed(): False while this node is a replica. applied, restored: as for
-    `Replica`. heard(leader): the source reported its leader. lost(source): the source failed. tell(source, bytes): send
-    a `Reached`. caught_up(): the machine now holds all of a source's known state.
+    `Replica`. on_leader_hint(leader): the source reported its leader. lost(source): the source failed.
+    send_one_way(source, bytes): send a `Reached`. caught_up(): the machine now holds all of a source's known state.
     """
 
     def __init__(
@@ -71,9 +71,9 @@ class FeedFollower:
         is_needed: Callable[[], bool],
         applied: Callable[[int, list[CommandRun], list[Change]], None],
         restored: Callable[[int], None],
-        heard: Callable[[str], None],
+        on_leader_hint: Callable[[str], None],
         lost: Callable[[str], None],
-        tell: Callable[[str, bytes], object],
+        send_one_way: Callable[[str, bytes], object],
         caught_up: Callable[[], None] = lambda: None,
     ) -> None:
         self._caught_up = caught_up
@@ -84,8 +84,8 @@ class FeedFollower:
         self._is_needed = is_needed
         self._applied = applied
         self._restored = restored
-        self._on_leader = heard
-        self._send = tell
+        self._on_leader = on_leader_hint
+        self._send = send_one_way
         self._wakeup = asyncio.Event()
         self._streams: list[_Stream] = []  # oldest first
         self._tries = 0  # attempts since the last working source

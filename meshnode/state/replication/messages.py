@@ -147,7 +147,7 @@ class Retire(Request[bool], array_like=True, frozen=True):
     reply: ClassVar[Any] = bool
 
 
-class Steer(Request[bool], array_like=True, frozen=True):
+class RaftAdminRequest(Request[bool], array_like=True, frozen=True):
     """An operator's request to the leader to transfer leadership, add a learner or remove a node."""
 
     command: ClassVar[str] = "mesh.replication.steer"

@@ -91,7 +91,7 @@ class WriteSession:
 class PendingWrite(msgspec.Struct, eq=False):
     """A pending command. `raw` and `entry` cache the encoded command and entry when it is not packed.
 
-    `in_doubt`: an earlier attempt got no response. `is_flying`: an attempt is in flight.
+    `in_doubt`: an earlier attempt got no response. `is_in_flight`: an attempt is in flight.
     """
 
     command: Any
@@ -103,7 +103,7 @@ class PendingWrite(msgspec.Struct, eq=False):
     client: WriteSession | None = None
     sequence: int = 0
     in_doubt: bool = False
-    is_flying: bool = False
+    is_in_flight: bool = False
 
 
 class PendingEntry(msgspec.Struct, eq=False):

@@ -20,11 +20,15 @@ LOOKUP_TIMEOUT_S = 1.0
 
 
 class ReplicaDirectory:
-    """The known replicas. `heard(leader)` reports a leader hint; `is_linked(peer)` checks for an open connection."""
+    """The known replicas. `on_leader_hint(leader)` reports a leader hint; `is_linked(peer)` checks for an open
+    connection.
+    """
 
-    def __init__(self, mesh: Mesh, *, heard: Callable[[str | None], None], is_linked: Callable[[str], bool]) -> None:
+    def __init__(
+        self, mesh: Mesh, *, on_leader_hint: Callable[[str | None], None], is_linked: Callable[[str], bool]
+    ) -> None:
         self._mesh = mesh
-        self._on_leader = heard
+        self._on_leader = on_leader_hint
         self._is_linked = is_linked
         self._avoided: dict[str, float] = {}  # node id -> end of its cooldown
         self.known: frozenset[str] = frozenset()

@@ -45,10 +45,10 @@ from meshnode.state.replication.messages import (
     Locate,
     Propose,
     Proposed,
+    RaftAdminRequest,
     RaftView,
     Retire,
     SendOneWay,
-    Steer,
     Submit,
     Submitted,
 )
@@ -107,7 +107,7 @@ class Replication:
         self._voter_manager: VoterManager | None = None
         self._replacement: ReplacementDetector | None = None
         self._leader_hint: str | None = None
-        self._directory = ReplicaDirectory(mesh, heard=self._on_leader_hint, is_linked=is_linked)
+        self._directory = ReplicaDirectory(mesh, on_leader_hint=self._on_leader_hint, is_linked=is_linked)
         self._follower: FeedFollower | None = None
         self._feed = ChangeFeed(self.machine, lambda: self.leader, lambda: self.freshness.is_known)
         self._listeners = ChangeListeners(self.machine)
@@ -117,9 +117,9 @@ class Replication:
             self._own,
             leader=self._current_leader,
             look=self._find_leader,
-            heard=self._on_leader_hint,
+            on_leader_hint=self._on_leader_hint,
             propose=self._propose_here,
-            tell=send,
+            send_one_way=send,
             applied=self._on_own_applied,
         )
         self._read_requests = ReadIndexRequests(send)
@@ -191,9 +191,9 @@ class Replication:
                 is_needed=lambda: not self._is_member,
                 applied=self._on_applied,
                 restored=self._on_stream_restored,
-                heard=self._on_leader_hint,
+                on_leader_hint=self._on_leader_hint,
                 lost=self._directory.avoid,
-                tell=lambda source, raw: self._send(source, REACHED, raw),
+                send_one_way=lambda source, raw: self._send(source, REACHED, raw),
                 caught_up=self.freshness.mark_known,
             )
             self._supervisor.start("following", self._follower.run)
@@ -365,7 +365,7 @@ class Replication:
         self._mesh.serve(Barrier, self._answer_barrier)
         self._mesh.serve(Follow, self._answer_follow)
         self._mesh.serve(Retire, self._answer_retire)
-        self._mesh.serve(Steer, self._answer_steer)
+        self._mesh.serve(RaftAdminRequest, self._answer_steer)
 
     async def _answer_propose(self, message: Propose, caller: Caller) -> Proposed:
         answer = await self._propose_here(message.entries)
@@ -390,7 +390,7 @@ class Replication:
             return False
         return await self._voter_manager.remove_node(caller.peer)
 
-    async def _answer_steer(self, message: Steer, _caller: Caller) -> bool:
+    async def _answer_steer(self, message: RaftAdminRequest, _caller: Caller) -> bool:
         if self._replica is None or self._voter_manager is None or not self._replica.leads:
             raise NoLeader("this node is no longer the leader; retry", retry_after_s=0.2)
         await self._voter_manager.steer(message.op, message.node)

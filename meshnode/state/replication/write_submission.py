@@ -95,10 +95,10 @@ class WriteSubmitter(Generic[C, T]):
     commands                       encodes commands and decodes results
     leader()                       returns the leader, or None if unknown
     look()                         discovers the leader
-    heard(leader)                  reports a leader hint from a peer
+    on_leader_hint(leader)         reports a leader hint from a peer
     propose(entries)               proposes to the local core when this node leads
-    tell(peer, command, body)      sends a one-way Submit. If that fails or the write is traced, a Propose request
-                                   is used, which costs a task on both sides
+    send_one_way(peer, command, body)  sends a one-way Submit. If that fails or the write is traced, a Propose
+                                   request is used, which costs a task on both sides
     applied(first_index, entries)  reports entries that the leader applied
     """
 
@@ -109,21 +109,21 @@ class WriteSubmitter(Generic[C, T]):
         *,
         leader: Callable[[], str | None],
         look: Callable[[], Awaitable[None]],
-        heard: Callable[[str | None], None],
+        on_leader_hint: Callable[[str | None], None],
         propose: Callable[[list[bytes]], Awaitable[Proposed]],
-        tell: SendOneWay,
+        send_one_way: SendOneWay,
         applied: Callable[[int, list[bytes]], None],
     ) -> None:
         self._mesh = mesh
         self._commands = commands
-        self._send = tell
+        self._send = send_one_way
         self._applied = applied
         self._loop: asyncio.AbstractEventLoop | None = None
         self._me = ""
         self.failed = 0  # writes that ended without a result
         self._leader = leader
         self._find_leader = look
-        self._on_leader = heard
+        self._on_leader = on_leader_hint
         self._propose = propose
         self._client: WriteSession | None = None
         self._queue: deque[PendingWrite] = deque()
@@ -299,7 +299,7 @@ class WriteSubmitter(Generic[C, T]):
         for parcel in parcels:
             entries.append(parcel.entry)
             for write in parcel.writes:
-                write.is_flying = True
+                write.is_in_flight = True
         around = last_opened_span()
         if (
             leader != self._me
@@ -342,7 +342,7 @@ class WriteSubmitter(Generic[C, T]):
                 self._schedule_flush()
             return
         for write in flight:
-            write.is_flying = False
+            write.is_in_flight = False
         if isinstance(error, (Overloaded, TooLarge, InvalidInput)):
             self._refuse(flight, error)
             return
@@ -493,7 +493,7 @@ class WriteSubmitter(Generic[C, T]):
         self._forget(write)
         if write.future.done():
             return
-        if write.in_doubt or write.is_flying:
+        if write.in_doubt or write.is_in_flight:
             self._fail(write.future, OutcomeUnknown(f"{why}; it may have been written: read before writing again"))
         else:
             self._fail(write.future, sure(f"{why}; nothing was written, retry", retry_after_s=0.5))

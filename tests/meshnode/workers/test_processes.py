@@ -152,7 +152,7 @@ async def test_blocked_loop_times_out_only_the_culprit(
 async def test_a_worker_that_fills_memory_is_killed_and_its_task_given_up() -> None:
     limits = Limits(memory_limit_bytes=150 << 20)
     async with WorkerPool(app, threads=2, limits=limits) as pool:
-        with pytest.raises(WorkerCrashed, match=r"the last one used \d+ MiB of memory, the limit is 150 MiB"):
+        with pytest.raises(WorkerCrashed, match=r"the last worker used \d+ MiB of memory, the limit is 150 MiB"):
             await pool.run(task("misbehave", how="memory"))
         assert answer(await pool.run(task("echo", text="x"))) == "x"
 

@@ -25,9 +25,9 @@ def following(told: list[Reached], applied: list[int]) -> FeedFollower:
         is_needed=lambda: True,
         applied=lambda index, _stretches, _changes: applied.append(index),
         restored=lambda _: None,
-        heard=lambda _: None,
+        on_leader_hint=lambda _: None,
         lost=lambda _: None,
-        tell=lambda _, raw: told.append(msgspec.msgpack.decode(raw, type=Reached)),
+        send_one_way=lambda _, raw: told.append(msgspec.msgpack.decode(raw, type=Reached)),
     )
 
 

@@ -25,7 +25,7 @@ class Others:
         self.asked: list[str] = []
         self.leaders: list[str | None] = []
         mesh: Any = self
-        self.keepers = ReplicaDirectory(mesh, heard=self.leaders.append, is_linked=lambda node: node == "n7")
+        self.keepers = ReplicaDirectory(mesh, on_leader_hint=self.leaders.append, is_linked=lambda node: node == "n7")
 
     def members(self) -> list[Any]:
         doubted = dict.fromkeys(self.doubted, "suspect")

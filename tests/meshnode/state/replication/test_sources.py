@@ -41,9 +41,9 @@ class Sources:
             is_needed=lambda: True,
             applied=lambda *_: None,
             restored=lambda _: None,
-            heard=lambda _: None,
+            on_leader_hint=lambda _: None,
             lost=self.lost.append,
-            tell=lambda *_: None,
+            send_one_way=lambda *_: None,
         )
 
     async def sources(self) -> list[str]:

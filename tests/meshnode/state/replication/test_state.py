@@ -17,7 +17,7 @@ from consensus.raft.settings import Settings
 from meshnode.errors import MeshError
 from meshnode.state.replication import replica as replica_module
 from meshnode.state.replication import service
-from meshnode.state.replication.messages import Propose, Steer
+from meshnode.state.replication.messages import Propose, RaftAdminRequest
 from meshnode.state.replication.replica import Replica
 from tests.meshnode.nodes import PATIENCE_S, Nodes, sees_voters, writing
 from tests.waiting import until
@@ -307,7 +307,7 @@ async def test_leadership_is_transferred_on_request(nodes: Nodes) -> None:
         while not all(node.status()["leader"] == target.node_id for node in nodes.running.values()):
             with contextlib.suppress(MeshError):  # a busy machine may not do it in time, or choose another meanwhile
                 leader = await nodes.elected()
-                await target.mesh.request(leader.node_id, Steer("transfer", target.node_id))
+                await target.mesh.request(leader.node_id, RaftAdminRequest("transfer", target.node_id))
             await asyncio.sleep(0.01)
     await target.variables.register("t", int, 0)
 

@@ -49,9 +49,9 @@ class SubmitHarness:
             self.echo,
             leader=lambda: self.leader,
             look=self._look,
-            heard=lambda _: None,
+            on_leader_hint=lambda _: None,
             propose=self._propose,
-            tell=self._tell,
+            send_one_way=self._tell,
             applied=lambda index, _: self.applied.append(index),
         )
 
