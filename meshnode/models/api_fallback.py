@@ -15,24 +15,29 @@ from meshnode.errors import InvalidInput
 from meshnode.models.json_bodies import encode, object_of
 from meshnode.models.providers import Provider
 from meshnode.models.request_types import Answer, Backend, Call, Form
-from meshnode.models.translation import anthropic_to_chat, responses_to_chat
+from meshnode.models.translation import anthropic_to_chat, responses_output, responses_to_chat
+from meshnode.models.translation.reasoning import without_foreign_reasoning
+from meshnode.models.translation.responses_tools import ResponsesTools
+from meshnode.models.translation.standard_chat import adapt_to_rejection, to_standard_chat, with_completion_tokens
 from meshnode.models.translation.stream import TranslatedStream, Translator
 from meshnode.models.upstream_errors import error_of
 
+IGNORED_TOOLS = "x-meshnode-ignored-tools"
+_FORMAT_HEADERS = ("anthropic-", "openai-")  # specific to the client's API format
 _NO_SUCH_PATH = frozenset({404, 405, 501})
 
 
 class _Converters(NamedTuple):
-    """Converters between one API format and chat completions."""
+    """Converters between one API format and chat completions. The last argument of each is the client's request."""
 
     to_chat: Callable[[Mapping[str, Any]], dict[str, Any]]
-    from_chat: Callable[[Mapping[str, Any]], dict[str, Any]]
-    events: Callable[[], Translator]
+    from_chat: Callable[[Mapping[str, Any], Mapping[str, Any]], dict[str, Any]]
+    events: Callable[[Mapping[str, Any]], Translator]
 
 
 _CONVERTERS: dict[Form, _Converters] = {
     "messages": _Converters(anthropic_to_chat.to_chat, anthropic_to_chat.from_chat, anthropic_to_chat.MessagesOfChat),
-    "responses": _Converters(responses_to_chat.to_chat, responses_to_chat.from_chat, responses_to_chat.ResponsesOfChat),
+    "responses": _Converters(responses_to_chat.to_chat, responses_output.from_chat, responses_output.ResponsesOfChat),
 }
 
 
@@ -44,6 +49,9 @@ def backend_of(provider: Provider) -> Backend:
     async def send(call: Call) -> Answer:
         return await (provider.stream(call) if call.stream else provider.generate(call))
 
+    extended_chat = getattr(provider, "extended_chat", False)
+    via_chat = _ChatFallback(send, extended_chat).send
+
     async def answer_any(call: Call) -> Answer:
         form = call.form
         if form == "embeddings":
@@ -51,13 +59,14 @@ def backend_of(provider: Provider) -> Backend:
                 raise InvalidInput(f"the model {call.model!r} does not support embeddings; use an embedding model")
             return await provider.embed(call)
         if form not in supported:
-            return await _by_chat(send, call)
-        answer = await send(call)
+            return await via_chat(call)
+        body = without_foreign_reasoning(form, call.body, signed_only=extended_chat)
+        answer = await send(call if body is call.body else msgspec.structs.replace(call, body=body))
         if form in known or answer.status not in _NO_SUCH_PATH:
             if answer.status < 400:
                 known.add(form)
             return answer
-        other = await _by_chat(send, call)
+        other = await via_chat(call)
         if other.status < 400:
             supported.discard(form)
         return other
@@ -65,18 +74,42 @@ def backend_of(provider: Provider) -> Backend:
     return answer_any
 
 
-async def _by_chat(send: Backend, call: Call) -> Answer:
-    converters = _CONVERTERS[call.form]
-    body = encode(converters.to_chat(object_of(call.body)))
-    answer = await send(msgspec.structs.replace(call, form="chat", body=body, headers={}))
-    if answer.body is None:
-        answer.through(lambda chunks: TranslatedStream(chunks, converters.events()))
+class _ChatFallback:
+    """Serves Messages and Responses requests from a chat backend, which may or may not accept extended chat."""
+
+    def __init__(self, backend: Backend, extended_chat: bool) -> None:
+        self._backend = backend
+        self._extended_chat = extended_chat
+        self._rejects_max_tokens = False
+
+    async def send(self, call: Call) -> Answer:
+        converters, request = _CONVERTERS[call.form], object_of(call.body)
+        chat = converters.to_chat(request)
+        answer = await (self._post(call, chat) if self._extended_chat else self._post_standard(call, chat))
+        if call.form == "responses" and (ignored := ResponsesTools(request).ignored):
+            answer.headers = {**answer.headers, IGNORED_TOOLS: ", ".join(ignored)}
+        if answer.body is None:
+            answer.through(lambda chunks: TranslatedStream(chunks, converters.events(request)))
+        elif answer.status < 400:
+            answer.body = encode(converters.from_chat(object_of(answer.body), request))
+        elif call.form == "messages":
+            message = error_of(answer.body).get("message") or answer.body.decode(errors="replace") or "refused"
+            answer.body = encode(anthropic_to_chat.error_body(answer.status, str(message)))
         return answer
-    upstream = object_of(answer.body)
-    if answer.status < 400:
-        translated = converters.from_chat(upstream)
-    elif call.form == "messages":
-        translated = anthropic_to_chat.error_body(answer.status, str(error_of(answer.body).get("message") or "refused"))
-    else:
-        translated = upstream
-    return Answer(answer.status, encode(translated), headers=answer.headers, usage=answer.usage)
+
+    async def _post(self, call: Call, chat: Mapping[str, Any]) -> Answer:
+        headers = {name: value for name, value in call.headers.items() if not name.startswith(_FORMAT_HEADERS)}
+        return await self._backend(msgspec.structs.replace(call, form="chat", body=encode(chat), headers=headers))
+
+    async def _post_standard(self, call: Call, chat: dict[str, Any]) -> Answer:
+        """Send a request, adapting it to the server's dialect. Each retry has lost a field, so the loop ends."""
+        chat = to_standard_chat(chat)
+        if self._rejects_max_tokens:
+            chat = with_completion_tokens(chat)
+        answer = await self._post(call, chat)
+        while answer.status in (400, 422) and (adapted := adapt_to_rejection(chat, answer.body or b"")):
+            chat = adapted
+            answer = await self._post(call, chat)
+        if answer.status < 400 and "max_completion_tokens" in chat:
+            self._rejects_max_tokens = True
+        return answer

@@ -37,7 +37,8 @@ from meshnode.errors import InvalidInput
 from meshnode.models.embedded import nearest_neighbour
 from meshnode.models.embedded.prompt_parsing import Message
 from meshnode.models.embedded.rate_limits import Settings, Statistics, TokenBucket
-from meshnode.models.translation import responses_to_chat
+from meshnode.models.translation import responses_output, responses_to_chat
+from meshnode.models.translation.standard_chat import to_standard_chat
 
 MAX_BODY = 4 * 1024 * 1024
 MAX_CHOICES = 16
@@ -118,13 +119,13 @@ class _Service:
     async def respond(self, request: Request) -> Response:
         async with self._admit(request, dict[str, Any]) as payload:
             try:
-                body = msgspec.convert(responses_to_chat.to_chat(payload), ChatRequest)
+                body = msgspec.convert(to_standard_chat(responses_to_chat.to_chat(payload)), ChatRequest)
             except (InvalidInput, msgspec.ValidationError) as error:
                 raise _Refusal(400, "invalid_request_error", None, str(error)) from None
             content = self._complete(body)
             if isinstance(content, dict):
-                return _json(responses_to_chat.from_chat(content))
-            return StreamingResponse(_named_events(content), media_type="text/event-stream")
+                return _json(responses_output.from_chat(content, payload))
+            return StreamingResponse(_named_events(content, payload), media_type="text/event-stream")
 
     def _complete(self, body: ChatRequest) -> dict[str, Any] | Iterator[dict[str, Any]]:
         """Return a chat completion, or its chunks for a streaming request."""
@@ -303,8 +304,8 @@ def _events(chunks: Iterator[dict[str, Any]]) -> Iterator[bytes]:
     yield b"data: [DONE]\n\n"
 
 
-def _named_events(chunks: Iterator[dict[str, Any]]) -> Iterator[bytes]:
-    translator = responses_to_chat.ResponsesOfChat()
+def _named_events(chunks: Iterator[dict[str, Any]], request: dict[str, Any]) -> Iterator[bytes]:
+    translator = responses_output.ResponsesOfChat(request)
     for event in (*(payload for chunk in chunks for payload in translator.take(chunk)), *translator.end()):
         yield f"event: {event['type']}\ndata: ".encode() + msgspec.json.encode(event) + b"\n\n"
 

@@ -25,6 +25,7 @@ _API = "anthropic"
 class Anthropic:
     """Provider for the Anthropic API."""
 
+    extended_chat = True
     forms: Collection[Form] = ("messages", "chat", "count_tokens")
 
     def __init__(self, settings: ModelSettings, key: str | None) -> None:
@@ -76,7 +77,7 @@ class Anthropic:
         if call.form in ANTHROPIC_FORMS:
             body = with_fields(call.body, {"model": model})
             return await self._server.post(PATHS[call.form], body, {**VERSION, **call.headers})
-        body = encode({**to_messages(object_of(call.body)), "model": model})
+        body = encode(to_messages({**object_of(call.body), "model": model}))
         return await self._server.post("messages", body, VERSION)
 
 

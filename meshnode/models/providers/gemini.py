@@ -23,6 +23,7 @@ _API = "gemini"
 class Gemini:
     """Provider for the Gemini API."""
 
+    extended_chat = True
     forms: Collection[Form] = ("chat", "embeddings")
 
     def __init__(self, settings: ModelSettings, key: str | None) -> None:
@@ -35,7 +36,7 @@ class Gemini:
         answer = buffered_response(await self._post(call, "generateContent"), _API)
         if answer.status >= 400:
             return as_openai(answer)
-        result = encode(to_chat(object_of(answer.body or b""), self._name(call)))
+        result = encode(to_chat(object_of(answer.body or b""), self._name(call), object_of(call.body)))
         return Answer(answer.status, result, headers=answer.headers, usage=usage_in(result))
 
     async def stream(self, call: Call) -> Answer:
@@ -44,7 +45,7 @@ class Gemini:
         result = await open_stream(reply, _API)
         if isinstance(result, Answer):
             return as_openai(result)
-        chunks = TranslatedStream(result, ChatOfGemini(self._name(call)), last=DONE_EVENT)
+        chunks = TranslatedStream(result, ChatOfGemini(self._name(call), object_of(call.body)), last=DONE_EVENT)
         return Answer(
             reply.status,
             chunks=UsageCountingStream(chunks, show=includes_usage(call.body)),
@@ -73,5 +74,5 @@ class Gemini:
         return (self._model or call.model).removeprefix("models/")
 
     async def _post(self, call: Call, method: str) -> UpstreamResponse:
-        body = encode(to_gemini(object_of(call.body)))
+        body = encode(to_gemini(object_of(call.body), self._name(call)))
         return await self._server.post(f"models/{quote(self._name(call))}:{method}", body)

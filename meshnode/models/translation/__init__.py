@@ -1,14 +1,14 @@
 """Translation between API formats, for endpoints that do not support the requested one.
 
-Everything goes through OpenAI chat completions. Modules are named for the request direction and also translate the
-responses back:
+Everything goes through *extended chat*: OpenAI chat completions plus the extensions that LiteLLM's clients use
+(`thinking`, `thinking_blocks`, `reasoning_content`, `cache_control`, `top_k`, and media in tool results). Modules are
+named for the request direction and also translate the responses back:
 
+    anthropic_to_chat    for clients of the Messages API
+    responses_to_chat    for clients of the Responses API (responses are in responses_output)
     chat_to_anthropic    for Anthropic endpoints
     chat_to_gemini       for Gemini endpoints, including embeddings
-    anthropic_to_chat    for clients of the Messages API
-    responses_to_chat    for clients of the Responses API
-    stream               applies a translator to a streamed response
+    standard_chat        for OpenAI-compatible endpoints, which lack the extensions
 
-A field with no equivalent is dropped if it only tunes the response, and rejected if dropping it would change the
-request's meaning. Unknown fields pass through.
+`fields` lists the request fields that are translated, ignored and rejected. Unknown fields pass through.
 """

@@ -3,21 +3,18 @@
 from __future__ import annotations
 
 import uuid
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
-import msgspec
+from meshnode.models.json_bodies import encode
+from meshnode.models.translation.chat_blocks import ChatBlocks, OutputBlock
+from meshnode.models.translation.content import file_part, json_object, messages_of, only, parts_of, tool_call
+from meshnode.models.translation.failures import generation_failed, reading_request, reading_response
+from meshnode.models.translation.fields import MESSAGES_TO_CHAT, unsupported
+from meshnode.models.translation.output_schemas import is_openai_strict
+from meshnode.models.translation.reasoning import pack_state, restore_reasoning
+from meshnode.models.translation.stream import Translator
 
-from meshnode.core.decode_errors import UNDECODABLE
-from meshnode.errors import InvalidInput
-from meshnode.models.translation.chat_to_anthropic import tool_call
-from meshnode.models.translation.content import messages_of, names, parts_of, without
-
-_KNOWN = names(
-    "messages model max_tokens system stop_sequences temperature top_p stream metadata tools tool_choice thinking "
-    "output_config service_tier cache_control container context_management"
-)
-_STOP_REASONS = {"length": "max_tokens", "tool_calls": "tool_use", "content_filter": "refusal"}
 _ERROR_TYPES = {
     400: "invalid_request_error",
     401: "authentication_error",
@@ -29,139 +26,168 @@ _ERROR_TYPES = {
     529: "overloaded_error",
 }
 _CHOICES = {"auto": "auto", "any": "required", "none": "none"}
+#: Delta type and field by block kind.
+_DELTAS = {"reasoning": ("thinking_delta", "thinking"), "call": ("input_json_delta", "partial_json")}
 
 
+@reading_request()
 def to_chat(body: Mapping[str, Any]) -> dict[str, Any]:
     """Convert a Messages request to a chat request. Raises InvalidInput for unsupported features."""
-    messages: list[dict[str, Any]] = []
-    if system := body.get("system"):
-        text = system if isinstance(system, str) else "\n\n".join(str(part.get("text")) for part in parts_of(system))
-        messages.append({"role": "system", "content": text})
-    for message in messages_of(body):
-        messages += _messages(message)
-    payload = {**without(body, _KNOWN), "model": body.get("model"), "messages": messages}
+    payload = MESSAGES_TO_CHAT.apply(body)
+    turns = [{"role": "system", "content": body.get("system")}, *messages_of(body)]
+    payload["messages"] = [message for turn in turns for message in _messages(turn)]
     if body.get("max_tokens") is not None:
         payload["max_completion_tokens"] = body["max_tokens"]
-    for name in ("temperature", "top_p", "stream"):
-        if body.get(name) is not None:
-            payload[name] = body[name]
     if body.get("stream"):
         payload["stream_options"] = {"include_usage": True}
     if stop := body.get("stop_sequences"):
         payload["stop"] = stop
     if tools := body.get("tools"):
         payload["tools"] = [_tool(tool) for tool in tools]
-    if choice := body.get("tool_choice"):
-        named = {"type": "function", "function": {"name": choice.get("name")}}
-        payload["tool_choice"] = named if choice.get("type") == "tool" else _CHOICES.get(choice.get("type"), "auto")
+    if tools and (choice := body.get("tool_choice")):
+        if choice["type"] not in ("tool", *_CHOICES):
+            raise unsupported("tool_choice", repr(choice["type"]))
+        payload["tool_choice"] = _CHOICES.get(choice["type"]) or {"type": "function", "function": only(choice, "name")}
         if choice.get("disable_parallel_tool_use"):
             payload["parallel_tool_calls"] = False
     config = body.get("output_config") or {}
-    if (wanted := config.get("format") or {}).get("type") == "json_schema":
-        schema = {"name": "answer", "schema": wanted.get("schema"), "strict": True}
+    if effort := config.get("effort"):
+        payload["reasoning_effort"] = "high" if effort in ("xhigh", "max") else effort
+    if wanted := config.get("format") or body.get("output_format"):
+        schema = {"name": "answer", "schema": wanted["schema"], "strict": is_openai_strict(wanted["schema"])}
         payload["response_format"] = {"type": "json_schema", "json_schema": schema}
     return payload
 
 
-def _messages(message: Mapping[str, Any]) -> list[dict[str, Any]]:
+def _messages(turn: Mapping[str, Any]) -> list[dict[str, Any]]:
     """Convert one message. Each tool result in it becomes a separate chat message."""
-    role = message.get("role")
-    parts: list[dict[str, Any]] = []
-    calls: list[dict[str, Any]] = []
+    message: dict[str, Any] = {"role": turn["role"], "content": []}
     results: list[dict[str, Any]] = []
-    for block in parts_of(message.get("content")):
+    extras: dict[str, Any] = {}
+    for block in parts_of(turn.get("content")):
+        match block.get("type"):
+            case "tool_use":
+                call = tool_call(block["id"], block["name"], block.get("input") or {}, extras.get(block["id"]))
+                message.setdefault("tool_calls", []).append(call)
+            case "tool_result":
+                parts = _parts("Error:" if block.get("is_error") else None) + _parts(block.get("content"))
+                result = {"role": "tool", "tool_call_id": block["tool_use_id"], "content": parts}
+                results.append(result | only(block, "cache_control"))
+            case "thinking":
+                extras |= restore_reasoning(message, block["thinking"], block.get("signature"))
+            case "redacted_thinking":
+                pass  # encrypted for Anthropic
+            case _:
+                message["content"] += _parts([block])
+    return [*results, message] if message["content"] or "tool_calls" in message else results
+
+
+def _parts(content: Any) -> list[dict[str, Any]]:
+    parts: list[dict[str, Any]] = []
+    for block in parts_of(content):
+        if isinstance(citations := block.get("citations"), dict) and citations.get("enabled"):
+            raise unsupported("messages", "citations.enabled")
         match block.get("type"):
             case "text":
-                parts.append({"type": "text", "text": block.get("text", "")})
+                parts.append({"type": "text", "text": block["text"]})
             case "image":
-                parts.append({"type": "image_url", "image_url": {"url": _address(block.get("source") or {})}})
+                parts.append({"type": "image_url", "image_url": {"url": _url(block["source"])}})
             case "document":
-                parts.append({"type": "file", "file": {"file_data": _address(block.get("source") or {})}})
-            case "tool_use":
-                calls.append(tool_call(str(block.get("id")), str(block.get("name")), block.get("input") or {}))
-            case "tool_result":
-                text = "".join(str(part.get("text", "")) for part in parts_of(block.get("content")))
-                results.append({"role": "tool", "tool_call_id": block.get("tool_use_id"), "content": text})
-            case "thinking" | "redacted_thinking":
-                pass  # only meaningful to the model that produced it
+                parts += _parts(block.get("title")) + _parts(block.get("context"))
+                if (source := block["source"])["type"] in ("text", "content"):
+                    parts += _parts(source.get("data") or source.get("content"))
+                else:
+                    parts.append(file_part(_url(source), None))
+            case "search_result":
+                parts += _parts(f"{block['title']} ({block['source']})") + _parts(block["content"])
+            case "tool_reference":  # deferred tools are all loaded from the start
+                parts += _parts(f"The tool {block['tool_name']} is available.")
             case kind:
-                raise InvalidInput(f"messages: this model accepts text, images, files and tools, but not {kind}")
-    payload: dict[str, Any] = {"role": role, "content": _plain(parts)}
-    if calls:
-        payload["tool_calls"] = calls
-    return [*results, payload] if parts or calls else results
-
-
-def _plain(parts: list[dict[str, Any]]) -> Any:
-    """Collapse text-only parts to a string, which some servers require."""
-    if all(part["type"] == "text" for part in parts):
-        return "".join(part["text"] for part in parts) or None
+                raise unsupported("messages", f"a block of type {kind!r}")
+        if parts:
+            parts[-1] |= only(block, "cache_control")
     return parts
 
 
-def _address(source: Mapping[str, Any]) -> str:
-    if source.get("type") == "base64":
-        return f"data:{source.get('media_type')};base64,{source.get('data')}"
-    return str(source.get("url"))
+def _url(source: Mapping[str, Any]) -> str:
+    if source["type"] == "base64":
+        return f"data:{source['media_type']};base64,{source['data']}"
+    if source["type"] != "url":
+        raise unsupported("messages", f"a source of type {source['type']!r}", "send the file inline")
+    return str(source["url"])
 
 
 def _tool(tool: Mapping[str, Any]) -> dict[str, Any]:
     if "input_schema" not in tool:
-        raise InvalidInput(
-            f"tools: {tool.get('name')!r} runs at Anthropic; this model only accepts tools with input_schema"
-        )
-    function: dict[str, Any] = {"name": tool.get("name"), "parameters": tool["input_schema"]}
-    if tool.get("description"):
-        function["description"] = tool["description"]
-    return {"type": "function", "function": function}
+        raise unsupported("tools", f"Anthropic's built-in tool {tool.get('name') or tool.get('type')!r}")
+    function = {"name": tool["name"], "parameters": tool["input_schema"], **only(tool, "description")}
+    if examples := tool.get("input_examples"):
+        function["description"] = f"{function.get('description', '')}\nExample inputs: {encode(examples).decode()}"
+    if tool.get("strict"):
+        function["strict"] = is_openai_strict(tool["input_schema"])
+    return {"type": "function", "function": function, **only(tool, "cache_control")}
 
 
-def from_chat(response: Mapping[str, Any]) -> dict[str, Any]:
-    """Convert a chat completion to a Messages response."""
-    choice = (response.get("choices") or [{}])[0]
-    message = choice.get("message") or {}
-    content: list[dict[str, Any]] = []
-    if thoughts := message.get("reasoning_content") or message.get("reasoning"):
-        content.append({"type": "thinking", "thinking": thoughts, "signature": ""})
-    if text := message.get("content"):
-        content.append({"type": "text", "text": text})
-    for call in message.get("tool_calls") or ():
-        function = call.get("function") or {}
-        content.append(
-            {"type": "tool_use", "id": call.get("id"), "name": function.get("name"), "input": _input(function)}
-        )
+@reading_response()
+def from_chat(response: Mapping[str, Any], request: Mapping[str, Any]) -> dict[str, Any]:
+    """Convert a chat completion to the response to a Messages request."""
+    chat = _assembler(request)
+    chat.add_completion(response)
+    return _message(response, request) | {"content": [_block(block, done=True) for block in chat.blocks]} | _stop(chat)
+
+
+def _assembler(request: Mapping[str, Any]) -> ChatBlocks:
+    # A client that did not enable thinking may expect the tool call to be the first block.
+    return ChatBlocks(call_state=request.get("thinking") not in (None, {"type": "disabled"}))
+
+
+def _message(response: Mapping[str, Any], request: Mapping[str, Any]) -> dict[str, Any]:
     return {
-        "id": _identity(response),
+        "id": f"msg_{response.get('id') or uuid.uuid4().hex}",
         "type": "message",
         "role": "assistant",
-        "model": response.get("model"),
-        "content": content,
-        "stop_reason": stop_reason(choice.get("finish_reason")),
+        "model": response.get("model") or request.get("model"),
+        "content": [],
+        "stop_reason": None,
         "stop_sequence": None,
         "usage": usage(response.get("usage") or {}),
     }
 
 
-def _input(function: Mapping[str, Any]) -> Any:
-    try:
-        return msgspec.json.decode(function.get("arguments") or "{}")
-    except UNDECODABLE:
-        return {}  # the model produced invalid JSON; let the tool report the error
+def _block(block: OutputBlock, *, done: bool) -> dict[str, Any]:
+    text = block.text if done else ""
+    if block.kind == "reasoning":
+        return {"type": "thinking", "thinking": text, "signature": pack_state(block.state) if done else ""}
+    if block.kind == "call":
+        return {"type": "tool_use", "id": block.call_id, "name": block.name, "input": json_object(text) or {}}
+    return {"type": "text", "text": text}
 
 
-def stop_reason(reason: Any) -> str:
-    """Convert a chat `finish_reason` to a Messages `stop_reason`."""
-    return _STOP_REASONS.get(str(reason), "end_turn")
+def _stop(chat: ChatBlocks) -> dict[str, Any]:
+    """Return the stop fields. Raises RemoteError for tool arguments that this API cannot represent."""
+    if chat.finish_reason == "length":
+        reason = "max_tokens"
+    elif chat.finish_reason == "content_filter" or any(block.kind == "refusal" for block in chat.blocks):
+        reason = "refusal"
+    elif calls := [block for block in chat.blocks if block.kind == "call"]:  # some servers report "stop"
+        reason = "tool_use"
+        for call in calls:
+            if call.text not in ("", "null") and json_object(call.text) is None:
+                raise generation_failed(f"the arguments for the tool {call.name!r} are not a JSON object")
+    else:
+        reason = "stop_sequence" if chat.stop_sequence else "end_turn"
+    return {"stop_reason": reason, "stop_sequence": chat.stop_sequence}
 
 
 def usage(payload: Mapping[str, Any]) -> dict[str, Any]:
-    """Convert usage to the Messages format, where input tokens exclude cached tokens."""
-    cached = (payload.get("prompt_tokens_details") or {}).get("cached_tokens") or 0
+    """Convert usage to the Messages format, where input tokens exclude cache reads and writes."""
+    details = payload.get("prompt_tokens_details") or {}
+    read, written = details.get("cached_tokens") or 0, details.get("cache_write_tokens") or 0
     return {
-        "input_tokens": max(0, (payload.get("prompt_tokens") or 0) - cached),
+        "input_tokens": max(0, (payload.get("prompt_tokens") or 0) - read - written),
         "output_tokens": payload.get("completion_tokens") or 0,
-        "cache_read_input_tokens": cached,
-        "cache_creation_input_tokens": 0,
+        "cache_read_input_tokens": read,
+        "cache_creation_input_tokens": written,
     }
 
 
@@ -170,71 +196,36 @@ def error_body(status: int, message: str) -> dict[str, Any]:
     return {"type": "error", "error": {"type": _ERROR_TYPES.get(status, "api_error"), "message": message}}
 
 
-def _identity(response: Mapping[str, Any]) -> str:
-    return f"msg_{response.get('id') or uuid.uuid4().hex}"
+class MessagesOfChat(Translator):
+    """Translates streamed chat chunks to the events that respond to a Messages request."""
 
-
-class MessagesOfChat:
-    """Translates streamed chat chunks to Messages events."""
-
-    def __init__(self) -> None:
-        self._begun = False
-        self._block = -1
-        self._kind = ""  # of the open block: "text", "thinking", or "tool 0"; empty: none is open
-        self._reason: Any = None
-        self._usage: dict[str, Any] = {}
+    def __init__(self, request: Mapping[str, Any]) -> None:
+        self._request = only(request, "model")
+        self._chat = _assembler(request)
+        self._started = False
 
     def take(self, event: Mapping[str, Any]) -> list[dict[str, Any]]:
         """Return the events for one chunk."""
-        if error := event.get("error"):
-            message = str(error.get("message") if isinstance(error, dict) else error)
-            return [{"type": "error", "error": {"type": "api_error", "message": message}}]
-        payload: list[dict[str, Any]] = []
-        if not self._begun:
-            self._begun = True
-            begun = {**from_chat({**event, "choices": []}), "stop_reason": None}
-            payload.append({"type": "message_start", "message": begun})
-        if event.get("usage"):
-            self._usage = event["usage"]
-        for choice in event.get("choices") or ():
-            delta = choice.get("delta") or {}
-            if thoughts := delta.get("reasoning_content") or delta.get("reasoning"):
-                payload += self._open("thinking", {"type": "thinking", "thinking": "", "signature": ""})
-                payload.append(self._delta({"type": "thinking_delta", "thinking": thoughts}))
-            if text := delta.get("content"):
-                payload += self._open("text", {"type": "text", "text": ""})
-                payload.append(self._delta({"type": "text_delta", "text": text}))
-            for call in delta.get("tool_calls") or ():
-                function = call.get("function") or {}
-                kind = f"tool {call.get('index', 0)}"
-                block = {"type": "tool_use", "id": call.get("id"), "name": function.get("name"), "input": {}}
-                payload += self._open(kind, block)
-                if arguments := function.get("arguments"):
-                    payload.append(self._delta({"type": "input_json_delta", "partial_json": arguments}))
-            self._reason = choice.get("finish_reason") or self._reason
-        return payload
+        start = [] if self._started else [{"type": "message_start", "message": _message(event, self._request)}]
+        self._started = True
+        self._chat.add(event)
+        self.is_complete = self._chat.finish_reason is not None
+        return [*start, *self._block_events(final=False)]
 
     def end(self) -> list[dict[str, Any]]:
         """Return the closing events, with the final token usage."""
-        delta = {"stop_reason": stop_reason(self._reason), "stop_sequence": None}
-        return [
-            *self._close(),
-            {"type": "message_delta", "delta": delta, "usage": usage(self._usage)},
-            {"type": "message_stop"},
-        ]
+        delta = {"type": "message_delta", "delta": _stop(self._chat), "usage": usage(self._chat.usage)}
+        return [*self._block_events(final=True), delta, {"type": "message_stop"}]
 
-    def _open(self, kind: str, block: dict[str, Any]) -> list[dict[str, Any]]:
-        if kind == self._kind:
-            return []
-        payload = self._close()
-        self._kind, self._block = kind, self._block + 1
-        return [*payload, {"type": "content_block_start", "index": self._block, "content_block": block}]
-
-    def _close(self) -> list[dict[str, Any]]:
-        if not self._kind:
-            return []
-        self._kind = ""
-        return [{"type": "content_block_stop", "index": self._block}]
-
-    def _delta(self, delta: dict[str, Any]) -> dict[str, Any]:
-        return {"type": "content_block_delta", "index": self._block, "delta": delta}
+    def _block_events(self, *, final: bool) -> Iterator[dict[str, Any]]:
+        for step, block, text in self._chat.steps(final=final):
+            event: dict[str, Any] = {"type": f"content_block_{step}", "index": block.index}
+            if step == "start":
+                event["content_block"] = _block(block, done=False)
+            elif step == "delta":
+                kind, name = _DELTAS.get(block.kind, ("text_delta", "text"))
+                event["delta"] = {"type": kind, name: text}
+            elif block.kind == "reasoning":
+                signature = {"type": "signature_delta", "signature": pack_state(block.state)}
+                yield {**event, "type": "content_block_delta", "delta": signature}
+            yield event

@@ -56,7 +56,7 @@ async def read_events(answer: Answer) -> list[dict[str, Any]]:
     cut = SseParser()
     found = [data_of(event) for event in cut.feed(await answer.read())]
     assert cut.rest() == b""
-    return [json.loads(data) for data in found if data != b"[DONE]"]
+    return [json.loads(data) for data in found if data not in (b"", b"[DONE]")]
 
 
 # OpenAI API.
@@ -196,7 +196,7 @@ async def test_messages_request_falls_back_to_chat() -> None:
         asked = stub.asked[-1].json
         assert [message["role"] for message in asked["messages"]] == ["system", "user", "assistant", "tool"]
         assert asked["messages"][2]["tool_calls"][0]["function"] == {"name": "look", "arguments": '{"a":1}'}
-        assert (asked["stop"], asked["max_completion_tokens"]) == (["END"], 50)
+        assert (asked["stop"], asked["max_tokens"]) == (["END"], 50)
         await ask(call("messages", max_tokens=5))
         assert len(stub.asked) == 3  # it remembers
 

@@ -12,7 +12,8 @@ from typing import Any
 
 from meshnode.models.embedded import nearest_neighbour, prompt_parsing
 from meshnode.models.embedded.prompt_parsing import Message
-from meshnode.models.translation import responses_to_chat
+from meshnode.models.translation import responses_output, responses_to_chat
+from meshnode.models.translation.standard_chat import to_standard_chat
 
 
 class Model:
@@ -44,7 +45,9 @@ class Model:
             def _answer(self) -> None:
                 body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
                 if self.path.endswith("/responses"):  # as DSPy asks since 3.5
-                    said = responses_to_chat.from_chat(model.answer(responses_to_chat.to_chat(body)))
+                    said = responses_output.from_chat(
+                        model.answer(to_standard_chat(responses_to_chat.to_chat(body))), body
+                    )
                 else:
                     said = model.answer(body)
                 text = json.dumps(said).encode()

@@ -1,0 +1,68 @@
+"""Reduces a translated request from extended chat to the chat completions that compatible servers accept."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from meshnode.models.translation.content import parts_of, text_of, without
+from meshnode.models.translation.failures import reading_request
+from meshnode.models.translation.fields import unsupported
+from meshnode.models.translation.reasoning import effort_of
+
+#: Fields that the translation adds, and that are removed again if the server rejects them by name.
+OPTIONAL_FIELDS = ("reasoning_content", "reasoning_effort", "service_tier", "stream_options", "verbosity")
+
+
+@reading_request()
+def to_standard_chat(body: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the request without extensions."""
+    payload = without(body, ("thinking", "cache_control", "max_completion_tokens"))
+    if "max_completion_tokens" in body:
+        # Some servers silently ignore the newer name, whereas those that require it say so.
+        payload["max_tokens"] = body["max_completion_tokens"]
+    if effort := effort_of(body.get("thinking") or {}):
+        payload.setdefault("reasoning_effort", effort)
+    if tools := body.get("tools"):
+        payload["tools"] = [without(tool, ["cache_control"]) for tool in tools]
+    messages: list[dict[str, Any]] = []
+    media: list[dict[str, Any]] = []  # tool messages hold only text, so their media follows in a user message
+    for given in body["messages"]:
+        message = without(given, ("thinking_blocks", "cache_control"))
+        parts = [_part(part) for part in parts_of(message.get("content"))]
+        attached = [part for part in parts if part["type"] != "text"]
+        if message["role"] == "tool":
+            message["content"] = text_of(parts) or ("The result is attached below." if attached else "")
+            if attached:
+                media += [{"type": "text", "text": f"Result of tool call {message['tool_call_id']}:"}, *attached]
+        else:
+            if media:
+                messages.append({"role": "user", "content": media})
+                media = []
+            message["content"] = parts if attached else text_of(parts) or (None if "tool_calls" in message else "")
+        if message["role"] == "system" and not attached and messages and messages[-1]["role"] == "system":
+            messages[-1]["content"] += "\n\n" + message["content"]  # many chat templates allow only one
+        else:
+            messages.append(message)
+    payload["messages"] = [*messages, {"role": "user", "content": media}] if media else messages
+    return payload
+
+
+def _part(part: Mapping[str, Any]) -> dict[str, Any]:
+    if part["type"] == "file" and part["file"]["file_data"].startswith(("http:", "https:")):
+        raise unsupported("messages", "a file URL", "send the file inline")
+    return without(part, ["cache_control"])
+
+
+def with_completion_tokens(request: Mapping[str, Any]) -> dict[str, Any]:
+    """Rename `max_tokens`, as OpenAI's reasoning models require."""
+    return {"max_completion_tokens" if name == "max_tokens" else name: value for name, value in request.items()}
+
+
+def adapt_to_rejection(request: dict[str, Any], error: bytes) -> dict[str, Any] | None:
+    """Return the request without a field that the error response names, or None if that changes nothing."""
+    if "max_tokens" in request and b"max_completion_tokens" in error:
+        return with_completion_tokens(request)
+    named = [name for name in OPTIONAL_FIELDS if name.encode() in error]
+    adapted = {**without(request, named), "messages": [without(message, named) for message in request["messages"]]}
+    return None if adapted == request else adapted
