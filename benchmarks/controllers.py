@@ -11,19 +11,19 @@ import sys
 from tests.meshnode.models.cache.test_store import saved_s
 from tests.meshnode.node.controllers.test_demand_forecast import errors
 from tests.simulation.controllers.test_week import best_fixed
-from tests.simulation.controllers.world import Week, live
+from tests.simulation.controllers.world import Week, simulate
 
 
 def main(weeks: int) -> None:
     print("week   USD for 1,000 tasks: acting, best fixed   seconds a task: acting, best fixed")
     for seed in range(weeks):
         week = Week(seed)
-        fixed, acting = best_fixed(week), live(week, 4, "small", acts=True)
+        fixed, acting = best_fixed(week), simulate(week, 4, "small", acts=True)
         money = f"{1000 * acting.usd:>20.2f} {1000 * fixed.usd:>11.2f}"
         print(f"{seed:>4}   {money} {acting.waited_s:>24.2f} {fixed.waited_s:>11.2f}")
     for ahead in (1, 2):
-        told = ", ".join(f"{name} {error:.0f}" for name, error in errors(ahead).items())
-        print(f"forecast error in requests/min, {15 * ahead} min ahead: {told}")
+        summary = ", ".join(f"{name} {error:.0f}" for name, error in errors(ahead).items())
+        print(f"forecast error in requests/min, {15 * ahead} min ahead: {summary}")
     ours, theirs = saved_s()
     print(f"the cache saves {ours / theirs:.2f}x as much as an LRU cache of the same size")
 

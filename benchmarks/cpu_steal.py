@@ -50,8 +50,8 @@ class Canaries:
 
     def absences(self) -> list[tuple[float, float]]:
         """Return the steal intervals of all CPUs since the last call, unordered, as monotonic (start, end) times."""
-        told = [json.loads(_ask(child)) for child in self._children]
-        return [(begin, end) for absences in told for begin, end in absences] if self.real_time else []
+        reports = [json.loads(_ask(child)) for child in self._children]
+        return [(begin, end) for absences in reports for begin, end in absences] if self.real_time else []
 
 
 def watch(processor: int) -> None:

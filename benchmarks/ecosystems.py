@@ -17,7 +17,7 @@ from typing import Any
 import uvloop
 
 import meshnode
-from benchmarks.measure import Rate, Stolen, drive, median, quiet
+from benchmarks.measure import Rate, StealMeter, drive, median, quiet
 from meshnode.workers.process_stats import read_process_stats
 
 app = meshnode.App()
@@ -72,7 +72,7 @@ async def back_after_a_kill() -> tuple[float, float]:
 
 def main() -> None:
     rounds = int(sys.argv[1]) if len(sys.argv) > 1 else 3
-    stolen = Stolen()
+    stolen = StealMeter()
     for in_flight, calls in CALLS.items():
         runs: dict[str, list[Rate]] = {"alone": [], **{f"asks_{count}": [] for count in ASKED}}
         for _ in range(rounds):
@@ -86,7 +86,7 @@ def main() -> None:
     with quiet():
         found = [uvloop.run(back_after_a_kill()) for _ in range(rounds)]
     seconds, memory = (statistics.median(each) for each in zip(*found, strict=True))
-    print(f"\na killed role answers again after {seconds:.2f} s; one takes {memory:.0f} MiB.{stolen.told()}")
+    print(f"\na killed role answers again after {seconds:.2f} s; one takes {memory:.0f} MiB.{stolen.summary()}")
 
 
 if __name__ == "__main__":

@@ -53,11 +53,11 @@ def used_s(node: psutil.Popen) -> float:
 
 def memory(node: psutil.Popen) -> str:
     """Format a node's resident and private memory."""
-    told = node.memory_full_info()
-    return f"{told.rss / 1e6:.1f} MB, {told.uss / 1e6:.1f} of them private"
+    info = node.memory_full_info()
+    return f"{info.rss / 1e6:.1f} MB, {info.uss / 1e6:.1f} of them private"
 
 
-def started(folder: Path, number: int) -> tuple[float, float, float]:
+def time_startup(folder: Path, number: int) -> tuple[float, float, float]:
     """Return a node's wall and CPU seconds until ready, and wall seconds until its first HTTP response."""
     began = time.monotonic()
     node, ready = start(f"s{number}", folder)
@@ -72,7 +72,7 @@ def started(folder: Path, number: int) -> tuple[float, float, float]:
         node.wait(30)
 
 
-def ran(folder: Path, *command: str) -> tuple[float, float]:
+def time_command(folder: Path, *command: str) -> tuple[float, float]:
     """Return a command's wall and CPU seconds."""
     before, began = resource.getrusage(resource.RUSAGE_CHILDREN), time.monotonic()
     subprocess.run(command, env=environment(folder), stdout=subprocess.DEVNULL, check=True)
@@ -80,7 +80,7 @@ def ran(folder: Path, *command: str) -> tuple[float, float]:
     return passed, after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
 
 
-def told(times: Sequence[float]) -> str:
+def format_median(times: Sequence[float]) -> str:
     """Format the median in milliseconds."""
     return f"{median(times) * 1e3:.0f} ms"
 
@@ -89,7 +89,7 @@ def main(seconds: float) -> None:
     """Measure and print the results."""
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        started(folder, TRIES)  # compile bytecode first; compiling adds 2 MB to a node
+        time_startup(folder, TRIES)  # compile bytecode first; compiling adds 2 MB to a node
         nodes, seed = [], []
         for number in range(NODES):
             node, ready = start(f"n{number}", folder, *seed)
@@ -104,16 +104,16 @@ def main(seconds: float) -> None:
         for number, (node, used) in enumerate(zip(nodes, before, strict=True)):
             share = (used_s(node) - used) / passed
             print(f"n{number}{' (leads)' if number == 0 else '':<9} {share:6.2%} of a core, {memory(node)}")
-        served, used, answered = zip(*(started(folder, number) for number in range(TRIES)), strict=True)
-        print(f"node start-up: {told(served)}, {told(used)} of CPU time")
-        print(f"first HTTP response: {told(answered)}")
+        served, used, answered = zip(*(time_startup(folder, number) for number in range(TRIES)), strict=True)
+        print(f"node start-up: {format_median(served)}, {format_median(used)} of CPU time")
+        print(f"first HTTP response: {format_median(answered)}")
         importing = [sys.executable, "-c", "import meshnode"]
         for name, command in (
             ("import meshnode", importing),
             ("meshnode members", [*PYTHON, "members", "--node", "n0"]),
         ):
-            passed, used = zip(*(ran(folder, *command) for _ in range(TRIES)), strict=True)
-            print(f"{name}: {told(passed)}, {told(used)} of CPU time")
+            passed, used = zip(*(time_command(folder, *command) for _ in range(TRIES)), strict=True)
+            print(f"{name}: {format_median(passed)}, {format_median(used)} of CPU time")
         print(f"n0 after serving HTTP: {memory(nodes[0])}")
 
 

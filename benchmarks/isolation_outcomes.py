@@ -93,11 +93,10 @@ def latency_ratio(outcome: Outcome, baseline: Outcome, probe: str, quantile: flo
 
     Whole rounds are resampled because the probes within a round are correlated.
     """
-    chance = random.Random(1)
+    rng = random.Random(1)
     mine, theirs = outcome.round_trips[probe], baseline.round_trips[probe]
     drawn = sorted(
-        percentile(chance.choices(mine, k=len(mine)), quantile)
-        / percentile(chance.choices(theirs, k=len(theirs)), quantile)
+        percentile(rng.choices(mine, k=len(mine)), quantile) / percentile(rng.choices(theirs, k=len(theirs)), quantile)
         for _ in range(RESAMPLES)
     )
     value = percentile(mine, quantile) / percentile(theirs, quantile)

@@ -27,7 +27,7 @@ from channels.zeromq import open_channels
 
 PROBE = struct.Struct(">Qd")  # number, scheduled at
 #: Probe intervals. Neither is a multiple of the other, so the probes do not always coincide.
-COORDINATE_S, TELL_S = 0.0203, 0.01
+COORDINATE_S, REAL_TIME_S = 0.0203, 0.01
 BURST = 16  # messages sent before yielding to the loop
 
 
@@ -77,7 +77,7 @@ class Probe:
         self._last_back = 0
         self._violations = 0
         self._number = 0
-        self._asking: set[asyncio.Future[Any]] = set()
+        self._pending: set[asyncio.Future[Any]] = set()
 
     async def run(self) -> None:
         """Serve commands from standard input."""
@@ -101,7 +101,7 @@ class Probe:
         self._violations = 0
         before, moved = await self._taken(), 0
         begin = time.monotonic()
-        stops = [beat(COORDINATE_S, self._ask), beat(TELL_S, self._tell)]
+        stops = [beat(COORDINATE_S, self._send_coordination), beat(REAL_TIME_S, self._send_real_time)]
         try:
             if flood == "telemetry":
                 moved = await self._telemetry(rate, body, begin + seconds)
@@ -130,8 +130,8 @@ class Probe:
     async def _settle(self) -> None:
         """Wait until messages in flight have arrived or are lost."""
         async with asyncio.timeout(30):
-            if self._asking:
-                await asyncio.wait(self._asking)
+            if self._pending:
+                await asyncio.wait(self._pending)
             last, taken = -1, 0
             while last != taken or (self._late and taken < 3):
                 await asyncio.sleep(0.1)
@@ -146,19 +146,19 @@ class Probe:
 
     # Probes are timed from their scheduled time. They use callbacks because a task would start one loop iteration late.
 
-    def _ask(self, due: float) -> None:
+    def _send_coordination(self, due: float) -> None:
         reply = asyncio.ensure_future(self._arm.coordinate(PROBE.pack(0, due)))
-        self._asking.add(reply)
+        self._pending.add(reply)
         reply.add_done_callback(lambda done: self._answered(due, done))
 
     def _answered(self, due: float, reply: asyncio.Future[Any]) -> None:
-        self._asking.discard(reply)
+        self._pending.discard(reply)
         if reply.cancelled() or reply.exception() is not None:
             self._lost["coordination"] += 1
         else:
             self._round_trips["coordination"].append((due, time.monotonic() - due))
 
-    def _tell(self, due: float) -> None:
+    def _send_real_time(self, due: float) -> None:
         self._number += 1
         self._late[self._number] = due
         self._arm.real_time(PROBE.pack(self._number, due))

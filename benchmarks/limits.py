@@ -41,11 +41,11 @@ async def measure(count: int, calls: int, limit: int) -> None:
                 models.write_text(f'[models.gpt]\nbase = "{stub.base}"\nrequests_per_minute = {limit}\n')
                 nodes = await asyncio.to_thread(cluster.start_many, count, "--models", str(models))
                 key = (await asyncio.to_thread(cluster.json, "models", "env", "--node", "node-1"))["OPENAI_API_KEY"]
-                harm = asyncio.ensure_future(_harm(cluster, nodes))
+                harm = asyncio.ensure_future(_inject_faults(cluster, nodes))
                 async with httpx.AsyncClient(
                     headers={"authorization": f"Bearer {key}"}, timeout=None, limits=httpx.Limits()
                 ) as client:
-                    tries = await asyncio.gather(*(_ask(client, nodes, number) for number in range(calls)))
+                    tries = await asyncio.gather(*(_request(client, nodes, number) for number in range(calls)))
                 await harm
         finally:
             cluster.close()
@@ -58,7 +58,7 @@ async def measure(count: int, calls: int, limit: int) -> None:
     print(f"in the second minute, with a node stopped: {len(steady)}")
 
 
-async def _ask(client: httpx.AsyncClient, nodes: list[RunningNode], number: int) -> int:
+async def _request(client: httpx.AsyncClient, nodes: list[RunningNode], number: int) -> int:
     """Retry a request until it succeeds; return the number of attempts."""
     body = {"model": "gpt", "messages": [{"role": "user", "content": str(number)}]}
     for tries in range(1, 50):
@@ -72,7 +72,7 @@ async def _ask(client: httpx.AsyncClient, nodes: list[RunningNode], number: int)
     raise AssertionError("no node responded")
 
 
-async def _harm(cluster: Cluster, nodes: list[RunningNode]) -> None:
+async def _inject_faults(cluster: Cluster, nodes: list[RunningNode]) -> None:
     await asyncio.sleep(KILL_S)
     leader = (await asyncio.to_thread(cluster.status, nodes[0]))["leader"]
     killed = next(node for node in nodes if node.ready["node_id"] == leader)

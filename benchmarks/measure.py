@@ -74,13 +74,13 @@ def quiet() -> Iterator[None]:
         yield
 
 
-class Stolen:
+class StealMeter:
     """Measures the fraction of CPU time stolen by the hypervisor since construction."""
 
     def __init__(self) -> None:
         self._before = _processor_times()
 
-    def told(self) -> str:
+    def summary(self) -> str:
         """Return a sentence for a table footer; empty if steal time is unavailable."""
         spent = [after - before for before, after in zip(self._before, _processor_times(), strict=True)]
         if len(spent) < 8 or not sum(spent):

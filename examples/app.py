@@ -36,7 +36,7 @@ def module_of() -> Callable[..., dict[str, str]]:
     """
     train, _ = docstrings.load()
     shown = choose(train, int(os.environ.get("DEMOS_PER_MODULE", "5")))
-    own = Model() if "LM_BASE" in os.environ else None
+    direct_model = Model() if "LM_BASE" in os.environ else None
     name = os.environ.get("LM_MODEL", "tiny")
 
     def run(
@@ -45,11 +45,13 @@ def module_of() -> Callable[..., dict[str, str]]:
         state: Mapping[str, Any] | None = None,
     ) -> dict[str, str]:
         state = state or {}
-        asked = prompt(state.get("demos", shown), inputs["docstring"], state.get("instructions", INSTRUCTION))
-        said = (
-            own.ask(asked) if own is not None else session.models.chat(name, asked, temperature=0, max_tokens=20).text
+        request = prompt(state.get("demos", shown), inputs["docstring"], state.get("instructions", INSTRUCTION))
+        response = (
+            direct_model.ask(request)
+            if direct_model is not None
+            else session.models.chat(name, request, temperature=0, max_tokens=20).text
         )
-        return {"answer": said.strip()}
+        return {"answer": response.strip()}
 
     return run
 
@@ -66,7 +68,7 @@ def exact(example: Mapping[str, Any], prediction: Mapping[str, Any], trace: obje
     return bool(example["answer"] == prediction["answer"])
 
 
-if dspy_app.is_here():
+if dspy_app.is_installed():
     dspy_app.declare(app)
 
 

@@ -127,14 +127,14 @@ async def _run(
     if not report.verdict(mesh, local, differing=_differing(mesh, local)):
         return 1
     seed = nodes[1].ready["gossip"]
-    if dspy_app.is_here():
-        again = await _start_node(processes, options.nodes + 1, "--seed", seed)
-        await _wait_alive([again, *nodes[1:]])
+    if dspy_app.is_installed():
+        replacement = await _start_node(processes, options.nodes + 1, "--seed", seed)
+        await _wait_alive([replacement, *nodes[1:]])
         train = docstrings.load()[0]
         saved = directory / "compiled.json"
-        if not await asyncio.to_thread(dspy_demo.run, again.ready["gossip"], train, dev, saved, report):
+        if not await asyncio.to_thread(dspy_demo.run, replacement.ready["gossip"], train, dev, saved, report):
             return 1
-    return 0 if not models_demo.is_here() or await models_demo.run(processes, seed, report) else 1
+    return 0 if not models_demo.is_installed() or await models_demo.run(processes, seed, report) else 1
 
 
 def _data(directory: Path, limit: int | None, report: Report) -> list[Example]:
@@ -185,14 +185,14 @@ async def _wait_alive(nodes: list[Process]) -> None:
     deadline = time.monotonic() + 120.0
     seen: list[dict[str, Any]] = []
     while time.monotonic() < deadline:
-        asking = await asyncio.create_subprocess_exec(
+        process = await asyncio.create_subprocess_exec(
             *(sys.executable, "-m", "meshnode", "members", "--json", "--node", nodes[-1].ready["http"]),
             cwd=ROOT,
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.PIPE,
         )
-        out, err = await asking.communicate()
-        if asking.returncode != 0:
+        out, err = await process.communicate()
+        if process.returncode != 0:
             raise Failed(f"`meshnode members` failed: {err.decode().strip()}")
         seen = json.loads(out)
         if sum(member["state"] == "alive" for member in seen) == len(nodes):

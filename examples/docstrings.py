@@ -42,9 +42,9 @@ DEV_SHARE = 0.4
 MIN_DEV = 500
 
 _TESTS = {"test", "tests", "idle_test"}
-_SHIPPED_APART = {"distutils", "ensurepip", "idlelib", "lib2to3", "tkinter", "turtledemo"}
+_PACKAGED_SEPARATELY = {"distutils", "ensurepip", "idlelib", "lib2to3", "tkinter", "turtledemo"}
 _NOT_THE_LIBRARY = {"site-packages", "dist-packages"}
-_LEFT_OUT = _TESTS | _SHIPPED_APART | _NOT_THE_LIBRARY
+_EXCLUDED = _TESTS | _PACKAGED_SEPARATELY | _NOT_THE_LIBRARY
 
 
 class Example(TypedDict):
@@ -96,11 +96,11 @@ def clean(docstring: str, module: str) -> str:
 def split(texts: dict[str, list[str]]) -> tuple[list[Example], list[Example]]:
     """Return a seeded (train, dev) split. Raises SystemExit if there are too few docstrings."""
     populous = sorted(texts, key=lambda module: (-len(texts[module]), module))[:MODULES]
-    chance = random.Random(SEED)
+    rng = random.Random(SEED)
     train: list[Example] = []
     dev: list[Example] = []
     for module in sorted(populous):
-        chosen = chance.sample(texts[module], min(PER_MODULE, len(texts[module])))
+        chosen = rng.sample(texts[module], min(PER_MODULE, len(texts[module])))
         examples = [Example(docstring=text, answer=module) for text in chosen]
         share = round(len(examples) * DEV_SHARE)
         dev += examples[:share]
@@ -110,8 +110,8 @@ def split(texts: dict[str, list[str]]) -> tuple[list[Example], list[Example]]:
             f"this Python's library at {sysconfig.get_paths()['stdlib']} yields {len(dev)} dev examples, fewer than "
             f"{MIN_DEV}: its source files or docstrings are stripped; use another Python"
         )
-    chance.shuffle(train)
-    chance.shuffle(dev)
+    rng.shuffle(train)
+    rng.shuffle(dev)
     return train, dev
 
 
@@ -126,7 +126,7 @@ def write(directory: Path) -> tuple[Path, Path]:
 
 def _public_files(directory: Path) -> Iterator[Path]:
     for path in sorted(directory.iterdir()):
-        if path.stem in _LEFT_OUT or (path.stem.startswith("_") and path.stem != "__init__"):
+        if path.stem in _EXCLUDED or (path.stem.startswith("_") and path.stem != "__init__"):
             continue
         if path.suffix == ".py":
             yield path

@@ -21,7 +21,7 @@ PROGRAM = "dspy_module_of"
 INSTRUCTION = "Name the module of Python's standard library that the docstring comes from. Answer with its name alone."
 
 
-def is_here() -> bool:
+def is_installed() -> bool:
     """Whether DSPy is installed (`pip install meshnode[dspy]`)."""
     return importlib.util.find_spec("dspy") is not None
 

@@ -60,14 +60,14 @@ def run(seed: str, train: list[Example], dev: list[Example], saved: Path, report
             after = evaluate(compiled)
         report.dspy_score("", "compiled", after.score, len(devset), time.monotonic() - began)
         compiled.save(saved)
-        figures = mesh.dspy_statistics()
+        statistics = mesh.dspy_statistics()
         plain = app.programs[PROGRAM]()
         plain.load(saved)
         with _quiet():
-            alone = dspy.Evaluate(devset=devset[:CHECKED], metric=exact, num_threads=8)(plain)
-    mine = [row[1].toDict() for row in after.results[:CHECKED]]
-    same = mine == [row[1].toDict() for row in alone.results]
-    report.dspy_verdict(figures, saved.name, CHECKED, same=same, rose=after.score > before.score)
+            local = dspy.Evaluate(devset=devset[:CHECKED], metric=exact, num_threads=8)(plain)
+    mesh_predictions = [row[1].toDict() for row in after.results[:CHECKED]]
+    same = mesh_predictions == [row[1].toDict() for row in local.results]
+    report.dspy_verdict(statistics, saved.name, CHECKED, same=same, rose=after.score > before.score)
     return same and after.score > before.score
 
 

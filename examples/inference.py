@@ -27,9 +27,9 @@ from examples import docstrings
 from examples.app import exact, module_of
 
 MAX_WORDS = 500
-KEPT = 10_000
+CACHE_SIZE = 10_000
 SLOW_S = 5.0
-DEAR_USD = 0.01
+EXPENSIVE_USD = 0.01
 
 app = meshnode.App()
 app.program("module_of")(module_of)
@@ -40,10 +40,10 @@ async def answer(inputs: Mapping[str, Any], session: Any) -> dict[str, Any]:
     """Coordinate the roles to map {"docstring"} to {"answer"}."""
     roles = session.roles
     question = await roles.validator(docstring=inputs["docstring"])
-    if kept := await roles.cache(**question):
-        return {"answer": kept["answer"]}
-    said = await roles.processor(**question)
-    checked = await roles.checker(answer=said["answer"])
+    if cached := await roles.cache(**question):
+        return {"answer": cached["answer"]}
+    response = await roles.processor(**question)
+    checked = await roles.checker(answer=response["answer"])
     await roles.cache(**question, **checked)
     return {"answer": checked["answer"]}
 
@@ -65,22 +65,22 @@ def check(inputs: Mapping[str, Any]) -> dict[str, Any]:
 @app.program("memory", keeps="worker")
 def memory() -> Callable[[Mapping[str, Any]], dict[str, Any]]:
     """Build a cache that stores the input's answer, if any, and returns the cached answer or {}."""
-    kept: OrderedDict[str, str] = OrderedDict()
+    cached: OrderedDict[str, str] = OrderedDict()
 
     def run(inputs: Mapping[str, Any]) -> dict[str, Any]:
         question = inputs["docstring"]
         if "answer" in inputs:
-            kept[question] = inputs["answer"]
-            if len(kept) > KEPT:
-                kept.popitem(last=False)
-        return {"answer": kept[question]} if question in kept else {}
+            cached[question] = inputs["answer"]
+            if len(cached) > CACHE_SIZE:
+                cached.popitem(last=False)
+        return {"answer": cached[question]} if question in cached else {}
 
     return run
 
 
 def watch(seen: Mapping[str, Any]) -> dict[str, Any]:
     """Log slow, expensive and failed calls."""
-    if seen["seconds"] > SLOW_S or seen["usd"] > DEAR_USD or seen["error"]:
+    if seen["seconds"] > SLOW_S or seen["usd"] > EXPENSIVE_USD or seen["error"]:
         slowest = max(seen["roles"], key=lambda one: one["seconds"] if not one["role"].endswith("coordinator") else 0)
         logging.getLogger("inference").warning(
             "%.1f s, %.4f USD, slowest %s on %s %s",

@@ -113,20 +113,20 @@ def _server(file: Path, port: int, key: str | None) -> Iterator[str]:
                 stderr=log,
             )
             try:
-                if _answers(server, f"http://127.0.0.1:{chosen}"):
+                if _wait_healthy(server, f"http://127.0.0.1:{chosen}"):
                     yield f"http://127.0.0.1:{chosen}"
                     return
             finally:
                 server.terminate()
                 server.wait()
         log.seek(0)
-        said = log.read().decode(errors="replace").strip().splitlines()
+        lines = log.read().decode(errors="replace").strip().splitlines()
         # The server may exit before flushing its log, so prefer error lines from any attempt.
-        said = [line for line in said if " E " in line] or said
-        raise Failed("\n".join(["llama-server failed to start; last output:", *said[-5:]]))
+        lines = [line for line in lines if " E " in line] or lines
+        raise Failed("\n".join(["llama-server failed to start; last output:", *lines[-5:]]))
 
 
-def _answers(server: subprocess.Popen[bytes], address: str) -> bool:
+def _wait_healthy(server: subprocess.Popen[bytes], address: str) -> bool:
     """Wait for the server to load the model; return whether it became healthy."""
     deadline = time.monotonic() + START_S
     while server.poll() is None and time.monotonic() < deadline:

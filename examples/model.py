@@ -47,27 +47,27 @@ class Model:
         other error status, after ATTEMPTS attempts, or if the response has no text.
         """
         body = {"model": self._name, "messages": [{"role": "user", "content": prompt}], "temperature": 0}
-        said, wait_s = "", 0.0
+        last_error, wait_s = "", 0.0
         for attempt in range(ATTEMPTS):
             time.sleep(wait_s)
             wait_s = min(MAX_WAIT_S, 0.05 * 2**attempt * random.uniform(1.0, 1.5))
             try:
                 reply = self._client.post(self._url, json=body)
             except httpx.TransportError as error:
-                said = f"{type(error).__name__}: {error}"
+                last_error = f"{type(error).__name__}: {error}"
                 continue
             if reply.status_code == 200:
-                asked, said_back = _tokens(reply)
-                usage.count(self._name, prompt_tokens=asked, completion_tokens=said_back)
+                prompt_tokens, completion_tokens = _tokens(reply)
+                usage.count(self._name, prompt_tokens=prompt_tokens, completion_tokens=completion_tokens)
                 return _content(reply)
-            said = f"{reply.status_code}: {_message(reply)}"
+            last_error = f"{reply.status_code}: {_message(reply)}"
             if reply.status_code == 429:
                 wait_s = min(MAX_WAIT_S, _retry_after_s(reply, wait_s))
             elif reply.status_code < 500:
-                usage.count(self._name, error=said)
-                raise ModelError(f"{self._url} returned {said}; check LM_BASE, LM_KEY and LM_MODEL")
-        usage.count(self._name, error=said)
-        raise ModelError(f"{self._url} failed after {ATTEMPTS} attempts; last error: {said}")
+                usage.count(self._name, error=last_error)
+                raise ModelError(f"{self._url} returned {last_error}; check LM_BASE, LM_KEY and LM_MODEL")
+        usage.count(self._name, error=last_error)
+        raise ModelError(f"{self._url} failed after {ATTEMPTS} attempts; last error: {last_error}")
 
     def close(self) -> None:
         """Close the pooled connections."""
@@ -104,8 +104,8 @@ def _content(reply: httpx.Response) -> str:
 
 def _tokens(reply: httpx.Response) -> tuple[int, int]:
     try:
-        told = reply.json()["usage"]
-        return int(told["prompt_tokens"]), int(told["completion_tokens"])
+        reported = reply.json()["usage"]
+        return int(reported["prompt_tokens"]), int(reported["completion_tokens"])
     except (ValueError, KeyError, TypeError):
         return 0, 0  # not all endpoints report usage
 
@@ -119,12 +119,12 @@ def _message(reply: httpx.Response) -> str:
 
 def _retry_after_s(reply: httpx.Response, default_s: float) -> float:
     """Return the retry delay from a header in milliseconds, seconds or date form (RFC 9110, 10.2.3)."""
-    exact, told = reply.headers.get("retry-after-ms"), reply.headers.get("retry-after", "")
+    exact, reported = reply.headers.get("retry-after-ms"), reply.headers.get("retry-after", "")
     try:
         if exact:
             return max(0.0, float(exact) / 1000.0)
-        if told.strip().isdecimal():
-            return float(told)
-        return max(0.0, parsedate_to_datetime(told).timestamp() - time.time())
+        if reported.strip().isdecimal():
+            return float(reported)
+        return max(0.0, parsedate_to_datetime(reported).timestamp() - time.time())
     except (TypeError, ValueError, OverflowError):
         return default_s

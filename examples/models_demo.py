@@ -21,12 +21,12 @@ from examples.report import Report
 MODEL = "small"
 NAMES = ("model-1", "model-2")
 CALLS = 24
-AT_ONCE = 8
+CONCURRENCY = 8
 TOKENS = 12
 KILL_AT = 0.3
 
 
-def is_here() -> bool:
+def is_installed() -> bool:
     """Whether OpenAI's client is installed (`pip install openai`)."""
     return importlib.util.find_spec("openai") is not None
 
@@ -54,16 +54,16 @@ async def run(processes: Processes, seed: str, report: Report) -> bool:
                 report.server_killed(NAMES[0], servers[0].popen.pid, done)
 
         began = time.monotonic()
-        calls, tokens, errors = await _ask(base, node.model_key or "", kill_at_30_percent)
+        calls, tokens, errors = await _send_requests(base, node.model_key or "", kill_at_30_percent)
         report.calls(calls, tokens, time.monotonic() - began, errors)
     return not errors
 
 
-async def _ask(base: str, key: str, answered: Callable[[int], None]) -> tuple[Counter[str], int, list[str]]:
+async def _send_requests(base: str, key: str, answered: Callable[[int], None]) -> tuple[Counter[str], int, list[str]]:
     """Send CALLS requests concurrently; return the calls per node, the token count and any errors."""
     openai = await asyncio.to_thread(importlib.import_module, "openai")  # slow import; don't block the loop
     client = openai.AsyncOpenAI(base_url=base, api_key=key, max_retries=0)
-    free = asyncio.Semaphore(AT_ONCE)
+    free = asyncio.Semaphore(CONCURRENCY)
     calls: Counter[str] = Counter()
     tokens, errors = 0, []
 

@@ -46,8 +46,8 @@ class Report:
 
     def mesh(self, nodes: int, seconds: float, seed: str) -> None:
         """Report that the mesh has formed."""
-        said = f"{nodes} node processes with seed {seed}; all alive after {seconds:.1f} s\n"
-        self._line("mesh", said)
+        message = f"{nodes} node processes with seed {seed}; all alive after {seconds:.1f} s\n"
+        self._line("mesh", message)
 
     def killed(self, name: str, pid: int, done: int) -> None:
         """Report which node was killed, and when."""
@@ -70,8 +70,8 @@ class Report:
             task = bar.add_task(label, total=total, figures="")
 
             def step(progress: Progress) -> None:
-                figures = f"score {progress.score:5.2f}  {progress.rate:4.0f}/s"
-                bar.update(task, completed=progress.done, figures=figures)
+                stats = f"score {progress.score:5.2f}  {progress.rate:4.0f}/s"
+                bar.update(task, completed=progress.done, figures=stats)
 
             yield step
 
@@ -112,16 +112,16 @@ class Report:
                 self.note(f"{result.failed} of {result.examples} examples failed; first error: {error.message}")
                 return False
         if mesh.score != local.score:
-            said = (
+            message = (
                 f"  [red]The scores differ: {mesh.score:.2f} and {local.score:.2f}[/red], in "
                 f"{differing} of {mesh.examples} predictions. The embedded model is deterministic, but "
                 "other models may not be.\n"
             )
-            self._console.print(said, soft_wrap=True)
+            self._console.print(message, soft_wrap=True)
             return False
         same = "and so is every single prediction" if not differing else f"though {differing} predictions differ"
-        said = f"  [green]The scores are equal to the last digit: {mesh.score:.2f}[/green], {same}.\n"
-        self._console.print(said, soft_wrap=True)
+        message = f"  [green]The scores are equal to the last digit: {mesh.score:.2f}[/green], {same}.\n"
+        self._console.print(message, soft_wrap=True)
         return True
 
     def dspy_score(self, label: str, program: str, score: float, examples: int, seconds: float) -> None:
@@ -141,8 +141,10 @@ class Report:
         if not same:
             self.note(f"plain DSPy with {saved} predicts something else")
         elif rose:
-            said = f"  [green]Plain DSPy loads {saved} and predicts the same[/green], checked on {checked} examples.\n"
-            self._console.print(said, soft_wrap=True)
+            message = (
+                f"  [green]Plain DSPy loads {saved} and predicts the same[/green], checked on {checked} examples.\n"
+            )
+            self._console.print(message, soft_wrap=True)
 
     def models(self, model: str, nodes: Sequence[str], base: str, missing: str | None) -> None:
         """Introduce the failover demo. `missing` is the reason no real model is available, or None."""
@@ -183,7 +185,7 @@ class Report:
             nonlocal next_at
             if progress.done * 5 >= next_at * total:
                 next_at = progress.done * 5 // total + 1
-                figures = f"{progress.done:4d}/{total}  score {progress.score:5.2f}  {progress.rate:4.0f}/s"
-                self._line(label, figures)
+                stats = f"{progress.done:4d}/{total}  score {progress.score:5.2f}  {progress.rate:4.0f}/s"
+                self._line(label, stats)
 
         return step

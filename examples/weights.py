@@ -21,7 +21,7 @@ from huggingface_hub.utils import disable_progress_bars
 
 FILES = ("config.json", "tokenizer.json", "tokenizer_config.json", "model.safetensors")
 #: SmolLM2's pre-tokenizers, as named in tokenizer.json.
-CUTS = ["Digits", "ByteLevel"]
+PRE_TOKENIZERS = ["Digits", "ByteLevel"]
 
 
 class Unfit(Exception):
@@ -49,8 +49,8 @@ def fetch(model: str, file: Path) -> None:
 
 def _convert(folder: Path, file: Path) -> None:
     config, tokenizer, chat = (json.loads((folder / name).read_text()) for name in FILES[:3])
-    cuts = [step["type"] for step in (tokenizer["pre_tokenizer"] or {}).get("pretokenizers", [])]
-    if config["architectures"] != ["LlamaForCausalLM"] or cuts != CUTS:
+    pre_tokenizers = [step["type"] for step in (tokenizer["pre_tokenizer"] or {}).get("pretokenizers", [])]
+    if config["architectures"] != ["LlamaForCausalLM"] or pre_tokenizers != PRE_TOKENIZERS:
         raise Unfit(f"{folder} has an unsupported architecture; use a SmolLM2-style model or a .gguf file")
     writer = gguf.GGUFWriter(file, "llama")
     _describe(writer, config)
@@ -84,12 +84,12 @@ def _describe(writer: gguf.GGUFWriter, config: dict[str, Any]) -> None:
 
 
 def _add_tokens(writer: gguf.GGUFWriter, tokenizer: dict[str, Any], config: dict[str, Any], template: str) -> None:
-    marks = {token["id"] for token in tokenizer["added_tokens"] if token["special"]}
+    special_ids = {token["id"] for token in tokenizer["added_tokens"] if token["special"]}
     tokens = sorted(tokenizer["model"]["vocab"].items(), key=lambda item: item[1])
     writer.add_tokenizer_model("gpt2")
     writer.add_tokenizer_pre("smollm")
     writer.add_token_list([token for token, _ in tokens])
-    writer.add_token_types([gguf.TokenType.CONTROL if at in marks else gguf.TokenType.NORMAL for _, at in tokens])
+    writer.add_token_types([gguf.TokenType.CONTROL if at in special_ids else gguf.TokenType.NORMAL for _, at in tokens])
     merges = tokenizer["model"]["merges"]
     writer.add_token_merges([merge if isinstance(merge, str) else " ".join(merge) for merge in merges])
     writer.add_bos_token_id(config["bos_token_id"])
@@ -102,14 +102,14 @@ def _tensors(file: Path) -> Iterator[tuple[str, np.ndarray[Any, Any]]]:
     """Yield each tensor's name and float32 values."""
     data = np.memmap(file, np.uint8, "r")
     begin = 8 + int(data[:8].view("<u8")[0])
-    for name, told in json.loads(data[8:begin].tobytes()).items():
+    for name, header in json.loads(data[8:begin].tobytes()).items():
         if name == "__metadata__":
             continue
-        if told["dtype"] != "BF16":
-            raise Unfit(f"{file} contains {told['dtype']}, not BF16; use another model or a .gguf file")
-        first, end = told["data_offsets"]
+        if header["dtype"] != "BF16":
+            raise Unfit(f"{file} contains {header['dtype']}, not BF16; use another model or a .gguf file")
+        first, end = header["data_offsets"]
         halves = np.frombuffer(data[begin + first : begin + end].tobytes(), "<u2")
-        yield name, (halves.astype("<u4") << 16).view("<f4").reshape(told["shape"])
+        yield name, (halves.astype("<u4") << 16).view("<f4").reshape(header["shape"])
 
 
 def _interleave(weights: np.ndarray[Any, Any], heads: int) -> np.ndarray[Any, Any]:

@@ -109,7 +109,7 @@ class Commands:
         self._ours: socket.socket | None = None
         self._running: dict[int, Command] = {}
         self._begun: list[Command] = []
-        self._told = threading.Condition()
+        self._changed = threading.Condition()
         self._is_over = False
 
     def start(
@@ -129,8 +129,8 @@ class Commands:
             server = self._connected()
             sent = socket.send_fds(server, [line], [out.fileno(), err.fileno()])
             server.sendall(line[sent:])
-            with self._told:
-                self._told.wait_for(lambda: self._begun or self._is_over)
+            with self._changed:
+                self._changed.wait_for(lambda: self._begun or self._is_over)
                 assert not self._is_over, "the fork server exited; see its output above"
                 command = self._begun.pop()  # it may have ended already
             command.arguments = arguments
@@ -170,15 +170,15 @@ class Commands:
             for line in lines:
                 what, pid, *code = line.split()
                 if what == "+":
-                    with self._told:
+                    with self._changed:
                         command = self._running[int(pid)] = Command(int(pid))
                         self._begun.append(command)
-                        self._told.notify_all()
+                        self._changed.notify_all()
                 else:
                     self._running.pop(int(pid)).has_ended(int(code[0]))
-        with self._told:
+        with self._changed:
             self._is_over = True
-            self._told.notify_all()
+            self._changed.notify_all()
 
 
 #: One per test process.
@@ -217,7 +217,7 @@ def serve(requests: socket.socket) -> dict[str, Any] | None:
             for end in (woken, wake):
                 os.close(end)
             requests.close()
-            _become(request, *descriptors)
+            _set_up_child(request, *descriptors)
             return request
         for descriptor in descriptors:
             os.close(descriptor)
@@ -225,7 +225,7 @@ def serve(requests: socket.socket) -> dict[str, Any] | None:
         requests.sendall(b"+ %d\n" % pid)
 
 
-def _become(request: dict[str, Any], out: int, err: int) -> None:
+def _set_up_child(request: dict[str, Any], out: int, err: int) -> None:
     for descriptor, place in ((out, 1), (err, 2)):
         os.dup2(descriptor, place)
         os.close(descriptor)

@@ -79,8 +79,8 @@ class TcpRelay:
             with suppress(OSError):
                 there, onward = await asyncio.open_connection(*self._target)
                 async with asyncio.TaskGroup() as ways:
-                    ways.create_task(self._way(reader, onward))
-                    ways.create_task(self._way(there, writer))
+                    ways.create_task(self._forward(reader, onward))
+                    ways.create_task(self._forward(there, writer))
         except* OSError:
             pass  # one side disconnected; close the other
         finally:
@@ -88,7 +88,7 @@ class TcpRelay:
             if onward is not None:
                 onward.transport.abort()
 
-    async def _way(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _forward(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Forward one direction, applying the bandwidth limit and then the delay."""
         loop = asyncio.get_running_loop()
         wire: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(QUEUE_BYTES * 16 // READ_BYTES)
@@ -148,7 +148,7 @@ class DatagramRelay(asyncio.DatagramProtocol):
         self.loss = loss
         self.reorder = reorder
         self._behind = behind
-        self._chance = random.Random(seed)
+        self._rng = random.Random(seed)
         self._transport: asyncio.DatagramTransport
         self._onward: dict[Any, asyncio.DatagramTransport] = {}
         self._held: list[tuple[int, Callable[[], None]]] = []  # (packet count at which to release, send)
@@ -178,11 +178,11 @@ class DatagramRelay(asyncio.DatagramProtocol):
         if onward is not None:
             self._pass(lambda: onward.sendto(data))
         else:
-            task = asyncio.get_running_loop().create_task(self._meet(addr, data))
+            task = asyncio.get_running_loop().create_task(self._add_client(addr, data))
             task.add_done_callback(lambda done: done.exception())
 
-    async def _meet(self, client: Any, data: bytes) -> None:
-        back = _Back(lambda answer: self._pass(lambda: self._transport.sendto(answer, client)))
+    async def _add_client(self, client: Any, data: bytes) -> None:
+        back = _ReplyReceiver(lambda answer: self._pass(lambda: self._transport.sendto(answer, client)))
         loop = asyncio.get_running_loop()
         onward, _ = await loop.create_datagram_endpoint(lambda: back, remote_addr=self._target)
         if client in self._onward:
@@ -192,10 +192,10 @@ class DatagramRelay(asyncio.DatagramProtocol):
         self.datagram_received(data, client)
 
     def _pass(self, send: Callable[[], None]) -> None:
-        if self._chance.random() < self.loss:
+        if self._rng.random() < self.loss:
             self.lost += 1
             return
-        if self._chance.random() < self.reorder:
+        if self._rng.random() < self.reorder:
             self.reordered += 1
             self._held.append((self.passed + self._behind, send))
             return
@@ -213,7 +213,7 @@ class DatagramRelay(asyncio.DatagramProtocol):
             send()
 
 
-class _Back(asyncio.DatagramProtocol):
+class _ReplyReceiver(asyncio.DatagramProtocol):
     def __init__(self, receive: Callable[[bytes], None]) -> None:
         self._receive = receive
 

@@ -49,14 +49,14 @@ def _inside(node: Node) -> Iterator[str]:
     replication = parts.replication
     yield f"members: {[(member.name, member.state) for member in node.members()]}"
     yield f"state: {replication.status()}"
-    yield from (_told(name, getattr(replication, name)) for name in WAITING)
+    yield from (_describe(name, getattr(replication, name)) for name in WAITING)
     for spec in CHANNELS:
         channel = parts.channels[spec.name]
         yield f"{spec.name}: {channel.statistics()}"
-        yield _told(spec.name, getattr(channel, "_asked", None))
+        yield _describe(spec.name, getattr(channel, "_asked", None))
 
 
-def _told(name: str, part: Any) -> str:
+def _describe(name: str, part: Any) -> str:
     """Format a component's attributes, omitting callbacks."""
     slots = getattr(part, "__dict__", None) or {"": part}
     return f"{name}: " + ", ".join(f"{key}={_short.repr(value)}" for key, value in slots.items() if not callable(value))

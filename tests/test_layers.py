@@ -75,7 +75,7 @@ ABOVE = (
 INSIDE = ("meshnode.node", "meshnode.core.runtime", "meshnode.cluster.membership", "meshnode.workers")
 # Other packages may import only the WAL package itself and its two operator tools.
 DURABLE = "meshnode.state.wal"
-DOORS = {f"{DURABLE}.inspection", f"{DURABLE}.disaster_recovery"}
+WAL_TOOLS = {f"{DURABLE}.inspection", f"{DURABLE}.disaster_recovery"}
 # Modules that the WAL package may import.
 BELOW_DURABLE = {DURABLE, "channels.rng", "channels.thread_priority", "meshnode.errors", "meshnode.core.node_identity"}
 
@@ -132,7 +132,7 @@ def imports(path: Path) -> frozenset[str]:
     return scan(path)[0]
 
 
-def reaching(path: Path, *forbidden: str) -> set[str]:
+def forbidden_imports(path: Path, *forbidden: str) -> set[str]:
     if not any(name.rpartition(".")[2] in text_of(path) for name in forbidden):
         return set()  # skip parsing, which takes seconds for all files
     return under(imports(path), forbidden)
@@ -154,7 +154,7 @@ def under(names: Iterable[str], places: Iterable[str]) -> set[str]:
 
 def offenders(paths: Iterable[Path], *forbidden: str) -> dict[str, set[str]]:
     """Map each offending file to its forbidden imports."""
-    return {str(path): found for path in paths if (found := reaching(path, *forbidden))}
+    return {str(path): found for path in paths if (found := forbidden_imports(path, *forbidden))}
 
 
 def test_channels_import_no_layer_above() -> None:
@@ -186,7 +186,7 @@ def test_code_above_the_facade_imports_no_node_internals() -> None:
 
 def test_wal_package_is_encapsulated_and_independent_of_the_node() -> None:
     inside = modules("meshnode/state/wal")
-    hidden = {f"{DURABLE}.{path.stem}" for path in inside} - DOORS
+    hidden = {f"{DURABLE}.{path.stem}" for path in inside} - WAL_TOOLS
     outside = [path for path in modules("meshnode", "benchmarks", "examples") if path not in inside]
     seen = offenders(outside, DURABLE)
     assert seen, "nothing uses it: the rule would see nothing"

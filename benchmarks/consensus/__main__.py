@@ -32,7 +32,7 @@ import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
 
-from benchmarks.measure import Rate, Stolen
+from benchmarks.measure import Rate, StealMeter
 from benchmarks.transports import MODES, environment
 
 NODE = "benchmarks.consensus.node"
@@ -136,8 +136,8 @@ class Etcd:
         command = ["h2load", "-n", str(count), "-c", str(connections), "-m", str(in_flight // connections)]
         command += ["-H", "content-type: application/grpc", "-H", "te: trailers", "-d", str(self.request)]
         command += ["--log-file", str(log), f"http://127.0.0.1:{self.port}/etcdserverpb.KV/Put"]
-        said = subprocess.run(command, capture_output=True, text=True, check=True).stdout
-        rate = re.search(r"finished in .*?, ([\d.]+) req/s", said)
+        output = subprocess.run(command, capture_output=True, text=True, check=True).stdout
+        rate = re.search(r"finished in .*?, ([\d.]+) req/s", output)
         assert rate is not None
         times_us = sorted(int(line.split()[2]) for line in log.read_text().splitlines())  # begun at, status, time
         return Rate(float(rate[1]), times_us[len(times_us) // 2], times_us[int(len(times_us) * 0.99)])
@@ -183,7 +183,7 @@ def main() -> None:
     parser.add_argument("--quick", action="store_true", help="only writes, with 1 and 256 in flight")
     options = parser.parse_args()
     print(f"load before: {os.getloadavg()[0]:.1f} on {os.cpu_count()} cores")
-    stolen = Stolen()
+    stolen = StealMeter()
     with contextlib.ExitStack() as stack:
         meshes = [Meshnode(stack, mode) for mode in MODES]
         anchors = [Etcd(stack)] if shutil.which("etcd") and shutil.which("h2load") else []
@@ -201,7 +201,7 @@ def main() -> None:
 
             for in_flight, rate_per_s in pysyncobj_store.measure():
                 print(f"PySyncObj  write  {in_flight:>5} in flight {rate_per_s:>9.0f}/s  (nothing synced)", flush=True)
-    print(f"load after: {os.getloadavg()[0]:.1f}.{stolen.told()}")
+    print(f"load after: {os.getloadavg()[0]:.1f}.{stolen.summary()}")
 
 
 if __name__ == "__main__":

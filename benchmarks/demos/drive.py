@@ -60,12 +60,12 @@ def _answer(state: bytes, packed: bytes) -> tuple[bytes, float]:
 
 
 @dataclass
-class Desk:
+class ValidatorMeshStub:
     """One validator's mesh stub. `everyone` maps node IDs to all stubs, including this one."""
 
     me: Member
     state: State
-    everyone: dict[str, Desk] = field(repr=False)
+    everyone: dict[str, ValidatorMeshStub] = field(repr=False)
     hear: Callable[[str, bytes], None] = lambda _peer, _raw: None
 
     async def request(self, _peer: str, message: RunTask, *, timeout_s: float) -> TaskReply:  # noqa: ARG002 - a Mesh's
@@ -79,7 +79,7 @@ class Desk:
 
 
 @dataclass(frozen=True)
-class Held:
+class FinishedRound:
     """A finished round: its state, its selection and each node's scorer."""
 
     state: RoundState
@@ -99,9 +99,9 @@ def task_of(round_id: str, train: Sequence[Example]) -> RoundSpec:
     return RoundSpec(round_id, PROGRAM, "exact", pack([dict(one) for one in train]), DEADLINE_S, state=state)
 
 
-async def hold(
+async def run_round(
     task: RoundSpec, keys: Mapping[str, Ed25519PrivateKey], k: int, liars: Mapping[str, MakeBench] | None = None
-) -> Held:
+) -> FinishedRound:
     """Hold a round; `liars`: node ids with what they run in place of a `CandidateRunner`. Raises RuntimeError if
     undecided.
     """
@@ -110,12 +110,12 @@ async def hold(
     log.machine.apply(1, clients.encode(clients.Open()))
     public = {name: key.public_key().public_bytes_raw() for name, key in keys.items()}
     await log.propose(OpenRound(task.round_id, "study", public, Rules(task.program, k)))
-    desks: dict[str, Desk] = {}
+    desks: dict[str, ValidatorMeshStub] = {}
     validators: list[Validator] = []
     benches: dict[str, CandidateRunner] = {}
     for name, key in keys.items():
         me = Member(name=name, node_id=name, state="alive", address="", programs=frozenset({PROGRAM}), slots=4)
-        desks[name] = Desk(me, log, desks)
+        desks[name] = ValidatorMeshStub(me, log, desks)
         mesh = cast("Mesh", desks[name])  # as much of one as a validator uses
         benches[name] = (liars or {}).get(name, CandidateRunner)(mesh, task)
         validator = Validator(mesh, task, key.sign, SignedMessageLog(None), bench=benches[name])
@@ -128,4 +128,4 @@ async def hold(
         raise RuntimeError(f"the round {task.round_id} was not decided")
     # Not `of_proof`: nodes may have been given others' ids (see `sockets`), which are not the hashes of these keys.
     chosen = selection_of(check_proof(proof, verify), decided="mesh", round_id=task.round_id, proof=proof)
-    return Held(state, chosen, benches)
+    return FinishedRound(state, chosen, benches)

@@ -129,7 +129,7 @@ class _Log:
 
 def _held(keys: dict[str, Ed25519PrivateKey]) -> _Log:
     """Run a round until all validators have revealed their scores."""
-    chance = random.Random(len(keys))
+    rng = random.Random(len(keys))
     log = _Log()
     public = {name: key.public_key().public_bytes_raw() for name, key in keys.items()}
     log.add(OpenRound(ROUND_ID, "0" * 32, public, Rules("docstring", K)))
@@ -144,11 +144,11 @@ def _held(keys: dict[str, Ed25519PrivateKey]) -> _Log:
         whole = Submit(ROUND_ID, name, tuple(own))
         log.add(msgspec.structs.replace(whole, signature=key.sign(whole.signed_bytes(the_round))))
     merged = log.state.merged
-    truth = [chance.randint(0, SCALE) for _ in merged]
+    truth = [rng.randint(0, SCALE) for _ in merged]
     reveals = []
     for name, key in keys.items():
-        scores = tuple(min(SCALE, max(0, score + chance.randint(-60_000, 60_000))) for score in truth)
-        reveal = Reveal(name, set_digest(merged), scores, chance.randbytes(SALT_BYTES))
+        scores = tuple(min(SCALE, max(0, score + rng.randint(-60_000, 60_000))) for score in truth)
+        reveal = Reveal(name, set_digest(merged), scores, rng.randbytes(SALT_BYTES))
         reveals.append(msgspec.structs.replace(reveal, signature=key.sign(reveal.signed_bytes(the_round))))
         promise = Commitment(name, reveal.commitment_hash(the_round))
         promise = msgspec.structs.replace(promise, signature=key.sign(promise.signed_bytes(the_round)))
@@ -207,13 +207,13 @@ def vote(state: RoundState, keys: dict[str, Ed25519PrivateKey], delay_s: float) 
         def valid(given: bytes, meter: Meter = meter) -> bool:
             return state.value_error(given, meter.verify) is None
 
-        def heard(source: str, message: Message, name: str = name) -> None:
+        def receive(source: str, message: Message, name: str = name) -> None:
             timed(name, lambda: cores[name].step(source, message))
 
         cores[name] = Simplex(
             the_round, name, value, sign=meter.sign_with(key), verify=meter.verify, validate=valid, timing=TIMING
         )
-        network.attach(name, heard)
+        network.attach(name, receive)
     for name in keys:
         timed(name, cores[name].start)
         clock.call_later(TICK_S, lambda name=name: tick(name))  # type: ignore[misc]  # mypy can't infer a default's type

@@ -26,10 +26,10 @@ class Clumsy(CandidateRunner):
 
     async def demos(self, indices: Iterable[int], most: int, seed: str, until: float) -> list[tuple[bytes, bytes]]:
         del until
-        chance = random.Random(seed)
+        rng = random.Random(seed)
         order = sorted(indices)
-        chance.shuffle(order)
-        self.lies = [self._wrong(index, chance) for index in order[:most]]
+        rng.shuffle(order)
+        self.lies = [self._wrong(index, rng) for index in order[:most]]
         return [(demo, _TRACE) for demo in dict.fromkeys(self.lies)]
 
     async def scores(self, merged: Sequence[Merged], shown: int, until: float) -> tuple[int, ...]:
@@ -37,10 +37,10 @@ class Clumsy(CandidateRunner):
         own = set(self.lies)
         return tuple(SCALE if one.demo in own else 0 for one in merged)
 
-    def _wrong(self, index: int, chance: random.Random) -> bytes:
+    def _wrong(self, index: int, rng: random.Random) -> bytes:
         example = self.examples[index]
         others = sorted({one["answer"] for one in self.examples} - {example["answer"]})
-        return encode_demo({**example, "answer": chance.choice(others)})
+        return encode_demo({**example, "answer": rng.choice(others)})
 
 
 class Cunning(Clumsy):

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 
 import meshnode
-from benchmarks.demos.drive import hold, keys_of, task_of
+from benchmarks.demos.drive import keys_of, run_round, task_of
 from benchmarks.demos.task import PROGRAM, app, split, teacher
 
 NODES = 4
@@ -49,5 +49,5 @@ async def compare(k: int, size: int) -> tuple[str, str]:
         raise RuntimeError(f"the mesh did not decide: {chosen.reason}")
     ids = list(chosen.proof.validators)
     keys = dict(zip(ids, keys_of(0, len(ids)).values(), strict=True))
-    held = await hold(task_of(chosen.round_id, train), keys, k)
+    held = await run_round(task_of(chosen.round_id, train), keys, k)
     return chosen.digest, held.chosen.digest

@@ -27,7 +27,7 @@ from typing import Any
 
 import msgspec
 
-from benchmarks.demos.drive import Held, hold, keys_of, task_of
+from benchmarks.demos.drive import FinishedRound, keys_of, run_round, task_of
 from benchmarks.demos.liars import Clumsy, Cunning
 from benchmarks.demos.task import check, score, split
 from consensus.machines.rounds import candidates_each
@@ -90,21 +90,21 @@ async def one_seed(seed: int, k: int, size: int | None = None) -> Seed:
     keys = keys_of(seed, NODES)
     task = task_of(f"study{seed}", train)
     liar = sorted(keys)[seed % NODES]
-    honest = await hold(task, keys, k)
-    fooled = await hold(task, keys, k, {liar: Clumsy})
-    outwitted = await hold(task, keys, k, {liar: Cunning})
+    honest = await run_round(task, keys, k)
+    fooled = await run_round(task, keys, k, {liar: Clumsy})
+    outwitted = await run_round(task, keys, k, {liar: Cunning})
     bootstrapped = [
         await _bootstrapped(honest.benches[name], task, place, name, k) for place, name in enumerate(sorted(keys))
     ]
     alone = await _alone(honest.benches[min(keys)], task, k)
-    chance = random.Random(f"chance {seed}")
+    rng = random.Random(f"chance {seed}")
     scores = {
         "consensus": score(honest.chosen.demos, dev),
         "one liar": score(fooled.chosen.demos, dev),
         "one cunning liar": score(outwitted.chosen.demos, dev),
         "one node, bootstrap": statistics.mean(score(demos, dev) for demos in bootstrapped),
         "one node, alone": score(alone, dev),
-        "chance": statistics.mean(score(chance.sample(train, min(k, len(train))), dev) for _ in range(DRAWS)),
+        "chance": statistics.mean(score(rng.sample(train, min(k, len(train))), dev) for _ in range(DRAWS)),
         "no trimming": score(_untrimmed(fooled, k), dev),
     }
     by_diversity = _by_diversity(honest, k, dev)
@@ -112,7 +112,7 @@ async def one_seed(seed: int, k: int, size: int | None = None) -> Seed:
     return Seed(scores, by_diversity, lies, time.perf_counter() - begin)
 
 
-def _by_diversity(honest: Held, k: int, dev: Sequence[Example]) -> dict[int, float]:
+def _by_diversity(honest: FinishedRound, k: int, dev: Sequence[Example]) -> dict[int, float]:
     quality, f = _qualities(honest), honest.state.round.f
     return {
         weight: score(_demos(honest.state.merged, quality, k, Weights(diversity=weight), f), dev)
@@ -123,7 +123,7 @@ def _by_diversity(honest: Held, k: int, dev: Sequence[Example]) -> dict[int, flo
 def tune_seed(seed: int, k: int) -> dict[int, float]:
     """An honest round's score on dev by the weight of diversity; for seeds that the study does not report."""
     train, dev = split(seed)
-    honest = asyncio.run(hold(task_of(f"study{seed}", train), keys_of(seed, NODES), k))
+    honest = asyncio.run(run_round(task_of(f"study{seed}", train), keys_of(seed, NODES), k))
     return _by_diversity(honest, k, dev)
 
 
@@ -142,15 +142,15 @@ async def _alone(bench: CandidateRunner, task: RoundSpec, k: int) -> list[Any]:
     return _demos(merged, await bench.scores(merged, k, until), k, Weights())
 
 
-def _vectors(held: Held) -> dict[str, tuple[int, ...]]:
+def _vectors(held: FinishedRound) -> dict[str, tuple[int, ...]]:
     return {reveal.node_id: reveal.scores for reveal in held.state.reveals}
 
 
-def _qualities(held: Held) -> tuple[int, ...]:
+def _qualities(held: FinishedRound) -> tuple[int, ...]:
     return qualities(_vectors(held), held.state.round.f)
 
 
-def _untrimmed(held: Held, k: int) -> list[Any]:
+def _untrimmed(held: FinishedRound, k: int) -> list[Any]:
     means = [sum(given) // len(given) for given in zip(*_vectors(held).values(), strict=True)]
     return _demos(held.state.merged, means, k, Weights(), held.state.round.f)
 
@@ -160,7 +160,7 @@ def _demos(merged: Sequence[Merged], quality: Sequence[int], k: int, weights: We
     return [msgspec.json.decode(one.demo) for one in choose(merged, quality, k, weights, f)]
 
 
-def _lies(held: Held, liar: str) -> int:
+def _lies(held: FinishedRound, liar: str) -> int:
     lies = {one.demo for one in held.state.candidates if one.node_id == liar}
     decoded = [msgspec.json.decode(demo) for demo in lies]
     return sum(demo in decoded for demo in held.chosen.demos)

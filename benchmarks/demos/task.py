@@ -53,7 +53,7 @@ def _all() -> tuple[Example, ...]:
 
 def split(seed: int) -> tuple[list[Example], list[Example]]:
     """Return a seed's (train, dev) split, with DEV_SHARE of each module in dev."""
-    chance = random.Random(f"split {seed}")
+    rng = random.Random(f"split {seed}")
     by_module: defaultdict[str, list[Example]] = defaultdict(list)
     for example in _all():
         by_module[example["answer"]].append(example)
@@ -61,12 +61,12 @@ def split(seed: int) -> tuple[list[Example], list[Example]]:
     dev: list[Example] = []
     for module in sorted(by_module):
         examples = sorted(by_module[module], key=lambda one: one["docstring"])
-        chance.shuffle(examples)
+        rng.shuffle(examples)
         share = round(len(examples) * DEV_SHARE)
         dev += examples[:share]
         train += examples[share:]
-    chance.shuffle(train)
-    chance.shuffle(dev)
+    rng.shuffle(train)
+    rng.shuffle(dev)
     return train, dev
 
 
@@ -97,24 +97,24 @@ class Quick:
 
     def answer(self, question: str) -> str:
         """Return the answer of the most similar demo; the first wins ties."""
-        likeness = [0.0] * len(self._answers)
+        similarity = [0.0] * len(self._answers)
         for term, frequency in _counted(question):
             idf = self._idf.get(term)  # unknown terms do not affect the ranking
             if idf is not None:
                 weight = frequency * idf
                 for place, other in self._postings[term]:
-                    likeness[place] += weight * other
-        best = max(likeness, default=0.0)
-        return self._answers[likeness.index(best)] if best else UNKNOWN
+                    similarity[place] += weight * other
+        best = max(similarity, default=0.0)
+        return self._answers[similarity.index(best)] if best else UNKNOWN
 
 
 def check(seed: int, times: int = 100) -> None:
     """Assert that `Quick` agrees with the model."""
     train, dev = split(seed)
-    chance = random.Random(f"check {seed}")
+    rng = random.Random(f"check {seed}")
     run = docstring()
     for _ in range(times):
-        shown, asked = chance.sample(train, chance.choice((1, 8, 32))), chance.choice(dev)
+        shown, asked = rng.sample(train, rng.choice((1, 8, 32))), rng.choice(dev)
         assert Quick(shown).answer(asked["docstring"]) == run(asked, state={"demos": shown})["answer"]
 
 

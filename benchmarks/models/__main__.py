@@ -27,7 +27,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
-from benchmarks.measure import Stolen, process
+from benchmarks.measure import StealMeter, process
 
 KEY = "sk-7f3c9a51e0b84d26a1c5f8e2d4b6907351ac"
 PATH = "/v1/chat/completions"
@@ -161,12 +161,12 @@ def load(system: System, in_flight: int, seconds: float, where: Path) -> tuple[f
     )
     command = ["wrk", "-t1", f"-c{in_flight}", f"-d{seconds:g}s", "--latency", "--timeout", "60s", "-s", str(script)]
     done = subprocess.run([*command, f"http://{system.address}{PATH}"], capture_output=True, text=True, check=True)
-    said = done.stdout
-    if "Non-2xx" in said or "Socket errors" in said:
-        raise RuntimeError(f"{system.name} failed calls:\n{said}")
-    latencies = re.findall(r"(50|99)%\s+([\d.]+)(us|ms|s)", said)
+    output = done.stdout
+    if "Non-2xx" in output or "Socket errors" in output:
+        raise RuntimeError(f"{system.name} failed calls:\n{output}")
+    latencies = re.findall(r"(50|99)%\s+([\d.]+)(us|ms|s)", output)
     shown = {part: float(value) * UNITS[unit] for part, value, unit in latencies}
-    rate, count = re.search(r"Requests/sec:\s+([\d.]+)", said), re.search(r"(\d+) requests in", said)
+    rate, count = re.search(r"Requests/sec:\s+([\d.]+)", output), re.search(r"(\d+) requests in", output)
     assert rate is not None
     assert count is not None
     return shown["50"], shown["99"], float(rate[1]), int(count[1])
@@ -184,12 +184,12 @@ def first_token_ms(system: System, calls: int) -> float:
         for _ in range(calls):
             begun = time.perf_counter()
             line.sendall(head.encode() + body)
-            said = b""
-            while b"hello" not in said:
-                said += line.recv(65536)
+            output = b""
+            while b"hello" not in output:
+                output += line.recv(65536)
             took.append(time.perf_counter() - begun)
-            while not said.endswith(b"0\r\n\r\n"):
-                said += line.recv(65536)
+            while not output.endswith(b"0\r\n\r\n"):
+                output += line.recv(65536)
     return statistics.median(took) * 1000
 
 
@@ -218,9 +218,9 @@ def show(systems: list[System]) -> None:
         if one.name.startswith("meshnode"):
             added = {name: one.figures[name] - stub.figures[name] for name in ("p50", "first token")}
             beside = [other for other in others if not other.name.startswith("meshnode")]
-            told = [f"{one.figures['rate'] / other.figures['rate']:.2f}x {other.name}" for other in beside]
+            ratios = [f"{one.figures['rate'] / other.figures['rate']:.2f}x {other.name}" for other in beside]
             print(f"\n{one.name}: adds {added['p50']:.2f} ms, and {added['first token']:.2f} ms to the first token")
-            print(f"  calls/s at 64 in flight: {', '.join(told)}")
+            print(f"  calls/s at 64 in flight: {', '.join(ratios)}")
 
 
 def main() -> int:
@@ -232,7 +232,7 @@ def main() -> int:
     if shutil.which("wrk") is None:
         print("this needs wrk: apt-get install wrk", file=sys.stderr)
         return 1
-    stolen = Stolen()
+    stolen = StealMeter()
     with ExitStack() as stack:
         where = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         address = stack.enter_context(process("benchmarks.models.stub"))
@@ -251,7 +251,7 @@ def main() -> int:
             done += load(nodes[0], 64, 5, where)[3]
         if done:
             print(f"\nafter {done:,} more calls the first node has {nodes[0].memory_mb():.0f} MB")
-    print(f"\nload now {os.getloadavg()[0]:.1f} on {os.cpu_count()} cores.{stolen.told()}")
+    print(f"\nload now {os.getloadavg()[0]:.1f} on {os.cpu_count()} cores.{stolen.summary()}")
     return 0
 
 

@@ -17,31 +17,31 @@ DATA = [{"text": str(number), "answer": str(number)[::-1]} for number in range(1
 async def main(name, seeds):
     """Run the workload. `name` names both this node and its counter variable."""
     config = meshnode.Config(seeds=seeds, port=0, role="client", http=False, name=name, gossip_profile="local")
-    told = {"count": 0, "seen": [], "evaluated": 0, "failed": 0, "scores": []}
+    report = {"count": 0, "seen": [], "evaluated": 0, "failed": 0, "scores": []}
     stop = asyncio.Event()
     async with meshnode.Node(config, app=app) as node:
         await node.variables.register(name, int, 0)
 
         async def count():
             while not stop.is_set():
-                if not await node.variables.cas(name, told["count"], told["count"] + 1):
-                    raise AssertionError(f"somebody else counted at {told['count']}, or a write was lost")
-                told["count"] += 1
+                if not await node.variables.cas(name, report["count"], report["count"] + 1):
+                    raise AssertionError(f"somebody else counted at {report['count']}, or a write was lost")
+                report["count"] += 1
                 print("counted", flush=True)
                 await asyncio.sleep(0.05)
 
         async def watch():
             async for change in node.variables.watch(name):
-                told["seen"].append(change.value)
-                if change.value == told.get("last"):
+                report["seen"].append(change.value)
+                if change.value == report.get("last"):
                     return
 
         async def evaluate():
             while not stop.is_set():
                 result = await node.evaluate("reverse", DATA, metric="same", distributed=True)
-                told["evaluated"] += result.examples
-                told["failed"] += result.failed
-                told["scores"].append(result.score)
+                report["evaluated"] += result.examples
+                report["failed"] += result.failed
+                report["scores"].append(result.score)
                 print("evaluated", flush=True)
 
         watcher = asyncio.create_task(watch())
@@ -50,10 +50,10 @@ async def main(name, seeds):
         await asyncio.wait([*work, ended], return_when=asyncio.FIRST_COMPLETED)
         stop.set()
         await asyncio.gather(*work)
-        told["last"] = told["count"] = told["count"] + 1  # which ends the watch
-        await node.variables.cas(name, told["count"] - 1, told["count"])
+        report["last"] = report["count"] = report["count"] + 1  # which ends the watch
+        await node.variables.cas(name, report["count"] - 1, report["count"])
         await asyncio.wait_for(watcher, 30)
-    print(json.dumps(told), flush=True)
+    print(json.dumps(report), flush=True)
 
 
 asyncio.run(main(sys.argv[1], sys.argv[2:]))

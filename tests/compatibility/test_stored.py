@@ -29,30 +29,32 @@ def stored(request, tmp_path):
     return tmp_path / "stored"
 
 
-async def asked(node, path):
+async def fetch(node, path):
     return await asyncio.to_thread(get, node.ready["http"], path)
 
 
 async def test_node_keeps_its_identity_mesh_variables_and_limits(stored):
-    told = json.loads((stored / "told.json").read_text())
+    expected = json.loads((stored / "told.json").read_text())
     for attempt in range(2):  # the second pass reads what the current code wrote
         config = meshnode.Config(name="keeper", port=0, data_dir=stored / "data", key_file=stored / "mesh.key")
         async with meshnode.Node(config, app=app) as node:
-            assert (node.node_id, node.mesh_id) == (told["node_id"], told["mesh_id"])
-            values = {name: await node.variables.get(name, consistency="linearizable") for name in told["variables"]}
-            assert values == told["variables"]
+            assert (node.node_id, node.mesh_id) == (expected["node_id"], expected["mesh_id"])
+            values = {
+                name: await node.variables.get(name, consistency="linearizable") for name in expected["variables"]
+            }
+            assert values == expected["variables"]
             history = await node.variables.history("temperature")
-            assert len(history) == told["history"]
-            assert history[-1].value == told["variables"]["temperature"]
-            if "spent" in told:
-                assert (await asked(node, "/models/limits"))["limits"] == told["limits"]
-                assert await asked(node, "/models/spent") == told["spent"]
-            for scope, spent in told.get("spent_by", {}).items():
-                assert await asked(node, f"/models/spent?by={scope}") == spent
+            assert len(history) == expected["history"]
+            assert history[-1].value == expected["variables"]["temperature"]
+            if "spent" in expected:
+                assert (await fetch(node, "/models/limits"))["limits"] == expected["limits"]
+                assert await fetch(node, "/models/spent") == expected["spent"]
+            for scope, spent in expected.get("spent_by", {}).items():
+                assert await fetch(node, f"/models/spent?by={scope}") == spent
             with pytest.raises(meshnode.InvalidInput, match="9"):
                 await node.variables.set("retries", 10)
             await node.variables.set("greeting", f"again {attempt}")
-            told["variables"]["greeting"] = f"again {attempt}"
+            expected["variables"]["greeting"] = f"again {attempt}"
 
 
 @pytest.mark.parametrize("stored", RELEASES[RELEASES.index("d75d012") :], indirect=True)
@@ -71,7 +73,7 @@ async def test_an_exhausted_budget_stays_exhausted_and_spending_accumulates(stor
         async with meshnode.Node(config) as node:
             assert await chat_status(node, "bob") == 402
             assert await chat_status(node, "alice") == 200
-            (after,) = await asked(node, "/models/spent")
+            (after,) = await fetch(node, "/models/spent")
     assert after["calls"] == before["calls"] + 1
     assert after["usd"] > before["usd"]
 

@@ -72,7 +72,7 @@ class Driver:
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
         self._process = mesh.processes[release] = mesh.run(release, *command, **pipes)
 
-    def go_on(self):
+    def wait_for_progress(self):
         """Wait for ROUNDS more increments and one evaluation."""
         wanted = {"counted": ROUNDS, "evaluated": 1}
         while any(left > 0 for left in wanted.values()):
@@ -83,12 +83,12 @@ class Driver:
     def end(self):
         """Stop the client and assert that nothing was lost, repeated or rejected."""
         self._process.stdin.close()
-        told = json.loads(self._process.stdout.read().strip().splitlines()[-1])
+        report = json.loads(self._process.stdout.read().strip().splitlines()[-1])
         assert self._process.wait(60) == 0
-        assert told["seen"] == list(range(told["seen"][0], told["count"] + 1))
-        assert told["seen"][0] <= 1
-        assert told["failed"] == 0
-        assert set(told["scores"]) == {100.0}
+        assert report["seen"] == list(range(report["seen"][0], report["count"] + 1))
+        assert report["seen"][0] <= 1
+        assert report["failed"] == 0
+        assert set(report["scores"]) == {100.0}
 
 
 def test_nothing_is_lost_repeated_or_refused_while_nodes_are_upgraded(tmp_path):
@@ -99,13 +99,13 @@ def test_nothing_is_lost_repeated_or_refused_while_nodes_are_upgraded(tmp_path):
         wait_until(lambda: len(get(ready[0]["http"], "/status")["voters"]) == NODES, "all to vote")
         drivers = [Driver(mesh, release, [one["gossip"] for one in ready]) for release in RELEASES]
         for driver in drivers:
-            driver.go_on()
+            driver.wait_for_progress()
         for number, release in STEPS:
             mesh.stop(f"node-{number}")
             others = [one["gossip"] for one in ready if one is not ready[number]]
             ready[number] = mesh.start(release, f"node-{number}", *others)
             for driver in drivers:
-                driver.go_on()
+                driver.wait_for_progress()
         assert get(ready[0]["http"], "/status")["leader"] is not None
         for driver in drivers:
             driver.end()

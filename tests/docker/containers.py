@@ -81,21 +81,21 @@ class Node:
             return None
         packed = b"".join(self.container.get_archive("/tmp/said")[0])
         with tarfile.open(fileobj=io.BytesIO(packed)) as archive:
-            said = archive.extractfile("said")
-            assert said is not None, "a file was asked for"
-            return said.read().decode()
+            output = archive.extractfile("said")
+            assert output is not None, "a file was asked for"
+            return output.read().decode()
 
     def until_done(self, *arguments: str) -> str:
         """Retry a command until it succeeds; state is unavailable during elections."""
-        said: list[str | None] = []
+        output: list[str | None] = []
 
         def succeeds() -> bool:
-            said[:] = [self.meshnode(*arguments)]
-            return said[0] is not None
+            output[:] = [self.meshnode(*arguments)]
+            return output[0] is not None
 
         wait_until(succeeds, f"{self.name}: meshnode {' '.join(arguments)}")
-        assert said[0] is not None
-        return said[0]
+        assert output[0] is not None
+        return output[0]
 
     def states(self) -> dict[str, str]:
         """Return member states by name as this node sees them; empty if it is unresponsive."""
@@ -117,8 +117,8 @@ class Node:
         self.container.wait()
 
     def logs(self) -> str:
-        said: bytes = self.container.logs()
-        return said.decode()
+        output: bytes = self.container.logs()
+        return output.decode()
 
 
 def put(node: Node, path: str, content: bytes) -> None:

@@ -54,8 +54,8 @@ def test_image_contains_no_build_artifacts(engine: DockerClient, image: str) -> 
 
 
 def test_without_a_key_a_container_refuses_to_listen_to_others(engine: DockerClient, image: str) -> None:
-    code, said = run(engine, image, ["start"])
-    assert (code, "meshnode keygen" in said) == (1, True)
+    code, output = run(engine, image, ["start"])
+    assert (code, "meshnode keygen" in output) == (1, True)
 
 
 def run(engine: DockerClient, image: str, command: list[str], **settings: Any) -> tuple[int, str]:
@@ -71,8 +71,8 @@ def run(engine: DockerClient, image: str, command: list[str], **settings: Any) -
 
 def test_joiners_meet_the_founder_and_each_other_by_its_name(mesh: Mesh) -> None:
     assert set(mesh.nodes[-1].states()) == set(NAMES)
-    said = mesh.nodes[-1].until_done("call", "echo", '{"to": "founder"}', "--to", "founder")
-    assert json.loads(said) == {"to": "founder"}
+    output = mesh.nodes[-1].until_done("call", "echo", '{"to": "founder"}', "--to", "founder")
+    assert json.loads(output) == {"to": "founder"}
 
 
 def test_a_container_becomes_healthy(mesh: Mesh) -> None:
@@ -94,10 +94,10 @@ def test_an_evaluation_runs_over_the_containers(mesh: Mesh) -> None:
     examples = [{"text": f"text {number}", "answer": f"text {number}"[::-1]} for number in range(60)]
     lines = "".join(f"{json.dumps(example)}\n" for example in examples)
     put(mesh.nodes[0], "/tmp/data.jsonl", lines.encode())
-    said = mesh.nodes[0].until_done(
+    output = mesh.nodes[0].until_done(
         "eval", "reverse", "/tmp/data.jsonl", "--metric", "mirrored", "--distributed", "true", "--json"
     )
-    result = json.loads(said)
+    result = json.loads(output)
     assert (result["score"], result["examples"], result["failed"]) == (100.0, 60, 0)
     assert sum(result["nodes"].values()) == 60
     assert len(result["nodes"]) > 1
@@ -188,12 +188,12 @@ def test_a_container_without_the_key_gets_nothing(mesh: Mesh, which: str, tmp_pa
     )
     try:
         ended = stranger.container.wait(timeout=90)
-        said = stranger.logs()
+        output = stranger.logs()
         mesh_id = wait_until(lambda: mesh.nodes[0].read("/status"), "the founder's status")["mesh_id"]
     finally:
         mesh.drop(stranger)
     assert ended["StatusCode"] == 1
-    told = ("uses a mesh key; start this one with --mesh-key", "is a node with the same mesh key running there")
-    assert told[which == "another"] in said or "no answer" in said, said
-    assert mesh_id not in said
+    hints = ("uses a mesh key; start this one with --mesh-key", "is a node with the same mesh key running there")
+    assert hints[which == "another"] in output or "no answer" in output, output
+    assert mesh_id not in output
     assert all("stranger" not in node.states() for node in mesh.nodes)

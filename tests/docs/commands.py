@@ -14,14 +14,14 @@ PAGE = ROOT / "docs" / "commands.md"
 ABOUT = """\
 # Commands
 
-`meshnode COMMAND --help` prints what stands here.
+`meshnode COMMAND --help` prints the same text.
 
-- `--json` prints one JSON value on stdout, for scripts. What is for people goes to stderr.
-- `--node NAME` or `--node HOST:HTTPPORT` says which node to ask. You need it only if no node of yours runs here, or if
-  several do and each would answer for itself. For a node on another machine see
+- `--json` prints one JSON value on stdout, for scripts. Messages and progress go to stderr.
+- `--node NAME` or `--node HOST:HTTPPORT` selects the node. It is needed only if you have no local node, or
+  several whose responses would differ. For a node on another machine see
   [operating.md](operating.md#ports-and-addresses).
-- A command exits with 0 when it did what it was asked, 1 when it failed, 2 when it was called wrongly, and 130 after
-  Ctrl-C. An error is one line on stderr that begins with `error:`."""
+- A command exits with 0 on success, 1 on failure, 2 on a usage error, and 130 after Ctrl-C.
+  An error is one line on stderr that begins with `error:`."""
 #: Options documented once, in the introduction.
 COMMON = {"--node", "--json", "--help"}
 #: A command that shares more options than this with an earlier one links to it instead.
@@ -30,8 +30,8 @@ MANY = 10
 
 def written() -> str:
     """Render the page."""
-    told: dict[str, set[str]] = {}
-    commands = (line for name in cli.commands_by_name() for line in _command(name, told))
+    documented: dict[str, set[str]] = {}
+    commands = (line for name in cli.commands_by_name() for line in _command(name, documented))
     return "\n".join([ABOUT, *_overview(), *commands, ""])
 
 

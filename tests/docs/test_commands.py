@@ -17,11 +17,11 @@ PROMPT = re.compile(r"^(host-\w+\$|[A-Z_]+=\S*)$")
 NO_ARGUMENTS = {"…", "..."}  # what the reader fills in
 
 
-def spoken(text: str) -> Iterator[list[str]]:
+def shell_commands(text: str) -> Iterator[list[str]]:
     """Yield the words of each shell command, including those in `$(…)` and `sh -c`."""
     text = re.sub(r"(^|\s)#.*$", "", text.replace("\\\n", " "), flags=re.MULTILINE)
     for inner in re.findall(r"\$\(([^()]*)\)", text):
-        yield from spoken(inner)
+        yield from shell_commands(inner)
     reader = shlex.shlex(text, posix=True, punctuation_chars="();<>|&\n")
     reader.whitespace, reader.commenters, reader.whitespace_split = " \t", "", True
     words: list[str] = []
@@ -30,7 +30,7 @@ def spoken(text: str) -> Iterator[list[str]]:
             yield words
             words = []
         elif "\n" in word:  # what `sh -c` is given
-            yield from spoken(word)
+            yield from shell_commands(word)
         else:
             words.append(word)
     yield words
@@ -70,7 +70,7 @@ def parse(given: list[str]) -> None:
 
 def lines() -> Iterator[tuple[Piece, list[str]]]:
     for block in (block for page in PAGES for block in blocks(page) if block.language == "sh"):
-        for words in spoken(block.text):
+        for words in shell_commands(block.text):
             if (given := arguments(words)) is not None:
                 yield block, given
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from tests.commands import COMMANDS
 from tests.docs.pages import ROOT, blocks
-from tests.docs.test_commands import arguments, spoken
+from tests.docs.test_commands import arguments, shell_commands
 
 README = ROOT / "README.md"
 FILES = {"python": "app.py", "json": "dev.jsonl"}
@@ -20,7 +20,7 @@ def test_the_first_program_is_evaluated(tmp_path: Path) -> None:
         if block.language in FILES:
             (tmp_path / FILES[block.language]).write_text(block.text)
     folder, said = tmp_path, []
-    for words in (words for block in first if block.language == "sh" for words in spoken(block.text)):
+    for words in (words for block in first if block.language == "sh" for words in shell_commands(block.text)):
         given = arguments(words) or [""]
         if words[:1] == ["cd"]:
             folder /= words[1]

@@ -149,14 +149,14 @@ class Cluster:
         return json.loads(self.meshnode(*arguments, "--json").stdout)
 
     def members(self, node: RunningNode) -> list[dict[str, Any]]:
-        answer: list[dict[str, Any]] = self._ask(node, "/members")
+        answer: list[dict[str, Any]] = self._get(node, "/members")
         return answer
 
     def status(self, node: RunningNode) -> dict[str, Any]:
-        answer: dict[str, Any] = self._ask(node, "/status")
+        answer: dict[str, Any] = self._get(node, "/status")
         return answer
 
-    def _ask(self, node: RunningNode, path: str) -> Any:
+    def _get(self, node: RunningNode, path: str) -> Any:
         try:
             return get(node.http, path)
         except OSError as error:
@@ -189,19 +189,19 @@ class Cluster:
         for process in processes:
             process.wait(PATIENCE_S)
         try:
-            wait_until(lambda: not self._left(), "workers to die with their nodes")
+            wait_until(lambda: not self._remaining_pids(), "workers to die with their nodes")
         finally:
-            for pid in self._left():
+            for pid in self._remaining_pids():
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
             shutil.rmtree(self._temporary, ignore_errors=True)
 
-    def _left(self) -> list[int]:
+    def _remaining_pids(self) -> list[int]:
         """Return the PIDs of this cluster's remaining workers and commands."""
         return processes_with("TMPDIR", self._temporary)
 
 
-def together(count: int, folder: Path, module: ModuleType) -> Iterator[Cluster]:
+def shared_cluster(count: int, folder: Path, module: ModuleType) -> Iterator[Cluster]:
     """Yield a cluster of `count` nodes, named from `node-1`. The module's optional NODE holds extra arguments."""
     cluster = Cluster(folder)
     try:
@@ -214,13 +214,13 @@ def together(count: int, folder: Path, module: ModuleType) -> Iterator[Cluster]:
 @pytest.fixture(scope="module")
 def pair(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Iterator[Cluster]:
     """Two nodes shared by a module's tests, which must leave them unchanged."""
-    yield from together(2, tmp_path_factory.mktemp("pair"), request.module)
+    yield from shared_cluster(2, tmp_path_factory.mktemp("pair"), request.module)
 
 
 @pytest.fixture(scope="module")
 def trio(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Iterator[Cluster]:
     """Three nodes shared by a module's tests, which must leave them unchanged."""
-    yield from together(3, tmp_path_factory.mktemp("trio"), request.module)
+    yield from shared_cluster(3, tmp_path_factory.mktemp("trio"), request.module)
 
 
 @pytest.fixture

@@ -14,22 +14,35 @@ if TYPE_CHECKING:
 
 ADDRESS = "http://page.test"
 #: Default responses for the routes that the dashboard polls.
-QUIET = {"/advice": [], "/models/spent": [], "/models/limits": {"limits": [], "waiting": {}}, "/data/runs": []}
+DEFAULT_RESPONSES = {
+    "/advice": [],
+    "/models/spent": [],
+    "/models/limits": {"limits": [], "waiting": {}},
+    "/data/runs": [],
+}
 
 
 def member(name: str, state: str = "alive", **more: Any) -> dict[str, Any]:
     """Build a member entry for `/events`, using the name as its ID."""
-    told = {"name": name, "node_id": name, "state": state, "address": "h:1", "role": "node", "tags": {}, "programs": []}
-    return {**told, "slots": 8, "busy": 0, "release": "1", "app": "", **more}
+    fields = {
+        "name": name,
+        "node_id": name,
+        "state": state,
+        "address": "h:1",
+        "role": "node",
+        "tags": {},
+        "programs": [],
+    }
+    return {**fields, "slots": 8, "busy": 0, "release": "1", "app": "", **more}
 
 
-def glance(name: str, at_s: float, **more: Any) -> dict[str, Any]:
+def node_status(name: str, at_s: float, **more: Any) -> dict[str, Any]:
     """Build a node status whose counters grow with `at_s`."""
     counts = {"sent": at_s * 50, "received": 1, "bytes_sent": 1, "bytes_received": 1, "dropped": 0, "queued": 0}
     traffic = {**counts, "in_flight": 0, "rtt_s": 0.001, "rtt_max_s": 0.002}
     agreed = {"leader": "alpha", "term": 3, "commit_index": 9, "applied_index": 9, "voters": ["alpha"], "learners": []}
     load = {"slots": 8, "busy": 0, "memory_bytes": 6e7, "cpu_s": 1.0, "evaluations": [], "health": {}}
-    told = {
+    fields = {
         "name": name,
         "node_id": name,
         "at_s": at_s,
@@ -37,7 +50,7 @@ def glance(name: str, at_s: float, **more: Any) -> dict[str, Any]:
         "links": [],
         "channels": {"inference": traffic},
     }
-    return {**told, **agreed, **load, **more}
+    return {**fields, **agreed, **load, **more}
 
 
 def variable(name: str, value: Any, kind: str = "str") -> dict[str, Any]:
@@ -57,19 +70,19 @@ def show(
 
     `answers` maps paths to JSON responses; `refusals` maps paths to error statuses.
     """
-    told = {"hello": {"name": "alpha", "node_id": "alpha", "mesh_id": "m", "edits": False}, **sections}
-    known = {**QUIET, **(answers or {})}
+    fields = {"hello": {"name": "alpha", "node_id": "alpha", "mesh_id": "m", "edits": False}, **sections}
+    known = {**DEFAULT_RESPONSES, **(answers or {})}
 
     def answer(route: Route) -> None:
-        asked = urlsplit(route.request.url).path
-        if asked == "/events":
-            route.fulfill(content_type="text/event-stream", body=f"retry: 600000\ndata: {json.dumps(told)}\n\n")
-        elif refusals and asked in refusals:
-            route.fulfill(status=refusals[asked], json={"error": {"code": "refused", "message": "no"}})
-        elif asked in known:
-            route.fulfill(json=known[asked])
+        requested = urlsplit(route.request.url).path
+        if requested == "/events":
+            route.fulfill(content_type="text/event-stream", body=f"retry: 600000\ndata: {json.dumps(fields)}\n\n")
+        elif refusals and requested in refusals:
+            route.fulfill(status=refusals[requested], json={"error": {"code": "refused", "message": "no"}})
+        elif requested in known:
+            route.fulfill(json=known[requested])
         else:
-            name, media_type = _FILES["/runs" if asked.startswith("/runs/") else asked]
+            name, media_type = _FILES["/runs" if requested.startswith("/runs/") else requested]
             route.fulfill(content_type=media_type, body=(files("meshnode.server") / "dashboard" / name).read_bytes())
 
     page.route(f"{ADDRESS}/**", answer)
@@ -78,6 +91,6 @@ def show(
         page.wait_for_function("state.hello")
 
 
-def tell(page: Page, sections: dict[str, Any]) -> None:
+def push_update(page: Page, sections: dict[str, Any]) -> None:
     """Push an update to the open dashboard."""
     page.evaluate("sections => take(sections)", sections)

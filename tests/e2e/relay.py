@@ -81,15 +81,15 @@ class Relay:
     def datagram(self, transport: asyncio.DatagramTransport, data: bytes, sender: Any) -> None:
         if not self._through.is_set():
             return
-        task = self._loop.create_task(self._pass_on(transport, data, sender))
+        task = self._loop.create_task(self._forward(transport, data, sender))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _pass_on(self, transport: asyncio.DatagramTransport, data: bytes, sender: Any) -> None:
+    async def _forward(self, transport: asyncio.DatagramTransport, data: bytes, sender: Any) -> None:
         end = self._ends.get(sender)
         if end is None:
             end, _ = await self._loop.create_datagram_endpoint(
-                lambda: _Back(self, transport, sender), remote_addr=(HOST, self.target)
+                lambda: _ReplyForwarder(self, transport, sender), remote_addr=(HOST, self.target)
             )
             if (first := self._ends.setdefault(sender, end)) is not end:  # another task opened one concurrently
                 end.close()
@@ -97,7 +97,7 @@ class Relay:
         end.sendto(data)
 
     @property
-    def is_through(self) -> bool:
+    def is_open(self) -> bool:
         return self._through.is_set()
 
     def __enter__(self) -> Relay:
@@ -121,14 +121,14 @@ class _Gossip(asyncio.DatagramProtocol):
         self._relay.datagram(self._transport, data, addr)
 
 
-class _Back(asyncio.DatagramProtocol):
+class _ReplyForwarder(asyncio.DatagramProtocol):
     """Forwards the node's replies to the original sender."""
 
     def __init__(self, relay: Relay, transport: asyncio.DatagramTransport, sender: Any) -> None:
         self._relay, self._transport, self._sender = relay, transport, sender
 
     def datagram_received(self, data: bytes, addr: Any) -> None:
-        if self._relay.is_through:
+        if self._relay.is_open:
             self._transport.sendto(data, self._sender)
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from meshnode.node.controllers.decision_log import Decision, DecisionLog
 from tests.e2e.conftest import Cluster
-from tests.e2e.test_page import PATIENCE_MS, browser, complaints, look, page  # noqa: F401 - fixtures
+from tests.e2e.test_page import PATIENCE_MS, browser, complaints, open_dashboard, page  # noqa: F401 - fixtures
 
 if TYPE_CHECKING:
     from playwright.sync_api import Page
@@ -37,7 +37,7 @@ def test_dashboard_shows_decisions_with_reasons_and_effects(
         )  # fmt: skip
         book.write(decision)
     node = cluster.start("node-1", app=None, arguments=("--data-dir", str(data)))
-    look(page, node)
+    open_dashboard(page, node)
     rows = page.locator("#advice-rows tr")
     expect(rows).to_have_count(2, timeout=PATIENCE_MS)
     kept, undone = (rows.filter(has_text=f"node-1:{number}") for number in (1, 2))

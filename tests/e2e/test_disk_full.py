@@ -116,9 +116,9 @@ def test_write_to_a_single_node_reports_the_full_disk(cluster: Cluster, small_di
         http.post("/variables/text", json={"op": "register", "kind": "str", "value": ""}).raise_for_status()
         fill(small_disk / "ballast")
         number = 0
-        while (told := http.post("/variables/text", json={"op": "set", "value": f"{number} {LARGE}"})).is_success:
+        while (response := http.post("/variables/text", json={"op": "set", "value": f"{number} {LARGE}"})).is_success:
             number += 1
-    error = told.json()["error"]
+    error = response.json()["error"]
     assert (error["code"], "no space left to write" in error["message"]) == ("storage_full", True)
     assert node.process.wait(PATIENCE_S) == 1
     records = [json.loads(line) for line in node.log.read_text().splitlines() if line.startswith("{")]

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux pro
 
 APP = "tests.meshnode.workers.ecosystems.app:app"
 CALLS = 150
-AT_ONCE = 12
+CONCURRENCY = 12
 
 
 def roles(node: RunningNode) -> list[dict]:
@@ -39,10 +39,10 @@ async def test_no_call_is_lost_while_roles_and_a_node_are_killed(cluster: Cluste
     pids = {(one["node"], one["role"]): one["pids"][0] for one in roles(first)}
     config = meshnode.Config(seeds=[first.seed], port=0, role="client", http=False)
     async with meshnode.Node(config) as client:
-        turn, done = asyncio.Semaphore(AT_ONCE), []
+        semaphore, done = asyncio.Semaphore(CONCURRENCY), []
 
         async def call(number: int) -> None:
-            async with turn:
+            async with semaphore:
                 inputs = {"question": f"q{number}", "seconds": 0.1}
                 said = await client.ecosystems.call("inference", inputs, timeout_s=100.0)
                 assert said["answer"] == f"Q{number}"

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from tests.e2e.conftest import Cluster
-from tests.e2e.test_page import PATIENCE_MS, browser, complaints, look, page  # noqa: F401 - fixtures
+from tests.e2e.test_page import PATIENCE_MS, browser, complaints, open_dashboard, page  # noqa: F401 - fixtures
 
 if TYPE_CHECKING:
     from playwright.sync_api import Page
@@ -23,7 +23,7 @@ def test_roles_are_shown_and_restarted_with_the_token(
     from playwright.sync_api import expect
 
     node = cluster.start("node-1", app="tests.meshnode.workers.ecosystems.app:app", arguments=("--page-edits",))
-    look(page, node)
+    open_dashboard(page, node)
     cache = page.locator("#role-rows tr", has_text="inference.cache")
     expect(page.locator("#role-rows tr")).to_have_count(5, timeout=PATIENCE_MS)
     expect(cache.locator("td").nth(2)).to_have_text("up", timeout=PATIENCE_MS)

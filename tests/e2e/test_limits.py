@@ -80,10 +80,10 @@ async def test_killed_node_recovers_its_budget_lease(cluster: Cluster, tmp_path:
                 answer = await client.post(f"http://{node.http}/v1/chat/completions", json=body)
                 assert answer.status_code == 200
             stub.answer_by(hang)
-            under_way = asyncio.ensure_future(client.post(f"http://{node.http}/v1/chat/completions", json=body))
+            in_flight = asyncio.ensure_future(client.post(f"http://{node.http}/v1/chat/completions", json=body))
             await hangs.wait()
             await asyncio.to_thread(node.kill)
-            await asyncio.gather(under_way, return_exceptions=True)
+            await asyncio.gather(in_flight, return_exceptions=True)
         again = await asyncio.to_thread(cluster.start, "node-1", app=None, arguments=arguments)
 
         def spent() -> float:

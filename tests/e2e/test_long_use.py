@@ -50,7 +50,7 @@ def mesh(cluster: Cluster) -> Cluster:
     return cluster
 
 
-def takes(pid: int, tasks: int, status: Mapping[str, Any]) -> Sample:
+def resource_usage(pid: int, tasks: int, status: Mapping[str, Any]) -> Sample:
     """Measure a node's resource usage and queue depth."""
     # Count dirty pages only: a clean page becomes private when the other processes that map it exit.
     rollup = Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines()
@@ -64,7 +64,7 @@ def takes(pid: int, tasks: int, status: Mapping[str, Any]) -> Sample:
     }
 
 
-def tidy() -> None:
+def trim_memory() -> None:
     """Return freed memory to the OS; glibc would otherwise retain that of stopped nodes."""
     gc.collect()
     ctypes.CDLL(None).malloc_trim(0)
@@ -72,12 +72,12 @@ def tidy() -> None:
 
 async def sample(node: meshnode.Node, cluster: Cluster) -> dict[str, Sample]:
     """Sample every node, keyed by name."""
-    tidy()
-    found = {node.name: takes(os.getpid(), len(asyncio.all_tasks()), node.status())}
+    trim_memory()
+    found = {node.name: resource_usage(os.getpid(), len(asyncio.all_tasks()), node.status())}
     for each in cluster.nodes:
         name = each.ready["name"]
         status = await asyncio.to_thread(cluster.status, each)
-        found[name] = takes(each.process.pid, await node.call(name, "tasks"), status)
+        found[name] = resource_usage(each.process.pid, await node.call(name, "tasks"), status)
     return found
 
 
@@ -119,7 +119,7 @@ async def use(node: meshnode.Node, cluster: Cluster, number: int) -> None:
             await node.call(peer, "refuse", None)
 
 
-async def attended(work: Coroutine[Any, Any, None], cluster: Cluster) -> None:
+async def run_with_watchdog(work: Coroutine[Any, Any, None], cluster: Cluster) -> None:
     """Run one round; if it hangs, print diagnostics and fail."""
     task = asyncio.ensure_future(work)
     try:
@@ -153,7 +153,7 @@ async def test_nothing_grows_while_a_mesh_is_used(mesh: Cluster) -> None:
         while len(samples) < SAMPLES:
             number += 1
             began = time.monotonic()
-            await attended(use(node, mesh, number), mesh)
+            await run_with_watchdog(use(node, mesh, number), mesh)
             assert not watching.done()
             # Sample between rounds, when no temporary client is connected.
             if time.monotonic() - started >= (len(samples) + 1) * MINUTES * 60 / SAMPLES:
@@ -168,14 +168,14 @@ async def test_nothing_grows_while_a_mesh_is_used(mesh: Cluster) -> None:
     middle = (len(warm) - part) // 2
     grown = []
     for name in samples[0]:
-        told = {}
+        stats = {}
         for what in samples[0][name]:
             first, half, last = (
                 median(each[name][what] for each in some)
                 for some in (warm[:part], warm[middle : middle + part], warm[-part:])
             )
-            told[what] = [round(first, 1), round(half, 1), round(last, 1)]
+            stats[what] = [round(first, 1), round(half, 1), round(last, 1)]
             if last > 1.05 * first + 2:
                 grown.append(f"{what} of {name}, {of[name]}: {first:.1f} to {last:.1f}")
-        print(f"{name}, {of[name]}", json.dumps(told))
+        print(f"{name}, {of[name]}", json.dumps(stats))
     assert not grown

@@ -26,7 +26,7 @@ MARKUP = "<img src=x onerror=alert(1)>"
 pytestmark = pytest.mark.xdist_group("models page")
 
 
-class Held:
+class PausingModelServer:
     """A model server that streams the first word and holds the rest until released."""
 
     def __init__(self) -> None:
@@ -61,14 +61,14 @@ class Held:
 
 
 @pytest.fixture(scope="module")
-def server() -> Iterator[Held]:
-    server = Held()
+def server() -> Iterator[PausingModelServer]:
+    server = PausingModelServer()
     yield server
     server.close()
 
 
 @pytest.fixture(scope="module")
-def asking(browser: object, server: Held) -> Iterator[BlockingMesh]:  # noqa: F811
+def asking(browser: object, server: PausingModelServer) -> Iterator[BlockingMesh]:  # noqa: F811
     """A node without local models. Depends on `browser` so that a skipped test starts no nodes."""
     models = {"small": {"base": server.stub.base, "parallel": 4}}
     with (
@@ -81,7 +81,7 @@ def asking(browser: object, server: Held) -> Iterator[BlockingMesh]:  # noqa: F8
 
 def test_a_model_is_tried_from_the_page(
     asking: BlockingMesh,
-    server: Held,
+    server: PausingModelServer,
     page: Page,  # noqa: F811
     complaints: list[str],  # noqa: F811
 ) -> None:

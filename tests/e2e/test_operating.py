@@ -85,20 +85,20 @@ def test_mesh_recovers_from_quorum_loss_and_other_nodes_rejoin(
 
     old = cluster.meshnode("raft", "recover", data["c"], "--json", check=False)
     assert (old.returncode, "nothing was changed" in old.stderr) == (1, True)
-    standing = json.loads(old.stdout)
-    assert (len(standing["voters"]), standing["mesh_id"]) == (3, a.ready["mesh_id"])
-    told = cluster.json("raft", "recover", data["c"], "--yes")
-    assert Path(told["aside"]).is_dir()
+    status = json.loads(old.stdout)
+    assert (len(status["voters"]), status["mesh_id"]) == (3, a.ready["mesh_id"])
+    recovered = cluster.json("raft", "recover", data["c"], "--yes")
+    assert Path(recovered["aside"]).is_dir()
 
     c = start(cluster, "c")
-    assert c.ready["mesh_id"] == told["mesh_id"] != standing["mesh_id"]
-    assert c.ready["node_id"] == standing["node_id"]
+    assert c.ready["mesh_id"] == recovered["mesh_id"] != status["mesh_id"]
+    assert c.ready["node_id"] == status["node_id"]
     write(cluster, "c", 3)  # one voter is enough
     assert count_voters(cluster, "c") == 1
 
     # The lost nodes are rejected until `raft forget` clears their old state.
-    asking = ("start", "--port", "0", "--data-dir", data["a"], "--seed", c.seed, "--join-timeout", "60")
-    refused = cluster.meshnode(*asking, check=False)
+    start_command = ("start", "--port", "0", "--data-dir", data["a"], "--seed", c.seed, "--join-timeout", "60")
+    refused = cluster.meshnode(*start_command, check=False)
     assert (refused.returncode, "it belongs to mesh" in refused.stderr) == (1, True)
     for name in "ab":
         cluster.meshnode("raft", "forget", data[name], "--yes")

@@ -78,7 +78,7 @@ def page(browser: Browser, complaints: list[str]) -> Iterator[Page]:
     page.close()
 
 
-def look(page: Page, node: RunningNode) -> None:
+def open_dashboard(page: Page, node: RunningNode) -> None:
     page.goto(f"http://{node.http}/")
     page.wait_for_selector("#link[data-state=live]", timeout=PATIENCE_MS)
 
@@ -96,7 +96,7 @@ def test_dashboard_fits_a_phone_and_supports_the_keyboard(mesh: Cluster, page: P
 
     page.set_viewport_size({"width": 375, "height": 800})
     page.emulate_media(reduced_motion="reduce", color_scheme="dark")
-    look(page, mesh.nodes[0])
+    open_dashboard(page, mesh.nodes[0])
     expect(page.locator("#mesh .node")).to_have_count(3, timeout=PATIENCE_MS)
     assert page.evaluate("document.documentElement.scrollWidth") == 375
     page.locator("#mesh .node[tabindex='0']").focus()
@@ -114,7 +114,7 @@ def test_dashboard_fits_a_phone_and_supports_the_keyboard(mesh: Cluster, page: P
 
 def test_a_hundred_nodes_are_drawn(mesh: Cluster, page: Page, complaints: list[str]) -> None:
     page.emulate_media(reduced_motion="no-preference")
-    look(page, mesh.nodes[0])
+    open_dashboard(page, mesh.nodes[0])
     frames = sorted(page.evaluate(MANY_NODES, 100))
     print(f"100 nodes: a frame takes {frames[60]:.1f} ms (median), {frames[114]:.1f} ms (95th percentile)")
     assert page.locator("#mesh .node").count() >= 100
@@ -126,7 +126,7 @@ def test_a_variable_is_edited_with_the_token_only(mesh: Cluster, page: Page) -> 
     from playwright.sync_api import expect
 
     token = mesh.meshnode("page", "--token", "--node", "node-2").stdout.split()[-1]
-    look(page, mesh.nodes[1])
+    open_dashboard(page, mesh.nodes[1])
     page.get_by_role("button", name="Edit temperature").click()
     page.fill("#editor-value", "0.5")
     page.fill("#editor-token", "wrong")
@@ -147,7 +147,7 @@ def test_editing_a_string_preserves_line_endings(mesh: Cluster, page: Page) -> N
     for name, text in texts.items():
         mesh.meshnode("vars", "register", name, "str", text, "--node", "node-1")
     token = mesh.meshnode("page", "--token", "--node", "node-1").stdout.split()[-1]
-    look(page, first)
+    open_dashboard(page, first)
 
     def edit(name: str, more: str) -> None:
         page.get_by_role("button", name=f"Edit {name}").click()
@@ -173,7 +173,7 @@ def test_editing_a_string_preserves_line_endings(mesh: Cluster, page: Page) -> N
 def test_dashboard_updates_without_a_reload(mesh: Cluster, page: Page, complaints: list[str]) -> None:
     from playwright.sync_api import expect
 
-    look(page, mesh.nodes[0])
+    open_dashboard(page, mesh.nodes[0])
     page.evaluate("window.loaded = true")
     expect(page.locator("#member-rows tr")).to_have_count(3, timeout=PATIENCE_MS)
 
@@ -206,7 +206,7 @@ def test_dashboard_updates_without_a_reload(mesh: Cluster, page: Page, complaint
     assert page.evaluate("window.loaded")
 
     # The newest node is not a voter, so its dashboard survives when the leader is killed.
-    look(page, mesh.nodes[-1])
+    open_dashboard(page, mesh.nodes[-1])
     page.evaluate("window.loaded = true")
     leader = page.locator("#raft-figures dd").first
     expect(leader).to_have_text(re.compile("^node-[123]$"), timeout=PATIENCE_MS)

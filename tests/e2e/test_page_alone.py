@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from tests.e2e.page_alone import glance, member, show, tell, variable
+from tests.e2e.page_alone import member, node_status, push_update, show, variable
 from tests.e2e.test_page import browser, complaints, page  # noqa: F401 - fixtures
 
 if TYPE_CHECKING:
@@ -64,19 +64,19 @@ def test_dead_or_silent_node_is_not_shown_as_busy(
             one: [[peer, "inference", at_s * 90, at_s * 900, 0.001] for peer in names if peer != one] for one in names
         }
         members = [member(name, states.get(name, "alive"), busy=5) for name in names]
-        nodes = {f"node:{name}": glance(name, at_s, links=links[name], busy=5, **voters) for name in told}
+        nodes = {f"node:{name}": node_status(name, at_s, links=links[name], busy=5, **voters) for name in told}
         return {"members": members, **nodes}
 
     def rings() -> list[str]:
         return page.locator("#mesh .node .work").evaluate_all("all => all.map(one => one.style.opacity)")
 
     show(page, picture(1, *names))
-    tell(page, picture(2, *names))
+    push_update(page, picture(2, *names))
     expect(page.locator("#mesh .link.busy")).to_have_count(3)
     assert rings() == ["1", "1", "1"]
     # Its peers' links to it stay up for a while.
     silence = {"node:gone": None, "node:mute": None}
-    tell(page, {**picture(3, "alpha", gone="dead", mute="suspect"), **silence})
+    push_update(page, {**picture(3, "alpha", gone="dead", mute="suspect"), **silence})
     expect(page.locator("#mesh .link")).to_have_count(0)
     assert rings() == ["1", "0", "0"]
     for name in ("gone", "mute"):
@@ -97,7 +97,7 @@ def test_membership_history_survives_a_reload(
     show(page, {"members": [member("alpha"), member("gamma", "dead")], "moves": [died]})
     expect(page.locator("#lately li")).to_contain_text("gamma is dead")
     expect(page.locator("#said")).to_be_empty()  # past events are not announced
-    tell(page, {"moves": [died, {**died, "state": "alive", "before": "dead", "wall_ms": 2}]})
+    push_update(page, {"moves": [died, {**died, "state": "alive", "before": "dead", "wall_ms": 2}]})
     expect(page.locator("#said")).to_have_text("gamma is back")
     expect(page.locator("#lately li")).to_have_count(2)
     assert complaints == []
@@ -125,7 +125,7 @@ def test_evaluation_links_to_its_run_if_stored(
     told = [{**done, "number": i, "program": name, "run": name} for i, name in enumerate(runs)]
     told[-1]["run"] = None
     kept = [{"run_id": name, "node": node} for name, node in runs.items() if node]
-    sections = {"members": [member("alpha")], "node:alpha": glance("alpha", 1, evaluations=told)}
+    sections = {"members": [member("alpha")], "node:alpha": node_status("alpha", 1, evaluations=told)}
     show(page, sections, {"/data/runs": kept})
     link = page.locator("#evaluations").get_by_role("link")
     expect(link).to_have_text(["here", "there"])
@@ -191,7 +191,11 @@ def test_headings_and_origins_are_legible_on_a_phone(page: Page) -> None:  # noq
     limit = {"for": "model", "name": "small", "requests_per_minute": 500}
     done = {"state": "done", "done": 1000, "total": 1000, "failed": 120, "score": 50.0, "nodes": {"a": 1, "b": 1}}
     told = [{**done, "number": 1, "program": "judge", "run": None, "rate": 1.0}]
-    sections = {"members": [member("alpha")], "models": [OFFER], "node:alpha": glance("alpha", 1, evaluations=told)}
+    sections = {
+        "members": [member("alpha")],
+        "models": [OFFER],
+        "node:alpha": node_status("alpha", 1, evaluations=told),
+    }
     show(page, sections, {"/models/spent": [spent], "/models/limits": {"limits": [limit], "waiting": {}}})
     expect(page.locator("#cost-rows tr")).to_have_count(1)
     headings = page.locator("#costs th:visible")

@@ -48,13 +48,13 @@ def promtool() -> str:
     return path
 
 
-def judge(*command: str, given: str = "", folder: Path = ROOT) -> str:
+def run_check(*command: str, given: str = "", folder: Path = ROOT) -> str:
     done = subprocess.run(command, input=given, capture_output=True, text=True, cwd=folder, timeout=60)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout + done.stderr
 
 
-class Watched:
+class NodeScraper:
     """An authenticated HTTP client for one node."""
 
     def __init__(self, cluster: Cluster, node: RunningNode) -> None:
@@ -78,7 +78,7 @@ class Watched:
         """The sum over all series that have these labels."""
         return total(self.series(), name, labels)
 
-    def are_well(self, *components: str) -> bool:
+    def are_healthy(self, *components: str) -> bool:
         told = self.http.get("/health").json()["components"]
         return all(told[name]["status"] == "ok" for name in components)
 
@@ -95,7 +95,7 @@ def total(series: Series, name: str, labels: dict[str, str]) -> float:
 
 
 @dataclass
-class Told:
+class Scrapes:
     """Scrapes of the second node: at startup, during and after work, with its peer dead, and after recovery."""
 
     began: Series
@@ -109,7 +109,7 @@ class Told:
 
 
 @pytest.fixture(scope="module")
-def told(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Told]:
+def told(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Scrapes]:
     """Scrapes from a two-node scenario that exercises every metric."""
     folder = tmp_path_factory.mktemp("prometheus")
     cluster, model = Cluster(folder), ModelServer(folder)
@@ -119,8 +119,8 @@ def told(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Told]:
         cluster.environment["MESHNODE_MODELS_FILE"] = str(folder / "models.toml")
         (folder / "models.toml").write_text(f'[models.offered]\nbase = "{model.base}"\nmodel = "tiny"\n')
         first = start(cluster, "node-1")
-        with closing(Watched(cluster, start(cluster, "node-2", first.seed))) as second:
-            yield live(cluster, model, first, second)
+        with closing(NodeScraper(cluster, start(cluster, "node-2", first.seed))) as second:
+            yield run_scenario(cluster, model, first, second)
     finally:
         cluster.close()
         model.kill()
@@ -130,15 +130,15 @@ def start(cluster: Cluster, name: str, *seeds: str) -> RunningNode:
     return cluster.start(name, *seeds, app=APP, arguments=("--data-dir", str(cluster.folder / name)))
 
 
-def live(cluster: Cluster, model: ModelServer, first: RunningNode, second: Watched) -> Told:
+def run_scenario(cluster: Cluster, model: ModelServer, first: RunningNode, second: NodeScraper) -> Scrapes:
     began = second.series()
     asked = cluster.meshnode("ask", "offered", "What is the capital of France?", "--node", second.node.http)
     assert asked.stdout
     assert second.write("depth", op="register", kind="int", value="1").status_code == 200
 
     # Half of these run on the other node; one of them kills its worker here or there.
-    busy = at_work(second, [*examples(24), {"text": 7, "answer": "fails"}])
-    busy = wait_until(lambda: busy or at_work(second, examples(24)), "a worker at work", PATIENCE_S)
+    busy = scrape_while_busy(second, [*examples(24), {"text": 7, "answer": "fails"}])
+    busy = wait_until(lambda: busy or scrape_while_busy(second, examples(24)), "a worker at work", PATIENCE_S)
     # Kill one of this node's own workers.
 
     def killed() -> bool:
@@ -166,7 +166,7 @@ def live(cluster: Cluster, model: ModelServer, first: RunningNode, second: Watch
         return second.value("meshnode_lm_requests_total", status="failed")
 
     wait_until(lambda: refused() >= 3, "model errors", PATIENCE_S)
-    wait_until(lambda: second.are_well("storage", "consensus", "membership"), "a healthy mesh", PATIENCE_S)
+    wait_until(lambda: second.are_healthy("storage", "consensus", "membership"), "a healthy mesh", PATIENCE_S)
     working, text, health = second.series(), second.scrape(), second.http.get("/health").json()
 
     first.kill()
@@ -177,10 +177,10 @@ def live(cluster: Cluster, model: ModelServer, first: RunningNode, second: Watch
 
     start(cluster, "node-1", second.node.seed)
     wait_until(lambda: second.value("meshnode_raft_has_leader"), "the leader to be back", PATIENCE_S)
-    return Told(began, busy, working, orphaned, second.series(), text, health, ailing)
+    return Scrapes(began, busy, working, orphaned, second.series(), text, health, ailing)
 
 
-def at_work(watched: Watched, rows: list[dict[str, Any]]) -> Series | None:
+def scrape_while_busy(watched: NodeScraper, rows: list[dict[str, Any]]) -> Series | None:
     """Evaluate the rows and return a scrape taken while local workers were busy, or None if none was caught."""
     seen: Series | None = None
     with ThreadPoolExecutor(1) as aside:
@@ -230,7 +230,7 @@ MOVES: list[tuple[str, dict[str, str], str, str]] = [
     ("name", "labels", "before", "after"), MOVES, ids=["-".join((move[0], *move[1].values())) for move in MOVES]
 )
 def test_activity_changes_the_matching_metric(
-    told: Told, name: str, labels: dict[str, str], before: str, after: str
+    told: Scrapes, name: str, labels: dict[str, str], before: str, after: str
 ) -> None:
     earlier, later = total(getattr(told, before), name, labels), total(getattr(told, after), name, labels)
     assert earlier != later, f"{name} stays {earlier}"
@@ -238,7 +238,7 @@ def test_activity_changes_the_matching_metric(
         assert later > earlier
 
 
-def test_every_channel_has_every_metric_and_no_label_is_an_id(told: Told) -> None:
+def test_every_channel_has_every_metric_and_no_label_is_an_id(told: Scrapes) -> None:
     channels = {"inference", "coordination", "telemetry", "real_time"}
     for name in ("sent_messages_total", "received_bytes_total", "queue_depth"):
         found = {dict(has)["channel"] for named, has in told.working if named == f"meshnode_channel_{name}"}
@@ -249,7 +249,7 @@ def test_every_channel_has_every_metric_and_no_label_is_an_id(told: Told) -> Non
     assert len(told.working) < 250  # cardinality stays bounded
 
 
-def test_scrape_has_every_metric_used_by_alerts_and_dashboard(told: Told) -> None:
+def test_scrape_has_every_metric_used_by_alerts_and_dashboard(told: Scrapes) -> None:
     # A family without a sample yet (nothing was dropped, say) is announced by its TYPE line.
     given = set(re.findall(r"^(?:# TYPE )?([a-z0-9_]+)", told.text, re.MULTILINE))
     expressions = [
@@ -261,20 +261,20 @@ def test_scrape_has_every_metric_used_by_alerts_and_dashboard(told: Told) -> Non
     assert asked <= given
 
 
-def test_scrape_passes_promtool(told: Told, promtool: str) -> None:
-    assert judge(promtool, "check", "metrics", given=told.text) == ""
+def test_scrape_passes_promtool(told: Scrapes, promtool: str) -> None:
+    assert run_check(promtool, "check", "metrics", given=told.text) == ""
 
 
 def test_alerts_are_valid_and_fire_when_they_should(promtool: str) -> None:
-    judge(promtool, "check", "config", "prometheus.yml", folder=ALERTS.parent)
-    judge(promtool, "check", "config", "compose.yml", folder=ALERTS.parent)
-    judge(promtool, "test", "rules", "alerts_test.yml", folder=ALERTS.parent)
+    run_check(promtool, "check", "config", "prometheus.yml", folder=ALERTS.parent)
+    run_check(promtool, "check", "config", "compose.yml", folder=ALERTS.parent)
+    run_check(promtool, "test", "rules", "alerts_test.yml", folder=ALERTS.parent)
     tests = (ALERTS.parent / "alerts_test.yml").read_text()
     untested = {name for name in re.findall(r"alert: (\w+)", ALERTS.read_text()) if f"alertname: {name}" not in tests}
     assert untested <= {"MeshnodeDiskSlow"}  # a histogram: its quantile is Prometheus' own
 
 
-def test_health_lists_components_and_degrades_without_a_leader_or_model(told: Told) -> None:
+def test_health_lists_components_and_degrades_without_a_leader_or_model(told: Scrapes) -> None:
     parts = told.health["components"]
     assert set(parts) >= {"storage", "consensus", "membership", "workers", "channels", "model"}
     assert [parts[name]["status"] for name in ("storage", "consensus", "membership")] == ["ok"] * 3

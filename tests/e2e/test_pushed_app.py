@@ -65,18 +65,18 @@ def test_app_push_live_update_rejection_rollback_and_restart(cluster: Cluster) -
         data = cluster.folder / f"{count}.jsonl"
         data.write_text(f'{{"number": 1, "for_s": {for_s}, "answer": "x"}}\n' * count)
         out = cluster.folder / f"{count}.out.jsonl"
-        told = cluster.json("eval", "marked", str(data), "--metric", "exact", "--node", "a", "--out", str(out))
+        output = cluster.json("eval", "marked", str(data), "--metric", "exact", "--node", "a", "--out", str(out))
         rows = [json.loads(line) for line in out.read_text().splitlines()]
         assert [row["error"] for row in rows] == [None] * count
-        assert nodes is None or set(told["nodes"]) == nodes
+        assert nodes is None or set(output["nodes"]) == nodes
         return {row["prediction"]["answer"] for row in rows}
 
     write(folder, "1")
-    told = push().stderr
-    versions = {line.split()[0]: line.split()[3] for line in told.splitlines() if " runs version " in line}
+    output = push().stderr
+    versions = {line.split()[0]: line.split()[3] for line in output.splitlines() if " runs version " in line}
     assert set(versions) == {"b", "c"}
     assert len(set(versions.values())) == 1
-    assert ".env" in told.splitlines()[0]
+    assert ".env" in output.splitlines()[0]
     assert sorted(path.name for path in (apps / "c").glob("0*/*")) == ["app.py", "helper.py", "mark.txt"]
     wait_until(
         lambda: [one["nodes"] for one in cluster.json("programs", "--node", "a")] == [["b", "c"]] * 2,
@@ -96,10 +96,10 @@ def test_app_push_live_update_rejection_rollback_and_restart(cluster: Cluster) -
 
     write(folder, "2")
     with ThreadPoolExecutor() as pool:
-        under_way = pool.submit(answers, 200, 0.1)
+        in_flight = pool.submit(answers, 200, 0.1)
         wait_until(lambda: any(one["busy"] for one in cluster.members(a)), "the evaluation to begin")
         assert "2 changed (helper.py, mark.txt)" in push().stderr
-        assert under_way.result() <= {"11", "22"}
+        assert in_flight.result() <= {"11", "22"}
     assert answers() == {"22"}
 
     (folder / "helper.py").write_text("raise RuntimeError('half done')")

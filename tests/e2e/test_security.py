@@ -47,7 +47,7 @@ def written(folder: Path, without: set[Path]) -> dict[str, bytes]:
     return {str(path.relative_to(folder)): path.read_bytes() for path in files}
 
 
-def here(cluster: Cluster, *arguments: str, check: bool = True) -> subprocess.CompletedProcess[str]:
+def run_cli(cluster: Cluster, *arguments: str, check: bool = True) -> subprocess.CompletedProcess[str]:
     """Run the CLI in-process; commands that only touch files need no subprocess."""
     out, error = io.StringIO(), io.StringIO()
     with (
@@ -64,8 +64,8 @@ def here(cluster: Cluster, *arguments: str, check: bool = True) -> subprocess.Co
     return subprocess.CompletedProcess(arguments, code, out.getvalue(), error.getvalue())
 
 
-def json_here(cluster: Cluster, *arguments: str) -> Any:
-    return json.loads(here(cluster, *arguments, "--json").stdout)
+def run_cli_json(cluster: Cluster, *arguments: str) -> Any:
+    return json.loads(run_cli(cluster, *arguments, "--json").stdout)
 
 
 def key_ids(node: RunningNode) -> list[str]:
@@ -79,11 +79,11 @@ def answers(cluster: Cluster) -> bool:
 
 def test_key_is_created_used_rotated_and_never_shown(cluster: Cluster) -> None:
     first, second, stranger = (cluster.folder / name for name in ("first.key", "second.key", "stranger.key"))
-    made = here(cluster, "keygen", "--out", str(first))
+    made = run_cli(cluster, "keygen", "--out", str(first))
     assert stat.S_IMODE(first.stat().st_mode) == 0o600
     assert "--mesh-key" in made.stderr
-    assert here(cluster, "keygen", "--out", str(first), check=False).returncode == 2  # never overwrites
-    here(cluster, "keygen", "--out", str(stranger))
+    assert run_cli(cluster, "keygen", "--out", str(first), check=False).returncode == 2  # never overwrites
+    run_cli(cluster, "keygen", "--out", str(stranger))
     second.write_bytes(first.read_bytes())
     second.chmod(0o600)
 
@@ -103,11 +103,11 @@ def test_key_is_created_used_rotated_and_never_shown(cluster: Cluster) -> None:
     cluster.wait_for_states(a, alive=2)
 
     # Rotate the key: install, use, remove the old one. Node a reloads through the CLI, node b on SIGHUP.
-    here(cluster, "keys", "install", "--mesh-key", str(first))
+    run_cli(cluster, "keys", "install", "--mesh-key", str(first))
     new = load_keys(first).keys[1].key_id
     for command in ((), ("use", new), ("remove", load_keys(first).keys[0].key_id)):
         if command:
-            told = json_here(cluster, "keys", *command, "--mesh-key", str(first))
+            told = run_cli_json(cluster, "keys", *command, "--mesh-key", str(first))
             assert told["reloaded"] == ["a"]
         second.write_bytes(first.read_bytes())
         b.process.send_signal(signal.SIGHUP)
@@ -145,24 +145,24 @@ def test_mesh_without_a_key_binds_only_to_loopback(cluster: Cluster) -> None:
 @pytest.mark.skipif(os.getuid() != 0, reason="needs a file of another user: run as root")
 def test_key_file_mounted_by_a_container_runtime_is_accepted(cluster: Cluster) -> None:
     path = cluster.folder / "mesh.key"
-    here(cluster, "keygen", "--out", str(path))
+    run_cli(cluster, "keygen", "--out", str(path))
     path.chmod(0o444)
     os.chown(path, 12345, 12345)
-    assert len(json_here(cluster, "keys", "list", "--mesh-key", str(path))) == 1
+    assert len(run_cli_json(cluster, "keys", "list", "--mesh-key", str(path))) == 1
     os.chown(path, 0, 0)
-    refused = here(cluster, "keys", "list", "--mesh-key", str(path), check=False)
+    refused = run_cli(cluster, "keys", "list", "--mesh-key", str(path), check=False)
     assert f"chmod 600 {path}" in refused.stderr
 
 
 def test_an_authority_certifies_and_revokes_nodes(cluster: Cluster) -> None:
     key, ca = cluster.folder / "mesh.key", cluster.folder / "mesh-ca.key"
     data = {name: cluster.folder / f"data-{name}" for name in ("a", "b", "bare")}
-    here(cluster, "keygen", "--out", str(key))
-    here(cluster, "ca", "init", "--out", str(ca), "--mesh-key", str(key))
+    run_cli(cluster, "keygen", "--out", str(key))
+    run_cli(cluster, "ca", "init", "--out", str(ca), "--mesh-key", str(key))
     assert stat.S_IMODE(ca.stat().st_mode) == 0o600
-    here(cluster, "ca", "sign", "--ca", str(ca), "--data-dir", str(data["a"]))
-    b_id = json_here(cluster, "ca", "request", "--data-dir", str(data["b"]))["node_id"]
-    here(cluster, "ca", "sign", b_id, "--ca", str(ca), "--out", str(data["b"] / "identity.cert"))
+    run_cli(cluster, "ca", "sign", "--ca", str(ca), "--data-dir", str(data["a"]))
+    b_id = run_cli_json(cluster, "ca", "request", "--data-dir", str(data["b"]))["node_id"]
+    run_cli(cluster, "ca", "sign", b_id, "--ca", str(ca), "--out", str(data["b"] / "identity.cert"))
 
     cluster.environment["MESHNODE_WORKERS"] = "0"
     a = cluster.start("a", arguments=("--mesh-key", str(key), "--data-dir", str(data["a"])))
@@ -175,7 +175,7 @@ def test_an_authority_certifies_and_revokes_nodes(cluster: Cluster) -> None:
     assert bare.returncode == 1
     assert "meshnode ca sign" in bare.stderr
 
-    here(cluster, "ca", "revoke", b_id, "--ca", str(ca), "--node", "a")
+    run_cli(cluster, "ca", "revoke", b_id, "--ca", str(ca), "--node", "a")
     assert b.process.wait(PATIENCE_S) == 1
     assert "revoked this node" in b.log.read_text()
     cluster.wait_for_state("b", "left", at=a)

@@ -26,7 +26,7 @@ from tests.waiting import wait_until
 NODE = ("--workers", "0")
 
 
-class Kept:
+class RestartableCluster:
     """Nodes with fixed data directories and ports, so that each can be restarted."""
 
     def __init__(self, cluster: Cluster, count: int) -> None:
@@ -125,8 +125,8 @@ class Clients:
 
 @pytest.mark.parametrize("count", [3, 5])
 async def test_histories_are_linearizable_under_kill_and_pause(cluster: Cluster, count: int) -> None:
-    kept = Kept(cluster, count)
-    seeds = await asyncio.to_thread(kept.start)
+    mesh = RestartableCluster(cluster, count)
+    seeds = await asyncio.to_thread(mesh.start)
     async with joined(seeds, "client-1") as first, joined(seeds, "client-2") as second:
         await first.variables.register("x", int, 0)
         await second.variables.get("x", consistency="linearizable")
@@ -138,15 +138,15 @@ async def test_histories_are_linearizable_under_kill_and_pause(cluster: Cluster,
             await asyncio.to_thread(wait_until, lambda: clients.acknowledged() >= before + wanted, "more operations")
 
         await some_more()
-        killed = await asyncio.to_thread(kept.leader)
-        kept.running[killed].kill()
+        killed = await asyncio.to_thread(mesh.leader)
+        mesh.running[killed].kill()
         await some_more()
-        kept.launch(killed)
-        paused = await asyncio.to_thread(kept.leader)
-        os.kill(kept.running[paused].process.pid, signal.SIGSTOP)
+        mesh.launch(killed)
+        paused = await asyncio.to_thread(mesh.leader)
+        os.kill(mesh.running[paused].process.pid, signal.SIGSTOP)
         await some_more()
-        os.kill(kept.running[paused].process.pid, signal.SIGCONT)
-        await asyncio.to_thread(kept.collect)
+        os.kill(mesh.running[paused].process.pid, signal.SIGCONT)
+        await asyncio.to_thread(mesh.collect)
         await some_more()
         clients.is_over = True
         await asyncio.gather(*running)
@@ -154,8 +154,8 @@ async def test_histories_are_linearizable_under_kill_and_pause(cluster: Cluster,
 
 
 async def test_no_acknowledged_write_is_lost_when_all_are_killed_and_started_again(cluster: Cluster) -> None:
-    kept = Kept(cluster, 3)
-    seeds = await asyncio.to_thread(kept.start)
+    mesh = RestartableCluster(cluster, 3)
+    seeds = await asyncio.to_thread(mesh.start)
     acknowledged = 0
 
     async def write(node: meshnode.Node) -> None:
@@ -169,15 +169,15 @@ async def test_no_acknowledged_write_is_lost_when_all_are_killed_and_started_aga
             await client.variables.register(name, int, 0)
         writing = asyncio.ensure_future(write(client))
         await asyncio.to_thread(wait_until, lambda: acknowledged > 50, "writes")
-        for node in kept.running.values():
+        for node in mesh.running.values():
             node.process.kill()
-        for node in kept.running.values():
+        for node in mesh.running.values():
             node.process.wait(PATIENCE_S)
         before = acknowledged
         writing.cancel()
-    for name in kept.ports:
-        kept.launch(name)
-    await asyncio.to_thread(kept.collect)
+    for name in mesh.ports:
+        mesh.launch(name)
+    await asyncio.to_thread(mesh.collect)
     async with joined(seeds, "again") as client:
         await client.variables.set("own", 1, timeout_s=PATIENCE_S)  # there is a leader again
         assert await client.variables.get("x", consistency="linearizable") in (before, before + 1)
@@ -186,8 +186,8 @@ async def test_no_acknowledged_write_is_lost_when_all_are_killed_and_started_aga
 
 
 async def test_a_watcher_on_another_node_misses_and_repeats_nothing_when_the_leader_is_killed(cluster: Cluster) -> None:
-    kept = Kept(cluster, 3)
-    seeds = await asyncio.to_thread(kept.start)
+    mesh = RestartableCluster(cluster, 3)
+    seeds = await asyncio.to_thread(mesh.start)
     async with joined(seeds, "writer") as writer, joined(seeds, "watcher") as watcher:
         await writer.variables.register("x", int, 0)
         await watcher.variables.get("x", consistency="linearizable")
@@ -195,7 +195,7 @@ async def test_a_watcher_on_another_node_misses_and_repeats_nothing_when_the_lea
         for value in range(1, 41):
             await writer.variables.set("x", value, timeout_s=PATIENCE_S)
             if value == 20:
-                kept.running[await asyncio.to_thread(kept.leader)].process.kill()
+                mesh.running[await asyncio.to_thread(mesh.leader)].process.kill()
         seen = [await asyncio.wait_for(anext(watch), PATIENCE_S) for _ in range(40)]
     assert [change.value for change in seen] == list(range(1, 41))
     assert [change.before for change in seen[1:]] == [change.version for change in seen[:-1]]
@@ -203,8 +203,8 @@ async def test_a_watcher_on_another_node_misses_and_repeats_nothing_when_the_lea
 
 async def test_bursts_of_writes_apply_once_and_are_watched_once_while_leaders_are_killed(cluster: Cluster) -> None:
     """Concurrent writes are batched into one log entry but remain separate operations."""
-    kept = Kept(cluster, 3)
-    seeds = await asyncio.to_thread(kept.start)
+    mesh = RestartableCluster(cluster, 3)
+    seeds = await asyncio.to_thread(mesh.start)
     async with joined(seeds, "first") as first, joined(seeds, "second") as second, joined(seeds, "watcher") as watcher:
         await first.variables.register("x", int, 0)
         await second.variables.get("x", consistency="linearizable")
@@ -234,11 +234,11 @@ async def test_bursts_of_writes_apply_once_and_are_watched_once_while_leaders_ar
         running = [asyncio.ensure_future(burst(node, 1_000_000 * at)) for at, node in enumerate((first, second), 1)]
         for _ in range(2):
             await some_more()
-            killed = await asyncio.to_thread(kept.leader)
-            kept.running[killed].kill()
+            killed = await asyncio.to_thread(mesh.leader)
+            mesh.running[killed].kill()
             await some_more()
-            kept.launch(killed)
-            await asyncio.to_thread(kept.collect)
+            mesh.launch(killed)
+            await asyncio.to_thread(mesh.collect)
         await some_more()
         is_over = True
         await asyncio.gather(*running)

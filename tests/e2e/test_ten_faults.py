@@ -57,7 +57,7 @@ def relay() -> Iterator[Relay]:
         yield relay
 
 
-class Script:
+class FaultScenario:
     """The mesh and its fault injectors. `node-4` is reached through the relay."""
 
     def __init__(self, cluster: Cluster, model: ModelServer, relay: Relay, folder: Path) -> None:
@@ -127,24 +127,24 @@ class Script:
 async def test_ten_faults_change_no_score_and_lose_no_example(
     cluster: Cluster, model: ModelServer, relay: Relay, tmp_path: Path
 ) -> None:
-    script = await asyncio.to_thread(Script, cluster, model, relay, tmp_path)
+    script = await asyncio.to_thread(FaultScenario, cluster, model, relay, tmp_path)
     seeds = [script.nodes[0].seed, script.nodes[3].seed]
     async with meshnode.Node(
         meshnode.Config(port=0, role="client", http=False, seeds=seeds, gossip_profile="local")
     ) as node:
-        quiet, _ = await script.evaluate(node)
+        baseline, _ = await script.evaluate(node)
         async with asyncio.timeout(PATIENCE_S):
-            while len(quiet.nodes) < 4:  # a worker may come late
-                quiet, _ = await script.evaluate(node)
-        assert (quiet.examples, quiet.failed, quiet.score) == (COUNT, 0, 75.0)
+            while len(baseline.nodes) < 4:  # a worker may come late
+                baseline, _ = await script.evaluate(node)
+        assert (baseline.examples, baseline.failed, baseline.score) == (COUNT, 0, 75.0)
 
         def same(name: str, result: EvaluationResult, struck_at: int = 0) -> None:
             assert struck_at < COUNT, f"{name}: the evaluation finished before the fault"
             assert [row.index for row in result.results] == list(range(COUNT)), name
             assert [(row.score, row.prediction) for row in result.results] == [
-                (row.score, row.prediction) for row in quiet.results
+                (row.score, row.prediction) for row in baseline.results
             ], name
-            assert (result.examples, result.failed, result.score) == (COUNT, 0, quiet.score), name
+            assert (result.examples, result.failed, result.score) == (COUNT, 0, baseline.score), name
             assert sum(result.nodes.values()) == COUNT, name
 
         # A worker: killed, hung, out of memory, printing garbage.

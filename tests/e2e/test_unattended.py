@@ -59,7 +59,7 @@ class Hosts:
     """Three hosts with a node each; the first two have a model server beside it."""
 
     def __init__(self, cluster: Cluster, folder: Path, chance: random.Random) -> None:
-        self.cluster, self.chance = cluster, chance
+        self.cluster, self.rng = cluster, chance
         self.servers = {name: ModelServer(folder / name) for name in ("one", "two")}
         self.commands: dict[str, tuple[str, ...]] = {}
         self.nodes: dict[str, RunningNode] = {}
@@ -81,7 +81,7 @@ class Hosts:
             cluster.launch(name, app=None, arguments=command)
         self.nodes = dict(zip(self.commands, cluster.collect(), strict=True))
 
-    async def keep(self) -> None:
+    async def supervise(self) -> None:
         """Restart nodes that exit, until cancelled."""
         while True:
             for name, node in list(self.nodes.items()):
@@ -96,7 +96,7 @@ class Hosts:
         self.later.append(timer)
         timer.start()
 
-    async def well_again(self) -> None:
+    async def wait_healthy(self) -> None:
         """Wait until every node reports itself and its peers healthy."""
         trouble: Any = None
 
@@ -106,9 +106,9 @@ class Hosts:
                     health, members, models, status = (
                         get(node.http, path) for path in ("/health", "/members", "/models", "/status")
                     )
-                    for told in (health, members, models, status):
-                        if isinstance(told, dict) and "error" in told:
-                            return name, told["error"]  # it joined between two requests
+                    for response in (health, members, models, status):
+                        if isinstance(response, dict) and "error" in response:
+                            return name, response["error"]  # it joined between two requests
                 except (OSError, http.client.HTTPException) as error:
                     return name, repr(error)  # it is down or starting
                 alive = sum(member["state"] == "alive" and member["role"] == "node" for member in members)
@@ -137,10 +137,10 @@ class Hosts:
     # Faults.
 
     def some_node(self) -> RunningNode:
-        return self.chance.choice(list(self.nodes.values()))
+        return self.rng.choice(list(self.nodes.values()))
 
     def some_worker(self) -> int:
-        return int(self.chance.choice(get(self.some_node().http, "/health")["components"]["workers"]["workers"])["pid"])
+        return int(self.rng.choice(get(self.some_node().http, "/health")["components"]["workers"]["workers"])["pid"])
 
     def worker_dies(self) -> None:
         os.kill(self.some_worker(), signal.SIGKILL)
@@ -165,7 +165,7 @@ class Hosts:
         self.after(3.0, lambda: process.send_signal(signal.SIGCONT))
 
     def model_dies(self) -> None:
-        server = self.chance.choice(list(self.servers.values()))
+        server = self.rng.choice(list(self.servers.values()))
         server.kill()
         self.after(2.0, lambda: server.start(*LATENCY))
 
@@ -175,12 +175,12 @@ class Hosts:
             self.after(2.0, lambda server=server: server.start(*LATENCY))
 
     def model_stands_still(self) -> None:
-        server = self.chance.choice(list(self.servers.values()))
+        server = self.rng.choice(list(self.servers.values()))
         server.signal(signal.SIGSTOP)
         self.after(3.0, lambda: server.signal(signal.SIGCONT))
 
     def model_fails_and_refuses(self) -> None:
-        server = self.chance.choice(list(self.servers.values()))
+        server = self.rng.choice(list(self.servers.values()))
         server.kill()
         server.start(*LATENCY, "--failure-rate", "0.3", "--rate", "100", "--burst", "4")
         self.after(4.0, server.kill)
@@ -191,12 +191,12 @@ class Hosts:
 async def hosts(cluster: Cluster, folder: Path, seed: int) -> AsyncIterator[tuple[Hosts, meshnode.Node]]:
     """Yield a supervised mesh and a client connected to it."""
     found = await asyncio.to_thread(Hosts, cluster, folder, random.Random(seed))
-    keeping = asyncio.ensure_future(found.keep())
+    keeping = asyncio.ensure_future(found.supervise())
     seeds = [node.seed for node in found.nodes.values()]
     config = meshnode.Config(port=0, role="client", http=False, seeds=seeds, gossip_profile="local")
     try:
         async with meshnode.Node(config) as client:
-            await found.well_again()
+            await found.wait_healthy()
             yield found, client
     finally:
         keeping.cancel()
@@ -210,7 +210,7 @@ async def hosts(cluster: Cluster, folder: Path, seed: int) -> AsyncIterator[tupl
             server.kill()
 
 
-async def live_through(mesh: Hosts, client: meshnode.Node, faults: list[str]) -> None:
+async def run_faults(mesh: Hosts, client: meshnode.Node, faults: list[str]) -> None:
     """Inject each fault during an evaluation; check that the evaluation completes and the mesh recovers."""
     for fault in faults:
         struck: list[asyncio.Future[None]] = []
@@ -225,21 +225,21 @@ async def live_through(mesh: Hosts, client: meshnode.Node, faults: list[str]) ->
             )
             await struck[0]
         assert (result.examples, result.failed, result.score) == (COUNT, 0, 75.0), fault
-        await mesh.well_again()
+        await mesh.wait_healthy()
 
 
 async def test_mesh_recovers_unattended(cluster: Cluster, tmp_path: Path) -> None:
     async with hosts(cluster, tmp_path, seed=1) as (mesh, client):
-        await live_through(mesh, client, ["worker_dies", "model_dies", "node_dies"])
+        await run_faults(mesh, client, ["worker_dies", "model_dies", "node_dies"])
 
 
 @pytest.mark.soak
 async def test_ten_faults_repeated_in_random_order(cluster: Cluster, tmp_path: Path) -> None:
-    chance = random.Random(int(os.environ.get("SEEDS", "1")))
+    rng = random.Random(int(os.environ.get("SEEDS", "1")))
     faults = [
         *("worker_dies", "worker_hangs", "all_workers_die", "node_dies", "leader_dies", "node_stands_still"),
         *("model_dies", "both_models_die", "model_stands_still", "model_fails_and_refuses"),
     ]
-    async with hosts(cluster, tmp_path, seed=chance.randrange(1000)) as (mesh, client):
+    async with hosts(cluster, tmp_path, seed=rng.randrange(1000)) as (mesh, client):
         for _ in range(3):
-            await live_through(mesh, client, chance.sample(faults, len(faults)))
+            await run_faults(mesh, client, rng.sample(faults, len(faults)))

@@ -8,7 +8,7 @@ import pytest
 
 import meshnode
 from tests.e2e.conftest import Cluster
-from tests.e2e.test_page import PATIENCE_MS, browser, complaints, look, page, value_of  # noqa: F401 - fixtures
+from tests.e2e.test_page import PATIENCE_MS, browser, complaints, open_dashboard, page, value_of  # noqa: F401 - fixtures
 from tests.redis_server import RedisServer
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ def test_variables_in_redis_are_shown_followed_and_edited(
     node = cluster.start("node-1", arguments=("--page-edits", "--variables", own_redis.url))
     with meshnode.variables_at(own_redis.url, writer="script") as variables:
         variables.register("temperature", float, 0.7, ge=0.0, le=2.0)
-        look(page, node)
+        open_dashboard(page, node)
         expect(value_of(page, "temperature")).to_have_text("0.7")
         variables.set("temperature", 0.25)
         expect(value_of(page, "temperature")).to_have_text("0.25", timeout=PATIENCE_MS)

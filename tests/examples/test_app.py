@@ -22,7 +22,7 @@ from meshnode.models.embedded.server import running
 
 pytestmark = pytest.mark.xdist_group("examples")  # one data set for all tests that read it
 
-ASKED = prompt([Example(docstring="Parse JSON", answer="json")], "parse")
+PROMPT = prompt([Example(docstring="Parse JSON", answer="json")], "parse")
 
 
 def test_more_demonstrations_raise_the_score_far_above_chance(real: tuple[list[Example], list[Example]]) -> None:
@@ -75,7 +75,7 @@ async def test_reverse_exact_and_echo() -> None:
 async def test_rate_limited_request_is_retried() -> None:
     async with running(Settings(rate=4.0, burst=1)) as server:
         model = Model(server.base)
-        assert await asyncio.gather(*(asyncio.to_thread(model.ask, ASKED) for _ in range(3))) == ["json"] * 3
+        assert await asyncio.gather(*(asyncio.to_thread(model.ask, PROMPT) for _ in range(3))) == ["json"] * 3
         assert server.statistics.refused > 0
         model.close()
 
@@ -83,7 +83,7 @@ async def test_rate_limited_request_is_retried() -> None:
 async def test_server_error_is_retried() -> None:
     async with running(Settings(failure_rate=0.5, seed=3)) as server:
         model = Model(server.base)
-        assert [await asyncio.to_thread(model.ask, ASKED) for _ in range(4)] == ["json"] * 4
+        assert [await asyncio.to_thread(model.ask, PROMPT) for _ in range(4)] == ["json"] * 4
         assert server.statistics.failed > 0
         model.close()
 
@@ -92,7 +92,7 @@ async def test_wrong_api_key_is_not_retried() -> None:
     async with running(Settings(key="right")) as server:
         model = Model(server.base, key="wrong")
         with pytest.raises(ModelError, match=r"401: the API key is wrong; check LM_BASE, LM_KEY"):
-            await asyncio.to_thread(model.ask, ASKED)
+            await asyncio.to_thread(model.ask, PROMPT)
         assert server.statistics.asked == 1
         model.close()
 
@@ -101,7 +101,7 @@ def test_unreachable_endpoint_gives_a_clear_error(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr("time.sleep", lambda _: None)
     model = Model("http://127.0.0.1:9/v1")
     with pytest.raises(ModelError, match=r"127\.0\.0\.1:9/v1.* failed after 8 attempts; last error: ConnectError"):
-        model.ask(ASKED)
+        model.ask(PROMPT)
     model.close()
 
 

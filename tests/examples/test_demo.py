@@ -70,9 +70,9 @@ def test_unreachable_model_is_reported_before_nodes_start(
         patch.setenv("MESHNODE_RUNTIME_DIR", "")  # restored afterwards: the demo sets its own
         patch.setenv("TMPDIR", "/tmp")
         assert demo.main([]) == 1
-    said = " ".join(capsys.readouterr().out.split())
-    assert "the demo failed: http://127.0.0.1:9/v1/chat/completions failed after 8 attempts" in said
-    assert "all alive" not in said
+    output = " ".join(capsys.readouterr().out.split())
+    assert "the demo failed: http://127.0.0.1:9/v1/chat/completions failed after 8 attempts" in output
+    assert "all alive" not in output
 
 
 def test_too_few_nodes_is_a_usage_error(capsys: pytest.CaptureFixture[str]) -> None:

@@ -38,12 +38,12 @@ async def test_request_is_validated_answered_checked_and_cached(
             assert server.statistics.answered == 3, "the second run should hit the cache"
             roles = {one["role"]: one for one in node.ecosystems.describe()}
             assert (roles["inference.processor"]["calls"], roles["inference.cache"]["calls"]) == (3, 9)
-            (told,) = node.health()["model"]["models"]
-            assert (told["model"], told["answered"]) == ("tiny", 3)
+            (stats,) = node.health()["model"]["models"]
+            assert (stats["model"], stats["answered"]) == ("tiny", 3)
 
             # One trace covers the call from the caller to the processor role.
-            asked = next(span for span in spans if span.name == "role inference.processor")
-            trace = {span.name for span in spans if span.trace == asked.trace}
+            processor_span = next(span for span in spans if span.name == "role inference.processor")
+            trace = {span.name for span in spans if span.trace == processor_span.trace}
             assert {"ecosystem inference", "role inference.coordinator", "run inference.processor"} <= trace
             with pytest.raises(RemoteError, match="1 to 500 words, got 0"):
                 await node.ecosystems.call("inference", {"docstring": " \n"})

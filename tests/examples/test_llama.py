@@ -24,9 +24,9 @@ def test_incomplete_folder_reports_missing_files(tmp_path: Path, monkeypatch: py
 
 def test_unsupported_model_is_rejected_and_leaves_no_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    told = {"config.json": {"architectures": ["BertModel"]}, "tokenizer.json": {"pre_tokenizer": None}}
+    contents = {"config.json": {"architectures": ["BertModel"]}, "tokenizer.json": {"pre_tokenizer": None}}
     for name in ("config.json", "tokenizer.json", "tokenizer_config.json", "model.safetensors"):
-        (tmp_path / name).write_text(json.dumps(told.get(name, {})))
+        (tmp_path / name).write_text(json.dumps(contents.get(name, {})))
     with pytest.raises(llama.Failed, match="has an unsupported architecture"):
         llama.fetch(str(tmp_path))
     assert list((tmp_path / "cache" / "meshnode" / "models").iterdir()) == []

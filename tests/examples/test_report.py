@@ -23,7 +23,7 @@ def result(score: float, nodes: dict[str, int], retries: int) -> EvaluationResul
     )
 
 
-def said(out: io.StringIO) -> list[str]:
+def output_lines(out: io.StringIO) -> list[str]:
     return [" ".join(line.split()) for line in out.getvalue().splitlines() if line.strip()]
 
 
@@ -48,7 +48,7 @@ def test_progress_prints_every_20_percent_without_a_terminal() -> None:
                     retries=0,
                 )
             )
-    assert said(out) == [f"on the mesh {done}/10 score 50.00 5/s" for done in (2, 7, 10)]
+    assert output_lines(out) == [f"on the mesh {done}/10 score 50.00 5/s" for done in (2, 7, 10)]
 
 
 def test_the_tables_show_shares_the_killed_node_retries_rate_and_score() -> None:
@@ -56,11 +56,11 @@ def test_the_tables_show_shares_the_killed_node_retries_rate_and_score() -> None
     one, other = result(51.81, {"node-2": 9, "node-1": 1}, 3), result(51.81, {"client": 10}, 0)
     report(out).shares(one, ["node-1", "node-9"], killed="node-1")
     report(out).results(one, other)
-    assert "node-1 1 10.0 % killed" in said(out)
-    assert "node-2 9 90.0 %" in said(out)
-    assert "node-9 0 0.0 %" in said(out)
-    assert "on the mesh 51.81 10 0 3 5/s 2.0 s" in said(out)
-    assert "locally 51.81 10 0 0 5/s 2.0 s" in said(out)
+    assert "node-1 1 10.0 % killed" in output_lines(out)
+    assert "node-2 9 90.0 %" in output_lines(out)
+    assert "node-9 0 0.0 %" in output_lines(out)
+    assert "on the mesh 51.81 10 0 3 5/s 2.0 s" in output_lines(out)
+    assert "locally 51.81 10 0 0 5/s 2.0 s" in output_lines(out)
 
 
 def test_verdict_reports_whether_scores_match() -> None:
@@ -68,7 +68,7 @@ def test_verdict_reports_whether_scores_match() -> None:
     one, other = result(51.81, {}, 0), result(51.82, {}, 0)
     assert report(out).verdict(one, one, differing=0)
     assert not report(out).verdict(one, other, differing=1)
-    equal, differ = said(out)
+    equal, differ = output_lines(out)
     assert equal == "The scores are equal to the last digit: 51.81, and so is every single prediction."
     assert differ.startswith("The scores differ: 51.81 and 51.82, in 1 of 10 predictions.")
 
@@ -78,4 +78,4 @@ def test_failures_are_reported_even_if_scores_match() -> None:
     rows = [Row(index=0, score=1.0), Row(index=1, score=0.0, error=TaskError("ModelError", "the key is wrong"))]
     failed = msgspec.structs.replace(result(0.0, {}, 0), failed=1, results=rows)
     assert not report(out).verdict(failed, failed, differing=0)
-    assert said(out) == ["1 of 10 examples failed; first error: the key is wrong"]
+    assert output_lines(out) == ["1 of 10 examples failed; first error: the key is wrong"]

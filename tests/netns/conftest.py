@@ -99,13 +99,13 @@ class Lab:
             process.wait(PATIENCE_S)
         self.processes.clear()
         try:
-            wait_until(lambda: not self._left(), "workers to die with their nodes")
+            wait_until(lambda: not self._remaining_pids(), "workers to die with their nodes")
         finally:
-            for pid in self._left():
+            for pid in self._remaining_pids():
                 with suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
 
-    def _left(self) -> list[int]:
+    def _remaining_pids(self) -> list[int]:
         """Return the PIDs of this lab's remaining workers and commands."""
         return processes_with("TMPDIR", self.temporary)
 
@@ -164,7 +164,7 @@ class Lab:
             *arguments, env=self.variables(host), cwd=ROOT, timeout_s=2 * PATIENCE_S, namespace=self.namespace(host)
         )
 
-    def in_order(self, host: str, *addresses: str) -> bool:
+    def doctor_passes(self, host: str, *addresses: str) -> bool:
         """Whether `meshnode doctor` passes on a host. A stalled node can cause a transient timeout."""
         return self.meshnode(host, "doctor", *addresses).returncode == 0
 

@@ -96,7 +96,7 @@ def test_hosts_with_ipv6_addresses_alone_meet_and_agree(hosts: Lab) -> None:
         for name in NAMES:
             assert addresses(hosts, name) == {other: f"[{IPV6[other]}]:{PORT}" for other in NAMES}
         agree(hosts, "b", "c")
-        wait_until(lambda: hosts.in_order("c", f"[{IPV6['a']}]:{PORT}"), "the doctor to reach it, too")
+        wait_until(lambda: hosts.doctor_passes("c", f"[{IPV6['a']}]:{PORT}"), "the doctor to reach it, too")
     finally:
         for name in NAMES:
             ip("address", "add", f"{ADDRESS[name]}/24", "dev", "eth0", inside=hosts.namespace(name))
@@ -181,7 +181,7 @@ def test_host_behind_nat_is_a_full_member(hidden: Lab) -> None:
     expected = {"a": f"{ADDRESS['a']}:{PORT}", "b": f"{ADDRESS['b']}:{PORT}", "hidden": f"{OUTSIDE}:{MAPPED}"}
     wait_until(lambda: all(addresses(hidden, name) == expected for name in expected), "the three to meet")
     agree(hidden, "b", "hidden")
-    wait_until(lambda: hidden.in_order("b", f"{OUTSIDE}:{MAPPED}"), "the doctor to reach it from outside")
+    wait_until(lambda: hidden.doctor_passes("b", f"{OUTSIDE}:{MAPPED}"), "the doctor to reach it from outside")
     by_itself = hidden.meshnode("hidden", "doctor")
     assert f"{OUTSIDE}:{MAPPED} is unreachable from here" in by_itself.stdout, by_itself.stdout
 

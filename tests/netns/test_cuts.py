@@ -41,7 +41,7 @@ def test_hosts_meet_at_the_addresses_they_advertise(lab: Lab) -> None:
 
 
 def test_doctor_passes_a_healthy_host_and_diagnoses_a_cut_link(lab: Lab) -> None:
-    wait_until(lambda: lab.in_order("c", f"{ADDRESS['a']}:{PORT}"), "a host in order")
+    wait_until(lambda: lab.doctor_passes("c", f"{ADDRESS['a']}:{PORT}"), "a host in order")
     lab.cut("a", "c")
     cut = lab.meshnode("c", "doctor", f"{ADDRESS['a']}:{PORT}")
     assert cut.returncode == 1

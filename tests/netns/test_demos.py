@@ -30,20 +30,20 @@ def four(tmp_path: Path) -> Iterator[Lab]:
         yield lab
 
 
-class Choosing:
+class SelectCommand:
     """A running `meshnode demos select` command."""
 
     def __init__(self, lab: Lab, host: str, deadline_s: int, number: int = 0) -> None:
-        self._told = lab.folder / f"{host}-{number}.told"
-        self._said = lab.folder / f"{host}-{number}.said"
+        self._stderr = lab.folder / f"{host}-{number}.told"
+        self._stdout = lab.folder / f"{host}-{number}.said"
         self.proof = lab.folder / f"{host}-{number}.proof"
         data = lab.folder / "data.jsonl"
         data.write_text("".join(json.dumps(example) + "\n" for example in examples(16)))
         arguments = ("demos", "select", "colour", str(data), "-k", "2", "--json", "--deadline", str(deadline_s))
-        self._process = lab.open(host, *arguments, "--out", str(self.proof), output=self._said, errors=self._told)
+        self._process = lab.open(host, *arguments, "--out", str(self.proof), output=self._stdout, errors=self._stderr)
 
-    def told(self) -> str:
-        return self._told.read_text()
+    def stderr(self) -> str:
+        return self._stderr.read_text()
 
     def result(self) -> Any:
         try:
@@ -51,19 +51,19 @@ class Choosing:
         finally:
             self._process.kill()
             self._process.wait()
-        assert code == 0, self.told()
-        return json.loads(self._said.read_text())
+        assert code == 0, self.stderr()
+        return json.loads(self._stdout.read_text())
 
 
 def test_partition_causes_local_selection_until_a_new_round(four: Lab) -> None:
     held = 0
 
-    def begun() -> Choosing | None:
+    def begun() -> SelectCommand | None:
         nonlocal held
         held += 1
-        choosing = Choosing(four, "a", 8, held)
-        wait_until(lambda: any(word in choosing.told() for word in ("candidates: ", "alone: ")), "a to begin")
-        if "alone: " not in choosing.told():
+        choosing = SelectCommand(four, "a", 8, held)
+        wait_until(lambda: any(word in choosing.stderr() for word in ("candidates: ", "alone: ")), "a to begin")
+        if "alone: " not in choosing.stderr():
             return choosing
         choosing.result()  # not all programs were known there yet
         return None
@@ -71,20 +71,20 @@ def test_partition_causes_local_selection_until_a_new_round(four: Lab) -> None:
     within_a = wait_until(begun, "a round of four", PATIENCE_S)
     for host in ("a", "b"):
         four.cut_both_ways(host, "c", "d")
-    within_c = Choosing(four, "c", 8)
+    within_c = SelectCommand(four, "c", 8)
     for side in (within_a.result(), within_c.result()):
         assert side["decided"] == "local"
         assert side["reason"]
         assert side["proof"] is None
         assert len(side["demos"]) == 2
-    assert "alone: " in within_a.told()
+    assert "alone: " in within_a.stderr()
     four.heal()
     wait_until(four.converged, "both sides to meet again", PATIENCE_S)
 
-    def decided() -> Choosing | None:
+    def decided() -> SelectCommand | None:
         nonlocal held
         held += 1
-        choosing = Choosing(four, "c", 30, held)
+        choosing = SelectCommand(four, "c", 30, held)
         return choosing if choosing.result()["decided"] == "mesh" else None
 
     again = wait_until(decided, "a round of the whole mesh", PATIENCE_S)

@@ -88,7 +88,7 @@ def slowest(spreads: list[Spread]) -> Spread:
     )
 
 
-def told(spread: Spread) -> str:
+def format_spread(spread: Spread) -> str:
     """The four columns of a spread."""
     return f"{spread.half:.2f} | {spread.most:.2f} | {spread.nearly_all:.2f} | {spread.all:.2f}"
 
@@ -111,7 +111,7 @@ def measure(count: int, condition: Condition, seed: int) -> str:
     cells = (
         count,
         condition.name,
-        told(spread),
+        format_spread(spread),
         f"{formula_s(count, condition.loss):.1f}",
         f"{cost.messages:.1f}",
         f"{cost.bytes + cost.exchanged:.0f}",
@@ -127,7 +127,7 @@ def measure_storm(count: int, name: str, seed: int) -> str:
     seen = STORMS[name](count, seed=seed)
     took = seen.spread.all
     return (
-        f"| {count} | {name} | {told(seen.spread)} | | {seen.cost.messages:.1f} |"
+        f"| {count} | {name} | {format_spread(seen.spread)} | | {seen.cost.messages:.1f} |"
         f" {seen.cost.bytes + seen.cost.exchanged:.0f} | ({seen.false}, {took:.0f} s) | | |"
     )
 

@@ -34,7 +34,7 @@ def picked(the_round: Round, rng: random.Random) -> list[str]:
 
 
 @dataclass
-class Whisper:
+class MessageCensor:
     """Delivers one phase's messages to only a few honest validators until the network stabilizes.
 
     This produces states that random loss rarely does: an unseen decision, or a notarized value while most vote for the
@@ -63,7 +63,7 @@ class Whisper:
             self.last = min(self.last, next(i for i in count(iteration) if the_round.leader(i + 1) in liars))
 
 
-def whisper(honest: list[str], f: int, rng: random.Random) -> Whisper | None:
+def whisper(honest: list[str], f: int, rng: random.Random) -> MessageCensor | None:
     """Draw this seed's message censor, if any."""
     phase = rng.choice(
         (None, None, Phase.FINALIZE, Phase.FINALIZE, Phase.FINALIZE, Phase.NOTARIZE, Phase.DUMMY, Phase.PROPOSE)
@@ -72,7 +72,7 @@ def whisper(honest: list[str], f: int, rng: random.Random) -> Whisper | None:
         return None
     # If more than f decide and fall silent, the rest cannot form a quorum to mislead.
     most = max(1, f) if phase is Phase.FINALIZE else len(honest)
-    return Whisper(phase, frozenset(rng.sample(honest, rng.randint(1, most))))
+    return MessageCensor(phase, frozenset(rng.sample(honest, rng.randint(1, most))))
 
 
 class Liars:
@@ -88,7 +88,7 @@ class Liars:
 
     def begin(self, tick_s: float) -> None:
         for liar in self.world.liars:
-            self.world.network.attach(liar, partial(self._hear, liar))
+            self.world.network.attach(liar, partial(self._receive, liar))
             self.world.clock.call_later(self.rng.uniform(0, 0.2), partial(self._rant, liar))
             style = self.styles[liar] = "usurper" if self._is_time_to_usurp() else self.rng.choice(STYLES)
             self.world.happened[style] += 1
@@ -121,26 +121,26 @@ class Liars:
             perform(twin.start())
             tick()
 
-    def _hear(self, liar: str, source: str, message: Message) -> None:
+    def _receive(self, liar: str, source: str, message: Message) -> None:
         for twin, perform in self.twins.get(liar, []):
             perform(twin.step(source, message))
         if isinstance(message, Vote | Certificate):
             for iteration in (message.iteration, message.iteration + 1):
                 self._usurp(liar, iteration)
         if isinstance(message, Vote) and self.styles[liar] in ("usurper", "yes-man"):
-            self._say(liar, self._vote(liar, message.iteration, Phase(message.phase), message.value_digest))
+            self._send_to_some(liar, self._vote(liar, message.iteration, Phase(message.phase), message.value_digest))
         if self.rng.random() < 0.1:  # replay to somebody
             self.world.happened["replay"] += 1
             self.world.carry(liar, self.rng.choice(self.world.honest), message)
         if isinstance(message, Vote) and self.rng.random() < 0.3:
             self.world.happened["forged vote"] += 1
-            self._say(liar, self._forged(message))
+            self._send_to_some(liar, self._forged(message))
         if isinstance(message, Certificate) and self.rng.random() < 0.3:
             self.world.happened["forged certificate"] += 1
             other = digest_of(self.rng.choice(self.world.seen_values))
-            self._say(liar, Certificate(message.iteration, message.phase, other, message.signatures))
+            self._send_to_some(liar, Certificate(message.iteration, message.phase, other, message.signatures))
             doubled = message.signatures[:1] * len(message.signatures)
-            self._say(liar, Certificate(message.iteration, message.phase, message.value_digest, doubled))
+            self._send_to_some(liar, Certificate(message.iteration, message.phase, message.value_digest, doubled))
 
     def _usurp(self, liar: str, iteration: int) -> None:
         """As leader, propose garbage or a value that ignores earlier notarizations. Resend it in case of loss."""
@@ -192,14 +192,14 @@ class Liars:
             the_round = self.rng.choice((world.round, world.round, world.stale))
             world.happened["stale round" if the_round is world.stale else "rant"] += 1
             signature = world.signature(liar, iteration, phase, digest, the_round)
-            self._say(liar, Vote(iteration, phase, digest, liar, signature))
+            self._send_to_some(liar, Vote(iteration, phase, digest, liar, signature))
             proof = world.signature(liar, iteration, Phase.PROPOSE, digest_of(value))
-            self._say(liar, Proposal(iteration, value, self.rng.randint(0, iteration), proof, ()))
-        self._say(liar, Status(self.rng.randint(0, 5), digest_of(self.rng.choice(world.seen_values))))
+            self._send_to_some(liar, Proposal(iteration, value, self.rng.randint(0, iteration), proof, ()))
+        self._send_to_some(liar, Status(self.rng.randint(0, 5), digest_of(self.rng.choice(world.seen_values))))
         if world.clock.now < 3 * world.good_from:
             world.clock.call_later(self.rng.uniform(0.05, 0.5), lambda: self._rant(liar))
 
-    def _say(self, liar: str, message: Message) -> None:
+    def _send_to_some(self, liar: str, message: Message) -> None:
         for target in self.world.honest:
             if self.rng.random() < 0.5:
                 self.world.carry(liar, target, message)

@@ -4,19 +4,19 @@ from __future__ import annotations
 
 import pytest
 
-from tests.simulation.controllers.world import DAY_S, MOST_WORKERS, Outcome, Week, live
+from tests.simulation.controllers.world import DAY_S, MOST_WORKERS, Outcome, Week, simulate
 
 
 def best_fixed(week: Week) -> Outcome:
     """Return the outcome of the fixed setting with the lowest combined cost and latency."""
     settings = [(workers, model) for workers in (2, 3, 4, 6, 8, 12, MOST_WORKERS) for model in ("small", "large")]
-    return min((live(week, *one) for one in settings), key=lambda outcome: outcome.worth)
+    return min((simulate(week, *one) for one in settings), key=lambda outcome: outcome.worth)
 
 
 @pytest.mark.parametrize("seed", range(3))
 def test_acting_costs_less_and_waits_less_than_the_best_fixed_setting(seed: int) -> None:
     week = Week(seed)
-    fixed, acting = best_fixed(week), live(week, 4, "small", acts=True)  # which checks the bounds at each step
+    fixed, acting = best_fixed(week), simulate(week, 4, "small", acts=True)  # which checks the bounds at each step
     assert acting.usd < 0.9 * fixed.usd
     assert acting.waited_s < 0.9 * fixed.waited_s
     assert acting.models == {"small", "large"}, "the controller should switch models during incidents"
@@ -25,5 +25,5 @@ def test_acting_costs_less_and_waits_less_than_the_best_fixed_setting(seed: int)
 
 def test_a_forecast_that_is_wrong_by_half_a_day_costs_little() -> None:
     week = Week(4)
-    right, misled = (live(week, 4, "small", acts=True, misled_s=seconds) for seconds in (0.0, DAY_S / 2))
+    right, misled = (simulate(week, 4, "small", acts=True, misled_s=seconds) for seconds in (0.0, DAY_S / 2))
     assert misled.worth < 1.1 * right.worth

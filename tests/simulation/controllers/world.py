@@ -99,7 +99,7 @@ class Outcome:
         return self.usd + self.waited_s * SECOND_USD
 
 
-def live(week: Week, workers: int, model: str, *, acts: bool = False, misled_s: float = 0.0) -> Outcome:
+def simulate(week: Week, workers: int, model: str, *, acts: bool = False, misled_s: float = 0.0) -> Outcome:
     """Simulate the week from these settings. `acts` enables controllers trained on the previous week.
 
     `misled_s` shifts the training data in time.
@@ -111,10 +111,15 @@ def live(week: Week, workers: int, model: str, *, acts: bool = False, misled_s: 
         node.step(now_s)
         if engine is not None:
             engine.step(node.facts(now_s), now_s)
-            node.seen(now_s)
+            node.check_bounds(now_s)
         now_s += STEP_S
     # Normalize per task so that weeks are comparable.
-    return Outcome(node.usd / node.came, node.waited_s / node.came, (min(node.had), max(node.had)), node.asked)
+    return Outcome(
+        node.usd / node.arrivals,
+        node.waited_s / node.arrivals,
+        (min(node.worker_counts), max(node.worker_counts)),
+        node.models_used,
+    )
 
 
 class _Node:
@@ -124,28 +129,28 @@ class _Node:
         self.model: Value = model
         self.ready = float(workers)  # how many of the workers have started
         self.queue = 0.0
-        self.done = self.usd = self.waited_s = self.came = 0.0
-        self.had: set[int] = set()
-        self.asked: set[str] = set()
+        self.done = self.usd = self.waited_s = self.arrivals = 0.0
+        self.worker_counts: set[int] = set()
+        self.models_used: set[str] = set()
         self.running = 0.0
 
     def step(self, now_s: float) -> None:
         assert isinstance(self.workers, int)
         assert isinstance(self.model, str)
-        came = self.week.tasks(now_s) * STEP_S
+        arrivals = self.week.tasks(now_s) * STEP_S
         self.ready = min(float(self.workers), self.ready + STEP_S / START_S * max(0.0, self.workers - self.ready))
         took_s, usd, failed = self.week.models[self.model].at(now_s)
         able = self.ready * SLOTS * STEP_S / took_s  # calls that can be made in this step
-        calls = min((self.queue + came) / (1 - failed), able)
+        calls = min((self.queue + arrivals) / (1 - failed), able)
         done = calls * (1 - failed)
-        self.queue += came - done
+        self.queue += arrivals - done
         self.running = calls * took_s / STEP_S
         self.done = done / STEP_S
-        self.came += came
+        self.arrivals += arrivals
         self.usd += calls * usd + self.workers * WORKER_USD * STEP_S
         self.waited_s += self.queue * STEP_S + calls * took_s
-        self.had.add(self.workers)
-        self.asked.add(self.model)
+        self.worker_counts.add(self.workers)
+        self.models_used.add(self.model)
 
     def facts(self, now_s: float) -> dict[str, float]:
         """Return the measurements that production would have, including probes of unused models."""
@@ -154,13 +159,13 @@ class _Node:
             facts[PACE] = self.done
         for name, model in self.week.models.items():
             took_s, usd, failed = model.at(now_s)
-            told = {"took": took_s, "usd": usd, "failed": failed, "quality": model.quality}
-            facts |= {fact("best", name, what): value for what, value in told.items()}
+            measured = {"took": took_s, "usd": usd, "failed": failed, "quality": model.quality}
+            facts |= {fact("best", name, what): value for what, value in measured.items()}
             if name == self.model:
                 facts[spent("best")] = usd + took_s * SECOND_USD
         return facts
 
-    def seen(self, now_s: float) -> None:
+    def check_bounds(self, now_s: float) -> None:
         """Assert that every parameter is within its bounds."""
         assert isinstance(self.workers, int)
         assert 1 <= self.workers <= MOST_WORKERS, now_s

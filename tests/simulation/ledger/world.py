@@ -74,9 +74,9 @@ class Node:
         if self.is_dead:
             return
         others = [node for node in self.world.nodes if node.name != self.name and not node.is_dead]
-        told = [node.date() for node in others if self.world.now >= max(node.cut_until, self.cut_until)]
-        if 2 * len(told) >= len(others) or not self.days.are_known:
-            self.days.set(self.clock(), [self.date(), *told])
+        peer_times = [node.date() for node in others if self.world.now >= max(node.cut_until, self.cut_until)]
+        if 2 * len(peer_times) >= len(others) or not self.days.are_known:
+            self.days.set(self.clock(), [self.date(), *peer_times])
         self.world.at(20.0, self.look)
 
     def clock(self) -> float:
@@ -186,7 +186,7 @@ class World:
         """Run until `until_s` with a total of `calls_s` calls per second."""
         self.at(0.0, lambda: self._arrive(until_s, calls_s))
         if self.faults:
-            self.at(1.0, self._harm)
+            self.at(1.0, self._inject_fault)
         while self._events and self._events[0][0] < until_s:
             self.now, _, what = heapq.heappop(self._events)
             what()  # type: ignore[operator]
@@ -233,7 +233,7 @@ class World:
         for each in waiting:
             self.at(after_s + 0.01, lambda each=each: self._commit(*each))  # type: ignore[misc]
 
-    def _harm(self) -> None:
+    def _inject_fault(self) -> None:
         node = self.rng.choice(self.nodes)
         match self.rng.randrange(5):
             case 0:
@@ -248,7 +248,7 @@ class World:
                 )
             case 3:
                 self.wrong_s["node-0"] = self.rng.choice(WRONG_S)
-        self.at(self.rng.expovariate(1 / 6), self._harm)
+        self.at(self.rng.expovariate(1 / 6), self._inject_fault)
 
     def kill(self, node: Node) -> None:
         node.is_dead = True

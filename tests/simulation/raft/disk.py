@@ -64,7 +64,7 @@ class Disk:
     def _power_up(self) -> None:
         self._buffer = LogWriteBuffer(self._log.next_index)
         self._waiting: list[SyncCallback] = []
-        self._under_way: tuple[Batch, list[SyncCallback]] | None = None
+        self._in_flight: tuple[Batch, list[SyncCallback]] | None = None
         self._jobs: deque[tuple[Callable[[], None], SyncCallback]] = deque()  # sequential snapshot file operations
         self._aside: tuple[Snapshot, bytearray] | None = None
         self.is_hung = False
@@ -88,11 +88,11 @@ class Disk:
 
     def crash(self) -> None:
         """Randomly complete or drop the writes in flight."""
-        if self._under_way is not None and self._rng.random() < 0.5:
-            self._write(self._under_way[0])
+        if self._in_flight is not None and self._rng.random() < 0.5:
+            self._write(self._in_flight[0])
         if self._jobs and self._rng.random() < 0.5:
             self._jobs[0][0]()
-        self._under_way = None
+        self._in_flight = None
         self._jobs.clear()
 
     def forget(self) -> None:
@@ -115,7 +115,7 @@ class Disk:
     def heal(self) -> None:
         self._log_delay = self._file_delay = QUICK_S
         self.is_hung = False
-        if self._under_way is not None:
+        if self._in_flight is not None:
             self._later(0, self._written)
 
     # The log: `order.Journal`.
@@ -135,19 +135,19 @@ class Disk:
             self._later(0, self._flush)
 
     def _flush(self) -> None:
-        if self._under_way is None and self._waiting:
-            self._under_way, self._waiting = (self._buffer.take(), self._waiting), []
+        if self._in_flight is None and self._waiting:
+            self._in_flight, self._waiting = (self._buffer.take(), self._waiting), []
             self._later(self._rng.uniform(*self._log_delay), self._written)
 
     def _written(self) -> None:
-        if self.is_hung or self._under_way is None:
+        if self.is_hung or self._in_flight is None:
             return
-        (batch, done), self._under_way = self._under_way, None
+        (batch, done), self._in_flight = self._in_flight, None
         self._write(batch)
         self._buffer.written()
         self._flush()
-        for told in done:
-            told(None)
+        for callback in done:
+            callback(None)
 
     def _write(self, batch: Batch) -> None:
         self._image = None
@@ -169,13 +169,13 @@ class Disk:
             self._aside[1].extend(effect.data)
 
         if self._jobs:
-            self._in_turn(receive, lambda _: None)
+            self._enqueue(receive, lambda _: None)
         else:
             receive()
 
     def save(self, snapshot: Snapshot, data: bytes, told: SyncCallback) -> None:
         """Save a locally taken snapshot."""
-        self._in_turn(lambda: self._keep(snapshot, data), told)
+        self._enqueue(lambda: self._keep(snapshot, data), told)
 
     def _adopt(self, snapshot: Snapshot, told: SyncCallback) -> None:
         def adopt() -> None:
@@ -183,13 +183,13 @@ class Disk:
             assert self._aside[0] == snapshot, "it was received"
             self._keep(snapshot, bytes(self._aside[1]))
 
-        self._in_turn(adopt, told)
+        self._enqueue(adopt, told)
 
     def _keep(self, snapshot: Snapshot, data: bytes) -> None:
         if snapshot.index > self.snapshot.index:
             self.snapshot, self.data, self._image = snapshot, data, None
 
-    def _in_turn(self, work: Callable[[], None], told: SyncCallback) -> None:
+    def _enqueue(self, work: Callable[[], None], told: SyncCallback) -> None:
         self._jobs.append((work, told))
         if len(self._jobs) == 1:
             self._next_job()
@@ -198,11 +198,11 @@ class Disk:
         self._later(self._rng.uniform(*self._file_delay), self._job_done)
 
     def _job_done(self) -> None:
-        work, told = self._jobs.popleft()
+        work, callback = self._jobs.popleft()
         work()
         if self._jobs:
             self._next_job()
-        told(None)
+        callback(None)
 
 
 def _fields(hard_state: HardState | frames.HardState) -> tuple[int, str | None, int]:

@@ -45,7 +45,7 @@ def check(holds: bool, what: str, *details: Any) -> None:
         raise InvariantBroken(" ".join([what, *map(str, details)]))
 
 
-class Truth:
+class InvariantChecker:
     """The global history of the cluster, used to check invariants."""
 
     def __init__(self, founders: Configuration) -> None:
@@ -116,7 +116,7 @@ class Truth:
 
     def sending(self, disk: Disk, effect: Send) -> None:
         """Check that an outgoing message is backed by the sender's durable state."""
-        check(is_borne_out(disk, effect.message, effect.to), f"durability: {effect} was sent too early")
+        check(is_backed_by_disk(disk, effect.message, effect.to), f"durability: {effect} was sent too early")
 
     def describing(self, snapshot: Snapshot, data: bytes) -> None:
         """Check a new snapshot against the committed history."""
@@ -145,7 +145,7 @@ class Truth:
             self.configurations.append((index, configuration_of(entry)))
 
 
-def is_borne_out(disk: Disk, message: Message, to: str) -> bool:
+def is_backed_by_disk(disk: Disk, message: Message, to: str) -> bool:
     """Whether the sender's durable state is consistent with this message."""
     image = disk.image
     if isinstance(message, PreVoteReply) and message.granted:

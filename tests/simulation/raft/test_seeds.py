@@ -13,7 +13,7 @@ FIRST_SEED = int(os.environ.get("FIRST_SEED", "0"))
 GROUPS = 8
 
 
-def live_through(seed: int) -> World:
+def run_seed(seed: int) -> World:
     world: World | None = None
     try:
         world = World(seed)
@@ -30,4 +30,4 @@ def live_through(seed: int) -> World:
 @pytest.mark.parametrize("group", range(GROUPS))
 def test_invariants_hold_in_every_history(group: int) -> None:
     for seed in range(FIRST_SEED + group, FIRST_SEED + SEEDS, GROUPS):
-        live_through(seed)
+        run_seed(seed)

@@ -21,7 +21,7 @@ from tests.simulation.network import Clock, Network
 from tests.simulation.raft.checker import Operation, is_linearizable
 from tests.simulation.raft.clients import KEYS, Client
 from tests.simulation.raft.host import Host
-from tests.simulation.raft.invariants import Truth, check
+from tests.simulation.raft.invariants import InvariantChecker, check
 from tests.simulation.raft.nemesis import Nemesis
 
 CHAOS_S = 5.0
@@ -102,7 +102,7 @@ class World:
         self.history: dict[str, list[Operation]] = {key: [] for key in KEYS}
         count = _aimed(aim.founders, rng.choice((1, 2, 3, 3, 3, 5, 5)))
         founders = Configuration(tuple(f"n{number}" for number in range(1, count + 1)))
-        self.truth = Truth(founders)
+        self.truth = InvariantChecker(founders)
         self.hosts: dict[str, Host] = {}
         for _ in founders.voters:
             self.add_host(founding(founders))

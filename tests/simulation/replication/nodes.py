@@ -99,7 +99,7 @@ class Node:
     def members(self) -> list[Member]:
         return list(self._seen.values())
 
-    def look(self) -> None:
+    def refresh_members(self) -> None:
         """Update the membership view as gossip would."""
         now = asyncio.get_running_loop().time()
         for name, home in self._nodes.homes.items():
@@ -141,7 +141,7 @@ class Node:
         take[command](source, raw)
 
     async def _ask(self, peer: str, message: Any, timeout_s: float) -> tuple[Node, Any]:
-        await self._nodes.travel()
+        await self._nodes.network_delay()
         target = self._nodes.reach(self, peer)
         if target is None:
             raise Unreachable(f"{peer} is not reached")
@@ -151,7 +151,7 @@ class Node:
 
     async def _back_from(self, target: Node, timeout_s: float) -> None:
         """Simulate response latency; time out if the link has been cut."""
-        await self._nodes.travel()
+        await self._nodes.network_delay()
         if self._nodes.reach(target, self.name) is not self:
             await asyncio.sleep(timeout_s)
             raise MeshTimeout(f"no answer from {target.name}")
@@ -175,7 +175,7 @@ class Node:
             await parts.aclose()
 
 
-class Home:
+class PersistentHost:
     """The parts of a node that survive a crash: its name and disk."""
 
     def __init__(self, rng: random.Random, name: str) -> None:
@@ -209,7 +209,7 @@ class Nodes:
     def __init__(self, rng: random.Random, count: int) -> None:
         self.rng = rng
         self.cut: set[str] = set()
-        self.homes = {name: Home(rng, name) for name in (f"n{number}" for number in range(1, count + 1))}
+        self.homes = {name: PersistentHost(rng, name) for name in (f"n{number}" for number in range(1, count + 1))}
         self._arrivals: dict[tuple[str, str], float] = {}
         self._closing: set[asyncio.Task[None]] = set()
 
@@ -221,7 +221,7 @@ class Nodes:
         home = self.homes[name]
         home.incarnation += 1
         home.node = node = Node(self, name, home.incarnation)
-        node.look()
+        node.refresh_members()
         await node.state.start("mesh", founder=founder)
         return node
 
@@ -251,7 +251,7 @@ class Nodes:
             return None
         return self.homes[target].node
 
-    async def travel(self) -> None:
+    async def network_delay(self) -> None:
         await asyncio.sleep(self.rng.uniform(0.0005, 0.002))
 
     def deliver(self, source: Node, target: str, arrive: Callable[[Node], None]) -> bool:
@@ -268,7 +268,7 @@ class Nodes:
         while True:
             await asyncio.sleep(0.5)
             for node in self.living:
-                node.look()
+                node.refresh_members()
 
 
 def member(name: str, state: MemberState, incarnation: int) -> Member:

@@ -52,10 +52,10 @@ class World:
         for name in others:
             await self.nodes.start(name)
             clients.append(self.loop.create_task(self.use(name)))
-        await self.until(lambda: self.is_at_rest(founder), "three voters")
+        await self.until(lambda: self.is_stable(founder), "three voters")
         if chaos:
-            await self.harm()
-        await self.until(lambda: all(map(self.is_at_rest, self.nodes.living)), "all to follow one leader")
+            await self.inject_faults()
+        await self.until(lambda: all(map(self.is_stable, self.nodes.living)), "all to follow one leader")
         self.is_over = True
         await asyncio.gather(*clients)
         if chaos:
@@ -64,7 +64,7 @@ class World:
         gossip.cancel()
         await self.nodes.close()
 
-    async def harm(self) -> None:
+    async def inject_faults(self) -> None:
         """Inject faults on one node at a time, which three voters must tolerate."""
         end = self.loop.time() + CHAOS_S
         while self.loop.time() < end:
@@ -126,14 +126,14 @@ class World:
     async def until(self, condition: Callable[[], bool], what: str) -> None:
         end = self.loop.time() + HEALING_S
         while not condition():
-            check(self.loop.time() < end, f"waited for {what}:", *map(self.tell, self.nodes.living))
+            check(self.loop.time() < end, f"waited for {what}:", *map(self.describe, self.nodes.living))
             await asyncio.sleep(0.1)
 
-    def tell(self, node: Node) -> str:
+    def describe(self, node: Node) -> str:
         status = node.state.status()
         return f"{node.name}: leader {status.leader} voters {status.voters} at {status.applied_index};"
 
-    def is_at_rest(self, node: Node) -> bool:
+    def is_stable(self, node: Node) -> bool:
         """Whether all nodes follow one leader that has a full set of voters."""
         leaders = {each.state.status().leader for each in self.nodes.living}
         leader = self.nodes.homes.get(node.state.status().leader or "")

@@ -40,7 +40,7 @@ class Roles:
     async def ask(self, name, **inputs):
         packed = pack(inputs)
         nth = self.asked[name, packed] = self.asked.get((name, packed), -1) + 1
-        reply = await self.mesh.calls.ask(AskRole(self.part, name, packed, nth), Caller("", 0.0))
+        reply = await self.mesh.calls.call_role(AskRole(self.part, name, packed, nth), Caller("", 0.0))
         return reply.skipped or unpack(reply.outputs)
 
 
