@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import contextlib
 import random
+import re
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
@@ -34,6 +35,7 @@ ROOTS_PER_S = 100
 SPANS_PER_S = 2000
 SKIP_BATCH = 64  # operations to skip at the sampling limit before reading the clock again
 HEADER = "traceparent"
+_TRACEPARENT = re.compile(r"[0-9a-f]{2}-(?!0{32})([0-9a-f]{32})-([0-9a-f]{16})-")
 
 T = TypeVar("T")
 
@@ -84,7 +86,7 @@ class OpenSpan:
         """End the span. Further calls do nothing."""
         if not self.ended:
             self.ended = True
-            self.owner.record(self, time.perf_counter() - self.began, _code(error))
+            self.owner.record(self, time.perf_counter() - self.began, error_code(error))
 
 
 def traceparent(trace: str, span: str) -> str:
@@ -253,13 +255,12 @@ def _parse(context: Mapping[str, str] | None) -> tuple[str, str]:
     """Return (trace, parent) from `traceparent`, or empty strings if the header is missing or malformed."""
     if not context:
         return "", ""
-    parts = context.get(HEADER, "").split("-")
-    if len(parts) < 4 or len(parts[1]) != 32 or len(parts[2]) != 16:
-        return "", ""
-    return parts[1], parts[2]
+    found = _TRACEPARENT.match(context.get(HEADER, ""))
+    return (found[1], found[2]) if found else ("", "")
 
 
-def _code(error: BaseException | None) -> str:
+def error_code(error: BaseException | None) -> str:
+    """Return the code that a span records for an error; empty for none."""
     if error is None:
         return ""
     if isinstance(error, FaultError):

@@ -17,7 +17,7 @@ from meshnode.errors import ConfigError
 
 try:
     from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
-    from opentelemetry.sdk.resources import Resource
+    from opentelemetry.sdk.resources import OTELResourceDetector, Resource
     from opentelemetry.sdk.trace import ReadableSpan
     from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExporter
     from opentelemetry.sdk.util.instrumentation import InstrumentationScope
@@ -64,6 +64,7 @@ def export(spans: SpanRecorder, endpoint: str, *, exporter: SpanExporter | None 
     Raises ConfigError; see `traces_url`.
     """
     resource = Resource.create({"service.name": "meshnode", "service.instance.id": spans.node})
+    resource = resource.merge(OTELResourceDetector().detect())  # OTEL_SERVICE_NAME and OTEL_RESOURCE_ATTRIBUTES win
     processor = BatchSpanProcessor(
         exporter or OTLPSpanExporter(traces_url(endpoint), timeout=TIMEOUT_S),
         max_queue_size=QUEUED,

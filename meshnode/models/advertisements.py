@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Iterator
+from hashlib import blake2b
 from typing import Any, ClassVar, Literal, TypeAlias
 
 import msgspec
@@ -32,6 +33,8 @@ class Offer(msgspec.Struct, array_like=True, frozen=True):
     in_flight: running or queued requests. places: concurrency limit. first_token_ms, tokens_s: recent averages, 0 if
     unknown. answered, failed: request counts since the endpoint opened. hedge: slow requests may be hedged. usd_in,
     usd_out: dollars per million tokens, negative if unknown. chooses: this is a model group (`model_groups`).
+    upstream: a `fingerprint` of the server and its model, for cache keys. timeout_s: the longest a response may take.
+    Nodes of earlier releases send neither.
     """
 
     model: str
@@ -47,6 +50,8 @@ class Offer(msgspec.Struct, array_like=True, frozen=True):
     usd_in: float = -1.0
     usd_out: float = -1.0
     chooses: bool = False
+    upstream: bytes = b""
+    timeout_s: float = 0.0
 
 
 class NodeOffers(msgspec.Struct, array_like=True, frozen=True):
@@ -62,6 +67,16 @@ class GetOffers(Request[list[NodeOffers]], array_like=True, frozen=True):
     command: ClassVar[str] = "mesh.models.offered"
     channel: ClassVar[ChannelName] = "coordination"
     reply: ClassVar[Any] = list[NodeOffers]
+
+
+def fingerprint(*parts: str | bytes) -> bytes:
+    """Return a short hash of the parts."""
+    return blake2b(_encode(parts), digest_size=8).digest()
+
+
+def combined_upstream(offers: Iterable[Offer]) -> bytes:
+    """Return a fingerprint of all upstream models behind these offers."""
+    return fingerprint(*sorted({offer.upstream for offer in offers}))
 
 
 def next_version(version: int) -> int:

@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable, Collection, Mapping
 
 from meshnode.core.tracing import SpanRecorder
 from meshnode.errors import MeshError, UnknownMethod
+from meshnode.models.advertisements import combined_upstream
 from meshnode.models.error_messages import SERVER, format_wait_reason
 from meshnode.models.middleware.hedging import Hedges, hedged
 from meshnode.models.middleware.retry import ModelRetryPolicy, request_with_retry
@@ -17,6 +18,7 @@ from meshnode.models.middleware.single_flight import Cache, with_sharing
 from meshnode.models.request_types import Answer, Call
 from meshnode.models.retry_waiters import RetryWaiters
 from meshnode.models.routing import ModelLoadBalancer, RoutableEndpoint
+from meshnode.models.stored_responses import may_be_stored_elsewhere, reference_of
 from meshnode.models.tracing import answer_within, begin_span
 from meshnode.models.upstream_errors import is_busy, should_fail_over, summarize_error
 
@@ -42,7 +44,7 @@ class ModelDispatcher:
         self._spans = spans
         self._routes = ModelLoadBalancer(own, others)
         self._hedges: dict[str, Hedges] = {}
-        self._ask = with_sharing(self._dispatch, cache)
+        self._ask = with_sharing(self._dispatch, cache, self._upstream_of)
         self.patience = ModelRetryPolicy()
         self.waits = RetryWaiters()
 
@@ -58,14 +60,18 @@ class ModelDispatcher:
         outcome: Answer | MeshError = unknown(call.model)
         if failed:
             outcome = UnknownMethod(f"{call.model} is itself a model group; list its models in any_of instead")
-        while (target := self._routes.choose(call, failed)) is not None:
+        holder = await self._routes.find_holder(call)
+        while (target := self._routes.choose(call, failed, holder)) is not None:
             failed.append(target)
             try:
-                outcome = await self._named(target, call.model).answer(call)
+                response = await self._named(target, call.model).answer(call)
             except MeshError as error:
                 outcome = error
                 continue
-            if not should_fail_over(outcome.status):
+            is_miss = target.node_id != holder and may_be_stored_elsewhere(call, response)
+            if not is_miss or holder is None:  # the holder's failure is the one to report
+                outcome = response
+            if not is_miss and not should_fail_over(response.status):
                 break
         if isinstance(outcome, MeshError):
             raise outcome
@@ -79,16 +85,21 @@ class ModelDispatcher:
         own = self._local(model)
         return [*self._remote(model).values(), *([own] if own is not None else [])]
 
+    def _upstream_of(self, model: str) -> bytes:
+        return combined_upstream(endpoint.offer() for endpoint in self.endpoints_of(model))
+
     async def _dispatch(self, call: Call) -> Answer:
-        if self._routes.may_hedge(call.model):
+        if self._routes.may_hedge(call.model) and reference_of(call) is None:
             used: list[RoutableEndpoint] = []
             hedges = self._hedges.setdefault(call.model, Hedges())
             return await hedged(lambda: self._send_with_retry(call, used), lambda: self._send_hedge(call, used), hedges)
         return await self._send_with_retry(call, None)
 
     async def _send_with_retry(self, call: Call, used: list[RoutableEndpoint] | None) -> Answer:
+        holder = await self._routes.find_holder(call)
+
         def choose(failed: Collection[_NamedEndpoint]) -> _NamedEndpoint | None:
-            target = self._routes.choose(call, [one.target for one in failed])
+            target = self._routes.choose(call, [one.target for one in failed], holder)
             if target is None:
                 return None
             if used is not None:

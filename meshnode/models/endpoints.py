@@ -10,7 +10,7 @@ from meshnode.core.backoff import backoff_delay
 from meshnode.core.config.models import ModelSettings
 from meshnode.core.text.redaction import register_secret, url_secrets
 from meshnode.errors import ConfigError
-from meshnode.models.advertisements import Offer, OfferState, next_version
+from meshnode.models.advertisements import Offer, OfferState, fingerprint, next_version
 from meshnode.models.api_fallback import backend_of
 from meshnode.models.billable import billable_only
 from meshnode.models.endpoint_statistics import EndpointStatistics, with_statistics
@@ -22,6 +22,7 @@ from meshnode.models.middleware.timeouts import with_time_limits
 from meshnode.models.native_formats import with_native_formats
 from meshnode.models.providers import Findable, provider_of
 from meshnode.models.request_types import Answer, Backend, BackendMiddleware, Call, Usage
+from meshnode.models.stored_responses import IssuedIds
 
 PROBE_DELAY_S = 1.0  # delay before the first health probe of a failing server; doubles each time
 MAX_PROBE_DELAY_S = 30.0
@@ -56,6 +57,9 @@ class Endpoint:
         self._breaker = Breaker(opened=self._failed)
         self._probe_task: asyncio.Task[None] | None = None
         self._version = 0
+        self._issued = IssuedIds()
+        address = (settings.base or "").partition("?")[0].rstrip("/")  # the query may hold a secret
+        self._upstream = fingerprint(settings.api, address, settings.model or name)
         self.on_answered: Callable[[float, float, float], None] | None = None
         limited = with_time_limits(
             with_redaction(with_native_formats(backend_of(self._provider), self._provider)),
@@ -107,8 +111,19 @@ class Endpoint:
 
     def answer(self, call: Call) -> Awaitable[Answer]:
         """Send a request to the server through all middleware."""
+        if call.form == "responses":
+            return self._send_and_track_ids(call)
         # Counting tokens is free, and vendors rate-limit it separately.
         return self._unmetered(call) if call.form == "count_tokens" else self._backend(call)
+
+    async def _send_and_track_ids(self, call: Call) -> Answer:
+        response = await self._backend(call)
+        self._issued.track(response, self.name)
+        return response
+
+    async def holds(self, reference: str) -> bool:
+        """Return whether this endpoint issued a Responses API id."""
+        return self._issued.issuer(reference) is not None
 
     @property
     def state(self) -> OfferState:
@@ -149,6 +164,8 @@ class Endpoint:
             self.settings.hedge,
             -1.0 if self._price is None else self._price.input,
             -1.0 if self._price is None else self._price.output,
+            upstream=self._upstream,
+            timeout_s=self.settings.timeout_s,
         )
 
     def is_as(self, other: object) -> bool:

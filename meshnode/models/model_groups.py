@@ -15,9 +15,10 @@ import msgspec
 
 from meshnode.core.config.models import ModelSettings
 from meshnode.errors import MeshError
-from meshnode.models.advertisements import Offer, OfferState, next_version
+from meshnode.models.advertisements import Offer, OfferState, combined_upstream, next_version
 from meshnode.models.endpoint_statistics import EndpointStatistics, with_statistics
 from meshnode.models.request_types import Answer, Call, Usage
+from meshnode.models.stored_responses import IssuedIds, may_be_stored_elsewhere, reference_of
 from meshnode.models.upstream_errors import should_fail_over
 
 EXPLORE_INTERVAL_S = 20.0  # explore a model this long after its last request
@@ -59,7 +60,10 @@ class GroupMemberStatistics:
 
 
 class ModelGroup:
-    """A local model group. ask: tries each endpoint of a model once. price_of: converts usage to dollars."""
+    """A local model group. ask: tries each endpoint of a model once. price_of: converts usage to dollars.
+
+    offers_of: returns the offers of a model's endpoints, excluding groups.
+    """
 
     def __init__(
         self,
@@ -69,6 +73,7 @@ class ModelGroup:
         changed: Callable[[], None],
         ask: Callable[[Call], Awaitable[Answer]],
         price_of: Callable[[str, Usage], float],
+        offers_of: Callable[[str], list[Offer]] = lambda _: [],
     ) -> None:
         self.name = name
         self.node_id = node_id
@@ -82,21 +87,31 @@ class ModelGroup:
         self._price_of = price_of
         self._since_try = 0
         self._version = 0
+        self._offers_of = offers_of
+        self._issued = IssuedIds()
         self._backend = with_statistics(self._answer, self.figures)
 
     def answer(self, call: Call) -> Awaitable[Answer]:
         """Send a request to the group's models until one responds."""
         return self._backend(call)
 
+    async def holds(self, reference: str) -> bool:
+        """Return whether this group issued a Responses API id."""
+        return self._issued.issuer(reference) is not None
+
     async def _answer(self, call: Call) -> Answer:
         outcome: Answer | MeshError | None = None
-        for model in self._order():
+        reference = reference_of(call)
+        issuer = self._issued.issuer(reference) if reference is not None else None
+        for model in self._order() if issuer is None else [issuer]:
             try:
                 outcome = await self.ask_one(model, call)
             except MeshError as error:
                 outcome = error
                 continue
-            if not should_fail_over(outcome.status):
+            if call.form == "responses":
+                self._issued.track(outcome, model)
+            if not should_fail_over(outcome.status) and not may_be_stored_elsewhere(call, outcome):
                 break
         assert outcome is not None, "there is at least one model"
         if isinstance(outcome, MeshError):
@@ -105,6 +120,8 @@ class ModelGroup:
 
     async def ask_one(self, model: str, call: Call) -> Answer:
         """Send a request to one model and record the outcome. Raises the same errors as `Models.ask`."""
+        if call.form == "count_tokens":  # says nothing about the model's speed or cost
+            return await self._ask(msgspec.structs.replace(call, model=model))
         seen, began = self.seen[model], monotonic()
         seen.began(began)
         self._notify()
@@ -159,6 +176,7 @@ class ModelGroup:
         """Return a fresh advertisement for this group."""
         figures = self.figures
         self._version = next_version(self._version)
+        members = [offer for model in self.settings.any_of for offer in self._offers_of(model)]
         return Offer(
             self.name,
             self._version,
@@ -169,6 +187,8 @@ class ModelGroup:
             answered=figures.answered,
             failed=figures.failed,
             chooses=True,
+            upstream=combined_upstream(members),
+            timeout_s=sum(offer.timeout_s for offer in members),
         )
 
     def is_as(self, other: object) -> bool:

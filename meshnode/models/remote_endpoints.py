@@ -11,11 +11,13 @@ import msgspec
 from meshnode.errors import Closed, MeshError, RemoteError, Unreachable
 from meshnode.mesh import Mesh, Request
 from meshnode.models.advertisements import NodeOffers, Offer
-from meshnode.models.request_types import Answer, Call, Usage
+from meshnode.models.request_types import NATIVE_ONLY, PATHS, Answer, Call, Usage
+from meshnode.models.stored_responses import HoldsResponse
 
 MAX_ENDPOINTS = 4096  # cap on tracked endpoints, against bogus advertisements
 PAUSE_S = 1.0  # an unreachable node is deprioritized this long; gossip handles longer outages
-TIMEOUT_S = 600.0
+QUEUE_TIMEOUT_S = 600.0  # allowed for queueing on the peer, on top of the endpoint's own timeout
+LOOKUP_TIMEOUT_S = 2.0
 
 
 class ResponsePart(msgspec.Struct, array_like=True, frozen=True):
@@ -77,6 +79,8 @@ class RemoteEndpoint:
 
     async def answer(self, call: Call) -> Answer:
         """Send a request to the peer."""
+        if call.form in NATIVE_ONLY and not self.advertised.upstream:
+            raise RemoteError(f"this node's release lacks /v1/{PATHS[call.form]}; upgrade it", code="bad_answer")
         self._in_flight += 1
         name = self._names().get(self.node_id, "")  # look it up now: the member may be gone by the end
         try:
@@ -92,16 +96,27 @@ class RemoteEndpoint:
         answer.when_read(self._on_done)
         return answer
 
+    async def holds(self, reference: str) -> bool:
+        """Return whether the peer confirms that its endpoint issued a Responses API id."""
+        query = HoldsResponse(self.advertised.model, reference)
+        try:
+            return await self._mesh.request(self.node_id, query, timeout_s=LOOKUP_TIMEOUT_S)
+        except MeshError:
+            return False
+
+    def _timeout_s(self, call: Call) -> float:
+        return call.timeout_s or self.advertised.timeout_s + QUEUE_TIMEOUT_S
+
     def _on_done(self, _: BaseException | None, __: Usage | None) -> None:
         self._in_flight -= 1
 
     async def _whole(self, call: Call) -> Answer:
-        part = await self._mesh.request(self.node_id, AskModel(call), timeout_s=call.timeout_s or TIMEOUT_S)
+        part = await self._mesh.request(self.node_id, AskModel(call), timeout_s=self._timeout_s(call))
         self._update_load(part)
         return Answer(part.status, part.body, headers=part.headers, usage=part.usage)
 
     async def _streamed(self, call: Call, name: str) -> Answer:
-        parts = self._mesh.stream(self.node_id, AskModel(call), timeout_s=call.timeout_s or TIMEOUT_S)
+        parts = self._mesh.stream(self.node_id, AskModel(call), timeout_s=self._timeout_s(call))
         try:
             first = await anext(parts)
         except BaseException as error:

@@ -1,6 +1,7 @@
 """Load balancing across a model's endpoints.
 
-1. A conversation stays on its previous endpoint, which has its prefix in the prompt cache.
+1. A conversation stays on its previous endpoint, which has its prefix in the prompt cache. A request that
+   refers to a stored response goes to the endpoint that holds it, whatever its load.
 2. Otherwise pick the better of two random endpoints by load and latency (power of two choices: Mitzenmacher 2001).
 3. Prefer the local endpoint to that one if it is healthy, has a free slot and is barely busier.
 
@@ -10,6 +11,7 @@ Two hosts thus give twice the throughput to a client that knows only one of them
 
 from __future__ import annotations
 
+import asyncio
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from hashlib import blake2b
@@ -21,6 +23,7 @@ from channels.rng import chance
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.models.advertisements import Offer
 from meshnode.models.request_types import Answer, Call
+from meshnode.models.stored_responses import reference_of
 
 MAX_CONVERSATIONS = 4096
 SLOW_FACTOR = 4
@@ -45,6 +48,10 @@ class RoutableEndpoint(Protocol):
         """Send a request to the endpoint."""
         ...
 
+    async def holds(self, reference: str) -> bool:
+        """Return whether the endpoint is known to have issued a Responses API id."""
+        ...
+
     def offer(self) -> Offer:
         """Return the endpoint's last known health and load."""
         ...
@@ -60,9 +67,15 @@ class ModelLoadBalancer:
         self._remote = others
         self._conversations: OrderedDict[bytes, str] = OrderedDict()
 
-    def choose(self, call: Call, failed: Collection[RoutableEndpoint]) -> RoutableEndpoint | None:
-        """Return an endpoint that is not in `failed`, or None if there is none."""
+    def choose(
+        self, call: Call, failed: Collection[RoutableEndpoint], holder: str | None = None
+    ) -> RoutableEndpoint | None:
+        """Return an endpoint that is not in `failed`, or None if there is none. holder: a node id to try first."""
         local, remote = self._local(call.model), self._remote(call.model)
+        if holder is not None:
+            first = local if local is not None and local.node_id == holder else remote.get(holder)
+            if first is not None and first not in failed:
+                return first
         if local is not None and not remote:
             return local if local not in failed else None
         offers = {endpoint: endpoint.offer() for endpoint in remote.values() if endpoint not in failed}
@@ -90,6 +103,27 @@ class ModelLoadBalancer:
         if key is not None:
             self._remember(key, chosen.node_id)
         return chosen
+
+    async def find_holder(self, call: Call) -> str | None:
+        """Return the id of the node that stores the response a request refers to, if known and there is a choice."""
+        local, remote = self._local(call.model), self._remote(call.model)
+        if len(remote) + (local is not None) < 2 or (reference := reference_of(call)) is None:
+            return None
+        if local is not None and await local.holds(reference):
+            return local.node_id
+
+        async def query(endpoint: RoutableEndpoint) -> str | None:
+            return endpoint.node_id if await endpoint.holds(reference) else None
+
+        queries = [asyncio.create_task(query(endpoint)) for endpoint in remote.values()]
+        try:
+            for result in asyncio.as_completed(queries):
+                if (node_id := await result) is not None:
+                    return node_id
+            return None
+        finally:
+            for task in queries:
+                task.cancel()
 
     def may_hedge(self, model: str) -> bool:
         """Return whether a remote endpoint of the model enables hedging."""

@@ -41,6 +41,7 @@ from meshnode.models.model_groups import ModelGroup
 from meshnode.models.remote_endpoints import AskModel, DeliveryBarrier, RemoteEndpoints, ResponsePart, response_parts
 from meshnode.models.request_types import Answer, Call, Origin, Usage
 from meshnode.models.retry_waiters import GetRetryWaiters
+from meshnode.models.stored_responses import HoldsResponse
 from meshnode.programs.tasks.abandoned import abandoned_runs
 from meshnode.usage import Use
 
@@ -101,6 +102,7 @@ class Models:
         mesh.serve(IsConfigured, lambda request, _: self._configures(request.account))
         mesh.serve(GetTime, lambda _, __: time.time())
         mesh.serve(AskModel, self._handle_request)
+        mesh.serve(HoldsResponse, self._handle_holds)
         mesh.serve(DeliveryBarrier, lambda _, __: True)
         mesh.serve(GetOffers, self._handle_offers)
 
@@ -181,6 +183,12 @@ class Models:
     def _try_each(self, call: Call) -> Awaitable[Answer]:
         return self._dispatcher.try_each(call, self._unknown)
 
+    def _server_offers(self, model: str) -> list[Offer]:
+        """Return the offers of a model's endpoints, excluding groups."""
+        offers = [peer.advertised for peer in self._peers.of(model).values() if not peer.advertised.chooses]
+        local = self._endpoints.get(model)
+        return [*offers, local.offer()] if isinstance(local, Endpoint) else offers
+
     def _price_of(self, model: str, usage: Usage) -> float:
         """Return the cost in dollars, or 0 if the price is unknown."""
         return self._known_price_of(model, usage) or 0.0
@@ -258,7 +266,9 @@ class Models:
             endpoint: Endpoint | ModelGroup
             if settings.any_of:
                 changed = self._changed.set
-                endpoint = ModelGroup(name, settings, self._node_id, changed, self._try_each, self._price_of)
+                endpoint = ModelGroup(
+                    name, settings, self._node_id, changed, self._try_each, self._price_of, self._server_offers
+                )
             else:
                 middleware = partial(
                     with_limits, name=name, settings=settings, limits=self.limits, spending=self.spending
@@ -396,6 +406,10 @@ class Models:
         return [*self._peers.snapshot(), NodeOffers(self._node_id, mine)]
 
     # Peer request handlers.
+
+    async def _handle_holds(self, message: HoldsResponse, _: Caller) -> bool:
+        endpoint = self._endpoints.get(message.model)
+        return endpoint is not None and await endpoint.holds(message.id)
 
     def _handle_request(self, message: AskModel, caller: Caller) -> Any:
         endpoint = self._endpoints.get(message.call.model)

@@ -12,7 +12,8 @@ from typing import Any
 import msgspec
 
 from meshnode.core.decode_errors import UNDECODABLE
-from meshnode.core.tracing import HEADER, OpenSpan, SpanRecorder, await_begun
+from meshnode.core.tracing import HEADER, OpenSpan, SpanRecorder, await_begun, error_code
+from meshnode.errors import RemoteError
 from meshnode.models.request_types import ANTHROPIC_FORMS, INPUT_ONLY, Answer, Backend, Call, Form, Usage
 
 _OPERATIONS: dict[Form, str] = {  # all others are chats
@@ -99,9 +100,20 @@ async def answer_within(span: OpenSpan, backend: Backend, call: Call) -> Answer:
                     "gen_ai.usage.cache_read.input_tokens": usage.cached or None,
                 },
             )
+        if error is not None:
+            span.attributes["error.type"] = error_code(error)
+        elif status := span.attributes.get("error.type"):
+            error = RemoteError(f"status {status}", code=status)
         span.end(error)
 
-    answer = await await_begun(span, backend(call))
+    async def send() -> Answer:
+        try:
+            return await backend(call)
+        except BaseException as error:
+            span.attributes["error.type"] = error_code(error)
+            raise
+
+    answer = await await_begun(span, send())
     span.attributes["meshnode.endpoint"] = answer.endpoint
     if answer.status >= 400:
         span.attributes["error.type"] = str(answer.status)

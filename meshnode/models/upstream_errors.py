@@ -26,7 +26,6 @@ from typing import Any
 import msgspec
 
 from meshnode.core.decode_errors import UNDECODABLE
-from meshnode.core.sse import data_of
 from meshnode.errors import MeshError, MeshTimeout
 from meshnode.models.request_types import Call
 from meshnode.recovery import Category, Helps, category_of_status
@@ -49,7 +48,19 @@ _FINAL_CODES = frozenset(
         "spend_limit_reached",
     }
 )
-_STATUS = {"rate_limit_error": 429, "overloaded_error": 529, "invalid_request_error": 400, "authentication_error": 401}
+_STATUS = {
+    "rate_limit_error": 429,
+    "overloaded_error": 529,
+    "invalid_request_error": 400,
+    "authentication_error": 401,
+    "permission_error": 403,
+    "not_found_error": 404,
+    "rate_limit_exceeded": 429,
+    "insufficient_quota": 429,
+    "context_length_exceeded": 400,
+    "invalid_prompt": 400,
+    "invalid_image": 400,
+}
 _DURATION = re.compile(r"(?:(\d+)d)?(?:(\d+)h)?(?:(\d+)m(?!s))?(?:(\d+(?:\.\d+)?)s)?(?:(\d+(?:\.\d+)?)ms)?")
 _IN_WORDS = re.compile(r"(?:try again|retry)(?: your request)? (?:in|after) ((?:\d+(?:\.\d+)?(?:ms|[dhms]))+)", re.I)
 
@@ -100,21 +111,15 @@ def with_retry_headers(api: str, status: int, headers: Mapping[str, str], body: 
     return result
 
 
-def leading_error(events: bytes) -> tuple[int, bytes] | None:
-    """Return the status and body of a stream's first event if it is an error."""
-    data = data_of(events.partition(b"\n\n")[0])
-    try:
-        content = msgspec.json.decode(data)
-    except UNDECODABLE:
-        return None
-    if not isinstance(content, dict) or not content.get("error"):
-        return None
-    error = error_of(data)
+def status_of_error(body: bytes) -> int:
+    """Return the HTTP status that fits an error that was sent with status 200."""
+    error = error_of(body)
     code = error.get("code") or error.get("status_code")
     if isinstance(code, str) and code.isdecimal():
         code = int(code)
-    status = code if isinstance(code, int) and 400 <= code < 600 else _STATUS.get(str(error.get("type")), 500)
-    return status, data
+    if isinstance(code, int) and 400 <= code < 600:
+        return code
+    return _STATUS.get(str(code)) or _STATUS.get(str(error.get("type")), 500)
 
 
 def retry_delay(headers: Mapping[str, str], error: Mapping[str, Any]) -> float | None:

@@ -189,6 +189,10 @@ def checked(name: str, values: Any) -> ModelSettings:
     settings = parse_section(f"models.{name}", values, ModelSettings)
     if settings.any_of:
         _check_group(name, settings, values)
+    elif settings.api == "azure" and not settings.base:
+        raise ConfigError(f"models.{name}.base: required for Azure; use https://RESOURCE.openai.azure.com/openai/v1")
+    elif settings.base is not None and not settings.base.strip():
+        raise ConfigError(f"models.{name}.base: is empty; set a URL, or leave it out to use the vendor's default URL")
     elif settings.base is None and settings.key_file is None and settings.key_env is None:
         raise ConfigError(f"models.{name}: set base = URL, or set key_file or key_env to use the vendor's default URL")
     if settings.parallel < 1:

@@ -19,6 +19,7 @@ from meshnode.core.backoff import backoff_delay
 from meshnode.errors import MeshError, NoLeader, Unreachable
 from meshnode.models.error_messages import format_retry_time
 from meshnode.models.request_types import Answer, Call
+from meshnode.models.stored_responses import may_be_stored_elsewhere
 from meshnode.models.upstream_errors import RETRY_AFTER_MS, SHOULD_RETRY, TRIED_S, is_auth_error, is_busy, is_retryable
 from meshnode.recovery import Category, Helps
 
@@ -65,7 +66,7 @@ async def request_with_retry(
     deadline = began + (call.timeout_s or policy.total_s)
     outage_ends: float | None = None  # None if the last attempt reached an endpoint
     failed: list[A] = []
-    excluded: list[tuple[Answer | MeshError, A]] = []  # misconfigured endpoints, which are not retried
+    excluded: list[tuple[Answer | MeshError, A]] = []  # endpoints that cannot serve this request
     attempts, rounds = 0, 0
     wait_s: float | None = None  # the shortest retry delay that a server requested
     outcome: Answer | MeshError | None = None
@@ -86,6 +87,9 @@ async def request_with_retry(
         try:
             answer = await target.answer(call)
         except MeshError as error:
+            if may_be_stored_elsewhere(call, error):
+                excluded.append((error, target))
+                continue
             # An internal error on one server or node may not occur on another.
             if error.helps in (Helps.NEVER, Helps.PERSON) and error.category is not Category.PROGRAM:
                 raise
@@ -99,7 +103,7 @@ async def request_with_retry(
                 outage_ends = None
                 attempts += error.category is not Category.BUSY
         else:
-            if is_auth_error(answer.status):
+            if is_auth_error(answer.status) or may_be_stored_elsewhere(call, answer):
                 excluded.append((answer, target))
                 continue
             if not is_retryable(answer.status) or answer.headers.get(SHOULD_RETRY) == "false":

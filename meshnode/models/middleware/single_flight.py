@@ -1,22 +1,28 @@
 """Single flight and caching: identical requests share one upstream request and its cached response.
 
-This applies only to embeddings, to temperature 0, or when the caller opts in (`Call.reuse`); at other temperatures
-callers expect independent samples. The key hashes the whole request, because unknown fields may affect the response.
+This applies only to embeddings, reranking, temperature 0, or when the caller opts in (`Call.reuse`); at other
+temperatures callers expect independent samples. The key hashes the upstream model and the whole request, because
+unknown fields may affect the response. Only complete successes are cached.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Mapping
+import math
+import os
+import time
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from hashlib import blake2b
-from typing import Protocol
+from typing import Any, Protocol
 
 import msgspec
 
 from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.errors import MeshTimeout
 from meshnode.models.middleware.stream_fanout import Fanout
 from meshnode.models.request_types import Answer, Backend, Call, Usage
+from meshnode.models.response_status import is_complete_body, stream_status
 
 FROM_CACHE = "x-meshnode-cache"
 
@@ -37,10 +43,15 @@ class _CachedResponse(msgspec.Struct, array_like=True):
     body: bytes
     headers: dict[str, str]
     usage: Usage | None
+    endpoint: str
+    stored_at: float  # Unix time
 
 
 class _Sampling(msgspec.Struct):
     temperature: float | None = None
+    # These make a Responses request change state on the server.
+    background: bool | None = None
+    conversation: Any = None
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -52,22 +63,58 @@ def is_repeatable(call: Call) -> bool:
     """Return whether the response to an identical request may be reused."""
     if call.reuse is not None:
         return call.reuse
-    if call.form == "embeddings":
+    if call.form in ("embeddings", "rerank"):
         return True
+    if b'"temperature"' not in call.body:
+        return False
     try:
-        return b'"temperature"' in call.body and _sampling(call.body).temperature == 0
+        request = _sampling(call.body)
     except UNDECODABLE:
         return False
+    return request.temperature == 0 and not request.background and not request.conversation
 
 
-def key_of(call: Call) -> bytes:
+def key_of(call: Call, upstream: bytes) -> bytes:
     """Return a 32-byte hash of everything that can affect the response."""
     digest = blake2b(digest_size=32, person=b"meshnode.models")
     kind = f"{call.form} {call.stream}".encode()
-    for part in (call.model.encode(), kind, call.body, _encode(sorted(call.headers.items()))):
+    for part in (call.model.encode(), upstream, kind, call.body, _encode(sorted(call.headers.items()))):
         digest.update(len(part).to_bytes(8, "big"))
         digest.update(part)
     return digest.digest()
+
+
+def _directives(cache_control: str) -> dict[str, str]:
+    """Parse a Cache-Control header."""
+    if not cache_control:
+        return {}
+    parts = (part.partition("=") for part in cache_control.lower().split(","))
+    return {name.strip(): value.strip(' "') for name, _, value in parts}
+
+
+def _max_age_s(directives: Mapping[str, str]) -> float:
+    """Return the age up to which the client accepts a cached response; 0 if it accepts none."""
+    if "no-cache" in directives:
+        return 0.0
+    if (max_age := directives.get("max-age")) is None:
+        return math.inf
+    return float(max_age) if max_age.isdecimal() else 0.0
+
+
+async def _look_up(cache: Cache, key: bytes, max_age_s: float) -> Answer | None:
+    if not max_age_s or (cached := await cache.get(key)) is None:
+        return None
+    try:
+        found = _decode(cached)
+    except UNDECODABLE:
+        return None  # cached by another version
+    age_s = max(0.0, time.time() - found.stored_at)
+    if age_s > max_age_s:
+        return None
+    if found.usage is not None and found.usage.money:
+        found.usage.money = 0
+    headers = {**found.headers, FROM_CACHE: "hit", "age": str(int(age_s))}
+    return Answer(200, found.body, headers=headers, usage=found.usage, endpoint=found.endpoint)
 
 
 class _Flight:
@@ -80,46 +127,62 @@ class _Flight:
         self.waiting = 0
 
 
-def with_sharing(backend: Backend, cache: Cache | None = None) -> Backend:
-    """Wrap a backend to deduplicate identical requests and serve them from the cache."""
+def with_sharing(
+    backend: Backend, cache: Cache | None = None, upstream_of: Callable[[str], bytes] = lambda _: b""
+) -> Backend:
+    """Wrap a backend to deduplicate identical requests and serve them from the cache.
+
+    upstream_of: returns a fingerprint of the upstream models that currently serve a model name.
+    """
     flights: dict[bytes, _Flight] = {}
 
-    def store(key: bytes, headers: Mapping[str, str], body: bytes, usage: Usage | None) -> None:
-        if cache is not None:
-            cache.put(key, _encode(_CachedResponse(body, dict(headers), usage)))
+    def store(call: Call, key: bytes, response: Answer, body: bytes, *, is_stream: bool) -> None:
+        if cache is None or response.status != 200 or is_stream != call.stream:
+            return
+        if "no-store" in _directives(response.headers.get("cache-control", "")):
+            return
+        is_complete = stream_status(body).is_complete if is_stream else is_complete_body(body)
+        if is_complete and key == key_of(call, upstream_of(call.model)):  # the model may have been replaced meanwhile
+            headers = {name: value for name, value in response.headers.items() if "ratelimit" not in name}
+            cache.put(key, _encode(_CachedResponse(body, headers, response.usage, response.endpoint, time.time())))
 
-    async def fetch(call: Call, key: bytes) -> Answer | Fanout:
-        if cache is not None and (cached := await cache.get(key)) is not None:
-            try:
-                found = _decode(cached)
-            except UNDECODABLE:
-                pass  # cached by another version
-            else:
-                return Answer(200, found.body, headers={**found.headers, FROM_CACHE: "hit"}, usage=found.usage)
-        answer = await backend(call)
+    async def fetch(call: Call, key: bytes, flight_key: bytes) -> Answer | Fanout:
+        directives = _directives(call.cache_control)
+        if cache is not None and (hit := await _look_up(cache, key, _max_age_s(directives))) is not None:
+            return hit
+        answer = await send(call)
+        if cache is not None:
+            answer.headers = {**answer.headers, FROM_CACHE: "miss"}
         if answer.body is not None:
-            if answer.status == 200:
-                store(key, answer.headers, answer.body, answer.usage)
+            store(call, key, answer, answer.body, is_stream=False)
             return answer
 
-        def on_done(body: bytes | None, usage: Usage | None) -> None:
-            flights.pop(key, None)
+        def on_done(body: bytes | None, _: Usage | None) -> None:
+            flights.pop(flight_key, None)
             if body is not None:
-                store(key, answer.headers, body, usage)
+                store(call, key, answer, body, is_stream=True)
 
         return Fanout(answer, on_done)
+
+    def send(call: Call) -> Awaitable[Answer]:
+        if "only-if-cached" in _directives(call.cache_control):
+            raise MeshTimeout("the response is not cached; remove only-if-cached from Cache-Control to request it")
+        return backend(call)
 
     def on_response(key: bytes, task: asyncio.Task[Answer | Fanout]) -> None:
         if task.cancelled() or task.exception() is not None or isinstance(task.result(), Answer):
             flights.pop(key, None)  # a stream stays registered until it ends
 
     async def answer_shared(call: Call) -> Answer:
-        if not is_repeatable(call):
-            return await backend(call)
-        key = key_of(call)
+        directives = _directives(call.cache_control)
+        if "no-store" in directives or not is_repeatable(call):
+            return await send(call)
+        cache_key = key_of(call, upstream_of(call.model))
+        # A request that demands a fresh response joins no other.
+        key = cache_key + (call.cache_control.encode() if _max_age_s(directives) else os.urandom(16))
         flight = flights.get(key)
         if flight is None:
-            task = asyncio.get_running_loop().create_task(fetch(call, key))
+            task = asyncio.get_running_loop().create_task(fetch(call, cache_key, key))
             flight = flights[key] = _Flight(task)
             task.add_done_callback(partial(on_response, key))
         flight.waiting += 1
@@ -136,7 +199,7 @@ def with_sharing(backend: Backend, cache: Cache | None = None) -> Backend:
             return shared.reader()
         # Give each waiter a copy, because it may change the headers.
         own = Answer(shared.status, shared.body, headers=shared.headers, usage=shared.usage, endpoint=shared.endpoint)
-        if not call.stream or own.status != 200:
+        if not call.stream or own.headers.get(FROM_CACHE) != "hit":
             return own
         return Answer(own.status, chunks=own.chunks, headers=own.headers, endpoint=own.endpoint)
 

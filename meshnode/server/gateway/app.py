@@ -22,7 +22,8 @@ from starlette.types import Receive, Scope, Send
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.errors import Closed, InvalidInput, MeshError, RemoteError, TooLarge
 from meshnode.models.advertisements import no_such_model
-from meshnode.models.request_types import PATHS, Answer, Call, Form, Origin
+from meshnode.models.request_types import ANTHROPIC_FORMS, INPUT_ONLY, PATHS, Answer, Call, Form, Origin
+from meshnode.models.response_status import reports_error
 from meshnode.server.gateway.error_formats import Refused, Vendor, as_events, error_body, error_event, status_of
 from meshnode.server.http_protocol import connection_tasks
 
@@ -38,6 +39,7 @@ _PASSED_ON = (b"anthropic-version", b"anthropic-beta", b"openai-beta")
 #: Prefixes of response headers forwarded to the client.
 _PASSED_BACK = (
     "retry-after", "x-ratelimit-", "anthropic-ratelimit-", "request-id", "x-request-id", "x-should-retry", "openai-",
+    "x-meshnode-cache", "x-meshnode-estimated", "age",
 )  # fmt: skip
 _PLAIN = (b"cache-control", b"no-store"), (b"x-content-type-options", b"nosniff")
 _JSON = (b"content-type", b"application/json")
@@ -193,7 +195,7 @@ class _ResponseWriter:
     def __init__(self, send: Send, form: Form | None, headers: Mapping[bytes, bytes]) -> None:
         self.form = form
         self._send = send
-        self._vendor: Vendor = "anthropic" if form == "messages" or b"anthropic-version" in headers else "openai"
+        self._vendor: Vendor = "anthropic" if form in ANTHROPIC_FORMS or b"anthropic-version" in headers else "openai"
         self._has_begun = False
 
     async def relay(self, answer: Answer, call: Call) -> None:
@@ -218,14 +220,17 @@ class _ResponseWriter:
             else:
                 await self.send_json(answer.status, answer.body, headers)
             return
-        chunks = answer.chunks
+        chunks, chunk = answer.chunks, b""
         try:
             await self._begin(answer.status, [_EVENTS, *_PLAIN, *headers])
             async for chunk in chunks:
                 await self._send({"type": "http.response.body", "body": chunk, "more_body": True})
-            await self._send({"type": "http.response.body", "body": b""})
+        except MeshError:
+            if not reports_error(chunk):  # otherwise the client already has the server's own error event
+                raise
         finally:
             await chunks.aclose()
+        await self._send({"type": "http.response.body", "body": b""})
 
     async def send_json(self, status: int, body: bytes, headers: Iterable[tuple[bytes, bytes]] = ()) -> None:
         """Send a complete JSON response."""
@@ -278,7 +283,11 @@ def _call(form: Form, body: bytes, headers: Mapping[bytes, bytes], origin: Origi
     if not fields.model:
         raise InvalidInput("`model` is missing; GET /v1/models lists the available models")
     passed_on = {name.decode(): headers[name].decode("latin-1") for name in _PASSED_ON if name in headers}
-    return Call(fields.model, form, body, bool(fields.stream), passed_on, origin)
+    if trace := headers.get(b"traceparent"):
+        origin = msgspec.structs.replace(origin, trace=trace[:128].decode("latin-1"))
+    stream = bool(fields.stream) and form not in INPUT_ONLY
+    cache_control = headers.get(b"cache-control", b"").decode("latin-1")
+    return Call(fields.model, form, body, stream, passed_on, origin, cache_control=cache_control)
 
 
 async def _read(receive: Receive) -> bytes:
