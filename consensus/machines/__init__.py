@@ -5,6 +5,7 @@
     sessions.py    Start, Renew, Stop -> Granted, Stopped, Refusal; expiry by log time
     ledger.py      Limit, Take -> Limited, Taken, Refusal: mesh-wide limits
     runs.py        CreateRun, ClaimRun, SetCopies, ReportRun, ControlRun -> RunRecord, Refusal: detached runs
+    api_keys.py    AddKey, RevokeKey -> ApiKey, Refusal: personal API keys
     composite.py   combines them in one `Machine` behind Raft client sessions; snapshot, restore, digest
 
 How a node's variables API uses them:

@@ -2,8 +2,8 @@
 
 Entry types:
 
-    Open | Close | Run      client session commands (raft/client_sessions.py). A Run wraps a command from variables.py,
-                            sessions.py, rounds.py, ledger.py or runs.py and is applied once, even if retried
+    Open | Close | Run      client session commands (raft/client_sessions.py). A Run wraps a command from variables.py
+                            or another module of this package, and is applied once, even if retried
     Runs                    a batch of Sets, encoded as `variables.Sets`
     Advance(log_ms)         the leader's time; idempotent, so it needs no session
     Rise(format)            enables the commands of a newer format (formats.py); also idempotent
@@ -38,7 +38,7 @@ import msgspec
 from consensus.bft.certificate import Verify
 from consensus.decode_errors import UNDECODABLE
 from consensus.errors import ConsensusError
-from consensus.machines import formats, ledger, rounds, runs, sessions, variables
+from consensus.machines import api_keys, formats, ledger, rounds, runs, sessions, variables
 from consensus.machines.values import Refusal, RefusedByRule, refuse
 from consensus.nested_msgpack import MALFORMED, MAX_NESTING, decode, is_too_deep
 from consensus.raft import client_sessions as clients
@@ -46,12 +46,15 @@ from consensus.raft import client_sessions as clients
 _PART_VARIABLES = 64
 _PART_SESSIONS = 512
 
-Command: TypeAlias = variables.Command | sessions.Command | rounds.Command | ledger.Command | runs.Command
+Command: TypeAlias = (
+    variables.Command | sessions.Command | rounds.Command | ledger.Command | runs.Command | api_keys.Command
+)
 _OF_SESSIONS = (sessions.Start, sessions.Renew, sessions.Stop)
 _OF_ROUNDS = (rounds.OpenRound, rounds.Submit, rounds.Commit, rounds.Show, rounds.Proceed, rounds.Settle)
 _OF_LEDGER = (ledger.Limit, ledger.Take)
 _WITH_LEDGER = formats.SINCE[ledger.Take]
 _WITH_RUNS = formats.SINCE[runs.CreateRun]
+_WITH_KEYS = formats.SINCE[api_keys.AddKey]
 Result: TypeAlias = (
     variables.Written
     | variables.Compared
@@ -61,6 +64,7 @@ Result: TypeAlias = (
     | ledger.Limited
     | ledger.Taken
     | runs.RunRecord
+    | api_keys.ApiKey
     | Refusal
 )
 Change: TypeAlias = variables.Change | sessions.SessionChange | rounds.RoundChange
@@ -113,6 +117,7 @@ _command_decoder: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(
     | ledger.Limit
     | ledger.Take
     | runs.Command
+    | api_keys.Command
 )
 _set_decoder = msgspec.msgpack.Decoder(variables.Set)
 _sets_decoder = msgspec.msgpack.Decoder(variables.Sets)
@@ -207,6 +212,7 @@ class Machine:
         self.rounds = rounds.Rounds(verify)
         self.ledger = ledger.Ledger()
         self.runs = runs.RunRecords()
+        self.api_keys = api_keys.ApiKeys()
         self._clients = clients.ClientSessions(
             self._run,
             packing=clients.Packing(self._run_all, _unpacked, unpacked_answers),
@@ -249,6 +255,8 @@ class Machine:
             refusal = self.ledger.check(command)
         elif isinstance(command, runs.COMMANDS):
             refusal = self.runs.check(command)
+        elif isinstance(command, api_keys.COMMANDS):
+            refusal = self.api_keys.check(command)
         else:
             refusal = self.variables.check(command) or self._without_session(command)
         if refusal is not None:
@@ -275,7 +283,11 @@ class Machine:
             list(self.sessions),
             self.variables.dump(),
             list(self.rounds),
-            [part.dump() for since, part in ((_WITH_LEDGER, self.ledger), (_WITH_RUNS, self.runs)) if written >= since],
+            [
+                part.dump()
+                for since, part in ((_WITH_LEDGER, self.ledger), (_WITH_RUNS, self.runs), (_WITH_KEYS, self.api_keys))
+                if written >= since
+            ],
         )
 
     def restore(self, chunks: Iterable[bytes]) -> None:
@@ -301,6 +313,9 @@ class Machine:
             restored_runs = runs.RunRecords()
             if header.format_version >= _WITH_RUNS:
                 restored_runs.restore(next(parts, b""))
+            restored_keys = api_keys.ApiKeys()
+            if header.format_version >= _WITH_KEYS:
+                restored_keys.restore(next(parts, b""))
         except UNDECODABLE as error:
             raise SnapshotRefused(f"cannot decode the snapshot ({error})") from None
         if not all(0 < len(each.history) <= each.declaration.history for each in restored_variables):
@@ -320,6 +335,7 @@ class Machine:
         self.rounds.restore(restored_rounds)
         self.ledger = restored_ledger
         self.runs = restored_runs
+        self.api_keys = restored_keys
 
     def digest(self) -> str:
         """SHA-256 of the snapshot: equal on all nodes that applied the same entries."""
@@ -383,6 +399,8 @@ class Machine:
             return _encoder.encode(self.ledger.apply(self.log_ms, command))
         if isinstance(command, runs.COMMANDS):
             return _encoder.encode(self.runs.apply(command))
+        if isinstance(command, api_keys.COMMANDS):
+            return _encoder.encode(self.api_keys.apply(command))
         refusal = self._without_session(command) if isinstance(command, variables.Register) else None
         if refusal is not None:
             return _encoder.encode(refusal)

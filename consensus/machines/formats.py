@@ -26,13 +26,18 @@ from typing import Any
 
 import msgspec
 
-from consensus.machines import ledger, runs
+from consensus.machines import api_keys, ledger, runs
 from consensus.machines.values import Refusal, refuse
 
 FIRST = 2  # the first released format; format 1 used entry indexes as versions
 
 #: The format that introduced each command type; FIRST for types not listed.
-SINCE: dict[type, int] = {ledger.Limit: 3, ledger.Take: 3, **dict.fromkeys(runs.COMMANDS, 4)}
+SINCE: dict[type, int] = {
+    ledger.Limit: 3,
+    ledger.Take: 3,
+    **dict.fromkeys(runs.COMMANDS, 4),
+    **dict.fromkeys(api_keys.COMMANDS, 4),
+}
 
 #: The newest format that this release supports.
 NEWEST = max(SINCE.values(), default=FIRST)

@@ -34,7 +34,7 @@ SYNC_BACKOFF_S, SYNC_BACKOFF_MAX_S = 0.1, 5.0
 def replay_committed(machine: Machine, store: Store) -> bool:
     """Apply the entries known to be committed to a machine that holds the snapshot; return whether it is complete.
 
-    Entries after the hint may have been committed too. If they change a variable or a limit, the state is unknown.
+    Entries after the hint may have been committed too. If they change a variable, limit or key, the state is unknown.
     """
     if store.commit_hint is None:
         return False
@@ -51,7 +51,7 @@ def replay_committed(machine: Machine, store: Store) -> bool:
     speculative = Machine(verify=verify)
     speculative.restore(machine.snapshot())
     _apply(speculative, snapshot.index + count + 1, entries[count:])
-    return _values_and_limits(speculative) == _values_and_limits(machine)
+    return _enforced_state(speculative) == _enforced_state(machine)
 
 
 def _apply(machine: Machine, first_index: int, entries: Sequence[Entry]) -> None:
@@ -63,9 +63,9 @@ def _apply(machine: Machine, first_index: int, entries: Sequence[Entry]) -> None
             machine.apply_all(batch[0][0], [entry.data for _, entry in batch])
 
 
-def _values_and_limits(machine: Machine) -> object:
+def _enforced_state(machine: Machine) -> object:
     values = {variable.declaration.name: variable.value for variable in machine.variables}
-    return values, {name: account.rules for name, account in machine.ledger}
+    return values, {name: account.rules for name, account in machine.ledger}, list(machine.api_keys)
 
 
 class HintWriter:
