@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import getpass
 import os
 from pathlib import Path
 
@@ -14,6 +15,14 @@ def home() -> Path:
         return Path.home()
     except RuntimeError:
         raise ConfigError(f"user {os.getuid()} has no home directory; set HOME to a folder that it can write") from None
+
+
+def unix_user() -> str:
+    """Return the user's login name, or the uid if it has none."""
+    try:
+        return getpass.getuser()
+    except (KeyError, OSError):
+        return str(os.getuid())
 
 
 def state_dir() -> Path:
