@@ -6,19 +6,22 @@
     run.to_pandas()
     run.compare(meshnode.runs.load("20261218-101500-a1b2c3"))
 
-No node is needed. All calls block.
+This machine's runs need no node; `node=` reads any run of a mesh. All calls block.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.core.host import node_registry
 from meshnode.core.text.json_text import from_json
+from meshnode.errors import ConfigError, InvalidInput, MeshError
 from meshnode.evaluation import forward_rows
 from meshnode.evaluation.comparison import Comparison, compare, diff_of
 from meshnode.evaluation.journal import SPAN
@@ -26,8 +29,19 @@ from meshnode.evaluation.options import NO_METRIC
 from meshnode.evaluation.outages import is_infrastructure_failure
 from meshnode.evaluation.results import percent
 from meshnode.evaluation.store import default_url, open_runs
+from meshnode.evaluation.store.remote import RemoteRuns, http_query
 from meshnode.evaluation.store.run_liveness import run_status
-from meshnode.evaluation.store.runs import LAST, Finished, Point, Run, Runs, Scored, resolve_run
+from meshnode.evaluation.store.runs import (
+    LAST,
+    Finished,
+    Point,
+    Run,
+    RunReader,
+    Runs,
+    Scored,
+    check_run_id,
+    resolve_run,
+)
 from meshnode.evaluation.stored_row import KeptRow, account_of, to_stored_row
 from meshnode.evaluation.table_export import frame, html_table
 from meshnode.optimisation.history import KIND, load_trials
@@ -39,21 +53,36 @@ if TYPE_CHECKING:
 PAGE = 500
 
 
-def load(run: str = LAST, *, runs: str | None = None) -> KeptRun:
-    """Load a run by id, or the newest run. `runs` is the run store's URL; None selects the default store.
+def load(run: str = LAST, *, runs: str | None = None, node: str | None = None) -> KeptRun:
+    """Load a run by id, or the newest run.
 
-    Raises InvalidInput if there is no such run, and StorageError.
+    runs: a run store's URL. node: the name or HOST:HTTPPORT of a node, through which to read any run of its mesh. With
+    neither, the default store comes first, then the mesh of a node on this machine.
+
+    Raises InvalidInput if there is no such run, StorageError and Unreachable.
     """
+    if node is not None:
+        return _load_from_mesh(run, _address(node, runs))
     store = open_runs(runs or default_url())
     try:
-        return find(store, run)
-    except BaseException:
+        local = find(store, run)
+    except BaseException as error:
         store.close()
+        if isinstance(error, InvalidInput) and runs is None and (remote := _load_through_local_nodes(run)):
+            return remote
         raise
+    # This machine's copy of a detached run may be stale.
+    if runs is None and local.settings.get("detached") and (remote := _load_through_local_nodes(local.run_id)):
+        store.close()
+        return remote
+    return local
 
 
-def newest(limit: int = 20, *, runs: str | None = None) -> list[Run]:
-    """Return the metadata of the newest runs: id, kind, program, state, settings and summary."""
+def newest(limit: int = 20, *, runs: str | None = None, node: str | None = None) -> list[Run]:
+    """Return the newest runs of a store, or of a node's mesh: id, kind, program, state, settings and summary."""
+    if node is not None:
+        listed = http_query(_address(node, runs), "/data/runs", {"limit": str(limit), "whole": "1"})
+        return msgspec.json.decode(listed, type=list[Run])
     store = open_runs(runs or default_url())
     try:
         return store.list_runs(limit=limit)
@@ -66,10 +95,28 @@ def find(store: Runs, run: str) -> KeptRun:
     return KeptRun(store, resolve_run(store, run))
 
 
+def _address(node: str, runs: str | None) -> str:
+    if runs is not None:
+        raise ConfigError("a run store and a node exclude each other; give one of them")
+    return node_registry.find(node).http
+
+
+def _load_from_mesh(run: str, address: str) -> KeptRun:
+    store = RemoteRuns(lambda params: http_query(address, f"/data/runs/{params.pop('run')}/records", params))
+    return KeptRun(store, store.load_run(check_run_id(run)))
+
+
+def _load_through_local_nodes(run: str) -> KeptRun | None:
+    for node in {node.mesh_id: node for node in node_registry.running()}.values():
+        with suppress(MeshError):
+            return _load_from_mesh(run, node.http)
+    return None
+
+
 class KeptRun:
     """A stored evaluation or optimisation, read lazily. Call `close`, or use it as a context manager."""
 
-    def __init__(self, store: Runs, run: Run) -> None:
+    def __init__(self, store: RunReader, run: Run) -> None:
         self._store = store
         self.run = run
 

@@ -38,7 +38,7 @@ DEFERRED = {
     # Memory budget of an idle node: chardet and SQLAlchemy are large.
     "meshnode.core.text.code_pages": ("chardet",),
     "meshnode.evaluation.store": ("meshnode.evaluation.store",),
-    "meshnode.server.routes.runs": ("meshnode.server.run_queries",),
+    "meshnode.server.mesh_runs": ("meshnode.server.run_queries",),
     # Worker start-up: every worker process would load the node's logging, evaluation or model client.
     "meshnode.integrations.dspy_provider": ("structlog",),
     "meshnode.evaluation.metrics": ("meshnode.models.worker_client",),

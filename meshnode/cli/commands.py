@@ -25,6 +25,7 @@ COMMANDS = {
     "programs": "status:programs",
     "ecosystems": "ecosystems:ecosystems",
     "eval": "evaluate:evaluate",
+    "run": "map_run:run",
     "runs": "runs:runs",
     "optimize": "optimize:optimize",
     "demos": "demos:demos",

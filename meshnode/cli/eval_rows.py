@@ -108,7 +108,7 @@ class EvalRowWriter:
         if self._report is not None:
             self._report.write(_case(row))
         if row["score"] < 1 or row["error"]:
-            entry = (-row["score"], int(row["error"] is not None), -row["index"], _to_stored_row(row, example))
+            entry = (-row["score"], int(row["error"] is not None), -row["index"], parse_row(row, example))
             (heapq.heappush if len(self._worst) < WORST else heapq.heappushpop)(self._worst, entry)
 
     def worst(self) -> list[KeptRow]:
@@ -128,12 +128,13 @@ class EvalRowWriter:
     def _write(self, file: OutputFile, row: dict[str, Any], example: Mapping[str, Any] | None) -> None:
         if self._out is not None and self._out.suffix == ".csv":
             details = {name: row[name] for name in _EXECUTION_FIELDS if name in row}  # older nodes omit both fields
-            file.write(self._lines.line(replace(_to_stored_row(row, example), **details)))
+            file.write(self._lines.line(replace(parse_row(row, example), **details)))
         else:
             file.write(to_json({"example": None if example is None else plain(example), **row}).decode() + "\n")
 
 
-def _to_stored_row(row: Mapping[str, Any], example: Any) -> KeptRow:
+def parse_row(row: Mapping[str, Any], example: Any) -> KeptRow:
+    """Combine a streamed row with its example."""
     details = row["error"]
     error = None if details is None else TaskError(details["type"], details["message"], details["traceback"])
     return KeptRow(index=row["index"], score=row["score"], example=example, prediction=row["prediction"], error=error)

@@ -12,7 +12,6 @@ from meshnode.cli.output import print_status
 from meshnode.errors import MeshError
 
 if TYPE_CHECKING:
-    from meshnode.cli.eval_rows import EvalRowWriter
     from meshnode.core.config.node import Config
     from meshnode.evaluation.results import Progress
 
@@ -23,7 +22,7 @@ Examples = Iterable[Mapping[str, Any]]
 
 
 def evaluate_on_node(
-    program: str, examples: Examples, options: dict[str, Any], node: str | None, keep: bool | None, rows: EvalRowWriter
+    program: str, examples: Examples, options: dict[str, Any], node: str | None, keep: bool | None, on_row: Show
 ) -> dict[str, Any]:
     """Evaluate on a running node, streaming the examples. For a stored run, "page" is its dashboard URL."""
     from meshnode.cli.resume_hint import with_resume_hint
@@ -43,11 +42,11 @@ def evaluate_on_node(
     with with_resume_hint(lambda: run), _bar(program) as show:
         for line in post_lines(target, "/evaluate", chunks, prefer=prefer):
             if "row" in line:
-                rows.take(line["row"])
+                on_row(line["row"])
             elif "result" in line:
                 result: dict[str, Any] = line["result"]
                 for row in result.pop("results", ()):  # release 0.1.0 sends all rows at the end
-                    rows.take(row)
+                    on_row(row)
                 return result | ({"page": f"http://{target.http}/runs/{result['run']}"} if "run" in result else {})
             elif line["progress"] is not None:
                 run = line["progress"].get("run")
@@ -56,7 +55,7 @@ def evaluate_on_node(
 
 
 def evaluate_in_process(
-    program: str, examples: Examples, options: dict[str, Any], config: Config, keep: bool | None, rows: EvalRowWriter
+    program: str, examples: Examples, options: dict[str, Any], config: Config, keep: bool | None, on_row: Show
 ) -> dict[str, Any]:
     """Evaluate on a temporary node, which joins the mesh as a client if there are seeds."""
     import msgspec
@@ -88,7 +87,7 @@ def evaluate_in_process(
                 program,
                 examples,
                 on_progress=note,
-                on_row=lambda row: rows.take(row_with_its_run(row)),
+                on_row=lambda row: on_row(row_with_its_run(row)),
                 keep_results=False,
                 **options,
             )

@@ -92,7 +92,6 @@ def evaluate(
     data: tuple[str, ...],
     metric: str,
     columns: tuple[str, ...],
-    distributed: str,
     state: Path | None,
     keep: bool | None,
     budget: float | None,
@@ -115,28 +114,20 @@ def evaluate(
     from meshnode.cli.dataset_options import look_at
     from meshnode.cli.eval_rows import EvalRowWriter
     from meshnode.cli.eval_run import evaluate_in_process, evaluate_on_node
-    from meshnode.cli.file_options import config_files, read_object
+    from meshnode.cli.file_options import config_files
     from meshnode.cli.output_files import check_outputs
     from meshnode.cli.run_rows import warn_of_infrastructure_failures
     from meshnode.cli.temporary_node import temporary_node_config
-    from meshnode.evaluation.options import EvaluationOptions
 
-    mode = _distributed(distributed)
-    if budget is not None and not 0 < budget < float("inf"):  # NaN and infinity would encode as null, meaning no limit
-        raise click.BadParameter(f"expected dollars above 0, got {budget}", param_hint="--budget-usd")
-    if node is not None and (app or seed):
-        raise click.BadParameter("uses a running node; leave out --app and --seed", param_hint="--node")
-    if flags["retry_failed"] and resume is None:
-        raise click.BadParameter("needs the run whose rows failed: add --resume RUN", param_hint="--retry-failed")
+    given = request_options(
+        metric, state, node=node, in_process=bool(app or seed), budget=budget, resume=resume, **flags
+    )
     found = look_at(data, columns, metric)
     if repeat > 1 and (found.total is None or resume is not None or out is not None or junit is not None):
         what = "needs data that can be read again, and excludes --resume, --out and --junit"
         raise click.BadParameter(what, param_hint="--repeat")
-    shared = EvaluationOptions(distributed=mode, total=found.total, budget=budget, **flags)
-    options = {"metric": metric, "run": resume, **shared.overrides()}
-    given: dict[str, Any] = {name: value for name, value in options.items() if value is not None}
-    if state is not None:
-        given["state"] = read_object(state, "--state", InvalidInput)
+    if found.total is not None:
+        given["total"] = found.total
     config = temporary_node_config(app, seed, key_file) if app or seed else None
     check_outputs({"--out": out, "--junit": junit}, [*found.paths, state, key_file, *config_files(config)])
     reserve_stdout()
@@ -145,9 +136,9 @@ def evaluate(
     for number in range(repeat):
         with found.in_use(), EvalRowWriter(again, out=out, junit=junit, all_of_them=as_json and repeat == 1) as rows:
             if config is not None:
-                results.append(evaluate_in_process(program, found.examples, given, config, keep, rows))
+                results.append(evaluate_in_process(program, found.examples, given, config, keep, rows.take))
             else:
-                results.append(evaluate_on_node(program, found.examples, given, node, keep, rows))
+                results.append(evaluate_on_node(program, found.examples, given, node, keep, rows.take))
             if repeat == 1:
                 show_run_id = keep or resume is not None
                 try:
@@ -172,6 +163,36 @@ def evaluate(
     if fail_under is not None and score < fail_under:
         print_status(f"score {score:.2f} is below {fail_under:g}")
         click.get_current_context().exit(EXIT_UNDER)
+
+
+def request_options(
+    metric: str,
+    state: Path | None,
+    *,
+    node: str | None,
+    in_process: bool,
+    distributed: str,
+    budget: float | None,
+    resume: str | None,
+    **flags: Any,
+) -> dict[str, Any]:
+    """Validate the flags that `eval` and `run` share, and return them as options of POST /evaluate."""
+    from meshnode.cli.file_options import read_object
+    from meshnode.evaluation.options import EvaluationOptions
+
+    mode = _distributed(distributed)
+    if budget is not None and not 0 < budget < float("inf"):  # NaN and infinity would encode as null, meaning no limit
+        raise click.BadParameter(f"expected dollars above 0, got {budget}", param_hint="--budget-usd")
+    if node is not None and in_process:
+        raise click.BadParameter("uses a running node; leave out --app and --seed", param_hint="--node")
+    if flags["retry_failed"] and resume is None:
+        raise click.BadParameter("needs the run whose rows failed: add --resume RUN", param_hint="--retry-failed")
+    shared = EvaluationOptions(distributed=mode, budget=budget, **flags)
+    options = {"metric": metric, "run": resume, **shared.overrides()}
+    given: dict[str, Any] = {name: value for name, value in options.items() if value is not None}
+    if state is not None:
+        given["state"] = read_object(state, "--state", InvalidInput)
+    return given
 
 
 def _print_result(result: dict[str, Any], rows: EvalRowWriter, *, as_json: bool, hide: tuple[str, ...]) -> None:

@@ -55,7 +55,7 @@ class OutputFile:
         self._flag, self._path = flag, path
         self._pending: AtomicFile | None = None
         self._file: IO[bytes]
-        with self._reporting_errors():
+        with self.reporting_errors():
             self.is_stream = is_stream(path)
             if self.is_stream:
                 stream = Path(f"/dev/fd/{result_stream().fileno()}") if descriptor_of(path) == 1 else path
@@ -70,14 +70,19 @@ class OutputFile:
         """Whether publishing would replace an earlier result."""
         return not self.is_stream and self._path.exists() and self._path.stat().st_size > 0
 
+    @property
+    def binary(self) -> IO[bytes]:
+        """The underlying file, for writers of binary formats."""
+        return self._file
+
     def write(self, text: str) -> None:
         """Append text."""
-        with self._reporting_errors():
+        with self.reporting_errors():
             self._file.write(text.encode(errors="backslashreplace"))
 
     def prepare(self) -> None:
         """Put the content on disk beside the target."""
-        with self._reporting_errors():
+        with self.reporting_errors():
             self._file.flush()
             if self.is_stream:
                 return
@@ -90,7 +95,7 @@ class OutputFile:
 
     def commit(self) -> None:
         """Replace the target. One that cannot be renamed (a bind mount, a read-only directory) is written in place."""
-        with self._reporting_errors():
+        with self.reporting_errors():
             try:
                 if self._pending is not None:
                     self._pending.commit()
@@ -113,7 +118,8 @@ class OutputFile:
         shutil.copyfileobj(self._file, target)
 
     @contextlib.contextmanager
-    def _reporting_errors(self) -> Iterator[None]:
+    def reporting_errors(self) -> Iterator[None]:
+        """Convert an OSError to a MeshError that names this output."""
         try:
             yield
         except OSError as error:

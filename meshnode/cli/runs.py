@@ -1,20 +1,25 @@
-"""The `runs` commands: list, show, compare and prune stored runs. They need no node."""
+"""The `runs` commands: list, show, compare, export and prune stored runs."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
+from itertools import accumulate
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
+from meshnode.cli.file_options import FILE
 from meshnode.cli.options import json_option
 from meshnode.cli.output import print_json, print_pairs, print_status, print_table, print_text
 from meshnode.core.text.money import amount
+from meshnode.errors import InvalidInput
 
 if TYPE_CHECKING:
     from meshnode.evaluation.store.runs import Run, Runs
+    from meshnode.runs import KeptRun
     from meshnode.usage import Use
 
 POINTS = 200  # points plotted for a long evaluation
@@ -22,6 +27,9 @@ ROWS = 20  # rows in the trial table
 
 runs_option = click.option(
     "--runs", "url", metavar="URL", help="The run store: sqlite:///FILE, file://DIR, postgresql://…"
+)
+node_option = click.option(
+    "--node", metavar="NAME|HOST:HTTPPORT", help="Read the runs of the whole mesh through this node."
 )
 
 
@@ -33,13 +41,14 @@ def runs() -> None:
 @runs.command("list")
 @click.option("--limit", metavar="N", type=click.IntRange(1), default=20, help="How many runs to list [20].")
 @runs_option
+@node_option
 @json_option
-def list_runs(limit: int, url: str | None, as_json: bool) -> None:
+def list_runs(limit: int, url: str | None, node: str | None, as_json: bool) -> None:
     """List runs, the newest first."""
     from meshnode.evaluation.store.run_liveness import resume_hint, run_status
+    from meshnode.runs import newest
 
-    with _store(url) as store:
-        found = store.list_runs(limit=limit)
+    found = newest(limit, runs=url, node=node)
     if as_json:
         print_json([_plain(run) for run in found])
     elif found:
@@ -50,12 +59,14 @@ def list_runs(limit: int, url: str | None, as_json: bool) -> None:
         )
         if (interrupted := next(filter(resume_hint, found), None)) is not None:
             print_status(f"to resume {interrupted.run_id}, {resume_hint(interrupted)}")
+    elif node is not None:
+        print_status("this mesh has no stored runs")
     else:
         from meshnode.core.text.redaction import hide_in_text
         from meshnode.evaluation.store import default_url
 
         location = hide_in_text(url or default_url())
-        print_status(f"no runs are stored in {location}; `meshnode page` shows the runs in a node's own store")
+        print_status(f"no runs are stored in {location}; --node NAME and `meshnode page` show the runs of a mesh")
 
 
 @runs.command()
@@ -64,18 +75,19 @@ def list_runs(limit: int, url: str | None, as_json: bool) -> None:
 @click.option("--failed", is_flag=True, help="Show only the rows that failed, each with its error.")
 @click.option("--worst", metavar="N", type=click.IntRange(1), help="Show the N rows with the lowest scores.")
 @runs_option
+@node_option
 @json_option
-def show(run: str, rows: bool, failed: bool, worst: int | None, url: str | None, as_json: bool) -> None:
+def show(
+    run: str, rows: bool, failed: bool, worst: int | None, url: str | None, node: str | None, as_json: bool
+) -> None:
     """Show one run: settings, trials, and the score over time.
 
     RUN is an id, or `last` (the default) for the newest run.
     """
     from meshnode.evaluation.store.run_liveness import resume_hint
+    from meshnode.runs import load
 
-    with _store(url) as store:
-        from meshnode.runs import find
-
-        stored = find(store, run)
+    with load(run, runs=url, node=node) as stored:
         if rows or failed or worst is not None:
             from meshnode.cli.run_rows import print_rows
 
@@ -89,14 +101,14 @@ def show(run: str, rows: bool, failed: bool, worst: int | None, url: str | None,
                 scored=stored.is_scored,
             )
             return
-        found, run = stored.run, stored.run_id
-        trials = _trials(store, found)
+        found = stored.run
+        trials = _trials(stored)
         models = [_usage_summary(use) for use in stored.models()]
         if as_json:
-            history = [{"name": p.name, "value": p.value, "step": p.step, "at": p.at} for p in store.load_history(run)]
+            history = [{"name": p.name, "value": p.value, "step": p.step, "at": p.at} for p in stored.history()]
             print_json({**_plain(found), "trials": trials, "models": models, "history": history})
             return
-        curve, unit = _curve(store, found)
+        curve, unit = _curve(stored)
     _print(found, trials, models, curve, unit)
     if (how := resume_hint(found)) is not None:
         print_status(f"to resume this run, {how}")
@@ -109,23 +121,58 @@ def show(run: str, rows: bool, failed: bool, worst: int | None, url: str | None,
     "--rows", "most", metavar="N", type=click.IntRange(0), default=10, help="How many changed rows to show [10]."
 )
 @runs_option
+@node_option
 @json_option
-def diff(before: str, after: str, most: int, url: str | None, as_json: bool) -> None:
+def diff(before: str, after: str, most: int, url: str | None, node: str | None, as_json: bool) -> None:
     """Compare two runs.
 
     Shows the score difference, whether it is statistically significant, and the rows that changed.
     """
     from meshnode.cli.run_rows import print_comparison
-    from meshnode.runs import find
+    from meshnode.runs import load
 
-    with _store(url) as store:
-        first, second = find(store, before), find(store, after)
+    with load(before, runs=url, node=node) as first, load(after, runs=url, node=node) as second:
         if as_json:
             import msgspec
 
             print_json({**msgspec.to_builtins(first.compare(second)), "diff": first.diff(second)})
         else:
             print_comparison(first, second, most)
+
+
+@runs.command()
+@click.argument("run", metavar="[RUN]", default="last")
+@click.option("--out", metavar="FILE", type=FILE, required=True, help="A .csv, .jsonl or .parquet file.")
+@runs_option
+@node_option
+@json_option
+def export(run: str, out: Path, url: str | None, node: str | None, as_json: bool) -> None:
+    """Write a run's inputs, outputs and scores to a file, in input order.
+
+    An optimisation exports the rows of its best trial.
+    """
+    from meshnode.cli.output_files import check_outputs
+    from meshnode.cli.table_output import TableOutput, table_format
+    from meshnode.evaluation.journal import SPAN
+    from meshnode.evaluation.store.run_liveness import run_status
+    from meshnode.evaluation.stored_row import to_stored_row
+    from meshnode.runs import load
+
+    table_format(out)
+    check_outputs({"--out": out})
+    with load(run, runs=url, node=node) as stored, closing(TableOutput(out, scored=stored.is_scored)) as table:
+        first, status = SPAN * (stored.run.summary or {}).get("best", 0), run_status(stored.run)
+        for row in stored.every(first):
+            table.add(to_stored_row(row, first))
+        if not table.count:
+            raise InvalidInput(f"run {stored.run_id} ({status}) has no rows to export")
+        table.commit()
+    if status != "done":
+        print_status(f"warning: run {stored.run_id} is not complete ({status}), so rows may be missing")
+    if as_json:
+        print_json({"run": stored.run_id, "rows": table.count, "complete": status == "done"})
+    else:
+        print_status(f"wrote {table.count:,} rows of run {stored.run_id} to {out}")
 
 
 @runs.command()
@@ -204,14 +251,16 @@ def _print(
     from meshnode.cli.plot import plot
     from meshnode.cli.run_rows import format_spend
     from meshnode.evaluation.store.pruning import AUTOSAVED
-    from meshnode.evaluation.store.run_liveness import run_status
+    from meshnode.evaluation.store.run_liveness import MESH_STATUS, run_status
+    from meshnode.evaluation.store.runs import MESH
 
-    summary = run.summary or {}
+    hidden = (MESH_STATUS,) if _score(run) else (MESH_STATUS, "score")
+    summary = {name: value for name, value in (run.summary or {}).items() if name not in hidden}
     shown = {name: value for name, value in summary.items() if not isinstance(value, dict | list)}
     settings = {
         "state given" if name == "state" else name: value  # a digest; the label "state" shows the run's status
         for name, value in run.settings.items()
-        if name != AUTOSAVED and value not in (None, {}, []) and not isinstance(value, list)
+        if name not in (AUTOSAVED, MESH) and value not in (None, {}, []) and not isinstance(value, list)
     }
     print_pairs(
         {
@@ -245,28 +294,21 @@ def _print(
         print_text("\n".join(plot(curve, unit=unit)))
 
 
-def _trials(store: Runs, run: Run) -> list[dict[str, Any]]:
-    from meshnode.optimisation.history import KIND, load_trials
+def _trials(stored: KeptRun) -> list[dict[str, Any]]:
     from meshnode.optimisation.results import summary
 
-    return [summary(trial) for trial in load_trials(store, run.run_id)] if run.kind == KIND else []
+    return [summary(trial) for trial in stored.trials()]
 
 
-def _curve(store: Runs, run: Run) -> tuple[list[tuple[float, float]], str]:
+def _curve(stored: KeptRun) -> tuple[list[tuple[float, float]], str]:
     """Return an optimisation's scores over time, or an evaluation's running mean over examples."""
     from meshnode.optimisation.history import KIND
 
-    if run.kind == KIND:
-        return [(round(p.at - run.created, 1), p.value) for p in store.load_history(run.run_id, "score")], " s"
-    curve: list[tuple[float, float]] = []
-    total, count, after = 0.0, 0, -1
-    while page := store.load_finished(run.run_id, after=after):
-        for row in page:
-            total, count, after = total + row.score, count + 1, row.index
-            curve.append((count, 100 * total / count))
-        if len(curve) > 4 * POINTS:
-            curve = curve[:: len(curve) // POINTS] + curve[-1:]
-    return curve, ""
+    if stored.run.kind == KIND:
+        return [(round(p.at - stored.run.created, 1), p.value) for p in stored.history() if p.name == "score"], " s"
+    scores = stored.scores() if stored.is_scored else []
+    totals, step = enumerate(accumulate(row.score for row in scores), 1), max(1, len(scores) // POINTS)
+    return [(count, 100 * total / count) for count, total in totals if count % step == 0 or count == len(scores)], ""
 
 
 @contextmanager
@@ -289,8 +331,10 @@ def _plain(run: Run) -> dict[str, Any]:
 
 
 def _score(run: Run) -> str:
+    from meshnode.evaluation.options import NO_METRIC
+
     score = (run.summary or {}).get("score")
-    return "" if score is None else f"{score:.2f}"
+    return "" if score is None or run.settings.get("metric") == NO_METRIC else f"{score:.2f}"
 
 
 def _when(at: float) -> str:

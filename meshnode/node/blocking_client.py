@@ -14,11 +14,14 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 
+import msgspec
 import structlog
 
 from meshnode.core.config.node import Config
 from meshnode.errors import AppError, Closed
 from meshnode.evaluation.scheduler.eligible_nodes import versions_of
+from meshnode.evaluation.store.remote import RemoteRuns
+from meshnode.evaluation.store.runs import LAST, Run
 from meshnode.integrations.dspy_provider import bind_gateway_socket, offer
 from meshnode.mesh import Member
 from meshnode.models.blocking_api import BlockingModels
@@ -27,7 +30,9 @@ from meshnode.node import Node
 from meshnode.node.join_progress import report_join_progress
 from meshnode.programs.app import check_app, load_app
 from meshnode.programs.import_guard import refuse_while_loading
+from meshnode.runs import KeptRun
 from meshnode.server.gateway.loopback_server import loopback_gateway
+from meshnode.server.mesh_runs import MeshRuns
 from meshnode.state.blocking_api import BlockingSession, BlockingVariables
 from meshnode.workers.deploy.version_check import warn_of_version_mismatch
 from meshnode.workers.ecosystems.blocking_api import BlockingEcosystems
@@ -126,7 +131,7 @@ class BlockingMesh:
         Without `run`, it works like `Node.session`: its variables are removed when it ends.
         """
         if run is not None:
-            recorded: DspySession = self._dspy("session").DspySession(self._linked(), run, runs)
+            recorded: DspySession = self._dspy("session").DspySession(self._linked(), run, runs, self._node.mesh_id)
             return recorded
         return BlockingSession(self._run, self._node.session(ttl_s=ttl_s, metadata=metadata))
 
@@ -184,6 +189,17 @@ class BlockingMesh:
         return result
 
     # DSPy integration. Raises AppError unless `meshnode[dspy]` is installed.
+
+    def list_runs(self, limit: int = 20) -> list[Run]:
+        """Return the newest stored runs of the mesh and of this machine."""
+        listed = self._run(MeshRuns(self._node, "local").newest({"limit": str(limit), "whole": "1"}))
+        return msgspec.convert(listed, list[Run])
+
+    def load_run(self, run: str = LAST) -> KeptRun:
+        """Open a run that any node stores, while this connection is open. Raises InvalidInput if it is unknown."""
+        runs = MeshRuns(self._node, "local")
+        store = RemoteRuns(lambda params: self._run(runs.query("records", params)))
+        return KeptRun(store, store.load_run(run))
 
     def lm(self, name: str, **options: Any) -> Any:
         """Return a `dspy.LM` for a model of the mesh; `options` are passed to it.

@@ -34,6 +34,7 @@ from meshnode.evaluation.autosave import autosave_journal
 from meshnode.evaluation.coordinator import evaluate
 from meshnode.evaluation.options import EVALUATE, OPTIMIZE, check_options, check_program_and_metric
 from meshnode.evaluation.state_loading import state_as_json
+from meshnode.evaluation.store.runs import runs_in_mesh
 from meshnode.mesh import Member, MemberChange
 from meshnode.node.admission import Admission
 from meshnode.node.assembly import Assembly
@@ -53,6 +54,7 @@ from meshnode.programs.state_validation import check_values
 from meshnode.programs.tasks.tool_calls import call_tool
 from meshnode.server.gateway.api_key import model_key
 from meshnode.server.health import state_health, write_health
+from meshnode.server.mesh_runs import MeshRuns
 from meshnode.server.status.peer_handlers import register_status_handlers
 from meshnode.workers.deploy.initial_app import load_accepted
 
@@ -132,6 +134,7 @@ class Node:
                 await self._load_app(self._location)
             self._parts = await self._assembly(self._stack).make()
             await self._stack.enter_async_context(self._failed_writes.retrying())
+            MeshRuns(self, "peer").serve()
             if self._parts.http_listener is not None and self.model_key is not None:
                 await self._serve_http(self._parts.http_listener, self.model_key, self._stack)
             self.dispatch.admit = self._admission.joining
@@ -408,6 +411,7 @@ class Node:
             note = scope.enter_context(self.active_evaluations.watch(program, on_progress))
             scope.enter_context(within(self.spans, f"evaluate {program}"))
             scope.enter_context(self._failed_writes.active())
+            scope.enter_context(runs_in_mesh(self.mesh_id))
             if keep and options.get("run") is None and options.get("runs") is None:
                 saved_run = autosave_journal(program, metric=metric, state=state)
                 options["run"] = await scope.enter_async_context(saved_run)
@@ -446,7 +450,7 @@ class Node:
             await self.variables.state.synced()
         given = domains(wanted, self._described())
         options = {"task_timeout_s": self._task_timeout(program), **options}
-        with within(self.spans, f"optimize {program}"), self._failed_writes.active():
+        with within(self.spans, f"optimize {program}"), self._failed_writes.active(), runs_in_mesh(self.mesh_id):
             return await optimize(self.mesh, program, examples, variables=given, keep=keep, **options)
 
     async def run_pipeline(self, pipeline: Pipeline, inputs: Mapping[str, Any], **options: Any) -> PipelineResult:

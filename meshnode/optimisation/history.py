@@ -22,7 +22,7 @@ from meshnode.errors import InvalidInput
 from meshnode.evaluation.journal import SPAN, Journal, RunJournal, user_at_host
 from meshnode.evaluation.results import EvaluationResult
 from meshnode.evaluation.store.run_liveness import RunHeartbeat, claim_run
-from meshnode.evaluation.store.runs import Run, Runs, RunWriter, State, resolve_run
+from meshnode.evaluation.store.runs import Run, RunReader, Runs, RunWriter, State, resolve_run
 from meshnode.optimisation.search_space import Trial, best_of
 
 KIND = "optimisation"
@@ -118,7 +118,7 @@ def resume(runs: Runs, run_id: str, program: str, settings: Mapping[str, Any], *
     return History(runs, run, {trial.number: trial for trial in load_trials(runs, run_id)}, scores, every)
 
 
-def load_trials(runs: Runs, run_id: str) -> list[Trial]:
+def load_trials(runs: RunReader, run_id: str) -> list[Trial]:
     """The trials of the last checkpoint, in order of their numbers. Blocks."""
     checkpoint = runs.load_checkpoint(run_id)
     return sorted(_decode(checkpoint.state), key=lambda trial: trial.number) if checkpoint is not None else []

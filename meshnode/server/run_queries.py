@@ -6,9 +6,9 @@ Table cells and large values are truncated, so responses stay small whatever pro
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
-from typing import Any
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from typing import Any, TypeAlias
 
 from msgspec.structs import asdict
 
@@ -17,15 +17,17 @@ from meshnode.core.text.json_text import to_json
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.comparison import Pair
 from meshnode.evaluation.journal import SPAN
+from meshnode.evaluation.options import NO_METRIC
 from meshnode.evaluation.store import default_url, open_runs
+from meshnode.evaluation.store.remote import read_records
 from meshnode.evaluation.store.run_liveness import resume_hint, run_status
-from meshnode.evaluation.store.runs import Finished, Run, Runs
+from meshnode.evaluation.store.runs import LAST, MESH, Finished, Run, RunReader, Runs, no_such_run
 from meshnode.evaluation.stored_row import KeptRow, split, to_stored_row
 from meshnode.evaluation.table_export import error_line, line_of, plain
 from meshnode.models.limits.prices import cost_of
 from meshnode.optimisation.parameter_importance import importance_of
 from meshnode.optimisation.results import summary
-from meshnode.runs import KeptRun, find
+from meshnode.runs import KeptRun
 from meshnode.usage import Use
 
 CELL = 240  # maximum characters in a table cell
@@ -40,20 +42,47 @@ _BIDI = re.compile("[\u0590-\u08ff\u200f\u202a-\u202e\u2066-\u2069\ufb1d-\ufdff\
 _ISOLATES = re.compile("[\u2066-\u2069]")
 
 
+#: The ids of the meshes whose runs a caller may see, with "" for runs that record none. None allows all runs.
+Meshes: TypeAlias = Collection[str] | None
+
+
+def execute_query(query: str, params: Mapping[str, str], meshes: Meshes) -> Any:
+    """Run a query by name. Raises InvalidInput."""
+    queries = {
+        "list": newest,
+        "run": describe,
+        "scores": scores,
+        "rows": rows,
+        "search": search,
+        "beside": beside,
+        "records": records,
+    }
+    if query not in queries:
+        raise InvalidInput(f"this node's version does not support the run query {query!r}")
+    return queries[query](params, meshes)
+
+
+def records(params: Mapping[str, str], meshes: Meshes = None) -> Any:
+    """Return a page of a run in the store's own format; see `meshnode.evaluation.store.remote`."""
+    with _store() as store:
+        return read_records(store, _find(store, params["run"], meshes).run, params)
+
+
 def limit_of(params: Mapping[str, str]) -> int:
     """Return the number of runs to list."""
     return _number(params, "limit", 100, 1, 1000)
 
 
-def newest(params: Mapping[str, str]) -> list[dict[str, Any]]:
+def newest(params: Mapping[str, str], meshes: Meshes = None) -> list[dict[str, Any]]:
     """List the newest runs, with scores where the summary has them."""
     with _store() as store:
-        return [_run_summary(run) for run in store.list_runs(limit=limit_of(params))]
+        found = _visible_runs(store, meshes, limit_of(params))
+    return [(asdict(run) if "whole" in params else {}) | _run_summary(run) for run in found]
 
 
-def describe(params: Mapping[str, str]) -> dict[str, Any]:
+def describe(params: Mapping[str, str], meshes: Meshes = None) -> dict[str, Any]:
     """Return a run's details, excluding its rows."""
-    with _run(params) as run:
+    with _run(params, meshes) as run:
         trials = run.trials()
         data = run.run.summary or {}
         if "examples" in data:
@@ -79,9 +108,9 @@ def describe(params: Mapping[str, str]) -> dict[str, Any]:
         }
 
 
-def scores(params: Mapping[str, str]) -> dict[str, list[Any]]:
+def scores(params: Mapping[str, str], meshes: Meshes = None) -> dict[str, list[Any]]:
     """Return all row indexes and scores as columns. Failed rows are also listed in `failed`."""
-    with _run(params) as run:
+    with _run(params, meshes) as run:
         found = run.scores(trial=_trial(params))
     return {
         "index": [one.index for one in found],
@@ -90,17 +119,17 @@ def scores(params: Mapping[str, str]) -> dict[str, list[Any]]:
     }
 
 
-def rows(params: Mapping[str, str]) -> list[dict[str, Any]]:
+def rows(params: Mapping[str, str], meshes: Meshes = None) -> list[dict[str, Any]]:
     """Return rows by index, in the requested order."""
     wanted = [int(one) for one in params.get("at", "").split(",") if one.isdecimal()][:MAX_ROWS]
     first = _trial(params) * SPAN
-    with _run(params) as run:
+    with _run(params, meshes) as run:
         found = {row.index - first: row for row in run.finished([first + index for index in wanted])}
     render = _whole if "whole" in params else _brief
     return [render(found[index], first) for index in wanted if index in found]
 
 
-def search(params: Mapping[str, str]) -> dict[str, list[int]]:
+def search(params: Mapping[str, str], meshes: Meshes = None) -> dict[str, list[int]]:
     """Return the indexes of rows whose input, output or error contains the text, ignoring case."""
     text = params.get("text", "").lower()
     if not text:
@@ -108,7 +137,7 @@ def search(params: Mapping[str, str]) -> dict[str, list[int]]:
     needle, is_ascii = text.encode(), text.isascii()
     first = _trial(params) * SPAN
     found: list[int] = []
-    with _run(params) as run:
+    with _run(params, meshes) as run:
         for row in run.every(first):
             # Serialized strings are UTF-8, and searching the bytes is much faster than decoding them.
             held = row.outcome.lower()
@@ -117,19 +146,27 @@ def search(params: Mapping[str, str]) -> dict[str, list[int]]:
     return {"index": found}
 
 
-def beside(params: Mapping[str, str]) -> dict[str, Any]:
+def beside(params: Mapping[str, str], meshes: Meshes = None) -> dict[str, Any]:
     """Compare two runs, including the most improved and most regressed rows."""
     with _store() as store:
-        before, after = find(store, params["run"]), find(store, params["other"])
-        found = before.compare(after)
-        changed = found.changed
-        shown = changed if len(changed) <= MAX_PAIRS else changed[: MAX_PAIRS // 2] + changed[-MAX_PAIRS // 2 :]
-        return {
-            **{name: getattr(found, name) for name in found.__struct_fields__ if name != "changed"},
-            "runs": [_run_summary(before.run), _run_summary(after.run)],
-            "changed": [_pair(pair) for pair in shown],
-            "diff": before.diff(after),
-        }
+        return _comparison(_find(store, params["run"], meshes), _find(store, params["other"], meshes))
+
+
+def compare_remote(store: RunReader, params: Mapping[str, str]) -> dict[str, Any]:
+    """Like `beside`, for runs on different nodes."""
+    return _comparison(*(KeptRun(store, store.load_run(params[name])) for name in ("run", "other")))
+
+
+def _comparison(before: KeptRun, after: KeptRun) -> dict[str, Any]:
+    found = before.compare(after)
+    changed = found.changed
+    shown = changed if len(changed) <= MAX_PAIRS else changed[: MAX_PAIRS // 2] + changed[-MAX_PAIRS // 2 :]
+    return {
+        **{name: getattr(found, name) for name in found.__struct_fields__ if name != "changed"},
+        "runs": [_run_summary(before.run), _run_summary(after.run)],
+        "changed": [_pair(pair) for pair in shown],
+        "diff": before.diff(after),
+    }
 
 
 def _pair(pair: Pair) -> list[Any]:
@@ -144,7 +181,7 @@ def _run_summary(run: Run) -> dict[str, Any]:
         "state": run.state,
         "standing": run_status(run),
         "created": run.created,
-        "score": (run.summary or {}).get("score"),
+        "score": None if run.settings.get("metric") == NO_METRIC else (run.summary or {}).get("score"),
         "examples": (run.summary or {}).get("examples"),
         "metric": run.settings.get("metric"),
         "by": run.settings.get("by"),
@@ -222,9 +259,33 @@ def _store() -> Iterator[Runs]:
 
 
 @contextmanager
-def _run(params: Mapping[str, str]) -> Iterator[KeptRun]:
+def _run(params: Mapping[str, str], meshes: Meshes = None) -> Iterator[KeptRun]:
     with _store() as store:
-        yield find(store, params["run"])
+        yield _find(store, params["run"], meshes)
+
+
+def _is_visible(run: Run, meshes: Meshes) -> bool:
+    return meshes is None or run.settings.get(MESH, "") in meshes
+
+
+def _visible_runs(store: Runs, meshes: Meshes, limit: int) -> list[Run]:
+    found: list[Run] = []
+    before = None
+    while len(found) < limit and (page := store.list_runs(limit=max(limit, 200), before=before)):
+        found += (run for run in page if _is_visible(run, meshes))
+        before = page[-1].created
+    return found[:limit]
+
+
+def _find(store: Runs, run_id: str, meshes: Meshes) -> KeptRun:
+    """Find a run. A private run gives the same error as an unknown one, and the error lists no private ids."""
+    with suppress(InvalidInput):
+        if _is_visible(run := store.load_run(run_id), meshes):
+            return KeptRun(store, run)
+    known = _visible_runs(store, meshes, 5)
+    if run_id == LAST and known:
+        return KeptRun(store, known[0])
+    raise no_such_run(run_id, known)
 
 
 def _trial(params: Mapping[str, str]) -> int:

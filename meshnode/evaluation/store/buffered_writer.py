@@ -61,7 +61,7 @@ class Autosave(RunWriter):
 
         def create(store: Runs) -> None:
             with suppress(InvalidInput):  # an attempt that seemed to fail has created it
-                store.create_run(program, kind=kind, settings=settings, run_id=run.run_id)
+                store.create_run(program, kind=kind, settings=run.settings, run_id=run.run_id)
 
         self._write(create)
         return run

@@ -18,6 +18,7 @@ SILENT_S = 300.0  # allows for late heartbeats and clock skew
 DEAD_S = 24 * 3600.0  # an older run that is not known to be running is presumed dead
 
 INTERRUPTED = "interrupted"
+MESH_STATUS = "mesh_status"  # the summary key under which a node reports a detached run's replicated status
 
 
 def run_status(run: Run) -> str:
@@ -26,6 +27,8 @@ def run_status(run: Run) -> str:
     One of "running", "done", "stopped", "failed", "interrupted", "silent for 3 hours", or "not ended" (no liveness
     data).
     """
+    if status := (run.summary or {}).get(MESH_STATUS):
+        return str(status)
     if run.state != "running":
         return run.state
     if (owner := run_by(run.summary)) is None:
@@ -43,7 +46,7 @@ def may_be_active(run: Run) -> bool:
 
 def resume_hint(run: Run) -> str | None:
     """Return instructions for resuming an interrupted run, or None if it ended or is running."""
-    if run.state != "running" or run_status(run) == "running":
+    if run.state != "running" or run_status(run) == "running" or run.settings.get("detached"):
         return None
     if run.kind == "dspy":
         return f"run the same code again, with session(run={run.run_id!r})"

@@ -5,7 +5,9 @@ from __future__ import annotations
 import re
 import secrets
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Any, Literal, Protocol, TypeAlias
 
 import msgspec
@@ -19,7 +21,9 @@ State: TypeAlias = Literal["running", "done", "stopped", "failed"]
 
 MAX_INDEX = 2**63 - 1
 LAST = "last"
+MESH = "mesh"  # the setting that holds the id of the mesh in which a run was made
 
+_current_mesh: ContextVar[str] = ContextVar("mesh of new runs", default="")
 _RUN_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 
 
@@ -110,14 +114,15 @@ class RunWriter(Protocol):
         ...
 
 
-class Runs(RunWriter, Protocol):
-    """A run store. Writes are durable on return: they survive SIGKILL and a restart.
+class RunReader(Protocol):
+    """The part of `Runs` that reads one run, which other nodes also serve."""
 
-    Methods raise StorageError if the store fails, and InvalidInput for an unknown run.
-    """
+    def load_run(self, run_id: str) -> Run:
+        """Load a run by id."""
+        ...
 
-    def list_runs(self, *, limit: int = 100, before: float | None = None) -> list[Run]:
-        """List runs, newest first, optionally only those created before a time."""
+    def load_finished(self, run_id: str, *, after: int = -1, limit: int = 500) -> list[Finished]:
+        """Journalled rows with an index above `after`, ascending."""
         ...
 
     def load_history(self, run_id: str, name: str | None = None) -> list[Point]:
@@ -134,6 +139,21 @@ class Runs(RunWriter, Protocol):
 
     def load_rows(self, run_id: str, indexes: Sequence[int]) -> list[Finished]:
         """Return the rows with these indexes in order, skipping missing ones."""
+        ...
+
+    def close(self) -> None:
+        """Release resources. Idempotent."""
+        ...
+
+
+class Runs(RunWriter, RunReader, Protocol):
+    """A run store. Writes are durable on return: they survive SIGKILL and a restart.
+
+    Methods raise StorageError if the store fails, and InvalidInput for an unknown run.
+    """
+
+    def list_runs(self, *, limit: int = 100, before: float | None = None) -> list[Run]:
+        """List runs, newest first, optionally only those created before a time."""
         ...
 
     def size(self, run_id: str) -> int:
@@ -156,14 +176,22 @@ class Runs(RunWriter, Protocol):
         """Reclaim the disk space of deleted runs, if the backend does not do so itself."""
         ...
 
-    def close(self) -> None:
-        """Release resources. Idempotent."""
-        ...
+
+@contextmanager
+def runs_in_mesh(mesh_id: str) -> Iterator[None]:
+    """Mark the runs created in this context as made in a mesh, whose members may then read them."""
+    token = _current_mesh.set(mesh_id)
+    try:
+        yield
+    finally:
+        _current_mesh.reset(token)
 
 
 def new_run(program: str, kind: str, settings: Mapping[str, Any] | None, run_id: str) -> Run:
     """Build a new run record. Generated ids start with a timestamp, so they sort by age."""
     now = time.time()
+    if mesh_id := _current_mesh.get():
+        settings = {MESH: mesh_id, **(settings or {})}
     chosen = run_id or f"{time.strftime('%Y%m%d-%H%M%S', time.gmtime(now))}-{secrets.token_hex(3)}"
     return Run(
         run_id=check_run_id(chosen),

@@ -5,6 +5,7 @@ from __future__ import annotations
 from types import TracebackType
 
 from meshnode.errors import MeshError
+from meshnode.evaluation.store.runs import runs_in_mesh
 from meshnode.integrations.dspy.journal import ForwardJournal
 from meshnode.integrations.dspy.link import Link
 
@@ -12,7 +13,8 @@ from meshnode.integrations.dspy.link import Link
 class DspySession:
     """A run that resumes where it stopped when it is executed again."""
 
-    def __init__(self, link: Link, run: str, runs: str | None) -> None:
+    def __init__(self, link: Link, run: str, runs: str | None, mesh_id: str = "") -> None:
+        self._mesh_id = mesh_id
         self.run = run
         self._link = link
         self._runs = runs
@@ -26,7 +28,8 @@ class DspySession:
     def __enter__(self) -> DspySession:
         if self._link.journal is not None:
             raise MeshError("a session is open already; close it before opening another")
-        self._journal = self._link.journal = ForwardJournal(self.run, self._runs)
+        with runs_in_mesh(self._mesh_id):
+            self._journal = self._link.journal = ForwardJournal(self.run, self._runs)
         return self
 
     def __exit__(

@@ -53,9 +53,7 @@ def routes(node: ServedNode | None = None) -> list[Route]:
     files = [Route(path, _sender(name, media_type)) for path, (name, media_type) in _FILES.items()]
     if node is None:
         return files
-    run_routes = RunRoutes(node)
-    run_routes.serve()
-    return [*run_routes.routes(), *files]
+    return [*RunRoutes(node).routes(), *files]
 
 
 def _sender(name: str, media_type: str) -> Callable[[Request], Awaitable[Response]]:

@@ -1,0 +1,117 @@
+"""run: map a program over a file. It is an evaluation without a metric, whose result is a table."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator, Mapping
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import click
+
+from meshnode.cli.dataset_options import data_argument
+from meshnode.cli.evaluate import EXIT_FAILED, evaluate, request_options
+from meshnode.cli.file_options import FILE
+from meshnode.cli.output import print_json, print_pairs, print_status, reserve_stdout
+
+_EVAL_ONLY = ("program", "data", "metric", "out", "junit", "fail_under", "repeat")
+
+
+@click.command()
+@click.argument("program")
+@data_argument
+@click.option("--out", metavar="FILE", type=FILE, help="Write inputs and outputs to a .csv, .jsonl or .parquet file.")
+def run(
+    program: str,
+    data: tuple[str, ...],
+    out: Path | None,
+    columns: tuple[str, ...],
+    state: Path | None,
+    keep: bool | None,
+    app: str | None,
+    seed: tuple[str, ...],
+    key_file: Path | None,
+    node: str | None,
+    as_json: bool,
+    **flags: Any,
+) -> None:
+    """Run a program over each row of a file and save its outputs.
+
+    DATA are the same files as for `eval`, but need no labels. The exit code is 1 if all rows failed, or if a server or
+    the network made any row fail.
+    """
+    from meshnode.cli.dataset_options import look_at
+    from meshnode.cli.eval_rows import parse_row
+    from meshnode.cli.eval_run import evaluate_in_process, evaluate_on_node
+    from meshnode.cli.file_options import config_files
+    from meshnode.cli.output_files import check_outputs
+    from meshnode.cli.table_output import TableOutput, table_format
+    from meshnode.cli.temporary_node import temporary_node_config
+    from meshnode.evaluation.options import NO_METRIC
+    from meshnode.evaluation.table_export import error_line
+
+    if out is None:
+        raise click.UsageError("specify where to write the rows, for example --out labelled.csv")
+    table_format(out)
+    options = request_options(NO_METRIC, state, node=node, in_process=bool(app or seed), **flags)
+    dataset = look_at(data, columns, NO_METRIC)
+    options["total"] = dataset.total
+    config = temporary_node_config(app, seed, key_file) if app or seed else None
+    check_outputs({"--out": out}, [*dataset.paths, state, key_file, *config_files(config)])
+    reserve_stdout()
+    in_flight: deque[Mapping[str, Any]] = deque()  # bounded by the evaluation's backpressure
+    first_error: str | None = None
+
+    def examples() -> Iterator[Mapping[str, Any]]:
+        for example in dataset.examples:
+            in_flight.append(example)
+            yield example
+
+    def on_row(fields: dict[str, Any]) -> None:
+        nonlocal first_error
+        row = parse_row(fields, in_flight.popleft())
+        if first_error is None and row.error is not None:
+            first_error = f"row {row.index}: {error_line(row)}"
+        table.add(row)
+
+    with closing(TableOutput(out, scored=False)) as table:
+        if config is not None:
+            result = evaluate_in_process(program, examples(), options, config, keep, on_row)
+        else:
+            result = evaluate_on_node(program, examples(), options, node, keep, on_row)
+        all_failed = result["failed"] == result["examples"]
+        try:
+            if all_failed and table.file.replaces_content:
+                print_status(f"--out {out} keeps its earlier result, because no row succeeded")
+            else:
+                table.commit()
+        finally:  # the run id lets the user export the rows elsewhere
+            _report(result, first_error, as_json=as_json, quiet=table.file.is_stream)
+    if all_failed or result.get("infrastructure_failed"):
+        click.get_current_context().exit(EXIT_FAILED)
+
+
+run.params += [parameter for parameter in evaluate.params if parameter.name not in _EVAL_ONLY]
+
+
+def _report(result: dict[str, Any], first_error: str | None, *, as_json: bool, quiet: bool) -> None:
+    from meshnode.cli.run_rows import format_failed, format_spend, warn_of_infrastructure_failures
+
+    if as_json:
+        print_json({name: value for name, value in result.items() if name not in ("score", "page")})
+    elif not quiet:
+        print_pairs(
+            {
+                "rows": result["examples"],
+                "failed": format_failed(result),
+                "time": f"{result['seconds']:.2f} s",
+                **({"spent": format_spend(result["spent"])} if "spent" in result else {}),
+                **{name: result[name] for name in ("run", "page") if name in result},
+            }
+        )
+    if first_error is not None:
+        print_status(f"warning: {result['failed']} of {result['examples']} rows failed; {first_error[:300]}")
+    warn_of_infrastructure_failures(result)
+    if "save_error" in result:
+        print_status(f"warning: {result['save_error']}")

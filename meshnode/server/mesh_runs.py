@@ -1,0 +1,177 @@
+"""Routes queries on stored runs to the nodes that hold them. A node serves its peers only the runs of their mesh."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from typing import Any, ClassVar, Literal
+
+import msgspec
+
+from consensus.machines.runs import RunRecord
+from meshnode.errors import InvalidInput, MeshError, Unreachable
+from meshnode.evaluation.store.remote import RemoteRuns
+from meshnode.evaluation.store.run_liveness import MESH_STATUS
+from meshnode.evaluation.store.runs import LAST
+from meshnode.mesh import Request
+from meshnode.server.node_protocol import ServedNode
+from meshnode.server.responses import to_json
+
+QUERY_TIMEOUT_S = 30.0
+LIST_S = 2.0  # a node that takes longer is left out of the list
+LOCATE_S = 10.0
+MAX_LOCATIONS = 256
+
+
+class AskRuns(Request[bytes], array_like=True, frozen=True):
+    """Query of a peer's stored runs. The reply is JSON."""
+
+    command: ClassVar[str] = "mesh.observe.runs"
+    reply: ClassVar[type[bytes]] = bytes
+
+    question: str
+    given: dict[str, str]
+
+
+class MeshRuns:
+    """The runs of a whole mesh, as one audience sees them.
+
+    "peer" sees only the runs made in this mesh. "remote", an HTTP client on another host, also sees this store's runs
+    from releases that recorded no mesh. "local" sees this whole store.
+    """
+
+    def __init__(self, node: ServedNode, audience: Literal["peer", "remote", "local"]) -> None:
+        self._node = node
+        self._mesh = node.mesh
+        self._audience = audience
+        self._locations: dict[str, str] = {}  # run id -> node id, so that paging does not query every node
+
+    def serve(self) -> None:
+        """Register the handler for peers' queries."""
+        self._mesh.serve(AskRuns, lambda message, _caller: self._query_local(message.question, message.given))
+
+    async def newest(self, params: Mapping[str, str]) -> list[dict[str, Any]]:
+        """List the newest runs of all responsive nodes. A run with several copies appears once."""
+        records, me = await self._records(), self._mesh.me.node_id
+        lists = {me: await self._query_local("list", params), **await self._query_peers("list", params, LIST_S)}
+        names = {member.node_id: member.name for member in self._mesh.members()}
+        runs: dict[str, dict[str, Any]] = {}
+        for node, listed in lists.items():
+            for run in msgspec.json.decode(listed):
+                record = records.get(run["run_id"])
+                if record is not None and record.status == "deleted":
+                    continue
+                if run["run_id"] not in runs or (record is not None and node in _holders(record)):
+                    runs[run["run_id"]] = {**_with_status(run, record), "node": node, "node_name": names.get(node)}
+        ordered = sorted(runs.values(), key=lambda run: (run["created"], run["run_id"]), reverse=True)
+        return ordered[: int(params.get("limit", 100))]  # validated by the local query
+
+    async def query(self, query: str, params: Mapping[str, str], node: str = "") -> bytes:
+        """Run a query where `params["run"]` is stored. node: a hint. Raises InvalidInput for an unknown run."""
+        run, record = await self._resolve(params["run"])
+        params = {**params, "run": run}
+        response = await self._query_holder(query, params, record, node)
+        if record is not None and (query == "run" or (query == "records" and params.get("kind", "run") == "run")):
+            return to_json(_with_status(msgspec.json.decode(response), record))
+        return response
+
+    async def compare(self, params: Mapping[str, str], node: str = "") -> bytes:
+        """Compare `run` with `other`, which may be stored on another node."""
+        if all([(await self._resolve(params[name])) == (params[name], None) for name in ("run", "other")]):
+            with suppress(InvalidInput):  # no rows are transferred if one node has both
+                return await self.query("beside", params, node)
+        loop = asyncio.get_running_loop()
+
+        def fetch(page: dict[str, str]) -> bytes:
+            return asyncio.run_coroutine_threadsafe(self.query("records", page), loop).result(2 * QUERY_TIMEOUT_S)
+
+        def compare() -> bytes:
+            from meshnode.server.run_queries import compare_remote
+
+            return to_json(compare_remote(RemoteRuns(fetch), params))
+
+        # Its own thread: it waits for local queries, which need the default executor.
+        executor = ThreadPoolExecutor(1, thread_name_prefix="compare")
+        try:
+            return await loop.run_in_executor(executor, compare)
+        finally:
+            executor.shutdown(wait=False)
+
+    async def _records(self) -> dict[str, RunRecord]:
+        """Return the records of detached runs by id. Stored runs stay readable without a leader."""
+        with suppress(MeshError):
+            await self._mesh.state.synced(LIST_S)
+            return {record.run_id: record for record in self._mesh.state.machine.runs}
+        return {}
+
+    async def _resolve(self, run: str) -> tuple[str, RunRecord | None]:
+        """Translate "last" or the name of a detached run into an id."""
+        if run == LAST and (newest := await self.newest({"limit": "5"})):
+            run = newest[0]["run_id"]
+        records = await self._records()
+        named = (record for record in records.values() if record.spec.name == run and record.status != "deleted")
+        record = records.get(run) or max(named, key=lambda record: record.spec.created_ms, default=None)
+        if record is not None and record.status == "deleted":
+            raise InvalidInput(f"run {run} was deleted; `meshnode runs list` shows the others")
+        return (run, None) if record is None else (record.run_id, record)
+
+    async def _query_holder(self, query: str, params: Mapping[str, str], record: RunRecord | None, hint: str) -> bytes:
+        run, me = params["run"], self._mesh.me.node_id
+        candidates = [hint, self._locations.get(run, ""), me] if record is None else _holders(record)
+        alive = {me, *self._peers()}
+        error: MeshError = Unreachable(f"no node with a copy of run {run} is reachable; start one of them")
+        for node in filter(alive.__contains__, dict.fromkeys(candidates)):
+            try:
+                return await self._query_node(node, query, params)
+            except MeshError as failure:
+                error = failure
+        if record is None:  # copies that a record does not list are stale
+            for node in await self._query_peers("rows", {"run": run}, LOCATE_S):  # selects no row
+                if len(self._locations) >= MAX_LOCATIONS:
+                    self._locations.clear()
+                self._locations[run] = node
+                return await self._query_node(node, query, params)
+        raise error
+
+    def _peers(self) -> list[str]:
+        me = self._mesh.me.node_id
+        return [one.node_id for one in self._mesh.members() if one.state == "alive" and one.node_id != me]
+
+    async def _query_peers(self, query: str, params: Mapping[str, str], timeout_s: float) -> dict[str, bytes]:
+        """Return the responses by node id, skipping peers that are down, busy or too old."""
+        peers = self._peers()
+        requests = (self._mesh.request(peer, AskRuns(query, dict(params)), timeout_s=timeout_s) for peer in peers)
+        responses = await asyncio.gather(*requests, return_exceptions=True)
+        return {peer: response for peer, response in zip(peers, responses, strict=True) if isinstance(response, bytes)}
+
+    async def _query_node(self, node: str, query: str, params: Mapping[str, str]) -> bytes:
+        if node == self._mesh.me.node_id:
+            return await self._query_local(query, params)
+        return await self._mesh.request(node, AskRuns(query, dict(params)), timeout_s=QUERY_TIMEOUT_S)
+
+    async def _query_local(self, query: str, params: Mapping[str, str]) -> bytes:
+        own = {str(self._node.ready["mesh_id"])} - {""}  # empty while joining
+        meshes = {"peer": own, "remote": own | {""}, "local": None}[self._audience]
+
+        def execute() -> bytes:
+            from meshnode.server.run_queries import execute_query  # most nodes never need SQLAlchemy
+
+            return to_json(execute_query(query, params, meshes))
+
+        return await asyncio.to_thread(execute)
+
+
+def _holders(record: RunRecord) -> list[str]:
+    return [copy.node for copy in record.copies]
+
+
+def _with_status(run: dict[str, Any], record: RunRecord | None) -> dict[str, Any]:
+    """Take a detached run's status from its record, since a copy does not know whether its owner is alive."""
+    if record is None:
+        return run
+    summary = {**(run.get("summary") or {}), MESH_STATUS: record.status}
+    if record.reason:
+        summary["reason"] = record.reason
+    return {**run, "standing": record.status, "go_on": None, "summary": summary}
