@@ -1,9 +1,10 @@
-"""Errors identify a failed peer by name rather than by id."""
+"""Requests to remote endpoints: timeouts, older peers, and node names in errors."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -53,3 +54,13 @@ async def test_error_names_the_dead_node(stream: bool, parts: tuple[ResponsePart
     with pytest.raises(MeshError) as raised:
         await (await place.answer(Call("small", "chat", b"{}", stream=stream))).read()
     assert str(raised.value) == told
+
+
+async def test_advertisement_determines_the_timeout_and_supported_routes() -> None:
+    mesh = AsyncMock(**{"request.return_value": ResponsePart(b"{}", 200)})
+    peers = RemoteEndpoints(mesh, dict)
+    peers.merge(NODE, [Offer("old", 1), Offer("slow", 1, upstream=b"x", timeout_s=3600)])
+    await peers.of("slow")[NODE].answer(Call("slow", "rerank", b"{}"))
+    assert mesh.request.call_args.kwargs["timeout_s"] > 3600
+    with pytest.raises(MeshError, match="lacks /v1/rerank"):
+        await peers.of("old")[NODE].answer(Call("old", "rerank", b"{}"))

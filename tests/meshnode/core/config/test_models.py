@@ -118,3 +118,9 @@ def test_the_models_file_can_define_a_model_group(tmp_path: Path) -> None:
     settings = settings_of(Config(models_file=file))
     assert settings["best"].any_of == ("small", "other")
     assert settings["small"].parallel == 3
+
+
+@pytest.mark.parametrize("section", [{"api": "azure"}, {"base": ""}])
+def test_key_is_not_sent_to_another_vendors_default_url(section: dict[str, str]) -> None:
+    with pytest.raises(ConfigError, match=r"models\.m\.base"):
+        settings_of(Config(models={"m": {"key_env": "KEY", **section}}))

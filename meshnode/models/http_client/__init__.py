@@ -1,0 +1,11 @@
+"""The HTTP client for model servers.
+
+pool               URLs, headers, redirects, and the choice of transport
+httpx_transport    HTTPS, proxies and redirect targets, through the library that the vendors' SDKs use
+plain_transport    direct plain HTTP, at a fraction of the CPU time (`python -m benchmarks.models.http_clients`)
+"""
+
+from meshnode.models.http_client.pool import HttpConnectionPool
+from meshnode.models.http_client.responses import ResponseBodyStream, UpstreamResponse
+
+__all__ = ["HttpConnectionPool", "ResponseBodyStream", "UpstreamResponse"]

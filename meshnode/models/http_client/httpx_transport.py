@@ -1,0 +1,143 @@
+"""Transport built on httpx2, which handles TLS, proxies and compression as the vendors' SDKs do."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import ssl
+from collections.abc import Mapping
+from typing import Any
+
+import httpx2
+
+from meshnode.errors import ConfigError, MeshError, MeshTimeout, RemoteError, TooLarge, Unreachable
+from meshnode.models.billable import mark_reached
+from meshnode.models.http_client.responses import (
+    IDLE_S,
+    MAX_BODY_BYTES,
+    ResponseBodyStream,
+    UpstreamResponse,
+    is_event_stream,
+)
+
+_ERRORS = (httpx2.HTTPError, OSError)
+
+
+class HttpxTransport:
+    """Pooled connections to any origin. Raises ConfigError for invalid proxy or certificate settings."""
+
+    def __init__(self, connect_timeout_s: float) -> None:
+        for logger in map(logging.getLogger, ("httpx2", "httpcore2")):
+            if logger.level == logging.NOTSET:
+                logger.setLevel(logging.WARNING)  # they log every request's URL
+        self._connect_timeout_s = connect_timeout_s
+        self._readers: set[asyncio.Task[None]] = set()
+        try:
+            self._client = httpx2.AsyncClient(
+                # The endpoint's middleware limits concurrency and all other waits.
+                timeout=httpx2.Timeout(None, connect=connect_timeout_s),
+                limits=httpx2.Limits(max_connections=None, max_keepalive_connections=None, keepalive_expiry=IDLE_S),
+            )
+        except (ValueError, httpx2.InvalidURL):
+            raise ConfigError("invalid proxy URL; check HTTPS_PROXY, HTTP_PROXY and ALL_PROXY on the node") from None
+        except OSError as error:
+            raise ConfigError(f"cannot load CA certificates ({error}); check SSL_CERT_FILE on the node") from None
+
+    async def request(self, method: str, url: str, headers: Mapping[str, str], body: bytes) -> UpstreamResponse:
+        """Send a request once; see `HttpConnectionPool.post`."""
+        is_sent = False
+
+        async def trace(event: str, details: Mapping[str, Any]) -> None:
+            nonlocal is_sent
+            if event.endswith("send_request_body.started") and details["request"].method != b"CONNECT":
+                is_sent = True
+                mark_reached(a_model=True)
+
+        mark_reached(a_model=False)
+        encoded = {name.encode(): value.encode("latin-1", "replace") for name, value in headers.items()}
+        try:
+            request = self._client.build_request(
+                method, url, headers=encoded, content=body, extensions={"trace": trace}
+            )
+        except httpx2.InvalidURL as error:
+            raise RemoteError(f"the model server's URL is invalid: {error}", code="bad_answer") from None
+        origin = f"{request.url.scheme}://{request.url.netloc.decode()}"
+        try:
+            response = await self._client.send(request, stream=True)
+        except _ERRORS as error:
+            raise (_broken(origin, error) if is_sent else self._connect_error(origin, error)) from None
+        status, received = response.status_code, dict(response.headers)
+        if not is_event_stream(status, received):
+            return UpstreamResponse(status, received, await _read_body(response, origin), None)
+        reader = _StreamReader(response, origin)
+        self._readers.add(reader.task)
+        reader.task.add_done_callback(self._readers.discard)
+        return UpstreamResponse(status, received, None, reader.stream)
+
+    async def aclose(self) -> None:
+        """Abort all connections."""
+        for task in self._readers:
+            task.cancel()
+        await asyncio.gather(*self._readers, return_exceptions=True)
+        await self._client.aclose()
+
+    def _connect_error(self, origin: str, error: BaseException) -> MeshError:
+        if isinstance(error, httpx2.TimeoutException):
+            return MeshTimeout(f"{origin}: no connection within {self._connect_timeout_s:g} s")
+        if isinstance(error, httpx2.ProxyError):
+            return Unreachable(f"the proxy refused to connect to {origin}: {error}")
+        while not isinstance(error, ssl.SSLError) and (cause := error.__cause__ or error.__context__) is not None:
+            error = cause
+        if isinstance(error, ssl.SSLError):
+            return Unreachable(f"{origin}: {getattr(error, 'reason', None) or error}")
+        return Unreachable(f"{origin}: {getattr(error, 'strerror', None) or str(error) or 'connection failed'}")
+
+
+class _StreamReader:
+    """Feeds a `ResponseBodyStream` from its own task, so that cancelling one read does not break the stream."""
+
+    def __init__(self, response: httpx2.Response, origin: str) -> None:
+        self.stream = ResponseBodyStream(self)
+        self._resumed = asyncio.Event()
+        self.task = asyncio.get_running_loop().create_task(self._read(response, origin))
+
+    def resume(self) -> None:
+        """Resume reading after backpressure."""
+        self._resumed.set()
+
+    def abort(self) -> None:
+        """Close the connection."""
+        # Deferred, because a task that is cancelled before it starts would not close the response.
+        self.task.get_loop().call_soon(self.task.cancel)
+
+    async def _read(self, response: httpx2.Response, origin: str) -> None:
+        failure: MeshError | None = RemoteError(f"the connection to {origin} was closed", code="broken_off")
+        try:
+            async for chunk in response.aiter_bytes():
+                if not self.stream.feed([chunk]):
+                    self._resumed.clear()
+                    await self._resumed.wait()
+            failure = None
+        except _ERRORS as error:
+            failure = _broken(origin, error)
+        finally:
+            self.stream.end(failure)
+            await response.aclose()
+
+
+async def _read_body(response: httpx2.Response, origin: str) -> bytes:
+    body = bytearray()
+    try:
+        async for chunk in response.aiter_bytes():
+            body += chunk
+            if len(body) > MAX_BODY_BYTES:
+                raise TooLarge(f"{origin} responded with more than {MAX_BODY_BYTES} bytes")
+    except _ERRORS as error:
+        raise _broken(origin, error) from None
+    finally:
+        await response.aclose()
+    return bytes(body)
+
+
+def _broken(origin: str, error: Exception) -> RemoteError:
+    return RemoteError(f"{origin} sent no complete response: {str(error) or 'connection lost'}", code="broken_off")
