@@ -72,10 +72,18 @@ class MeshRuns:
         """Run a query where `params["run"]` is stored. node: a hint. Raises InvalidInput for an unknown run."""
         run, record = await self._resolve(params["run"])
         params = {**params, "run": run}
-        response = await self._query_holder(query, params, record, node)
-        if record is not None and (query == "run" or (query == "records" and params.get("kind", "run") == "run")):
-            return to_json(_with_status(msgspec.json.decode(response), record))
-        return response
+        for holder in _holders(record) if record is not None else ():
+            with suppress(MeshError):
+                response = await self._query_node(holder, query, params)
+                has_status = query == "run" or (query == "records" and params.get("kind", "run") == "run")
+                return to_json(_with_status(msgspec.json.decode(response), record)) if has_status else response
+        # Other nodes may share a holder's database. An unlisted copy may be stale, so it reports its own status.
+        try:
+            return await self._query_any(query, params, node)
+        except InvalidInput:
+            if record is None or {self._mesh.me.node_id, *self._peers()}.intersection(_holders(record)):
+                raise
+            raise Unreachable(f"all nodes with a copy of run {run} are down; start one of them") from None
 
     async def compare(self, params: Mapping[str, str], node: str = "") -> bytes:
         """Compare `run` with `other`, which may be stored on another node."""
@@ -117,23 +125,20 @@ class MeshRuns:
             raise InvalidInput(f"run {run} was deleted; `meshnode runs list` shows the others")
         return (run, None) if record is None else (record.run_id, record)
 
-    async def _query_holder(self, query: str, params: Mapping[str, str], record: RunRecord | None, hint: str) -> bytes:
-        run, me = params["run"], self._mesh.me.node_id
-        candidates = [hint, self._locations.get(run, ""), me] if record is None else _holders(record)
-        alive = {me, *self._peers()}
-        error: MeshError = Unreachable(f"no node with a copy of run {run} is reachable; start one of them")
-        for node in filter(alive.__contains__, dict.fromkeys(candidates)):
+    async def _query_any(self, query: str, params: Mapping[str, str], hint: str) -> bytes:
+        """Try the likely nodes, then search the mesh."""
+        run, errors = params["run"], []
+        for node in filter(None, dict.fromkeys([hint, self._locations.get(run), self._mesh.me.node_id])):
             try:
                 return await self._query_node(node, query, params)
-            except MeshError as failure:
-                error = failure
-        if record is None:  # copies that a record does not list are stale
-            for node in await self._query_peers("rows", {"run": run}, LOCATE_S):  # selects no row
-                if len(self._locations) >= MAX_LOCATIONS:
-                    self._locations.clear()
-                self._locations[run] = node
-                return await self._query_node(node, query, params)
-        raise error
+            except MeshError as error:
+                errors.append(error)
+        for node in await self._query_peers("rows", {"run": run}, LOCATE_S):  # selects no row
+            if len(self._locations) >= MAX_LOCATIONS:
+                self._locations.clear()
+            self._locations[run] = node
+            return await self._query_node(node, query, params)
+        raise errors[-1]
 
     def _peers(self) -> list[str]:
         me = self._mesh.me.node_id
@@ -149,6 +154,8 @@ class MeshRuns:
     async def _query_node(self, node: str, query: str, params: Mapping[str, str]) -> bytes:
         if node == self._mesh.me.node_id:
             return await self._query_local(query, params)
+        if node not in self._peers():
+            raise Unreachable("the node that stores this run is down; start it")
         return await self._mesh.request(node, AskRuns(query, dict(params)), timeout_s=QUERY_TIMEOUT_S)
 
     async def _query_local(self, query: str, params: Mapping[str, str]) -> bytes:

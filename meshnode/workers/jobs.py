@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+from collections import Counter
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 import msgspec
@@ -20,8 +22,9 @@ class NoWorker(WorkerCrashed):
 class Limits(msgspec.Struct, frozen=True, kw_only=True):
     """The limits of a worker pool.
 
-    queue: maximum waiting tasks; defaults to the slot count, at least 8. memory_limit_bytes: RSS per worker, excluding
-    children. forgiven: crashes before a task is isolated. liveness_s: how long a worker may be unresponsive without
+    queue: maximum waiting tasks; defaults to the slot count, at least 8; see `may_queue`.
+    memory_limit_bytes: RSS per worker, excluding children.
+    forgiven: crashes before a task is isolated. liveness_s: how long a worker may be unresponsive without
     using CPU. start_timeout_s: the timeout for loading the app.
     """
 
@@ -66,6 +69,20 @@ class Job:
         else:
             self.future.set_result(outcome)
         return True
+
+
+def may_queue(task: Task, jobs: Iterable[Job], queued: int, limit: int) -> bool:
+    """Decide whether to admit a task, given the number of waiting tasks and its limit.
+
+    A run that holds less than an equal share of the pool may use a queue twice as long. Overload responses then go to
+    the runs that hold more, which shrink their windows.
+    """
+    if queued < limit:
+        return True
+    if not task.id or queued >= 2 * limit:
+        return False
+    held = Counter(job.message.task.id for job in jobs if isinstance(job.message, Run))
+    return held[task.id] * len(held.keys() | {task.id}) < held.total()
 
 
 def digest_of(task: Task) -> bytes:

@@ -26,7 +26,7 @@ from meshnode.workers.assignment import Assignment
 from meshnode.workers.build_failures import BuildFailures
 from meshnode.workers.health_timer import HealthTimer
 from meshnode.workers.hosts import Host, ThreadHost
-from meshnode.workers.jobs import Job, Limits, NoWorker, digest_of
+from meshnode.workers.jobs import Job, Limits, NoWorker, digest_of, may_queue
 from meshnode.workers.process_host import ProcessHost
 from meshnode.workers.protocol import (
     MAX_ATTEMPTS,
@@ -198,7 +198,8 @@ class WorkerPool:
             raise InvalidInput(f"timeout_s must be above 0 and at most {MAX_TIMEOUT_S:g} s, not {task.timeout_s}")
         if why := self._lethal.get(digest_of(task)) if task.attempt > 1 else None:
             raise WorkerCrashed(why)  # the retry belongs on another node
-        if self._assignment.queued >= (max(8, self.slots) if self._queue is None else self._queue):
+        limit = max(8, self.slots) if self._queue is None else self._queue
+        if not may_queue(task, self._jobs.values(), self._assignment.queued, limit):
             wait_s = self._waiting_time()
             raise self._overloaded(f"{self._assignment.queued} tasks are already waiting for a worker", wait_s)
         self._numbers += 1
