@@ -8,6 +8,7 @@ Separate from `integrations.dspy`, which takes a second to import and is not nee
 
 from __future__ import annotations
 
+import atexit
 import os
 import socket
 from collections.abc import Callable, Sequence
@@ -37,7 +38,9 @@ def _reserved_socket() -> socket.socket:
 
     A `dspy.LM` keeps the address it was created with. Reusing one port lets it be created before a mesh and outlive it.
     """
-    return _bound(0)
+    reserved = _bound(0)
+    atexit.register(reserved.close)
+    return reserved
 
 
 def _bound(port: int) -> socket.socket:
