@@ -329,8 +329,10 @@ def category_of(error: BaseException) -> Category:
 
     A RemoteError has the category of the original exception.
     """
-    name = next((kind.__name__ for kind in type(error).__mro__ if kind.__name__ in _BY_NAME), "")
-    return category_of_name(getattr(error, "code", name) if name == "RemoteError" else name)
+    for kind in type(error).__mro__:
+        if (name := kind.__name__) in _BY_NAME:
+            return category_of_name(getattr(error, "code", name)) if name == "RemoteError" else _BY_NAME[name]
+    return Category.PROGRAM
 
 
 def category_of_name(name: str) -> Category:
