@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from meshnode.cli.node_options import load, settings_options
+from meshnode.core.runtime.garbage_collection import infrequent_collections
 from meshnode.core.runtime.zombie_reaper import fork_if_init
 
 if TYPE_CHECKING:
@@ -28,7 +29,8 @@ def start(file: Path | None, log_format: LogFormat, **settings: Any) -> None:
     It runs until SIGTERM, Ctrl-C or `meshnode leave`.
     """
     fork_if_init()  # may fork, so it must run before any thread starts
-    config = load(file, **settings)
-    from meshnode.cli.serve import serve
+    with infrequent_collections():
+        config = load(file, **settings)
+        from meshnode.cli.serve import serve
 
     serve(config, log_format)

@@ -15,7 +15,7 @@ import sys
 import sysconfig
 import time
 from collections.abc import Mapping
-from functools import cache
+from functools import cache, lru_cache
 from pathlib import Path
 from types import ModuleType
 
@@ -34,8 +34,7 @@ def loaded_version(since: float, modules: Mapping[str, ModuleType] | None = None
     now = time.time()
     digests, imported = [], set[str]()
     for name, module in sorted((sys.modules if modules is None else modules).items()):
-        path = source_of(module)
-        if path is not None and is_user_code(name, module):
+        if is_user_code(name, module) and (path := source_of(module)) is not None:
             digests.append(f"{path.name if name == MAIN_AGAIN else name} {_digest(path, since, now)}")
             imported |= _imported_by(path)
     foreign = imported - sys.stdlib_module_names - set(_OWN_PACKAGES)
@@ -45,14 +44,18 @@ def loaded_version(since: float, modules: Mapping[str, ModuleType] | None = None
 
 def is_user_code(name: str, module: ModuleType | None) -> bool:
     """Whether a module is the user's code."""
-    path = source_of(module)
-    if path is None or name.partition(".")[0] in _OWN_PACKAGES or _INSTALLED.intersection(path.parts):
-        return False
-    return not _library().intersection(path.parents)
+    file = _source_file(module)
+    return file is not None and name.partition(".")[0] not in _OWN_PACKAGES and not _is_library(os.path.dirname(file))
+
+
+@lru_cache(maxsize=1024)  # a worker checks thousands of modules in far fewer directories
+def _is_library(directory: str) -> bool:
+    path = Path(directory)
+    return bool(_INSTALLED.intersection(path.parts)) or any(map(path.is_relative_to, _standard_library()))
 
 
 @cache
-def _library() -> frozenset[Path]:
+def _standard_library() -> frozenset[Path]:
     return frozenset(Path(sysconfig.get_path(name)) for name in ("stdlib", "platstdlib"))
 
 
@@ -62,10 +65,12 @@ def _imported_by(path: Path) -> set[str]:
         tree = ast.parse(path.read_bytes())
     except (OSError, SyntaxError, ValueError):  # it was changed since it was loaded
         return set()
-    names = [alias.name for node in ast.walk(tree) if isinstance(node, ast.Import) for alias in node.names]
-    names += [
-        node.module for node in ast.walk(tree) if isinstance(node, ast.ImportFrom) and node.module and not node.level
-    ]
+    names = []
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Import):
+            names += [alias.name for alias in node.names]
+        elif isinstance(node, ast.ImportFrom) and node.module and not node.level:
+            names.append(node.module)
     return {name.partition(".")[0] for name in names}
 
 
@@ -80,8 +85,13 @@ def _release_of(package: str) -> str:
 
 def source_of(module: ModuleType | None) -> Path | None:
     """The file that a module was loaded from, if it is Python."""
+    file = _source_file(module)
+    return None if file is None else Path(file)
+
+
+def _source_file(module: ModuleType | None) -> str | None:
     file = getattr(module, "__file__", None)
-    return Path(file) if isinstance(file, str) and file.endswith(".py") else None
+    return file if isinstance(file, str) and file.endswith(".py") else None
 
 
 def _digest(path: Path, since: float, now: float) -> str:

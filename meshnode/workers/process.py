@@ -6,6 +6,11 @@ its node dies. Imports are minimal to keep startup fast.
 
 from __future__ import annotations
 
+import gc
+
+if __name__ == "__main__":
+    gc.disable()  # until `main`: the imports below create almost no garbage
+
 import asyncio
 import contextlib
 import ctypes
@@ -21,6 +26,7 @@ import zmq
 
 from channels.socket import LoopSocket
 from channels.timer_alignment import next_aligned_time
+from meshnode.core.runtime.garbage_collection import infrequent_collections
 from meshnode.core.text.redaction import hide_in_text, register_secret
 from meshnode.core.tracebacks import one_line, user_traceback
 from meshnode.errors import AppError
@@ -50,6 +56,8 @@ _PR_SET_PDEATHSIG = 1  # prctl(2)
 
 def main(arguments: list[str]) -> NoReturn:
     """Run until stopped."""
+    gc.freeze()
+    gc.enable()
     endpoint, name, parent = arguments[0], arguments[1], int(arguments[2])
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the node handles Ctrl-C
     _survive_sigterm()
@@ -76,7 +84,8 @@ def main(arguments: list[str]) -> NoReturn:
     since = time.time()
     try:
         run_worker_start_hooks()  # first: the app may make a `dspy.LM` as it is loaded
-        app = load_app(begin.location)
+        with infrequent_collections():
+            app = load_app(begin.location)
     except BaseException as error:
         text = str(error) if isinstance(error, AppError) else f"app {begin.location!r}: {one_line(error)}"
         if "__main__" not in text and _is_unguarded(begin.location):
