@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import gc
 import os
 import signal
@@ -9,9 +10,8 @@ import sys
 import tempfile
 import uuid
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from contextlib import suppress
-from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -22,8 +22,7 @@ from meshnode.core.logs import log_as_a_library
 from tests.node_logs import NODE_LOGS
 from tests.redis_server import RedisServer, need_redis
 
-# Each worker holds the whole suite and its libraries in memory, so full collections are expensive. Not gc.freeze():
-# in-process nodes take a frozen heap as a request to freeze again, which would hide leaks.
+# Tests allocate many long-lived objects, so the default threshold wastes time on collections.
 gc.set_threshold(20_000)
 
 # No deadline: a busy machine can delay any example. Each run draws new examples.
@@ -88,22 +87,25 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Any:
     return scheduler
 
 
-@pytest.hookimpl(tryfirst=True)
-def pytest_collection(session: pytest.Session) -> None:
-    """Import all tests, each xdist worker starting at a different file, so that they share bytecode compilation.
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, Any, Any]:
+    """Let one xdist worker at a time import each file, so that the others reuse its bytecode.
 
-    In a fresh clone, compilation dominates start-up time.
+    In a fresh clone, compiling the tests and their dependencies takes most of the collection time.
     """
-    worker = os.environ.get("PYTEST_XDIST_WORKER", "").removeprefix("gw")
-    if not worker or session.config.args_source is not pytest.Config.ArgsSource.TESTPATHS:
-        return
-    files = sorted(Path(__file__).parent.rglob("test_*.py"))
-    first = len(files) * int(worker) // int(os.environ["PYTEST_XDIST_WORKER_COUNT"])
-    for file in (*files[first:], *files[:first]):
-        for name in (file.with_name("conftest.py"), file):  # conftest first: its tests may depend on it
-            with suppress(Exception, pytest.skip.Exception):  # collection reports the error
-                if name.exists():
-                    import_module(".".join(name.relative_to(session.config.rootpath).with_suffix("").parts))
+    descriptor = os.open(collector.path, os.O_RDONLY)
+    try:
+        if "PYTEST_XDIST_WORKER" in os.environ:
+            with suppress(OSError):  # NFS cannot lock a read-only descriptor
+                fcntl.flock(descriptor, fcntl.LOCK_EX)
+        return (yield)
+    finally:
+        os.close(descriptor)
+
+
+def pytest_collection_finish() -> None:
+    """Exclude the collected tests and their libraries from garbage collection. Later objects stay tracked."""
+    gc.freeze()
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

@@ -22,4 +22,5 @@ class LazyModule:
 
 
 anthropic = LazyModule("anthropic")
+huggingface_hub = LazyModule("huggingface_hub")
 openai = LazyModule("openai")

@@ -126,9 +126,9 @@ class Cluster:
         everyone = [(node.swim.me, encode(Alive(node.swim.me))) for node in nodes]
         gc.disable()  # a million new rows, none of them garbage
         for node in nodes:
-            table = node.swim._view.table
+            table, me = node.swim._view.table, node.swim.me
             for record, alive in everyone:
-                if record is not node.swim.me:
+                if record is not me:
                     table.add(member_table.MemberEntry(record, alive, "alive", record.incarnation, b"", 0))
         gc.enable()
         return nodes

@@ -12,14 +12,13 @@ from pathlib import Path
 import dspy
 import httpx
 import pytest
-from huggingface_hub import HfApi
 
 from examples import llama
 from meshnode import Config, Node
 from meshnode.models.gateway_address import GatewayAddress
 from meshnode.node.blocking_client import BlockingMesh
 from tests.e2e.conftest import ROOT
-from tests.lazy import anthropic, openai
+from tests.lazy import anthropic, huggingface_hub, openai
 from tests.waiting import until, wait_until
 
 KEY = "the-servers-own-key"
@@ -136,7 +135,7 @@ def _begins_as(one: str, other: str | None) -> bool:
 
 def _hub_answers() -> bool:
     try:
-        HfApi().model_info(llama.MODEL, timeout=10.0)
+        huggingface_hub.HfApi().model_info(llama.MODEL, timeout=10.0)
     except (OSError, httpx.HTTPError):
         return False
     return True
