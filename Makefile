@@ -46,6 +46,7 @@ SEEDED += tests/simulation/replication/test_services.py
 SEEDED += tests/simulation/bft/test_simulation.py
 SEEDED += tests/simulation/bft/test_selection.py
 SEEDED += tests/simulation/ledger/test_limits.py
+SEEDED += tests/simulation/ledger/test_liveness.py
 SEEDED += tests/meshnode/workers/ecosystems/test_supervisor.py
 SEEDS ?= 2000
 

@@ -251,6 +251,14 @@ class Ledger:
         """Return an account, which the caller must not modify."""
         return self._state.accounts.get(account)
 
+    def can_grant(self, log_ms: int, account: str, kind: Kind, need: int) -> bool:
+        """Return whether a Take would be granted this many requests or tokens. Changes nothing."""
+        known = self._state.accounts.get(account)
+        if known is None or not (limit := getattr(known.rules, kind)):
+            return True
+        trial = Account(cells={kind: [cell.copy() for cell in known.cells.get(kind, ())]}, paces=dict(known.paces))
+        return _grant_rate(trial, limit, log_ms, Want(account, kind, need, need)).amount > 0
+
     def check(self, command: Command) -> Refusal | None:
         """Return the rejection that the command would get in the current state, or None."""
         try:

@@ -111,6 +111,8 @@ def _format_limits(rules: dict[str, Any]) -> str:
         ("{}", None if budget is None else dollars(budget)),
     ]
     summary = ", ".join(form.format(value) for form, value in parts if value is not None)
+    if "endpoint" in rules:
+        return f"{summary}, learned from endpoint {rules['endpoint']}"
     return summary + (f" a {rules['budget_per']}" if rules["budget_per"] in ("day", "month") else "")
 
 

@@ -37,6 +37,7 @@ from meshnode.models.limits.remove_limit import IsConfigured
 from meshnode.models.limits.service import GetQuotaWaiters, LimitService
 from meshnode.models.limits.spend_checkpoint import SpendCheckpoint
 from meshnode.models.limits.spend_records import Spending, Spent
+from meshnode.models.limits.spend_replication import SpendReplication
 from meshnode.models.model_groups import ModelGroup
 from meshnode.models.remote_endpoints import AskModel, DeliveryBarrier, RemoteEndpoints, ResponsePart, response_parts
 from meshnode.models.request_types import Answer, Call, Origin, Usage
@@ -95,6 +96,7 @@ class Models:
         self._offers_fetched = asyncio.Event()  # set after the initial fetch of peers' offers
         self._peer_requests: Counter[str] = Counter()  # in-flight requests by calling node id
         self.spending = Spending(config.data_dir)
+        self._spend_copies = SpendReplication(mesh, node_id, self.spending)
         self.limits = LimitService(mesh, node_id, SpendCheckpoint(self.spending.database, self.spending.write))
         mesh.serve(Spent, lambda request, _: self.spending.sums(request.by, request.since, request.only))
         mesh.serve(GetQuotaWaiters, lambda _, __: self.limits.waiting())
@@ -299,6 +301,10 @@ class Models:
             except ConfigError as error:
                 log.warning("could not reload models", error=str(error))
 
+    async def replicate_spend(self) -> None:
+        """Copy spend records to other nodes, until cancelled."""
+        await self._spend_copies.run()
+
     async def aclose(self) -> None:
         """Close all endpoints, the limit service and the spend database."""
         retiring = list(self._retiring)
@@ -367,12 +373,13 @@ class Models:
         self._advertise()
 
     async def drain(self, timeout_s: float) -> None:
-        """Wait until this node's endpoints are idle, then return its quota and budget leases."""
+        """Wait until this node's endpoints are idle, then return its leases and hand over its spend records."""
         try:
             async with asyncio.timeout(timeout_s):
                 for endpoint in self._endpoints.values():
                     await endpoint.figures.idle()
                 await self.limits.give_back()
+                await self._spend_copies.push()
         except TimeoutError:
             log.warning("timed out draining model requests", calls=self._peer_requests.total())
 

@@ -158,6 +158,8 @@ def seconds(duration: str) -> float | None:
 def _is_final(api: str, status: int, error: Mapping[str, Any], wait_s: float | None) -> bool:
     if {error.get("code"), error.get("type")} & _FINAL_CODES:
         return True
+    if status == 429 and str(error.get("message")).lower().startswith("request too large"):
+        return True  # larger than a whole minute's tokens
     if api == "anthropic":
         return status == 429 and wait_s is None
     return any("PerDay" in str(one) or one.get("quotaValue") == "0" for one in _violations(error))

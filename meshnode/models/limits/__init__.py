@@ -2,12 +2,17 @@
 
 middleware         reserves quota before each request and reports its usage
 service            admits or queues requests, and leases quota from the replicated ledger
-shares             this node's quota leases (no I/O)
+shares             this node's quota leases (no I/O), with their state in `leases`
+turns              fair ordering of long-waiting requests across nodes
+request_profile    the cost-related properties of a request
+token_estimator    expected token counts
+reservations       budget reservations, and slow start for requests of unbounded cost
 set_limit          commits a limit; `remove_limit` removes a manual one
 learned_limits     rate limits learned from response headers
 accounts           limit scopes, parsing and formatting
 budget_calendar    the current budget day and month
-prices             request costs
+prices             request costs, from the rates in `price_list`
 spend_records      spending history, stored by `spend_database`
+spend_replication  copies of the history on other nodes, and mesh-wide totals
 spend_checkpoint   recovers budget leases after a crash
 """

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import hashlib
 import re
+import socket
 from collections.abc import Mapping
 from typing import Any, get_args
+from urllib.parse import urlsplit
 
 from consensus.machines.ledger import NANO, Kind, Per, Rules
 from meshnode.core.config.limits import MIN_TOKENS
@@ -31,6 +34,22 @@ def accounts_of(call: Call) -> tuple[str, ...]:
     origin = call.origin
     named = (("user", origin.user), ("program", origin.program), ("run", origin.run), ("node", origin.node))
     return (f"model {call.model}", *[f"{scope} {name}" for scope, name in named if name])
+
+
+def server_account(name: str, settings: ModelSettings) -> str:
+    """Return the account for learned limits, which endpoints with the same URL, model and API key share."""
+    base = (settings.base or settings.api).rstrip("/")
+    host = socket.gethostname() if urlsplit(base).hostname in ("localhost", "127.0.0.1", "::1") else ""
+    identity = repr((host, base, settings.model or name, settings.key()))
+    return f"server {hashlib.sha256(identity.encode()).hexdigest()[:6]} {name}"
+
+
+def split_server(account: str) -> tuple[str, str | None]:
+    """Return the model account and endpoint id of a `server_account`. Any other account is returned with None."""
+    if not account.startswith("server "):
+        return account, None
+    _, endpoint, name = account.split(" ", 2)
+    return f"model {name}", endpoint
 
 
 def configured_rules(settings: ModelSettings) -> Rules:
@@ -112,4 +131,4 @@ def format_limit(rules: Rules, kind: Kind) -> str:
 
 def name_of(account: str) -> str:
     """Return an account's display name, which omits the "model" prefix."""
-    return account.removeprefix("model ")
+    return split_server(account)[0].removeprefix("model ")

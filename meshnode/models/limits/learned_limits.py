@@ -3,6 +3,7 @@
 | signal | vendor | learned |
 |---|---|---|
 | x-ratelimit-limit-requests, -tokens; -remaining-…, -reset-… | OpenAI, Azure, most | per-minute limits only |
+| x-ratelimit-renewalperiod-… | Azure | the window; a shorter one is scaled to a minute |
 | anthropic-ratelimit-requests-limit, -tokens-limit, … | Anthropic | the same |
 | QuotaFailure in the body of a 429 | Gemini | the same; `upstream_errors` converts it to headers |
 | 429 without a limit | any | nothing: each endpoint's throttle adapts |
@@ -41,10 +42,17 @@ def _reported(headers: Mapping[str, str], what: str) -> tuple[int, int | None] |
     if not (limit := _count(headers.get(f"x-ratelimit-limit-{what}"))):
         return None
     left = _count(headers.get(f"x-ratelimit-remaining-{what}"))
+    if period_s := seconds(headers.get(f"x-ratelimit-renewalperiod-{what}", "")):
+        if not 1 <= period_s <= MINUTE_S:
+            return None
+        scale = MINUTE_S / period_s
+        return int(limit * scale), None if left is None else int(left * scale)
     resets_s = seconds(headers.get(f"x-ratelimit-reset-{what}", "")) or 0.0
     # Infer the limit's window (a minute or a day) from the time until the quota is fully restored.
     used = limit if left is None else limit - left
     window_s = resets_s * limit / used if used > 0 else math.inf
+    if left is not None and 0 < window_s < MINUTE_S / 4:
+        return None  # probably a limit per second or per ten seconds
     return (limit, left) if window_s <= 2 * MINUTE_S else None
 
 
@@ -54,7 +62,7 @@ def _count(text: str | None) -> int | None:
 
 
 class RateLimitLearner:
-    """Decides when one endpoint's responses should change the mesh's learned limit.
+    """Decides when one endpoint's responses should change its learned limit.
 
     Methods take the current limit as `learned`, and return the new one or None for no change.
     """

@@ -2,65 +2,38 @@
 
 from __future__ import annotations
 
-import math
+import asyncio
 from collections.abc import Sequence
 
 import msgspec
 import structlog
 
-from consensus.machines.ledger import Rules
+from consensus.machines.ledger import NONE, Rules
 from meshnode.core.config.models import ModelSettings
-from meshnode.errors import BudgetUsedUp, Closed, InvalidInput, Unreachable
-from meshnode.models.limits.accounts import accounts_of, name_of
-from meshnode.models.limits.learned_limits import RateLimitLearner, reported_limits
-from meshnode.models.limits.prices import DEFAULT_OUTPUT_TOKENS, Price, max_output_tokens, price_of
-from meshnode.models.limits.service import LimitService, clock
-from meshnode.models.limits.shares import Charge
+from meshnode.errors import BudgetUsedUp, Closed, InvalidInput, Overloaded, Unreachable
+from meshnode.models.limits.accounts import accounts_of, name_of, server_account
+from meshnode.models.limits.learned_limits import MINUTE_S, RateLimitLearner, reported_limits
+from meshnode.models.limits.leases import Charge
+from meshnode.models.limits.prices import price_of
+from meshnode.models.limits.request_profile import RequestProfile, profile_of
+from meshnode.models.limits.reservations import Reservations, Risk
+from meshnode.models.limits.service import WAIT_S, LimitService, clock
 from meshnode.models.limits.spend_records import Spending
+from meshnode.models.limits.token_estimator import TokenEstimator
 from meshnode.models.request_types import Answer, Backend, Call, Usage
 from meshnode.models.upstream_errors import SHOULD_RETRY
 
 log = structlog.get_logger("meshnode.models")
 
-_DECAY = 0.98
-#: Vendors whose rate limits count actual output tokens rather than max_tokens.
-_COUNTS_ACTUAL_OUTPUT = frozenset({"anthropic", "gemini"})
-
-
-class TokenEstimator:
-    """Estimates a model's token usage from a decaying maximum over recent requests."""
-
-    def __init__(self) -> None:
-        self._tokens_per_byte = 0.3
-        self._output_tokens = 250.0
-
-    def prompt(self, call: Call) -> int:
-        """Estimate the prompt tokens."""
-        return math.ceil(len(call.body) * self._tokens_per_byte)
-
-    def total(self, call: Call, most: int | None) -> int:
-        """Estimate prompt plus output tokens. most: the output tokens that the vendor counts up front, if any."""
-        return self.prompt(call) + (math.ceil(self._output_tokens) if most is None else most)
-
-    def longest(self, most: int | None, longest: int) -> int:
-        """Return the output tokens to reserve budget for. longest: the model's maximum, or 0 if unknown.
-
-        The maximum is about a hundred times the typical output. Reserving it for every request without max_tokens would
-        exhaust a half-spent budget and allow few concurrent requests.
-        """
-        usual = max(DEFAULT_OUTPUT_TOKENS, 8 * math.ceil(self._output_tokens))
-        return most if most is not None else min(usual, longest or usual)
-
-    def learn(self, call: Call, usage: Usage) -> None:
-        """Update the estimates from actual usage."""
-        self._tokens_per_byte = min(1.0, max(usage.prompt / (len(call.body) or 1), self._tokens_per_byte * _DECAY))
-        self._output_tokens = max(float(usage.completion), self._output_tokens * _DECAY, 1.0)
-
 
 def warn_without_price(name: str, settings: ModelSettings) -> None:
-    """Warn early if a model has a budget but no price, since all its requests will be rejected."""
-    if settings.budget_usd and price_of(name, settings) is None:
-        log.warning(f"{_unpriced(name)}; until then all calls are rejected")
+    """Warn early if a model's price is incomplete, or unknown although it has a budget."""
+    price = price_of(name, settings)
+    if price is None:
+        if settings.budget_usd:
+            log.warning(f"{_unpriced(name)}; until then all calls are rejected")
+    elif price.listed is None and None in (settings.price_input, settings.price_output):
+        log.warning(f"[models.{name}] sets one of price_input and price_output, which is used for both; set the other")
 
 
 def _unpriced(name: str) -> str:
@@ -71,100 +44,147 @@ def with_limits(
     backend: Backend, name: str, settings: ModelSettings, limits: LimitService, spending: Spending
 ) -> Backend:
     """Wrap a backend to enforce the mesh's limits and record spending."""
-    price = price_of(name, settings)
-    estimator = TokenEstimator()
-    learner = RateLimitLearner()
+    return _LimitedBackend(backend, name, settings, limits, spending).answer
 
-    def learn(now_s: float, answer: Answer) -> None:
-        learned, is_rate_limited = limits.learned(name), answer.status == 429
-        if (reported := reported_limits(answer.headers)) is not None:
-            update = learner.on_reported(now_s, learned, reported[0], is_near=is_rate_limited or reported[1])
-        else:
-            update = None if is_rate_limited else learner.on_unreported(now_s, learned)
-        if update is not None:
-            limits.learn(name, update)
 
-    async def enter(call: Call) -> Charge | Answer | None:
-        accounts = accounts_of(call)
+class _Admission(msgspec.Struct):
+    """The resources held by a request under a limit."""
+
+    profile: RequestProfile
+    charge: Charge
+    risk: Risk = "none"
+    estimate: int = 0  # the reservation without the learned excess
+    slot: str | None = None  # the account in which it holds a slot for unbounded requests
+
+
+class _LimitedBackend:
+    """One endpoint's admission and accounting."""
+
+    def __init__(
+        self, backend: Backend, name: str, settings: ModelSettings, limits: LimitService, spending: Spending
+    ) -> None:
+        self._backend = backend
+        self._name = name
+        self._limits = limits
+        self._spending = spending
+        self._server = server_account(name, settings)
+        self._price = price = price_of(name, settings)
+        self._is_paid = price is not None and price.input + price.output > 0
+        self._estimator = TokenEstimator(settings.api)
+        self._reservations = None if price is None else Reservations(price, self._estimator)
+        self._learner = RateLimitLearner()
+        self._next_cleanup_s = 0.0
+
+    async def answer(self, call: Call) -> Answer:
+        """Admit, send and settle a request."""
         try:
-            limited = await limits.rules(accounts, is_paid=price is not None and price.input + price.output > 0)
-        except InvalidInput as error:
-            return _limit_error(str(error))
-        if not limited:
-            return None
-        most = max_output_tokens(call)
-        tokens, money = estimator.total(call, most), 0
-        if settings.api in _COUNTS_ACTUAL_OUTPUT:
-            tokens = min(tokens, estimator.total(call, None))
-        if any(rules.money for _, rules in limited):
-            if price is None:
-                return _limit_error(_unpriced(name))
-            money = price.at_most(len(call.body), estimator.longest(most, price.longest))  # a token is at least a byte
-        too_much = _too_much(limited, tokens, most is not None and settings.api not in _COUNTS_ACTUAL_OUTPUT)
-        if too_much is not None:
-            return _limit_error(too_much)
-        least = min((rules.tokens for _, rules in limited if rules.tokens), default=tokens)
-        charge = Charge([account for account, _ in limited], min(tokens, least), money)
-        try:
-            await limits.enter(charge)
+            admission = None if self._limits.is_open else await self._admit(call)
         except BudgetUsedUp as error:
             return _limit_error(str(error), error.code)
-        return charge
-
-    async def answer_within_limits(call: Call) -> Answer:
-        charge = None if limits.is_open else await enter(call)
-        if isinstance(charge, Answer):
-            return charge
-
-        def settle(usage: Usage, *, answered: bool = True) -> None:
-            usage.money = cost = _cost(price, usage)  # also reported to the caller
-            if answered:
-                spending.record(name, call.origin, usage, cost)
-            if charge is not None:
-                limits.leave(charge, tokens=usage.prompt + usage.completion, money=cost or 0)
-
+        except InvalidInput as error:
+            return _limit_error(str(error))
         try:
-            answer = await backend(call)
+            answer = await self._backend(call)
         except (Unreachable, Closed):
-            settle(Usage(), answered=False)
+            self._release(admission)
             raise
         except BaseException:
-            settle(Usage(estimator.prompt(call), estimated=True))  # the request was sent and may be billed
+            self._settle(call, admission, None)  # the request was sent and may be billed
             raise
         if answer.status < 400:
-            if learner.should_sample(now := clock()):
-                learn(now, answer)
-        elif answer.status == 429 and answer.headers.get(SHOULD_RETRY) != "false":
-            learn(clock(), answer)
-        if answer.status >= 400:
-            settle(Usage(), answered=False)
-            return answer
-
-        def read(_: BaseException | None, usage: Usage | None) -> None:
-            if usage is not None and not usage.estimated:
-                estimator.learn(call, usage)
-            reported = usage or Usage(estimated=True)
-            settle(reported if reported.prompt else msgspec.structs.replace(reported, prompt=estimator.prompt(call)))
-
-        answer.when_read(read)
+            answer.when_read(lambda _, usage: self._settle(call, admission, usage))
+            if self._learner.should_sample(clock()):
+                self._learn_limits(answer)
+        else:
+            self._release(admission)
+            if answer.status == 429 and answer.headers.get(SHOULD_RETRY) != "false":
+                self._learn_limits(answer)
         return answer
 
-    return answer_within_limits
+    async def _admit(self, call: Call) -> _Admission | None:
+        limited = await self._limits.rules((self._server, *accounts_of(call)), is_paid=self._is_paid)
+        if not limited:
+            return None
+        profile = profile_of(call)
+        tokens, least = self._estimator.rate_tokens(clock(), profile)
+        admission = _Admission(profile, Charge([account for account, _ in limited], tokens, least=least))
+        try:
+            if budgets := [one for one in limited if one[1].money]:
+                await self._reserve(admission, budgets)
+            await self._limits.enter(admission.charge)
+        except BaseException:
+            self._release(admission)
+            raise
+        return admission
 
+    async def _reserve(self, admission: _Admission, budgets: Sequence[tuple[str, Rules]]) -> None:
+        """Size the budget reservation. A request without a known bound first waits for a slot."""
+        reservations, profile, began_s = self._reservations, admission.profile, clock()
+        if reservations is None:
+            raise InvalidInput(_unpriced(self._name))
+        while (risk := reservations.risk(profile)) != "none" and self._is_paid:
+            left, account = min((self._limits.budget_left(*one), one[0]) for one in budgets)
+            if reservations.try_acquire(account, risk, profile, left):
+                admission.slot = account
+                break
+            try:
+                async with asyncio.timeout(began_s + WAIT_S - clock()):
+                    await reservations.released()
+            except TimeoutError:
+                why = f"the budget of {name_of(account)} allows few concurrent calls of unknown cost; raise it"
+                raise Overloaded(f"no quota within {WAIT_S:g} s: {why}", retry_after_s=10.0) from None
+        admission.risk, admission.estimate = risk, reservations.estimate(profile)
+        admission.charge.money = admission.estimate + reservations.excess(clock(), risk)
 
-def _cost(price: Price | None, usage: Usage) -> int | None:
-    return None if price is None else price.of(usage)
+    def _settle(self, call: Call, admission: _Admission | None, usage: Usage | None) -> None:
+        """Record the cost of a request that reached the model, and report it to the caller in `usage.money`."""
+        usage = usage or Usage(estimated=True)
+        counted = usage
+        if usage.estimated or not (usage.prompt or usage.details):
+            profile = profile_of(call) if admission is None else admission.profile
+            counted = msgspec.structs.replace(usage, prompt=usage.prompt or self._estimator.prompt(profile))
+            if profile.is_background:
+                counted.completion = self._estimator.longest_output(profile)  # it continues unobserved
+        cost = None if self._price is None else self._price.of(counted)
+        self._estimator.remember_response(usage)
+        if admission is not None:
+            reserved = admission.charge.money
+            if counted is usage:
+                self._estimator.learn(clock(), admission.profile, usage)
+            if reserved and cost is not None and self._reservations is not None:
+                if usage.estimated:
+                    cost = max(cost, self._unreported_cost(admission, usage))
+                risk, estimate = admission.risk, admission.estimate
+                self._reservations.learn(clock(), risk, estimate=estimate, reserved=reserved, cost=cost)
+        self._spending.record(self._name, call.origin, counted, cost)
+        self._release(admission, self._estimator.counted(counted), cost or 0)
+        usage.money, usage.details = cost, None
 
+    def _unreported_cost(self, admission: _Admission, partial: Usage) -> int:
+        """Return the charge for a request without final usage: its reservation, less any input known to be cheaper."""
+        if self._price is None or not partial.prompt or admission.risk == "hidden input":
+            return admission.charge.money
+        longest = msgspec.structs.replace(partial, completion=self._estimator.longest_output(admission.profile))
+        return min(admission.charge.money, self._price.of(longest))
 
-def _too_much(limited: Sequence[tuple[str, Rules]], tokens: int, is_sure: bool) -> str | None:
-    """Return an error message if the request can never fit within a token limit."""
-    for account, rules in limited:
-        if is_sure and 0 < rules.tokens < tokens:
-            return (
-                f"this call may need {tokens:,} tokens, {name_of(account)} may use {rules.tokens:,} a minute: "
-                "lower its max_tokens, or raise the limit"
-            )
-    return None
+    def _release(self, admission: _Admission | None, tokens: int = 0, money: int = 0) -> None:
+        if admission is not None:
+            self._limits.leave(admission.charge, tokens=tokens, money=money)
+            if admission.slot is not None and self._reservations is not None:
+                self._reservations.release(admission.slot, admission.risk)
+
+    def _learn_limits(self, answer: Answer) -> None:
+        limits, learner = self._limits, self._learner
+        if clock() >= self._next_cleanup_s and limits.learned(f"model {self._name}") != NONE:
+            limits.learn(f"model {self._name}", NONE)  # earlier releases applied it to all endpoints
+            self._next_cleanup_s = clock() + MINUTE_S
+        learned, is_rate_limited = limits.learned(self._server), answer.status == 429
+        if (reported := reported_limits(answer.headers)) is not None:
+            update = learner.on_reported(clock(), learned, reported[0], is_near=is_rate_limited or reported[1])
+        else:
+            update = None if is_rate_limited else learner.on_unreported(clock(), learned)
+        if update is not None:
+            limits.learn(self._server, update)
 
 
 def _limit_error(message: str, reason: str | None = None) -> Answer:

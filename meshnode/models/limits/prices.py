@@ -1,70 +1,134 @@
-"""Model prices, from the config or from prices.json, which records its source and date.
+"""Computes the cost of a request from configured and list prices.
 
-Money is counted in integer nanodollars so that sums are exact.
+Money is counted in integer nanodollars so that sums are exact. The price list's own calculator is not used, because it
+would take longer than the rest of the request path.
 """
 
 from __future__ import annotations
 
 import math
-from functools import cache
-from pathlib import Path
-
-import msgspec
+import time
 
 from consensus.machines.ledger import NANO
 from meshnode.core.config.models import ModelSettings
-from meshnode.models.request_types import Call, Usage
+from meshnode.models.limits.price_list import ListedModel, Rates, RateTable, find_listed
+from meshnode.models.request_types import Usage, UsageDetails
 from meshnode.usage import Use
 
 _PER_TOKEN = NANO / 1_000_000  # converts dollars per million tokens to nanodollars per token
-DEFAULT_OUTPUT_TOKENS = 4096  # assumed output limit for requests that set none
+_INPUT, _OUTPUT, _READ = "input_mtok", "output_mtok", "cache_read_mtok"
+_WRITE, _WRITE_1H = "cache_write_mtok", "cache_write_1h_mtok"
+#: Cache writes of an unlisted model, relative to its input price.
+_WRITE_FACTORS = {_WRITE: 1.25, _WRITE_1H: 2.0}
+_US_ONLY_FACTOR = 1.1  # Anthropic's `inference_geo = "us"`
+_MAX_TIERS = 16
+_NO_DETAILS = UsageDetails()
 
 
-class Price(msgspec.Struct, array_like=True, frozen=True):
-    """A model's prices in dollars per million tokens.
+class Price:
+    """An endpoint's prices: its list prices, overridden by those in its settings."""
 
-    longest: maximum output tokens. above: prompt length beyond which long_input and long_output apply.
-    """
+    def __init__(self, listed: ListedModel | None, settings: ModelSettings) -> None:
+        self.listed = listed
+        self._settings = settings
+        self._tables: dict[str, RateTable] = {}  # by service tier
+        self._minute = 0.0  # of `_tables`: list prices depend on the date and the time of day
 
-    input: float
-    output: float
-    cached: float
-    longest: int = 0
-    above: int = 0
-    long_input: float = 0.0
-    long_output: float = 0.0
+    @property
+    def input(self) -> float:
+        """The standard price of a million input tokens in dollars."""
+        return self.rates("", 0)[_INPUT]
+
+    @property
+    def output(self) -> float:
+        """The standard price of a million output tokens in dollars."""
+        return self.rates("", 0)[_OUTPUT]
 
     def of(self, usage: Usage) -> int:
         """Return the cost of this usage in nanodollars."""
-        is_long = 0 < self.above < usage.prompt
+        details = usage.details or _NO_DETAILS
+        if details.billed_usd and self.listed is not None and self.listed.provider == "openrouter":
+            return round(details.billed_usd * NANO)  # the price depends on the host that it routed to
+        rates = self.rates(details.tier, usage.prompt)
         cached = min(usage.cached, usage.prompt)
-        fresh = (usage.prompt - cached) * (self.long_input if is_long else self.input)
-        written = usage.completion * (self.long_output if is_long else self.output)
-        return math.ceil((fresh + cached * self.cached + written) * _PER_TOKEN)
+        cost = (usage.prompt - cached) * rates[_INPUT] + cached * rates[_READ] + usage.completion * rates[_OUTPUT]
+        if details is not _NO_DETAILS:
+            cost += _token_surcharges(rates, details, usage.prompt - cached)
+            cost *= _US_ONLY_FACTOR if details.us_only else 1.0
+            cost += 1000 * self._search_fees(rates, details)
+        cost += 1000 * rates.get("requests_kcount", 0.0)
+        total = math.ceil(cost * _PER_TOKEN - 1e-4)  # do not round up floating-point noise
+        for model, step in details.steps:
+            other = price_of(model, ModelSettings(base=self._settings.base)) if model else None
+            total += (other or self).of(step)
+        return total
 
-    def at_most(self, prompt: int, completion: int) -> int:
-        """Return the cost in nanodollars, assuming no cached tokens."""
-        return self.of(Usage(prompt, completion))
+    def _search_fees(self, rates: Rates, details: UsageDetails) -> float:
+        web = details.web_searches
+        if self.listed is not None and self.listed.info.id.startswith("gemini-2"):
+            web = min(web, 1)  # billed per grounded prompt
+        files = details.file_searches
+        return web * rates.get("web_searches_kcount", 0.0) + files * rates.get("storage_searches_kcount", 0.0)
+
+    def rates(self, tier: str, prompt: int) -> Rates:
+        """Return the current rates for a service tier and prompt length."""
+        now_s = time.time()
+        if now_s // 60 != self._minute or len(self._tables) > _MAX_TIERS:
+            self._minute, self._tables = now_s // 60, {}
+        table = self._tables.get(tier)
+        if table is None:
+            table = self._tables[tier] = self._table(tier, now_s)
+        for above, rates in table:
+            if prompt > above:
+                return rates
+        return table[-1][1]
+
+    def _table(self, tier: str, now_s: float) -> RateTable:
+        settings = self._settings
+        table, standard = [(0, Rates())], Rates()
+        if self.listed is not None:
+            table, standard = self.listed.rates(tier, now_s), self.listed.rates("", now_s)[-1][1]
+        # A configured price replaces the standard rate at every prompt length. Related rates keep their ratio to it.
+        configured = Rates()
+        for unit, price, related in (
+            (_INPUT, settings.price_input, ("input_", "cache_")),
+            (_OUTPUT, settings.price_output, ("output_",)),
+            (_READ, settings.price_cached, (_READ,)),
+        ):
+            if price is not None and standard.get(unit):
+                short = table[-1][1].items()
+                configured |= {name: rate / standard[unit] * price for name, rate in short if name.startswith(related)}
+            elif price is not None:
+                configured[unit] = price
+        for _, rates in table:
+            rates.update(configured)
+            base = rates.setdefault(_INPUT, rates.get(_OUTPUT, 0.0))
+            rates.setdefault(_OUTPUT, base)
+            rates.setdefault(_READ, base)
+            for unit, factor in _WRITE_FACTORS.items():
+                rates.setdefault(unit, base * factor if self.listed is None else rates.get(_WRITE, base))
+        return table
 
 
-class _PriceList(msgspec.Struct):
-    source: str
-    taken: str
-    models: dict[str, Price]
-
-
-@cache
-def listed() -> _PriceList:
-    """Load the bundled price list."""
-    return msgspec.json.decode((Path(__file__).parent / "prices.json").read_bytes(), type=_PriceList)
+def _token_surcharges(rates: Rates, details: UsageDetails, uncached: int) -> float:
+    """Return the cost of cache writes and media beyond that of plain text, in microdollars."""
+    written = min(details.written, uncached)
+    cost = written * (rates[_WRITE] - rates[_INPUT])
+    cost += min(details.written_1h, written) * (rates[_WRITE_1H] - rates[_WRITE])
+    for name, tokens in details.media.items():
+        side, _, modality = name.partition("_")
+        unit, plain = (f"cache_{modality}_read_mtok", _READ) if side == "cached" else (f"{name}_mtok", f"{side}_mtok")
+        cached = details.media.get(f"cached_{modality}", 0) if side == "input" else 0
+        cost += max(0, tokens - cached) * (rates.get(unit, rates[plain]) - rates[plain])
+    return cost
 
 
 def price_of(name: str, settings: ModelSettings) -> Price | None:
-    """Return the configured price, or else the list price. None means unknown, not free."""
-    if settings.price_input is not None:
-        cached = settings.price_input if settings.price_cached is None else settings.price_cached
-        return Price(settings.price_input, settings.price_output or 0.0, cached)
-    return listed().models.get(settings.model or name)
+    """Return an endpoint's prices. None means unknown, not free."""
+    listed = find_listed(settings.model or name, settings.base)
+    if listed is None and settings.price_input is None and not settings.price_output:
+        return None
+    return Price(listed, settings)
 
 
 def cost_of(use: Use) -> float | None:
@@ -74,29 +138,8 @@ def cost_of(use: Use) -> float | None:
     """
     if use.priced and use.priced >= use.answered:
         return use.money / NANO
-    price = listed().models.get(use.model) or listed().models.get(use.model.rpartition("/")[2])
-    return None if price is None else price.of(Usage(use.prompt_tokens, use.completion_tokens)) / NANO
-
-
-class _OutputLimits(msgspec.Struct):
-    """The request fields that bound the output length."""
-
-    max_tokens: int | None = None
-    max_completion_tokens: int | None = None
-    max_output_tokens: int | None = None
-    n: int | None = None
-
-
-_decode_output_limits = msgspec.json.Decoder(_OutputLimits).decode
-
-
-def max_output_tokens(call: Call) -> int | None:
-    """Return the request's output token limit across all choices, or None if it sets none."""
-    if call.form == "embeddings":
-        return 0
-    try:
-        limits = _decode_output_limits(call.body)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-        return None  # let the server report the invalid body
-    most = limits.max_completion_tokens or limits.max_output_tokens or limits.max_tokens
-    return None if most is None else max(0, most) * max(1, limits.n or 1)
+    if (price := price_of(use.model, ModelSettings())) is None:
+        return None
+    # The counts are sums over many requests, so they must not select a long-context rate.
+    rates = price.rates("", use.prompt_tokens // max(1, use.answered))
+    return (use.prompt_tokens * rates[_INPUT] + use.completion_tokens * rates[_OUTPUT]) / 1e6

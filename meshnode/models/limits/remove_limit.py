@@ -13,6 +13,7 @@ from channels.transport import ChannelName
 from consensus.machines.ledger import NONE, Limit, Rules
 from meshnode.errors import MeshError, UnknownMethod
 from meshnode.mesh import Mesh, Request
+from meshnode.models.limits.accounts import split_server
 from meshnode.models.limits.set_limit import commit_limit
 
 REQUEST_TIMEOUT_S = 5.0
@@ -31,6 +32,8 @@ class IsConfigured(Request[bool], array_like=True, frozen=True):
 async def end(mesh: Mesh, account: str) -> Rules:
     """Remove manual and learned limits and return the remaining rules. Raises NoLeader or OutcomeUnknown."""
     await commit_limit(mesh.state, Limit(account, NONE, "server"))
+    for server in [name for name, _ in mesh.state.machine.ledger if split_server(name)[0] == account != name]:
+        await commit_limit(mesh.state, Limit(server, NONE, "server"))
     limited = await commit_limit(mesh.state, Limit(account, NONE, "person"))
     if limited.rules == NONE or await _may_be_configured(mesh, account):
         return limited.rules

@@ -11,7 +11,7 @@ import math
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any, ClassVar
 
 import structlog
 
@@ -20,15 +20,13 @@ from channels.transport import ChannelName
 from consensus.machines.ledger import NANO, NONE, By, Kind, Ledger, Limit, Per, Rules, Take, Taken
 from meshnode.core.text.money import dollars
 from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError, NoLeader, Overloaded
-from meshnode.mesh import Mesh, Request
-from meshnode.models.limits.accounts import format_limit, name_of
+from meshnode.mesh import Caller, Mesh, Request
+from meshnode.models.limits.accounts import format_limit, name_of, split_server
 from meshnode.models.limits.budget_calendar import BudgetCalendar, GetTime, period_of
+from meshnode.models.limits.leases import Charge
 from meshnode.models.limits.set_limit import commit_limit
 from meshnode.models.limits.shares import Shares
 from meshnode.models.limits.spend_checkpoint import SpendCheckpoint
-
-if TYPE_CHECKING:
-    from meshnode.models.limits.shares import Charge
 
 log = structlog.get_logger("meshnode.models.limits")
 
@@ -38,6 +36,7 @@ SYNC_S = 2.0  # a limited call waits this long for a leader on a node that has o
 CLOCK_POLL_INTERVAL_S = 60.0  # interval between polls of peers' clocks
 CLOCK_POLL_PEERS = 8  # peers per poll
 CLOCK_POLL_TIMEOUT_S = 1.0
+ANNOUNCE_TIMEOUT_S = 1.0
 _YEAR_5138 = 1e11
 
 #: Monotonic clock that includes system suspend where possible, so that leases expire on time.
@@ -50,6 +49,16 @@ class GetQuotaWaiters(Request[dict[str, int]], array_like=True, frozen=True):
     command: ClassVar[str] = "mesh.models.waiting"
     channel: ClassVar[ChannelName] = "coordination"
     reply: ClassVar[Any] = dict[str, int]
+
+
+class Tickets(Request[None], array_like=True, frozen=True):
+    """Announces the sender's place in the queues for tokens, by account. See `turns`."""
+
+    command: ClassVar[str] = "mesh.models.tickets"
+    channel: ClassVar[ChannelName] = "coordination"
+    reply: ClassVar[Any] = None
+
+    tickets: dict[str, int]
 
 
 class LimitService:
@@ -70,6 +79,8 @@ class LimitService:
         self._renewal: asyncio.Task[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._timer_s = math.inf
+        self._announcements: set[asyncio.Task[None]] = set()
+        mesh.serve(Tickets, self._on_tickets)
 
     @property
     def ledger(self) -> Ledger:
@@ -98,17 +109,23 @@ class LimitService:
         known = self.ledger.get(account)
         return rules != NONE and (known is None or known.configured == NONE)
 
-    def learned(self, model: str) -> Rules:
-        """Return the limits learned from a model's server."""
-        known = self.ledger.get(f"model {model}") if self._shares is not None else None
+    def budget_left(self, account: str, rules: Rules) -> int:
+        """Return the unspent part of an account's budget, as far as this node knows."""
+        number, known = self.period(account, rules.per), self.ledger.get(account)
+        period = None if known is None else known.periods.get(number)
+        own = 0 if self._shares is None else self._shares.spent(account, number)
+        return rules.money - max(own, 0 if period is None else period.spent())
+
+    def learned(self, account: str) -> Rules:
+        """Return the limits that an account has learned from a server."""
+        known = self.ledger.get(account) if self._shares is not None else None
         return NONE if known is None else known.learned
 
-    def learn(self, model: str, rules: Rules) -> None:
-        """Replicate limits reported by a model's server. `NONE` clears them."""
-        account = f"model {model}"
-        known = self.ledger.get(account)
-        if known is not None and known.learned == NONE and known.rules.within(rules) == known.rules:
-            return  # the existing limit is stricter
+    def learn(self, account: str, rules: Rules) -> None:
+        """Replicate limits reported by a server. `NONE` clears them."""
+        known, of_model = self.ledger.get(account), self.ledger.rules(split_server(account)[0])
+        if known is None and of_model is not None and of_model.within(rules) == of_model:
+            return  # the model's limit is stricter
         if self._learning is None and rules != (NONE if known is None else known.learned):
             self._learning = asyncio.get_running_loop().create_task(self._learn(account, rules))
 
@@ -155,16 +172,16 @@ class LimitService:
     async def enter(self, charge: Charge) -> None:
         """Wait until a request is admitted. Call `rules` before, and always `leave` afterwards.
 
-        Raises BudgetUsedUp, or Overloaded if the wait times out.
+        Raises BudgetUsedUp, InvalidInput if it exceeds a token limit by itself, or Overloaded if the wait times out.
         """
         shares = self._shares
         assert shares is not None, "call rules() first"
         if shares.enter(clock(), charge):
             self._schedule_renewal()
             return
-        if (account := shares.used_up(clock(), charge)) is not None:
+        if shares.too_large(charge) or shares.used_up(clock(), charge):
             self.leave(charge)
-            raise self._used_up(account, charge)
+            raise self._rejection(charge, shares)
         future = self._futures[charge] = asyncio.get_running_loop().create_future()
         self._schedule_renewal()
         try:
@@ -209,6 +226,7 @@ class LimitService:
         if self._timer is not None:
             self._timer.cancel()
         tasks = [t for t in (self._renewal, self._declaring, self._learning, self._clock_task) if t is not None]
+        tasks += self._announcements
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -238,9 +256,31 @@ class LimitService:
             before = max(int(time.time() * 1000), requested[0] + 1), {}
             self._checkpoint.begin(before[0])
         epoch, spent = before
-        shares = Shares(self._node_id, epoch, self.ledger.rules, self.period, kept=self._checkpoint, before=spent)
+        shares = Shares(
+            self._node_id,
+            epoch,
+            self.ledger.rules,
+            self.period,
+            kept=self._checkpoint,
+            before=spent,
+            can_grant=self._can_grant,
+        )
         shares.overtake(*requested)
         return shares
+
+    def _can_grant(self, account: str, kind: Kind, need: int, ahead_s: float) -> bool:
+        return self.ledger.can_grant(self._mesh.state.machine.log_ms + int(ahead_s * 1000), account, kind, need)
+
+    def _on_tickets(self, request: Tickets, caller: Caller) -> None:
+        if self._shares is not None:
+            self._shares.turns.receive(clock(), caller.peer, request.tickets)
+
+    async def _announce(self, tickets: Tickets) -> None:
+        """Send tickets to the nodes that lease quota. Failures only affect fairness, and are ignored."""
+        peers = [one.node_id for one in self._mesh.members() if one.state == "alive" and one.node_id != self._node_id]
+        leasing = [peer for peer in peers if self.ledger.newest(peer) != (0, 0)]
+        requests = (self._mesh.request(peer, tickets, timeout_s=ANNOUNCE_TIMEOUT_S) for peer in leasing)
+        await asyncio.gather(*requests, return_exceptions=True)
 
     def period(self, account: str, per: Per) -> int:
         """Return the account's current ledger period."""
@@ -317,7 +357,12 @@ class LimitService:
             if take is None:
                 self._admit(shares.look(clock()))
             else:
-                freed, refused = shares.taken(clock(), await self._take(take))
+                taken = await self._take(take)
+                freed, refused = shares.taken(clock(), taken)
+                if taken is not None and (tickets := shares.turns.announcement()) is not None:
+                    task = asyncio.get_running_loop().create_task(self._announce(Tickets(tickets)))
+                    self._announcements.add(task)
+                    task.add_done_callback(self._announcements.discard)
                 self._admit(freed)
                 for charge in refused:
                     self._refuse(charge, shares)
@@ -344,9 +389,17 @@ class LimitService:
                 future.set_result(None)
 
     def _refuse(self, charge: Charge, shares: Shares) -> None:
-        account = shares.used_up(clock(), charge) or charge.accounts[0]
         if (future := self._futures.get(charge)) is not None and not future.done():
-            future.set_exception(self._used_up(account, charge))
+            future.set_exception(self._rejection(charge, shares))
+
+    def _rejection(self, charge: Charge, shares: Shares) -> MeshError:
+        if (account := shares.too_large(charge)) is None:
+            return self._used_up(shares.used_up(clock(), charge) or charge.accounts[0], charge)
+        limit = (self.ledger.rules(account) or NONE).tokens
+        return InvalidInput(
+            f"this call may need {max(charge.tokens, charge.least):,} tokens, {name_of(account)} may use {limit:,} a "
+            "minute: shorten it, lower its max_tokens, or raise the limit"
+        )
 
     def _wait_reason(self, account: str, kind: Kind) -> str:
         rules = self.ledger.rules(account) or Rules()

@@ -12,6 +12,9 @@ demand expected in the next few seconds.
 Invariants: quota is used within SLICE_S of requesting it; `spent + reserved <= held`; while a request is queued, a Take
 is in flight or scheduled.
 
+Unused quota expires but still counts against its limit. A request is therefore parked, with nothing leased for it,
+until the local ledger replica shows room in all its accounts. `turns` makes other nodes leave that room.
+
 Budget leases outlive the process. An upper bound on spending is checkpointed in advance, an eighth of the remaining
 lease at a time, so that few requests cause a write. After a restart the node resumes in the same epoch: interrupted
 requests count at their worst-case price, and the rest is released.
@@ -20,10 +23,14 @@ requests count at their worst-case price, and the rest is released.
 from __future__ import annotations
 
 import math
+from bisect import bisect_left
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import accumulate, takewhile
 from typing import Protocol
 
 from consensus.machines.ledger import SILENT_MS, SLICE_MS, Given, Kind, Per, Rules, Take, Taken, Want
+from meshnode.models.limits.leases import WINDOWED, AccountLeases, BudgetLease, Charge
+from meshnode.models.limits.turns import TICKET_AFTER_S, TICKET_S, Turns
 
 SLICE_S = SLICE_MS / 1000
 SOON_S = 0.02  # minimum interval between Takes while they are fully granted
@@ -32,15 +39,13 @@ LONGEST_S = 1.0  # interval when quota is scarce; kept short because the limit m
 HEARTBEAT_S = SILENT_MS / 3000  # heartbeat interval while budget is reserved
 IDLE_S = 2.0  # idle time after which slots and budget are released
 MONEY_S = 4.0  # a budget lease is sized to last this long
-EARLY_S = 0.5  # renew a lease this long before it expires
+_LOOKAHEAD_S = 2.0  # a small request is not parked if there is room this soon
 _FIRST_S = 0.25  # shortest window for estimating demand
 _CHECKPOINT_STEPS = 8  # each checkpoint covers 1/8 of the remaining lease
-_MAX_PERIODS = 64
 #: Serial number jump that exceeds any Take still in flight from a previous process.
 _SERIAL_JUMP = 1 << 20
 
 _NOTHING: frozenset[str] = frozenset()
-_WINDOWED: tuple[Kind, ...] = ("requests", "tokens")
 
 
 class CheckpointStore(Protocol):
@@ -55,147 +60,12 @@ class CheckpointStore(Protocol):
         ...
 
 
-class Charge:
-    """A request's worst-case usage, charged to each of its accounts. `money` is in nanodollars."""
-
-    __slots__ = ("accounts", "budgets", "entered", "lacks", "money", "tokens")
-
-    def __init__(self, accounts: Sequence[str], tokens: int = 0, money: int = 0) -> None:
-        self.accounts = accounts
-        self.tokens = tokens
-        self.money = money
-        self.entered: list[_AccountLeases] | None = None
-        self.budgets: list[_BudgetLease | None] = []
-        self.lacks: tuple[str, Kind] | None = None  # the limit it is waiting for
-
-
-class _QuotaLease:
-    """Time-limited quota of requests or tokens."""
-
-    __slots__ = ("_parts", "given", "owed", "used")
-
-    def __init__(self) -> None:
-        self._parts: list[tuple[float, int]] = []  # (expiry time, amount)
-        self.given = self.used = 0
-        self.owed = 0  # tokens used beyond those reserved
-
-    def left(self, now_s: float) -> int:
-        parts = self._parts
-        while parts and parts[0][0] <= now_s:
-            del parts[0]
-        return sum([part[1] for part in parts]) - self.owed
-
-    def ends_s(self) -> float:
-        return self._parts[-1][0] if self._parts else 0.0
-
-    def use(self, amount: int) -> None:
-        self.used += amount
-        amount += self.owed
-        self.owed = 0
-        parts = self._parts
-        while parts and amount >= parts[0][1]:
-            amount -= parts.pop(0)[1]
-        if parts:
-            parts[0] = parts[0][0], parts[0][1] - amount
-        else:
-            self.owed = amount
-
-    def add(self, until_s: float, amount: int) -> None:
-        self.given = amount
-        self._parts.append((until_s, amount))
-
-
-class _BudgetLease:
-    """This node's budget lease for one period. Invariant: spent + reserved <= min(held, checkpointed)."""
-
-    __slots__ = ("checkpointed", "held", "period", "reported", "reserved", "spent")
-
-    def __init__(self, period: int, spent: int = 0) -> None:
-        self.period = period
-        self.spent = self.held = self.reported = self.checkpointed = spent
-        self.reserved = 0
-
-
-class _AccountLeases:
-    """This node's leases for one account."""
-
-    __slots__ = (
-        "account",
-        "budget",
-        "budgets",
-        "fresh_s",
-        "gives_back",
-        "most",
-        "most_of",
-        "most_s",
-        "not_before_s",
-        "running",
-        "slices",
-        "slots",
-        "used_s",
-    )  # fmt: skip
-
-    def __init__(self, account: str) -> None:
-        self.account = account
-        self.slices: dict[Kind, _QuotaLease] = {"requests": _QuotaLease(), "tokens": _QuotaLease()}
-        self.running = self.slots = 0
-        self.fresh_s = 0.0  # expiry of the concurrency lease
-        self.budget: _BudgetLease | None = None  # for the current period
-        self.budgets: dict[int, _BudgetLease] = {}  # by period: clocks can go back, and requests can span periods
-        self.most_of: Rules | None = None  # the rules at the time of that grant
-        self.most = 0  # the largest possible budget lease, as of the last partial grant
-        self.most_s = -math.inf
-        self.gives_back = False  # the lease is too small for any local request; release it
-        self.not_before_s = -math.inf  # quota is scarce: back off until then
-        self.used_s = 0.0
-
-    def lacks(self, now_s: float, rules: Rules, charge: Charge, period: int) -> Kind | None:
-        """Return the kind of limit that blocks the charge, if any."""
-        if rules.requests and self.slices["requests"].left(now_s) < 1:
-            return "requests"
-        if rules.tokens and self.slices["tokens"].left(now_s) < charge.tokens:
-            return "tokens"
-        if rules.parallel and (self.running >= self.slots or now_s >= self.fresh_s):
-            return "parallel"
-        if rules.money:
-            budget = self.budget
-            if budget is None or budget.period != period:
-                budget = self.budget_for(period)
-            if budget.spent + budget.reserved + charge.money > budget.held:
-                return "money"
-        return None
-
-    def budget_for(self, period: int, spent: int = 0) -> _BudgetLease:
-        """Return this period's budget lease and make it the current one."""
-        budget = self.budgets.get(period)
-        if budget is None:
-            budget = self.budgets[period] = _BudgetLease(period, spent)
-            if len(self.budgets) > _MAX_PERIODS:
-                del self.budgets[min(self.budgets)]
-        self.budget = budget
-        return budget
-
-    def is_low(self, now_s: float, rules: Rules) -> bool:
-        """Return whether a lease is low enough to renew ahead of demand."""
-        for kind in _WINDOWED:
-            part = self.slices[kind]
-            if getattr(rules, kind) and (
-                part.left(now_s) * 4 < part.given or (part.ends_s() - now_s < EARLY_S and part.used > 1)
-            ):
-                return True
-        if rules.parallel and (self.fresh_s - now_s < EARLY_S or self.running == self.slots > 1):
-            return True
-        budget = self.budget
-        if not rules.money or budget is None:
-            return False
-        return (budget.held - budget.spent - budget.reserved) * 4 < budget.held - budget.spent
-
-
 class Shares:
     """All leases of one node. rules: returns an account's limits. period: returns its current budget period.
 
     The epoch (`life`) must exceed that of the node's earlier processes, unless it resumes the last one. In that case
     `before` is the spending checkpointed in `kept`, by account and period. longest_call_s: maximum request duration.
+    can_grant: whether the ledger would grant (account, kind, amount), the given seconds after its latest entry.
     """
 
     def __init__(
@@ -208,7 +78,10 @@ class Shares:
         longest_call_s: float = 600.0,
         kept: CheckpointStore | None = None,
         before: Mapping[tuple[str, int], int] | None = None,
+        can_grant: Callable[[str, Kind, int, float], bool] = lambda *_: True,
     ) -> None:
+        self.turns = Turns(node)
+        self._can_grant = can_grant
         self.waiting: dict[Charge, None] = {}
         self.due_s = math.inf  # when to call `next_take`
         self.longest_call_s = longest_call_s
@@ -216,13 +89,13 @@ class Shares:
         self._epoch = life
         self._rules = rules
         self._period = period
-        self._shares: dict[str, _AccountLeases] = {}
+        self._shares: dict[str, AccountLeases] = {}
         self._serial = 0
         self._pending_take: Take | None = None
         self._last_take_s = -math.inf
         self._checkpoints = kept
         for (account, number), spent in sorted((before or {}).items()):
-            self._shares.setdefault(account, _AccountLeases(account)).budget_for(number, spent)
+            self._shares.setdefault(account, AccountLeases(account)).budget_for(number, spent)
             self.due_s = -math.inf  # release the unspent remainder immediately
 
     def limited(self, accounts: Iterator[str] | Sequence[str]) -> list[str]:
@@ -237,6 +110,18 @@ class Shares:
         self.waiting[charge] = None
         self._schedule(self._next_take_s(now_s, charge))
         return False
+
+    def too_large(self, charge: Charge) -> str | None:
+        """Return an account whose token limit the charge can never fit."""
+        for account in charge.accounts:
+            if (rules := self._rules(account)) is not None and 0 < rules.tokens < charge.least:
+                return account
+        return None
+
+    def spent(self, account: str, period: int) -> int:
+        """Return this node's spending from a budget, which the ledger may not have seen yet."""
+        share = self._shares.get(account)
+        return 0 if share is None or period not in share.budgets else share.budgets[period].spent
 
     def used_up(self, now_s: float, charge: Charge) -> str | None:
         """Return an account whose budget cannot cover the charge, according to a recent grant."""
@@ -266,7 +151,8 @@ class Shares:
                     budget.spent += money
                     if budget.spent + budget.reserved > budget.checkpointed:
                         self._checkpoint(share, budget)
-                share.slices["tokens"].owed += max(0, tokens - charge.tokens)
+                if tokens > charge.tokens:
+                    share.slices["tokens"].owe(now_s, tokens - charge.tokens)
             charge.entered = None
             self._schedule(now_s + IDLE_S)
         freed = self._admit(now_s) if self.waiting else []
@@ -278,21 +164,19 @@ class Shares:
         """Return the next lease request, whose result must go to `taken`. If None, call `look` instead."""
         assert self._pending_take is None, "a Take is already in flight"
         self.due_s = math.inf
-        waiting: dict[str, list[Charge]] = {}
-        for charge in self.waiting:
-            for account in charge.accounts:
-                waiting.setdefault(account, []).append(charge)
+        waiting = self._unparked(now_s)
+        has_parked = any(charge.parked for charge in self.waiting)
         wants: list[Want] = []
         for share in list(self._shares.values()):
             rules = self._rules(share.account)
             if rules is None:
-                if not share.running and share.account not in waiting:
+                if not share.running and all(share.account not in charge.accounts for charge in self.waiting):
                     del self._shares[share.account]  # its limit was removed
                     if share.budgets and self._checkpoints is not None:
                         self._checkpoints.drop(share.account)
                 continue
             wants += self._wants(now_s, share, rules, waiting.get(share.account, []))
-        if not wants:
+        if not wants and not has_parked:  # an empty Take advances log time, which makes room
             return None
         self._serial += 1
         lapse_ms = int((self.longest_call_s + SLICE_S + 1) * 1000)
@@ -320,7 +204,7 @@ class Shares:
         return freed
 
     def taken(self, now_s: float, answer: Taken | None) -> tuple[list[Charge], list[Charge]]:
-        """Apply the last Take's result (None if unknown). Return the admitted and the over-budget charges."""
+        """Apply the last Take's result (None if unknown). Return the admitted and the rejected charges."""
         take, self._pending_take = self._pending_take, None
         assert take is not None, "no Take is in flight"
         for want, given in zip(take.wants, answer.given if answer is not None else (), strict=False):
@@ -329,13 +213,14 @@ class Shares:
                 self._apply_grant(now_s, share, want, given)
         freed = self._admit(now_s)
         refused: list[Charge] = []
-        while spent := [charge for charge in self.waiting if self.used_up(now_s, charge) is not None]:
+        while spent := [charge for charge in self.waiting if self.used_up(now_s, charge) or self.too_large(charge)]:
             for charge in spent:
                 del self.waiting[charge]
             refused += spent
             freed += self._admit(now_s)  # re-evaluate the charges queued behind them
+        self._collect_tickets(now_s)
         if self.waiting:
-            pause_s = 0.0 if answer is not None and answer.given else AGAIN_S
+            pause_s = 0.0 if answer is not None and len(answer.given) == len(take.wants) else AGAIN_S
             self._schedule(max(now_s + pause_s, min(self._next_take_s(now_s, charge) for charge in self.waiting)))
         elif answer is None or any(map(_has_spare, self._shares.values())):
             self._schedule(now_s + IDLE_S)
@@ -343,8 +228,63 @@ class Shares:
             self._schedule(now_s + HEARTBEAT_S)
         return freed, refused
 
-    def _apply_grant(self, now_s: float, share: _AccountLeases, want: Want, given: Given) -> None:
-        if want.kind in _WINDOWED:
+    def _unparked(self, now_s: float) -> dict[str, list[Charge]]:
+        """Park the queued charges that a limit has no room for, and return those ahead of them by account."""
+        self._collect_tickets(now_s)
+        waiting: dict[str, list[Charge]] = {}
+        blocked: set[str] = set()
+        for charge in self.waiting:
+            charge.parked = None
+            if not blocked.isdisjoint(charge.accounts):
+                continue
+            # Only the first charge of an account determines the least that must be granted.
+            if any(account not in waiting for account in charge.accounts):
+                charge.parked = self._without_room(now_s, charge)
+            if charge.parked is None:
+                for account in charge.accounts:
+                    waiting.setdefault(account, []).append(charge)
+            else:
+                blocked.add(charge.parked[0])
+            if (lacks := charge.parked or charge.lacks) is not None and lacks[1] in WINDOWED:
+                charge.blocked_s = min(charge.blocked_s, now_s)
+                if lacks[1] == "tokens" and now_s >= charge.blocked_s + TICKET_AFTER_S:
+                    charge.ticket, charge.ticket_s = charge.ticket or self.turns.draw(), now_s
+                    charge.claims = tuple({*charge.claims, lacks[0]})
+        return waiting
+
+    def _without_room(self, now_s: float, charge: Charge) -> tuple[str, Kind] | None:
+        """Return a limit that cannot cover the charge now. A caller's limits come first, as they block fewer others."""
+        limited = [(account, rules) for account in charge.accounts if (rules := self._rules(account)) is not None]
+        is_large = any(charge.is_large(rules) for _, rules in limited)
+        limits = [(account, rules, kind) for account, rules in limited for kind in WINDOWED if getattr(rules, kind)]
+        for account, rules, kind in reversed(limits):
+            lease = self._leases(account).slices[kind]
+            need = (1 if kind == "requests" else charge.tokens) - lease.lasting(now_s)
+            if need <= 0:
+                continue
+            if kind == "tokens" and (need > rules.tokens or self.turns.must_yield(now_s, account)):
+                return account, kind
+            is_exact = kind == "tokens" and charge.is_large(rules)
+            ahead_s = 0.0 if is_exact or (is_large and charge.ticket) else _LOOKAHEAD_S
+            if (kind == "tokens" or len(limits) > 1) and not self._can_grant(account, kind, need, ahead_s):
+                return account, kind
+        return None
+
+    def _collect_tickets(self, now_s: float) -> None:
+        """Update this node's tickets. A charge that now waits for something else must not hold up other nodes."""
+        holders = sorted(
+            (charge for charge in self.waiting if now_s < charge.ticket_s + TICKET_S), key=lambda charge: -charge.ticket
+        )
+        self.turns.own = {account: charge.ticket for charge in holders for account in charge.claims}
+
+    def _leases(self, account: str) -> AccountLeases:
+        share = self._shares.get(account)
+        if share is None:
+            share = self._shares[account] = AccountLeases(account)
+        return share
+
+    def _apply_grant(self, now_s: float, share: AccountLeases, want: Want, given: Given) -> None:
+        if want.kind in WINDOWED:
             if given.amount:
                 share.slices[want.kind].add(self._last_take_s + SLICE_S, given.amount)
             if given.amount < want.wants:
@@ -363,6 +303,8 @@ class Shares:
         """Return when to request quota for a charge; infinity if it is only queued behind another."""
         if charge.lacks is None:
             return math.inf
+        if charge.parked is not None:  # back off from SOON_S: at first, the replica's log time may just be stale
+            return max(now_s, self._last_take_s + min(LONGEST_S, max(SOON_S, self._last_take_s - charge.blocked_s)))
         return max(now_s, self._last_take_s + SOON_S, self._shares[charge.lacks[0]].not_before_s)
 
     def _schedule(self, due_s: float) -> None:
@@ -370,23 +312,26 @@ class Shares:
 
     def _try_admit(self, now_s: float, charge: Charge) -> bool:
         found = []
+        lacks: tuple[str, Kind] | None = None
         for account in charge.accounts:
             rules = self._rules(account)
             if rules is None:
                 continue
-            share = self._shares.get(account)
-            if share is None:
-                share = self._shares[account] = _AccountLeases(account)
+            if charge.least <= rules.tokens < charge.tokens and rules.tokens:
+                charge.tokens = rules.tokens
+            share = self._leases(account)
             lacking = share.lacks(now_s, rules, charge, self._period(account, rules.per) if rules.money else 0)
-            if lacking is not None:
-                charge.lacks = account, lacking
-                return False
+            if lacking is not None and (lacks is None or (lacks[1] in WINDOWED and lacking not in WINDOWED)):
+                lacks = account, lacking
             found.append((share, rules))
+        if lacks is not None:
+            charge.lacks = charge.parked or lacks
+            return False
         for share, rules in found:
             if rules.requests:
                 share.slices["requests"].use(1)
             if rules.tokens:
-                share.slices["tokens"].use(charge.tokens)
+                share.slices["tokens"].use(charge.tokens, is_typical=not charge.is_large(rules))
             share.running += 1
             share.used_s = now_s
             if rules.money and (budget := share.budget) is not None:
@@ -400,7 +345,7 @@ class Shares:
         charge.lacks = None
         return True
 
-    def _checkpoint(self, share: _AccountLeases, budget: _BudgetLease) -> None:
+    def _checkpoint(self, share: AccountLeases, budget: BudgetLease) -> None:
         """Checkpoint a new upper bound on spending."""
         covered = budget.spent + budget.reserved
         budget.checkpointed = covered + max(0, budget.held - covered) // _CHECKPOINT_STEPS
@@ -429,26 +374,32 @@ class Shares:
             del self.waiting[charge]
         return freed
 
-    def _wants(self, now_s: float, share: _AccountLeases, rules: Rules, waiting: list[Charge]) -> Iterator[Want]:
+    def _wants(self, now_s: float, share: AccountLeases, rules: Rules, waiting: list[Charge]) -> Iterator[Want]:
         account = share.account
         elapsed_s = max(_FIRST_S, now_s - self._last_take_s)
         first = waiting[0] if waiting else None
         is_idle = not waiting and now_s - share.used_s >= IDLE_S
-        for kind in _WINDOWED:
+        for kind in WINDOWED:
             if not (limit := getattr(rules, kind)):
                 continue
             part = share.slices[kind]
             if is_idle:
                 part.used = 0
                 continue
-            left = part.left(now_s) if part.ends_s() - now_s > EARLY_S else -part.owed
+            left = part.lasting(now_s)
             ahead = math.ceil(part.used / elapsed_s * SLICE_S)
             part.used = 0
-            need = 0 if first is None else 1 if kind == "requests" else first.tokens
-            queued = len(waiting) if kind == "requests" else sum(charge.tokens for charge in waiting)
-            wants = min(limit, queued + ahead - left)
-            if wants > 0 and (waiting or ahead):
-                yield Want(account, kind, max(1, min(wants, need - left)), wants)
+            if kind == "tokens" and self.turns.must_yield(now_s, account):
+                continue
+            amounts = [1] * len(waiting) if kind == "requests" else self._token_demand(now_s, rules, waiting)
+            wants = min(limit, sum(amounts) + ahead - left)
+            if kind == "tokens" and amounts and waiting[0].ticket:
+                # Lease whole requests only: a remainder would expire before this node's next turn.
+                totals = [total - left for total in accumulate(amounts)]
+                fitting = bisect_left(totals, True, key=lambda total: not self._can_grant(account, "tokens", total, 0))
+                wants = totals[max(0, fitting - 1)]
+            if wants > 0 and (amounts or ahead or now_s < part.owed_s + IDLE_S):
+                yield Want(account, kind, max(1, min(wants, amounts[0] - left)) if amounts else 1, wants)
         if rules.parallel:
             wants = share.running if is_idle else share.running + max(1, len(waiting), share.running // 2)
             yield Want(account, "parallel", share.running + (first is not None), wants, share.running)
@@ -466,8 +417,24 @@ class Shares:
                 self._checkpoint(share, budget)
             yield Want(account, "money", need, wants, budget.spent, budget.period)
 
+    def _token_demand(self, now_s: float, rules: Rules, waiting: list[Charge]) -> list[int]:
+        """Return the token counts to lease for. A large charge is leased alone, once it has its slots and budget."""
+        amounts = [charge.tokens for charge in takewhile(lambda charge: not charge.is_large(rules), waiting)]
+        for charge in () if amounts else waiting:
+            if charge.lacks is not None and self._lacks_only_quota(now_s, charge):
+                return [charge.tokens]
+        return amounts
 
-def _has_spare(share: _AccountLeases) -> bool:
+    def _lacks_only_quota(self, now_s: float, charge: Charge) -> bool:
+        for account in charge.accounts:
+            if (rules := self._rules(account)) is not None:
+                period = self._period(account, rules.per) if rules.money else 0
+                if self._leases(account).lacks(now_s, rules, charge, period) in ("parallel", "money"):
+                    return False
+        return True
+
+
+def _has_spare(share: AccountLeases) -> bool:
     """Return whether the leases hold unused budget or slots."""
     budget = share.budget
     return (budget is not None and budget.held > budget.spent + budget.reserved) or share.slots > share.running

@@ -50,6 +50,7 @@ class SpendCheckpoint:
             held = {(row[0], row[1]): row[2] for row in database.execute("SELECT * FROM held")}
             with database:
                 _record_interrupted(database, held)
+            self._database.mark_changed(0)
             return known[0], held
         except sqlite3.Error as error:
             log.warning("cannot recover this node's budget leases", why=str(error))

@@ -30,6 +30,12 @@ CREATE TABLE IF NOT EXISTS noted (
 CREATE TABLE IF NOT EXISTS cut_off (
     hour INTEGER, model TEXT, program TEXT, run TEXT, node TEXT, user TEXT, money INTEGER);
 CREATE TABLE IF NOT EXISTS life (boot TEXT, life INTEGER);
+CREATE TABLE IF NOT EXISTS source (id TEXT);
+CREATE TABLE IF NOT EXISTS copies (
+    serial INTEGER PRIMARY KEY AUTOINCREMENT, source TEXT,
+    hour INTEGER, model TEXT, program TEXT, run TEXT, node TEXT, user TEXT,
+    calls INTEGER, prompt INTEGER, completion INTEGER, money INTEGER, unpriced INTEGER, cut INTEGER,
+    UNIQUE (source, hour, model, program, run, node, user));
 """
 
 
@@ -39,6 +45,11 @@ class SpendDatabase:
     def __init__(self, folder: Path | None) -> None:
         self._path = None if folder is None else folder / FILE
         self._database: sqlite3.Connection | None = None
+        self.changed_since: int | None = 0  # the earliest hour with records that are not in `copies` yet
+
+    def mark_changed(self, hour: int) -> None:
+        """Mark the records from this hour on for replication."""
+        self.changed_since = hour if self.changed_since is None else min(hour, self.changed_since)
 
     @property
     def is_persistent(self) -> bool:

@@ -1,6 +1,6 @@
 """Records the cost of requests to this node's models, per hour and caller, in the data directory.
 
-Each node records its own endpoints only. Mesh-wide totals come from sending `Spent` to every node.
+Each node records its own endpoints only. `spend_replication` computes mesh-wide totals.
 """
 
 from __future__ import annotations
@@ -31,8 +31,8 @@ _ADD = """INSERT INTO spent VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
     completion = completion + excluded.completion, money = money + excluded.money,
     unpriced = unpriced + excluded.unpriced"""
 
-
-_ALL = """(SELECT *, 0 AS cut FROM spent
+SUMS = "sum(calls), sum(prompt), sum(completion), sum(money), sum(unpriced), sum(cut)"
+ALL_ROWS = """(SELECT *, 0 AS cut FROM spent
     UNION ALL SELECT hour, model, program, run, node, user, 0, 0, 0, money, 0, money FROM cut_off)"""
 
 
@@ -116,7 +116,7 @@ class Spending:
         if self.database.is_empty:
             return []
         rows = self.database.connection().execute(
-            f"SELECT {by}, sum(calls), sum(prompt), sum(completion), sum(money), sum(unpriced), sum(cut) FROM {_ALL}"  # noqa: S608 - one of By
+            f"SELECT {by}, {SUMS} FROM {ALL_ROWS}"  # noqa: S608 - one of By
             f" WHERE hour >= ? AND ? IN ('', {by}) GROUP BY 1 ORDER BY 5 DESC, 2 DESC LIMIT ?",
             (int(since // 3600), only, MAX_ROWS),
         )
@@ -134,6 +134,7 @@ class Spending:
             except (sqlite3.Error, OSError) as error:
                 self._failed_writes.report(self, "model spend", error, self.write)
                 return
+            self.database.mark_changed(min(int(key[0]) for key in self._pending))
             self._pending = {}
             self._failed_writes.clear(self)
 

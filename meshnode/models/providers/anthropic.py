@@ -53,7 +53,7 @@ class Anthropic:
             return Answer(
                 reply.status, chunks=UsageCountingStream(result, show=True), headers=forwarded_headers(reply.headers)
             )
-        chunks = TranslatedStream(result, ChatOfMessages(), last=DONE_EVENT)
+        chunks = TranslatedStream(UsageCountingStream(result, show=True), ChatOfMessages(), last=DONE_EVENT)
         return Answer(
             reply.status,
             chunks=UsageCountingStream(chunks, show=includes_usage(call.body)),

@@ -12,7 +12,7 @@ from meshnode.models.json_bodies import encode, object_of
 from meshnode.models.providers.anthropic import includes_usage
 from meshnode.models.providers.http_responses import as_openai, buffered_response, forwarded_headers, open_stream
 from meshnode.models.request_types import Answer, Call, Form
-from meshnode.models.token_usage import UsageCountingStream, usage_in
+from meshnode.models.token_usage import UsageCountingStream
 from meshnode.models.translation.chat_to_gemini import ChatOfGemini, from_embeddings, to_chat, to_embeddings, to_gemini
 from meshnode.models.translation.stream import TranslatedStream
 
@@ -37,7 +37,7 @@ class Gemini:
         if answer.status >= 400:
             return as_openai(answer)
         result = encode(to_chat(object_of(answer.body or b""), self._name(call), object_of(call.body)))
-        return Answer(answer.status, result, headers=answer.headers, usage=usage_in(result))
+        return Answer(answer.status, result, headers=answer.headers, usage=answer.usage)
 
     async def stream(self, call: Call) -> Answer:
         """Return a streamed response."""
@@ -45,7 +45,11 @@ class Gemini:
         result = await open_stream(reply, _API)
         if isinstance(result, Answer):
             return as_openai(result)
-        chunks = TranslatedStream(result, ChatOfGemini(self._name(call), object_of(call.body)), last=DONE_EVENT)
+        chunks = TranslatedStream(
+            UsageCountingStream(result, show=True),
+            ChatOfGemini(self._name(call), object_of(call.body)),
+            last=DONE_EVENT,
+        )
         return Answer(
             reply.status,
             chunks=UsageCountingStream(chunks, show=includes_usage(call.body)),

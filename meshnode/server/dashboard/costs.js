@@ -15,7 +15,8 @@ function drawCosts(spent, { limits, waiting }) {
   const rows = new Map(spent.map((one) => [`model ${one.model}`, { name: one.model, ...one }]));
   for (const one of limits) {
     const key = `${one.for} ${one.name}`;
-    rows.set(key, { name: one.for === "model" ? one.name : key, ...rows.get(key), limit: formatLimit(one) });
+    const limit = [rows.get(key)?.limit, formatLimit(one)].filter(Boolean).join("; ");
+    rows.set(key, { name: one.for === "model" ? one.name : key, ...rows.get(key), limit });
   }
   $("costs").hidden = !rows.size;
   sync($("cost-rows"), [...rows.values()], (one) => one.name,

@@ -21,16 +21,17 @@ from starlette.routing import Route
 
 from consensus.machines.ledger import NANO, NONE, Account, Limit, Rules
 from meshnode.core.decode_errors import UNDECODABLE
-from meshnode.errors import InvalidInput, MeshError, StorageError
+from meshnode.errors import InvalidInput, MeshError
 from meshnode.mesh import Request as Question
 from meshnode.models.advertisements import Offer
-from meshnode.models.limits.accounts import fields_of, read_rules
+from meshnode.models.limits.accounts import fields_of, read_rules, split_server
 from meshnode.models.limits.remove_limit import end
 from meshnode.models.limits.service import GetQuotaWaiters
 from meshnode.models.limits.set_limit import commit_limit
 from meshnode.models.limits.spend_database import SCOPES
 from meshnode.models.limits.spend_records import By as SumsBy
-from meshnode.models.limits.spend_records import SpendTotal, Spent
+from meshnode.models.limits.spend_records import Spent
+from meshnode.models.limits.spend_replication import mesh_spend
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.request_body import read_body
 from meshnode.server.responses import json_response
@@ -67,7 +68,7 @@ class LimitRoutes:
         limits = [
             _described(account, known, period(account, known.rules.per))
             for account, known in state.machine.ledger
-            if model is None or account == f"model {model}"
+            if model is None or split_server(account)[0] == f"model {model}"
         ]
         if model is None:
             return json_response({"limits": limits, "waiting": dict(waiting)})
@@ -101,7 +102,7 @@ class LimitRoutes:
         return json_response(_rules(limited.rules))
 
     async def spent(self, request: Request) -> Response:
-        """Return the total spend of all live nodes. `?by=run&only=RUN` selects one run."""
+        """Return the total spend of all nodes, including departed ones. `?by=run&only=RUN` selects one run."""
         by, only = request.query_params.get("by", "model"), request.query_params.get("only", "")
         if by not in get_args(SumsBy):
             raise InvalidInput(f"by: must be one of {', '.join(get_args(SumsBy))}, not {by[:50]!r}")
@@ -109,14 +110,10 @@ class LimitRoutes:
             since = float(request.query_params.get("since", "0"))
         except ValueError:
             raise InvalidInput("since: must be a Unix time in seconds") from None
-        sums: dict[str, SpendTotal] = {}
-        for one in await self._query_all(Spent(by, since, only)):  # type: ignore[arg-type]  # validated above
-            for part in one:
-                if only and part.name != only:
-                    continue  # older releases ignore the filter
-                sums[part.name] = sums[part.name].plus(part) if part.name in sums else part
+        living = [member.node_id for member in self._node.members() if member.state == "alive"]
+        query = Spent(by, since, only)  # type: ignore[arg-type]  # validated above
+        ordered = await mesh_spend(self._node.mesh, living, query, REQUEST_TIMEOUT_S)
         names = {member.node_id: member.name for member in self._node.members()} if by == "node" else {}
-        ordered = sorted(sums.values(), key=lambda one: (-one.money, -one.calls, one.name))
         return json_response(
             [
                 {
@@ -140,8 +137,6 @@ class LimitRoutes:
         for one in answers:
             if isinstance(one, BaseException) and not isinstance(one, MeshError):
                 raise one
-            if isinstance(one, MeshError) and one.code == StorageError.code:
-                raise one  # a total without that node would be too low
         return [one for one in answers if not isinstance(one, BaseException)]
 
 
@@ -152,13 +147,21 @@ def reject_model_group(model: str, offers: Iterable[Offer]) -> None:
 
 
 def _described(account: str, state: Account, number: int) -> dict[str, Any]:
+    account, endpoint = split_server(account)
     scope, _, name = account.partition(" ")
     rules = state.rules
     period = state.periods.get(number)
     spent = {} if period is None or not rules.money else {"spent_usd": period.spent() / NANO}
     # The server's own limit is stricter than the configured and manual ones.
     learned = {"learned": True} if rules != state.ordered.over(state.configured) else {}
-    return {"for": scope, "name": name, **_rules(rules), **spent, **learned}
+    return {
+        "for": scope,
+        "name": name,
+        **_rules(rules),
+        **spent,
+        **learned,
+        **({"endpoint": endpoint} if endpoint else {}),
+    }
 
 
 def _rules(rules: Rules) -> dict[str, Any]:

@@ -15,7 +15,7 @@ from consensus.machines.formats import NEWEST, SINCE
 from consensus.machines.ledger import NANO, NONE, Limit, Rules
 from meshnode.core.config.node import Config
 from meshnode.errors import BudgetUsedUp, InvalidInput, RemoteError
-from meshnode.models.limits.accounts import fields_of, read_budget, read_rules
+from meshnode.models.limits.accounts import fields_of, read_budget, read_rules, server_account
 from meshnode.models.limits.remove_limit import end
 from meshnode.models.limits.service import LimitService
 from meshnode.models.limits.spend_checkpoint import SpendCheckpoint
@@ -158,9 +158,10 @@ async def test_learned_limit_applies_to_all_nodes(api: str, ways: list[StubHandl
     async with Stub(*ways, completion("hello")) as stub:
         models = {"gpt": {"base": stub.base, "api": api}}
         async with mesh(models, models) as nodes:
+            server = server_account("gpt", nodes[0].models.own["gpt"].settings)
             asked = asyncio.ensure_future(nodes[0].models.ask(call()))
             for node in nodes:
-                await until(lambda node=node: node.models.limits.ledger.rules("model gpt") == learned)
+                await until(lambda node=node: node.models.limits.ledger.rules(server) == learned)
             asked.cancel()
             await asyncio.gather(asked, return_exceptions=True)
 

@@ -14,7 +14,7 @@ from meshnode.core.sse import SseParser, data_of
 from meshnode.errors import InvalidInput, RemoteError
 from meshnode.models.api_fallback import backend_of
 from meshnode.models.providers import provider_of
-from meshnode.models.request_types import Answer, Backend, Call, Form, Usage
+from meshnode.models.request_types import Answer, Backend, Call, Form, Usage, UsageDetails
 from tests.meshnode.models.stub import (
     USAGE,
     RecordedRequest,
@@ -268,7 +268,10 @@ async def test_anthropic_chat() -> None:
         found = json.loads(await answer.read())
         assert found["choices"][0]["message"]["content"] == "hello"
         assert found["choices"][0]["message"]["tool_calls"][0]["function"] == {"name": "look", "arguments": "{}"}
-        assert (found["choices"][0]["finish_reason"], answer.usage) == ("tool_calls", Usage(10, 7, 4))
+        assert (found["choices"][0]["finish_reason"], answer.usage) == (
+            "tool_calls",
+            Usage(10, 7, 4, details=UsageDetails(written=1)),
+        )
         (asked,) = stub.asked
         assert (asked.path, asked.headers["anthropic-version"]) == ("/v1/messages", "2023-06-01")
         assert asked.json["max_tokens"] == 4096
@@ -292,11 +295,14 @@ async def test_anthropic_stream_in_both_formats() -> None:
     async with endpoint("anthropic", way) as (_, ask):
         answer = await ask(call("messages", stream=True))
         assert len(await read_events(answer)) == 7
-        assert answer.usage == Usage(10, 7, 4)
+        assert answer.usage == Usage(10, 7, 4, details=UsageDetails(written=1))
         answer = await ask(call(stream=True))
         found = await read_events(answer)
         assert "".join(one["choices"][0]["delta"].get("content", "") for one in found) == "hello"
-        assert (found[-1]["choices"][0]["finish_reason"], answer.usage) == ("length", Usage(10, 7, 4))
+        assert (found[-1]["choices"][0]["finish_reason"], answer.usage) == (
+            "length",
+            Usage(10, 7, 4, details=UsageDetails(written=1)),
+        )
 
 
 async def test_broken_anthropic_stream_has_estimated_usage() -> None:

@@ -9,7 +9,8 @@ import pytest
 from consensus.machines import ledger
 from consensus.machines.ledger import Ledger, Limit, Rules
 from meshnode.models.limits.budget_calendar import BudgetCalendar
-from meshnode.models.limits.shares import Charge, Shares, _AccountLeases, _BudgetLease
+from meshnode.models.limits.leases import AccountLeases, BudgetLease, Charge
+from meshnode.models.limits.shares import Shares
 from tests.simulation.ledger import world
 from tests.simulation.ledger.world import World
 
@@ -65,7 +66,7 @@ def test_simulation_detects_mutants(mutant: str, monkeypatch: pytest.MonkeyPatch
     assert any(outcome(seed) is not None for seed in seeds)
 
 
-def _keep_what_is_spent(self: Shares, share: _AccountLeases, purse: _BudgetLease) -> None:
+def _keep_what_is_spent(self: Shares, share: AccountLeases, purse: BudgetLease) -> None:
     purse.checkpointed = purse.spent + purse.reserved
     self._checkpoints.keep(share.account, purse.period, purse.spent)
 

@@ -14,7 +14,8 @@ from itertools import count
 
 from consensus.machines.ledger import Ledger, Limit, Rules, Take, Taken
 from meshnode.models.limits.budget_calendar import DAY_S, BudgetCalendar, period_of
-from meshnode.models.limits.shares import Charge, Shares
+from meshnode.models.limits.leases import Charge
+from meshnode.models.limits.shares import Shares
 
 ADVANCE_S = 0.1
 LONGEST_CALL_S = 10.0
@@ -60,6 +61,9 @@ class Node:
             longest_call_s=LONGEST_CALL_S,
             kept=self.disk,
             before=dict(self.disk.held),
+            can_grant=lambda account, kind, need, ahead_s: world.ledger.can_grant(
+                world.log_ms + int(ahead_s * 1000), account, kind, need
+            ),
         )
         self.days = BudgetCalendar()
         self.look()
@@ -85,14 +89,20 @@ class Node:
     def call(self) -> None:
         rng = self.world.rng
         charge = Charge(["model gpt", "run 7"], tokens=rng.choice((10, 50, 400)), money=rng.choice((10, 100)))
+        self.submit(charge)
+
+    def submit(self, charge: Charge) -> None:
         if self.shares.enter(self.clock(), charge):
             self.begin(charge)
+        elif self.shares.too_large(charge):
+            self.world.rejected_s[charge] = self.world.now
+            self.go(self.shares.leave(self.clock(), charge))
         self.wake()
 
     def begin(self, charge: Charge) -> None:
         world = self.world
         world.began.append((world.now, charge.tokens))
-        world.began_s[charge] = world.now
+        world.admitted_s[charge] = world.began_s[charge] = world.now
         world.running[charge] = self
         took_s = min(9.0, world.rng.expovariate(1 / world.call_s))
         cost = world.rng.randint(0, charge.money)
@@ -102,7 +112,7 @@ class Node:
         if self.world.running.pop(charge, None) is None:
             return  # it died with its node
         self.world.pay(charge, cost)
-        self.go(self.shares.leave(self.clock(), charge, tokens=charge.tokens, money=cost))
+        self.go(self.shares.leave(self.clock(), charge, tokens=charge.tokens + self.world.excess_tokens, money=cost))
         self.wake()
 
     def go(self, freed: list[Charge]) -> None:
@@ -137,12 +147,17 @@ class Node:
             if answered[0] or self.is_dead:
                 return
             answered[0], self.is_asking = True, False
-            if answer is not None and not answer.given:
+            if answer is not None and take.wants and not answer.given:
                 self.shares.overtake(*self.world.ledger.newest(self.name))
                 answer = None
             freed, refused = self.shares.taken(self.clock(), answer)
             self.go(freed)
             self.world.refused += len(refused)
+            self.world.rejected_s |= dict.fromkeys(refused, self.world.now)
+            if answer is not None and (tickets := self.shares.turns.announcement()) is not None:
+                for peer in self.world.nodes:
+                    if peer.name != self.name and self.world.now >= peer.cut_until:
+                        self.world.at(0.02, lambda to=peer: to.shares.turns.receive(to.clock(), self.name, tickets))
             self.wake()
 
         self.world.propose(self, take, heard)
@@ -163,6 +178,9 @@ class World:
         self.began: list[tuple[float, int]] = []
         self.running: dict[Charge, Node] = {}
         self.began_s: dict[Charge, float] = {}
+        self.admitted_s: dict[Charge, float] = {}
+        self.rejected_s: dict[Charge, float] = {}
+        self.excess_tokens = 0  # used by each request beyond its reservation
         self.paid: list[tuple[float, int]] = []  # when the call began, and what it cost
         self.wrong_s: dict[str, float] = {}  # wall-clock offsets
         self._events: list[tuple[float, int, object]] = []

@@ -1,0 +1,195 @@
+"""The state behind `shares`: a request's charge, and a node's leases for one account. No I/O."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+from consensus.machines.ledger import Kind, Rules
+
+DEBT_S = 60.0  # tokens used beyond a reservation have left the window by then
+_LARGE_FRACTION = 50  # a request above 1/50 of a token limit is large
+EARLY_S = 0.5  # renew a lease this long before it expires
+_MAX_PERIODS = 64
+WINDOWED: tuple[Kind, ...] = ("requests", "tokens")
+
+
+class Charge:
+    """A request's worst-case usage, charged to each of its accounts. `money` is in nanodollars.
+
+    least: the fewest tokens that it may use, if `tokens` is an estimate. A limit between the two is charged in full.
+    """
+
+    __slots__ = (
+        "accounts",
+        "blocked_s",
+        "budgets",
+        "claims",
+        "entered",
+        "lacks",
+        "least",
+        "money",
+        "parked",
+        "ticket",
+        "ticket_s",
+        "tokens",
+    )
+
+    def __init__(self, accounts: Sequence[str], tokens: int = 0, money: int = 0, least: int | None = None) -> None:
+        self.least = tokens if least is None else least
+        self.accounts = accounts
+        self.tokens = tokens
+        self.money = money
+        self.entered: list[AccountLeases] | None = None
+        self.budgets: list[BudgetLease | None] = []
+        self.lacks: tuple[str, Kind] | None = None  # the limit it is waiting for
+        self.parked: tuple[str, Kind] | None = None  # a limit without room for it; nothing is leased for it meanwhile
+        self.blocked_s = math.inf  # when it first lacked requests or tokens
+        self.ticket = 0
+        self.ticket_s = -math.inf  # when it last needed its ticket
+        self.claims: tuple[str, ...] = ()  # the accounts that its ticket is announced for
+
+    def is_large(self, rules: Rules) -> bool:
+        """Return whether a lease of this size would waste much of the token limit if it expired unused."""
+        return 0 < rules.tokens < self.tokens * _LARGE_FRACTION
+
+
+class QuotaLease:
+    """Time-limited quota of requests or tokens."""
+
+    __slots__ = ("_parts", "given", "owed", "owed_s", "used")
+
+    def __init__(self) -> None:
+        self._parts: list[tuple[float, int]] = []  # (expiry time, amount)
+        self.given = self.used = 0
+        self.owed = 0  # tokens used beyond those reserved
+        self.owed_s = 0.0  # when `owed` last grew
+
+    def left(self, now_s: float) -> int:
+        """Return the unexpired quota minus the debt."""
+        parts = self._parts
+        while parts and parts[0][0] <= now_s:
+            del parts[0]
+        if self.owed and now_s >= self.owed_s + DEBT_S:
+            self.owed = 0
+        return sum([part[1] for part in parts]) - self.owed
+
+    def lasting(self, now_s: float) -> int:
+        """Like `left`, but without quota that may expire before another grant arrives."""
+        return self.left(now_s) - sum([amount for until_s, amount in self._parts if until_s - now_s <= EARLY_S])
+
+    def owe(self, now_s: float, amount: int) -> None:
+        """Charge usage beyond a reservation to the lease, or else to the next grant."""
+        self.left(now_s)
+        self.use(amount, is_typical=False)
+        self.owed_s = now_s
+
+    def ends_s(self) -> float:
+        """Return the expiry time of the latest grant."""
+        return self._parts[-1][0] if self._parts else 0.0
+
+    def use(self, amount: int, *, is_typical: bool = True) -> None:
+        """Consume quota and repay debt. is_typical: count it as demand to lease ahead for."""
+        self.used += amount * is_typical
+        amount += self.owed
+        self.owed = 0
+        parts = self._parts
+        while parts and amount >= parts[0][1]:
+            amount -= parts.pop(0)[1]
+        if parts:
+            parts[0] = parts[0][0], parts[0][1] - amount
+        else:
+            self.owed = amount
+
+    def add(self, until_s: float, amount: int) -> None:
+        """Add a grant, which first repays debt."""
+        self.given = amount
+        repaid = min(amount, self.owed)
+        self.owed -= repaid
+        self._parts.append((until_s, amount - repaid))
+
+
+class BudgetLease:
+    """This node's budget lease for one period. Invariant: spent + reserved <= min(held, checkpointed)."""
+
+    __slots__ = ("checkpointed", "held", "period", "reported", "reserved", "spent")
+
+    def __init__(self, period: int, spent: int = 0) -> None:
+        self.period = period
+        self.spent = self.held = self.reported = self.checkpointed = spent
+        self.reserved = 0
+
+
+class AccountLeases:
+    """This node's leases for one account."""
+
+    __slots__ = (
+        "account",
+        "budget",
+        "budgets",
+        "fresh_s",
+        "gives_back",
+        "most",
+        "most_of",
+        "most_s",
+        "not_before_s",
+        "running",
+        "slices",
+        "slots",
+        "used_s",
+    )  # fmt: skip
+
+    def __init__(self, account: str) -> None:
+        self.account = account
+        self.slices: dict[Kind, QuotaLease] = {"requests": QuotaLease(), "tokens": QuotaLease()}
+        self.running = self.slots = 0
+        self.fresh_s = 0.0  # expiry of the concurrency lease
+        self.budget: BudgetLease | None = None  # for the current period
+        self.budgets: dict[int, BudgetLease] = {}  # by period: clocks can go back, and requests can span periods
+        self.most_of: Rules | None = None  # the rules at the time of that grant
+        self.most = 0  # the largest possible budget lease, as of the last partial grant
+        self.most_s = -math.inf
+        self.gives_back = False  # the lease is too small for any local request; release it
+        self.not_before_s = -math.inf  # quota is scarce: back off until then
+        self.used_s = 0.0
+
+    def lacks(self, now_s: float, rules: Rules, charge: Charge, period: int) -> Kind | None:
+        """Return the kind of limit that blocks the charge, if any."""
+        if rules.parallel and (self.running >= self.slots or now_s >= self.fresh_s):
+            return "parallel"
+        if rules.money:
+            budget = self.budget
+            if budget is None or budget.period != period:
+                budget = self.budget_for(period)
+            if budget.spent + budget.reserved + charge.money > budget.held:
+                return "money"
+        if rules.requests and self.slices["requests"].left(now_s) < 1:
+            return "requests"
+        if rules.tokens and self.slices["tokens"].left(now_s) < charge.tokens:
+            return "tokens"
+        return None
+
+    def budget_for(self, period: int, spent: int = 0) -> BudgetLease:
+        """Return this period's budget lease and make it the current one."""
+        budget = self.budgets.get(period)
+        if budget is None:
+            budget = self.budgets[period] = BudgetLease(period, spent)
+            if len(self.budgets) > _MAX_PERIODS:
+                del self.budgets[min(self.budgets)]
+        self.budget = budget
+        return budget
+
+    def is_low(self, now_s: float, rules: Rules) -> bool:
+        """Return whether a lease is low enough to renew ahead of demand."""
+        for kind in WINDOWED:
+            part = self.slices[kind]
+            if getattr(rules, kind) and (
+                part.left(now_s) * 4 < part.given or (part.ends_s() - now_s < EARLY_S and part.used > 1)
+            ):
+                return True
+        if rules.parallel and (self.fresh_s - now_s < EARLY_S or self.running == self.slots > 1):
+            return True
+        budget = self.budget
+        if not rules.money or budget is None:
+            return False
+        return (budget.held - budget.spent - budget.reserved) * 4 < budget.held - budget.spent

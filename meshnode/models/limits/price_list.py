@@ -1,0 +1,90 @@
+"""Looks up list prices in the `genai-prices` package, which is loaded on first use and never goes online.
+
+prices.json supplements it with a few models that it lacks.
+"""
+
+from __future__ import annotations
+
+import re
+from datetime import UTC, datetime
+from functools import cache, lru_cache
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+
+import msgspec
+
+if TYPE_CHECKING:
+    from genai_prices.types import ModelInfo
+
+#: Dollars by unit, named as in genai-prices: "input_mtok" per million tokens, "web_searches_kcount" per thousand calls.
+Rates: TypeAlias = dict[str, float]
+#: Rates by the prompt length above which they apply, longest first. The last entry is for 0.
+RateTable: TypeAlias = list[tuple[int, Rates]]
+
+#: Vendors whose models cost the list price behind any proxy. Open-weight models have no price at an unknown address.
+_PROPRIETARY = ("openai", "anthropic", "google", "x-ai")
+_OPEN_WEIGHTS = re.compile(r"gpt-oss|gemma|llama|qwen|deepseek|mistral|glm|kimi|minimax", re.I)
+_PREFIXES = {"gemini": "google", "vertex_ai": "google", "bedrock": "aws", "xai": "x-ai", "together_ai": "together"}
+#: Gemini's service tiers, for models that the list has no rates for.
+_GEMINI_TIERS = {"flex": 0.5, "priority": 1.8}
+
+
+class ListedModel(NamedTuple):
+    """A model's entry in the price list."""
+
+    provider: str
+    info: ModelInfo
+
+    def rates(self, tier: str, at_s: float) -> RateTable:
+        """Return the rates of a service tier at a Unix time."""
+        at = datetime.fromtimestamp(at_s, UTC)
+        listed = self.info.get_prices(at, {"service_tier": tier, "speed": tier} if tier else None)
+        is_missing = self.provider == "google" and listed == self.info.get_prices(at)
+        factor = _GEMINI_TIERS.get(tier, 1.0) if is_missing else 1.0
+        steps = {
+            unit: {0: getattr(price, "base", price)} | {one.start: one.price for one in getattr(price, "tiers", ())}
+            for unit, price in vars(listed).items()
+            if price is not None and not unit.startswith("_")
+        }
+
+        def rate(unit: str, above: int) -> float:
+            price = steps[unit][max(start for start in steps[unit] if start <= above)]
+            return float(price) * (factor if unit.endswith("_mtok") else 1.0)
+
+        starts = sorted({0}.union(*steps.values()), reverse=True)
+        return [(above, {unit: rate(unit, above) for unit in steps}) for above in starts]
+
+
+@lru_cache(maxsize=1024)
+def find_listed(model: str, base: str | None = None) -> ListedModel | None:
+    """Find a model at the vendor that serves `base`, or that its prefix names ("groq/…"), or at its maker."""
+    from genai_prices.data_snapshot import get_snapshot
+
+    providers = get_snapshot().providers
+    by_id = {one.id: one for one in providers}
+    model = model.removeprefix("models/")
+    candidates = [(one.id, model) for one in providers if base and re.match(one.api_pattern, base)]
+    prefix, _, rest = model.partition("/")
+    if base is None and rest and prefix != "openai":  # "openai/" stands for any compatible server
+        candidates.append((_PREFIXES.get(prefix, prefix), rest))
+    bare = model.rpartition("/")[2]
+    if not _OPEN_WEIGHTS.search(model):
+        candidates += [(provider, bare) for provider in _PROPRIETARY]
+    for provider, name in candidates:
+        if provider in by_id and (info := by_id[provider].find_model(name, all_providers=providers)) is not None:
+            return ListedModel(provider, info)
+    return _supplement().get(bare)
+
+
+@cache
+def _supplement() -> dict[str, ListedModel]:
+    from genai_prices.types import ClauseEquals, ModelInfo, ModelPrice, Tier, TieredPrices
+
+    found = {}
+    for name, units in msgspec.json.decode((Path(__file__).parent / "prices.json").read_bytes())["models"].items():
+        prices = {
+            unit: TieredPrices(price[0], [Tier(*price[1:])]) if isinstance(price, list) else price
+            for unit, price in units.items()
+        }
+        found[name] = ListedModel("", ModelInfo(name, ClauseEquals(name), prices=ModelPrice(**prices)))
+    return found

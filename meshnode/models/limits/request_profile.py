@@ -1,0 +1,135 @@
+"""Reads the properties of a request that determine its token count and cost."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+import msgspec
+
+from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.models.request_types import INPUT_ONLY, Call
+
+#: Initial estimate for an image, or a file given by reference. Vendors scale images down, so bytes say little.
+MEDIA_TOKENS = 1600
+_FILE_BYTES_PER_TOKEN = 200  # initial estimate for base64 audio, video and documents
+_PREFIX_BYTES = 1024  # shorter than any cacheable prefix
+
+_IMAGES = ("image", "image_url", "input_image", "computer_screenshot")
+_FILES = ("input_audio", "audio_url", "video_url", "file", "input_file", "document")
+_REFERENCES = ("item_reference", "container_upload")
+_HAS_PARTS = re.compile(f'"type": *"(?:{"|".join((*_IMAGES, *_FILES, *_REFERENCES))})"'.encode())
+_CLIENT_TOOLS = (
+    "function",
+    "custom",
+    "namespace",
+    "bash",
+    "text_editor",
+    "computer",
+    "memory",
+    "local_shell",
+    "apply_",
+)
+_NULL = msgspec.Raw(b"null")
+
+
+class RequestProfile(msgspec.Struct):
+    """The cost-related properties of a request."""
+
+    text_bytes: int
+    media_tokens: int = 0  # estimated
+    max_output: int | None = None  # per choice
+    choices: int = 1
+    tier: str = ""
+    us_only: bool = False
+    has_tools: bool = False
+    has_audio_output: bool = False
+    has_hidden_input: bool = False  # the server adds input: tool results, a stored conversation or prompt
+    is_background: bool = False
+    previous_response: str = ""
+    cache_prefix: int | None = None  # identifies the start of a prompt that has `cache_control`
+    caches_for_an_hour: bool = False
+
+
+class _Tool(msgspec.Struct):
+    type: str | None = None
+
+
+class _Fields(msgspec.Struct):
+    max_tokens: int | None = None
+    max_completion_tokens: int | None = None
+    max_output_tokens: int | None = None
+    n: int | None = None
+    best_of: int | None = None
+    service_tier: str | None = None
+    speed: str | None = None
+    inference_geo: str | None = None
+    background: bool | None = None
+    previous_response_id: str | None = None
+    tools: list[_Tool] | None = None
+    audio: Any = None
+    prompt: Any = None
+    conversation: Any = None
+    web_search_options: Any = None
+    mcp_servers: Any = None
+    context_management: Any = None
+    system: msgspec.Raw = _NULL
+    messages: msgspec.Raw = _NULL
+    input: msgspec.Raw = _NULL
+
+
+_decode = msgspec.json.Decoder(_Fields, strict=False).decode
+
+
+def profile_of(call: Call) -> RequestProfile:
+    """Return a request's profile. An invalid body is left for the server to reject."""
+    body = call.body
+    profile = RequestProfile(len(body))
+    try:
+        fields = _decode(body)
+        if _HAS_PARTS.search(body):
+            _count_parts(profile, [msgspec.json.decode(fields.messages), msgspec.json.decode(fields.input)])
+    except UNDECODABLE:
+        return RequestProfile(len(body), has_hidden_input=True)
+    most = fields.max_completion_tokens or fields.max_output_tokens or fields.max_tokens or 0
+    profile.max_output = 0 if call.form in INPUT_ONLY else min(most, 1 << 24) if most > 0 else None
+    profile.choices = min(max(1, fields.n or 1, fields.best_of or 1), 1 << 10)
+    if isinstance(fields.prompt, list) and fields.prompt and not isinstance(fields.prompt[0], int):
+        profile.choices *= len(fields.prompt)  # a batch of text completions
+    profile.tier = "fast" if fields.speed == "fast" else fields.service_tier or ""
+    profile.us_only = fields.inference_geo == "us"
+    profile.has_tools = bool(fields.tools)
+    profile.has_audio_output = bool(fields.audio)
+    profile.is_background = bool(fields.background)
+    profile.previous_response = fields.previous_response_id or ""
+    profile.has_hidden_input |= bool(
+        fields.conversation
+        or fields.mcp_servers
+        or fields.web_search_options is not None
+        or isinstance(fields.prompt, dict)
+        or (fields.context_management and "compact" in str(fields.context_management))
+        or (fields.tools and any(tool.type and not tool.type.startswith(_CLIENT_TOOLS) for tool in fields.tools))
+    )
+    if b'"cache_control"' in body:
+        starts = (memoryview(part)[:_PREFIX_BYTES] for part in (fields.system, fields.messages, fields.input))
+        profile.cache_prefix = hash(b"".join(starts)[:_PREFIX_BYTES])
+        profile.caches_for_an_hour = b'"1h"' in body
+    return profile
+
+
+def _count_parts(profile: RequestProfile, pending: list[Any]) -> None:
+    """Count the media in a conversation as media rather than as text."""
+    while pending:
+        part = pending.pop()
+        if isinstance(part, list):
+            pending += part
+        elif isinstance(part, dict):
+            kind, source = part.get("type"), part.get("source")
+            is_text = isinstance(source, dict) and source.get("type") in ("text", "content")
+            if kind in _IMAGES or (kind in _FILES and not is_text):
+                size = len(msgspec.json.encode(part))
+                profile.text_bytes = max(0, profile.text_bytes - size)
+                profile.media_tokens += max(MEDIA_TOKENS, 0 if kind in _IMAGES else size // _FILE_BYTES_PER_TOKEN)
+            else:
+                profile.has_hidden_input |= kind in _REFERENCES
+                pending += part.values()

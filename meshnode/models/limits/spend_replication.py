@@ -1,0 +1,193 @@
+"""Copies spend records to other nodes, so that totals include nodes that have left.
+
+Each spend database is a source with a unique id. Its rows only grow, so copies merge by taking the larger one. A node
+pushes all rows it holds, including copies, to the REPLICAS live nodes with the lowest ids. History thus survives the
+gradual replacement of every node. It grows without bound, which is why it is not in the Raft log.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import sqlite3
+from collections.abc import Iterable
+from typing import Any, ClassVar, TypeAlias
+
+import structlog
+
+from channels.transport import ChannelName
+from meshnode.core.host import failed_writes
+from meshnode.errors import MeshError, StorageError, UnknownMethod
+from meshnode.mesh import Member, Mesh, Request
+from meshnode.models.limits.spend_records import ALL_ROWS, MAX_ROWS, SUMS, Spending, SpendTotal, Spent
+
+log = structlog.get_logger("meshnode.models.limits")
+
+REPLICAS = 3
+PUSH_INTERVAL_S = 2.0
+PUSH_TIMEOUT_S = 1.0
+PAGE_ROWS = 500
+
+#: The source, the key of a spend record, and its sums.
+Row: TypeAlias = tuple[str, int, str, str, str, str, str, int, int, int, int, int, int]
+_KEY = "hour, model, program, run, node, user"
+_IS_KNOWN = f"SELECT 1 FROM copies WHERE (source, {_KEY}) = (?, ?, ?, ?, ?, ?, ?) AND calls >= ? AND money >= ?"  # noqa: S608
+
+
+class StoreSpend(Request[None], array_like=True, frozen=True):
+    """Request to store copies of spend records."""
+
+    command: ClassVar[str] = "mesh.models.spend.store"
+    channel: ClassVar[ChannelName] = "coordination"
+    reply: ClassVar[Any] = None
+
+    rows: list[Row]
+
+
+class SpentBySource(Request[dict[str, list[SpendTotal]]], array_like=True, frozen=True):
+    """Request for the totals of a node's own records and of its copies, by source."""
+
+    command: ClassVar[str] = "mesh.models.spend.sources"
+    channel: ClassVar[ChannelName] = "coordination"
+    reply: ClassVar[Any] = dict[str, list[SpendTotal]]
+
+    query: Spent
+
+
+class SpendReplication:
+    """Sends, stores and serves copies of spend records."""
+
+    def __init__(self, mesh: Mesh, node_id: str, spending: Spending) -> None:
+        self._mesh = mesh
+        self._node_id = node_id
+        self._spending = spending
+        self._database = spending.database
+        self._new_source = f"{node_id}/{secrets.token_hex(4)}"
+        self._sent: dict[tuple[object, ...], int] = {}  # the last serial that each replica process has stored
+        self._unsupported: set[tuple[object, ...]] = set()  # processes of older releases
+        mesh.serve(StoreSpend, lambda request, _: self._store(request.rows))
+        mesh.serve(SpentBySource, lambda request, _: self._totals(request.query))
+
+    async def run(self) -> None:
+        """Push new rows periodically, until cancelled."""
+        while True:
+            await asyncio.sleep(PUSH_INTERVAL_S)
+            await self.push()
+
+    async def push(self) -> None:
+        """Send each replica the rows it lacks. Failures are left to the next push."""
+        if self._database.is_empty and not self._spending.totals:
+            return
+        peers = {_process(one): one for one in replica_candidates(self._mesh) if one.node_id != self._node_id}
+        self._unsupported &= peers.keys()
+        replicas = [process for process in peers if process not in self._unsupported][:REPLICAS]
+        self._sent = {process: self._sent.get(process, 0) for process in replicas}
+        if not replicas:
+            return
+        try:
+            await self._copy_own_rows()
+        except (sqlite3.Error, OSError, StorageError) as error:
+            log.debug("could not copy spend records", error=str(error))
+        await asyncio.gather(*(self._push_to(peers[process]) for process in replicas))
+
+    async def _copy_own_rows(self) -> None:
+        self._spending.write()
+        database = self._database
+        if (since := database.changed_since) is None:
+            return
+        query = f"SELECT ?, {_KEY}, {SUMS} FROM {ALL_ROWS} WHERE hour >= ? GROUP BY {_KEY}"  # noqa: S608
+        rows = database.connection().execute(query, (self._own_source(), since)).fetchall()
+        database.changed_since = None
+        try:
+            for start in range(0, len(rows), PAGE_ROWS):
+                self._store(rows[start : start + PAGE_ROWS])
+                await asyncio.sleep(0)  # the first pass covers the whole history
+        except BaseException:
+            database.mark_changed(since)
+            raise
+
+    async def _push_to(self, member: Member) -> None:
+        process, query = _process(member), "SELECT * FROM copies WHERE serial > ? ORDER BY serial LIMIT ?"
+        try:
+            database = self._database.connection()
+            while page := database.execute(query, (self._sent.get(process, 0), PAGE_ROWS)).fetchall():
+                request = StoreSpend([row[1:] for row in page])
+                await self._mesh.request(member.node_id, request, timeout_s=PUSH_TIMEOUT_S)
+                self._sent[process] = page[-1][0]
+        except UnknownMethod:
+            self._unsupported.add(process)
+        except (MeshError, sqlite3.Error, OSError) as error:
+            log.debug("could not replicate spend records", peer=member.name, error=str(error))
+
+    def _own_source(self) -> str:
+        """Store this database's id, unless it has one, and return it."""
+        with self._database.connection() as database:
+            database.execute("INSERT INTO source SELECT ? WHERE NOT EXISTS (SELECT 1 FROM source)", (self._new_source,))
+            return str(database.execute("SELECT id FROM source").fetchone()[0])
+
+    def _store(self, rows: list[Row]) -> None:
+        try:
+            with self._database.connection() as database:
+                for row in rows:
+                    if database.execute(_IS_KNOWN, (*row[:8], row[10])).fetchone() is None:
+                        database.execute(f"REPLACE INTO copies VALUES (NULL{', ?' * len(row)})", row)  # noqa: S608
+        except (sqlite3.Error, OSError) as error:
+            raise StorageError(f"cannot store model spend ({error}); {failed_writes.ADVICE}") from None
+
+    def _totals(self, query: Spent) -> dict[str, list[SpendTotal]]:
+        own = self._spending.sums(query.by, query.since, query.only)
+        if self._database.is_empty:
+            return {self._new_source: own}
+        found: dict[str, list[SpendTotal]] = {}
+        try:
+            database = self._database.connection()
+            (source,) = database.execute("SELECT id FROM source").fetchone() or (self._new_source,)
+            for other, *row in database.execute(
+                f"SELECT source, {query.by}, {SUMS} FROM copies"  # noqa: S608 - one of By
+                f" WHERE source != ? AND hour >= ? AND ? IN ('', {query.by}) GROUP BY 1, 2 ORDER BY 6 DESC LIMIT ?",
+                (source, int(query.since // 3600), query.only, 10 * MAX_ROWS),
+            ):
+                found.setdefault(other, []).append(SpendTotal(*row))
+        except sqlite3.Error as error:
+            raise StorageError(f"cannot read model spend ({error}); {failed_writes.ADVICE}") from None
+        return {**found, source: own}
+
+
+def _process(member: Member) -> tuple[object, ...]:
+    return member.node_id, member.incarnation, member.address
+
+
+def replica_candidates(mesh: Mesh) -> list[Member]:
+    """Return the live nodes in the order in which they are chosen as replicas."""
+    nodes = (member for member in mesh.members() if member.state == "alive" and member.role == "node")
+    return sorted(nodes, key=lambda member: member.node_id)
+
+
+async def mesh_spend(mesh: Mesh, nodes: Iterable[str], query: Spent, timeout_s: float) -> list[SpendTotal]:
+    """Return the totals that these nodes know of, highest cost first. Raises StorageError if one cannot read them."""
+
+    async def fetch(node: str) -> dict[str, list[SpendTotal]]:
+        try:
+            try:
+                return await mesh.request(node, SpentBySource(query), timeout_s=timeout_s)
+            except UnknownMethod:
+                return {node: await mesh.request(node, query, timeout_s=timeout_s)}
+        except MeshError as error:
+            if error.code == StorageError.code:
+                raise
+            return {}
+
+    responses = await asyncio.gather(*map(fetch, nodes))
+    largest: dict[tuple[str, str], SpendTotal] = {}
+    sources = {source for response in responses for source in response}
+    for source, totals in (item for response in responses for item in response.items()):
+        if "/" in source and source.partition("/")[0] in sources:
+            continue  # a copy from a node that was rolled back, and now reports under its node id
+        for total in totals:
+            known = largest.get((source, total.name), total)
+            largest[source, total.name] = max(known, total, key=lambda one: (one.calls, one.money))
+    sums: dict[str, SpendTotal] = {}
+    for (_, name), total in largest.items():
+        if query.only in ("", name):  # older releases ignore the filter
+            sums[name] = sums[name].plus(total) if name in sums else total
+    return sorted(sums.values(), key=lambda one: (-one.money, -one.calls, one.name))

@@ -1,0 +1,141 @@
+"""Reservations, token counting and spend totals, on real nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from consensus.machines.ledger import NANO, NONE
+from meshnode.core.config.node import Config
+from meshnode.models.limits.accounts import server_account
+from meshnode.models.limits.learned_limits import reported_limits
+from meshnode.models.limits.remove_limit import end
+from meshnode.models.limits.spend_records import Spent
+from meshnode.models.limits.spend_replication import mesh_spend
+from meshnode.models.request_types import Call, Form, Origin, Usage
+from meshnode.node import Node
+from tests.meshnode.models.stub import Stub, chunk, completion, events, silence, whole
+from tests.meshnode.models.test_mesh import mesh
+from tests.waiting import until
+
+PRICED = {"price_input": 2, "price_output": 10, "budget_usd": 1}
+
+
+def call(form: Form = "chat", content: Any = "hi", **fields: Any) -> Call:
+    prompt = {"input" if form == "responses" else "messages": [{"role": "user", "content": content}]}
+    return Call("m", form, json.dumps({"model": "m", **prompt, **fields}).encode(), stream="stream" in fields)
+
+
+def spent_usd(node: Node) -> float:
+    return node.models.spending.totals["m"].money / NANO
+
+
+@pytest.mark.parametrize("hidden", [{"previous_response_id": "r"}, {"tools": [{"type": "web_search"}]}])
+async def test_hidden_input_stays_within_the_budget(hidden: dict[str, Any]) -> None:
+    body = {"id": "r", "status": "completed", "output": [], "usage": {"input_tokens": 100_000, "output_tokens": 100}}
+    async with Stub(whole(200, body)) as stub, mesh({"m": {"base": stub.base, **PRICED}}) as (node,):
+        request = call("responses", max_output_tokens=100, **hidden)
+        answers = await asyncio.gather(*(node.models.ask(request) for _ in range(20)))
+        assert sorted(answer.status for answer in answers) == [200] * 4 + [402] * 16
+        assert spent_usd(node) == pytest.approx(0.804)
+
+
+async def test_ample_budget_does_not_limit_concurrency() -> None:
+    async with Stub(silence) as stub, mesh({"m": {"base": stub.base, **PRICED, "budget_usd": 100}}) as (node,):
+        requests = [asyncio.ensure_future(node.models.ask(call())) for _ in range(20)]
+        await until(lambda: stub.in_flight == 20)
+        for request in requests:
+            request.cancel()
+        await asyncio.wait(requests)
+        assert spent_usd(node) == pytest.approx(20 * 0.04096, rel=0.01), "each is charged its reservation"
+
+
+async def test_missing_usage_is_charged_as_reserved() -> None:
+    queued = whole(200, {"id": "r", "status": "queued", "output": [], "usage": None})
+    running_total = events(chunk("a", usage={"prompt_tokens": 9, "completion_tokens": 1}), pause_s=600)
+    async with Stub(queued, running_total) as stub, mesh({"m": {"base": stub.base, **PRICED}}) as (node,):
+        await node.models.ask(call("responses", max_output_tokens=4000, background=True))
+        assert spent_usd(node) == pytest.approx(0.04, rel=0.01)
+        answer = await node.models.ask(call(max_tokens=4000, stream=True))
+        await anext(answer.chunks)
+        await answer.aclose()
+        assert spent_usd(node) == pytest.approx(0.08, rel=0.01)
+
+
+async def test_photos_fit_a_token_limit_and_oversized_text_is_rejected() -> None:
+    photo = [{"type": "image_url", "image_url": {"url": "data:image/jpeg;base64," + "A" * 2_000_000}}]
+    too_large = whole(429, {"error": {"message": "Request too large for m on tokens per min (TPM)"}})
+    async with (
+        Stub(too_large, completion("hello")) as stub,
+        mesh({"m": {"base": stub.base, **PRICED, "tokens_per_minute": 30_000}}) as (node,),
+    ):
+        requests = [call(content=content) for content in ("hi", photo, "word" * 40_000, photo)]
+        assert [(await node.models.ask(request)).status for request in requests] == [429, 200, 402, 200]
+        assert len(stub.asked) == 3
+
+
+async def test_anthropic_cache_reads_do_not_use_the_token_limit() -> None:
+    usage = {"input_tokens": 10, "output_tokens": 10, "cache_read_input_tokens": 10_000}
+    system = [{"type": "text", "text": "word" * 10_000, "cache_control": {"type": "ephemeral"}}]
+    async with (
+        Stub(whole(200, {"content": [], "usage": usage})) as stub,
+        mesh({"m": {"base": stub.base, "api": "anthropic", "tokens_per_minute": 100_000}}) as (node,),
+    ):
+        for turn in range(12):
+            assert (await node.models.ask(call("messages", str(turn), system=system, max_tokens=20))).status == 200
+        assert sum(amount for _, amount in node.models.limits.ledger.get("model m").cells["tokens"]) < 30_000
+
+
+async def test_learned_limit_belongs_to_its_endpoint() -> None:
+    headers = {"x-ratelimit-limit-requests": "2", "x-ratelimit-remaining-requests": "0"}
+    async with (
+        Stub(whole(200, {"choices": []}, headers)) as small,
+        Stub(completion("hello")) as own,
+        mesh({"m": {"base": own.base}}, {"m": {"base": small.base}}) as (free, limited),
+    ):
+        ledger = free.models.limits.ledger
+        await limited.models.own["m"].answer(call())
+        await until(lambda: len(ledger))
+        assert [name for name, _ in ledger] == [server_account("m", limited.models.own["m"].settings)]
+        for _ in range(20):
+            assert (await free.models.own["m"].answer(call())).status == 200
+        assert await end(free.mesh, "model m") == NONE
+        await until(lambda: not len(ledger))
+
+
+@pytest.mark.parametrize(("period", "learned"), [("10", 600), ("60", 100), ("86400", None)])
+def test_learned_limit_respects_its_window(period: str, learned: int | None) -> None:
+    reported = reported_limits({"x-ratelimit-limit-requests": "100", "x-ratelimit-renewalperiod-requests": period})
+    assert (reported and reported[0].requests) == learned
+
+
+async def test_ticket_of_a_waiting_request_reaches_other_nodes() -> None:
+    async with Stub(completion("hello")) as stub:
+        models = {"m": {"base": stub.base, "tokens_per_minute": 30_000}}
+        async with mesh(models, models) as (first, second):
+            await first.models.own["m"].answer(call(max_tokens=2000))
+            large = asyncio.ensure_future(second.models.own["m"].answer(call(max_tokens=29_000)))
+            await until(lambda: first.models.limits._shares.turns.must_yield(0, "model m"))
+            large.cancel()
+            await asyncio.wait([large])
+
+
+async def test_totals_count_each_request_once_as_nodes_leave_and_return(tmp_path: Path) -> None:
+    shutil.copy(Path(__file__).parents[3] / "compatibility/stored/d75d012/data/spending.db", tmp_path)
+
+    async def total(*nodes: Node) -> int:
+        return sum(one.money for one in await mesh_spend(nodes[0].mesh, [n.node_id for n in nodes], Spent(), 10))
+
+    async with mesh({}) as (server,):
+        config = Config(port=0, http=False, seeds=[server.ready["gossip"]], data_dir=tmp_path, gossip_profile="local")
+        for _ in range(2):
+            async with Node(config) as laptop:
+                stored = sum(one.money for one in laptop.models.spending.sums("model", 0))
+                laptop.models.spending.record("m", Origin(), Usage(1, 2), 100)
+                assert await total(laptop, server) == stored + 100
+            assert await total(server) == stored + 100
