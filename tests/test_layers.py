@@ -21,7 +21,7 @@ LAYERS = (
     ("models",),
     ("evaluation", "pipelines"),
     ("optimisation", "runs"),
-    ("workers",),
+    ("workers", "detached"),
     ("integrations",),
     ("server",),
     ("node",),
@@ -37,6 +37,7 @@ DEFERRED = {
     "meshnode.errors": ("channels.errors",),
     # Memory budget of an idle node: chardet and SQLAlchemy are large.
     "meshnode.core.text.code_pages": ("chardet",),
+    "meshnode.detached.local_store": ("meshnode.evaluation.store",),
     "meshnode.evaluation.store": ("meshnode.evaluation.store",),
     "meshnode.server.mesh_runs": ("meshnode.server.run_queries",),
     # Worker start-up: every worker process would load the node's logging, evaluation or model client.
@@ -63,6 +64,7 @@ IMPURE = {
 ABOVE = (
     "evaluation",
     "optimisation",
+    "detached",
     "server",
     "integrations",
     "models/cache",

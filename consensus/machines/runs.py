@@ -23,7 +23,7 @@ MAX_UNFINISHED = 200
 MAX_COMMAND_BYTES = 4096
 
 Status: TypeAlias = Literal["queued", "running", "paused", "done", "failed", "cancelled", "deleted"]
-Action: TypeAlias = Literal["pause", "resume", "cancel", "delete"]
+Action: TypeAlias = Literal["pause", "resume", "retry", "cancel", "delete"]
 
 ACTIVE = ("queued", "running")
 UNFINISHED = (*ACTIVE, "paused")
@@ -31,6 +31,7 @@ UNFINISHED = (*ACTIVE, "paused")
 _TRANSITIONS: dict[Action, tuple[tuple[str, ...], Status]] = {
     "pause": (UNFINISHED, "paused"),
     "resume": ((*UNFINISHED, "failed"), "queued"),
+    "retry": ((*UNFINISHED, "failed", "done"), "queued"),
     "cancel": ((*UNFINISHED, "failed", "cancelled"), "cancelled"),
     "delete": (("paused", "done", "failed", "cancelled", "deleted"), "deleted"),
 }
@@ -72,6 +73,7 @@ class RunRecord(msgspec.Struct, array_like=True, frozen=True, tag="run"):
     reason: str = ""
     done: int = 0
     score: float | None = None
+    retry_failed: bool = False
 
     def has_copy_in(self, store: str) -> bool:
         """Return whether the store is listed as holding a copy."""
@@ -116,7 +118,7 @@ class ReportRun(msgspec.Struct, array_like=True, frozen=True, tag="run.report"):
 
 
 class ControlRun(msgspec.Struct, array_like=True, frozen=True, tag="run.control"):
-    """A user's request, from any node. `budget` replaces the run's budget."""
+    """A user's request, from any node. "retry" resumes and reruns failed rows. `budget` replaces the budget."""
 
     run_id: str
     action: Action
@@ -185,9 +187,11 @@ class RunRecords:
         allowed, status = _TRANSITIONS[command.action]
         if record.status not in allowed:
             return f"cannot {command.action} a run that is {record.status}"
-        if status == "queued" and record.status == "failed" and (full := self._why_full()):
+        if status == "queued" and record.status not in UNFINISHED and (full := self._why_full()):
             return full
-        if status == "queued" and record.status == "running" and command.budget is None:
+        if command.action == "retry":
+            record = replace(record, retry_failed=True, done=0)
+        if command.action == "resume" and record.status == "running" and command.budget is None:
             return record
         return replace(record, status=status, reason="", budget=command.budget or record.budget)
 

@@ -37,9 +37,9 @@ def evaluate_on_node(
     if keep:
         options = {**options, "keep": True}
     prefer = "rows=streamed, keep=no" if keep is False else "rows=streamed"
-    chunks = _chunks({"program": program, **options}, examples)
+    chunks = request_chunks({"program": program, **options}, examples)
     run: str | None = None
-    with with_resume_hint(lambda: run), _bar(program) as show:
+    with with_resume_hint(lambda: run), progress_bar(program) as show:
         for line in post_lines(target, "/evaluate", chunks, prefer=prefer):
             if "row" in line:
                 on_row(line["row"])
@@ -92,13 +92,14 @@ def evaluate_in_process(
                 **options,
             )
 
-    with with_resume_hint(lambda: run_id), _bar(program) as show:
+    with with_resume_hint(lambda: run_id), progress_bar(program) as show:
         result: dict[str, Any] = run(work()).to_json()
     del result["results"]
     return result
 
 
-def _chunks(options: dict[str, Any], examples: Examples) -> Iterator[bytes]:
+def request_chunks(options: dict[str, Any], examples: Examples) -> Iterator[bytes]:
+    """Yield a request body of JSON lines: the options, then the examples."""
     from meshnode.core.text.json_text import to_json
 
     chunk = bytearray(to_json(options) + b"\n")
@@ -113,7 +114,8 @@ def _chunks(options: dict[str, Any], examples: Examples) -> Iterator[bytes]:
         yield bytes(chunk)
 
 
-def _bar(program: str) -> AbstractContextManager[Show]:
+def progress_bar(program: str) -> AbstractContextManager[Show]:
+    """Show progress on a terminal, and only the reasons for waiting elsewhere."""
     return _rich_bar(program) if sys.stderr.isatty() else _no_bar()
 
 

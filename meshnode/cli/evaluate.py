@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import click
 
 from meshnode.cli.dataset_options import columns_option, data_argument, metric_option
+from meshnode.cli.detached import check_detach, detach_options, submit_detached
 from meshnode.cli.file_options import FILE
 from meshnode.cli.options import json_option, node_option
 from meshnode.cli.output import (
@@ -84,6 +85,7 @@ EXIT_UNDER = 3
     default=1,
     help="Evaluate N times and show how much the score varies.",
 )
+@detach_options
 @temporary_node_options("evaluate")
 @node_option
 @json_option
@@ -100,6 +102,8 @@ def evaluate(
     junit: Path | None,
     fail_under: float | None,
     repeat: int,
+    detach: bool,
+    name: str | None,
     app: str | None,
     seed: tuple[str, ...],
     key_file: Path | None,
@@ -122,6 +126,8 @@ def evaluate(
     given = request_options(
         metric, state, node=node, in_process=bool(app or seed), budget=budget, resume=resume, **flags
     )
+    attached = {"--resume": resume, "--out": out, "--junit": junit, "--fail-under": fail_under}
+    check_detach(detach, name, {**attached, "--no-keep": keep is False or None, "--repeat": repeat > 1 or None})
     found = look_at(data, columns, metric)
     if repeat > 1 and (found.total is None or resume is not None or out is not None or junit is not None):
         what = "needs data that can be read again, and excludes --resume, --out and --junit"
@@ -131,6 +137,10 @@ def evaluate(
     config = temporary_node_config(app, seed, key_file) if app or seed else None
     check_outputs({"--out": out, "--junit": junit}, [*found.paths, state, key_file, *config_files(config)])
     reserve_stdout()
+    if detach:
+        with found.in_use():
+            submit_detached(program, found.examples, given, name=name, node=node, config=config, as_json=as_json)
+        return
     results: list[dict[str, Any]] = []
     again = found.examples if found.total is not None else None
     for number in range(repeat):
@@ -144,7 +154,7 @@ def evaluate(
                 try:
                     rows.commit(all_failed=results[0]["examples"] == results[0].get("failed", 0))
                 finally:  # a file that cannot be written must not lose the score
-                    _print_result(results[0], rows, as_json=as_json, hide=() if show_run_id else ("run",))
+                    print_result(results[0], rows, as_json=as_json, hide=() if show_run_id else ("run",))
             elif not as_json:
                 print_line(f"{number + 1:>4}  {results[-1]['score']:.2f}")
     for result in results:
@@ -157,6 +167,11 @@ def evaluate(
     has_run = any(result["examples"] > result.get("failed", 0) for result in results)
     if budget is not None and has_run and not any("spent" in result for result in results):
         print_status("--budget had no effect: no mesh model was called, and other models are not counted")
+    exit_by_score(results, fail_under)
+
+
+def exit_by_score(results: list[dict[str, Any]], fail_under: float | None) -> None:
+    """Exit with an error if every example failed, or if the mean score is too low."""
     score = fsum(result["score"] for result in results) / len(results)
     if all(result["examples"] == result.get("failed", 0) for result in results):
         click.get_current_context().exit(EXIT_FAILED)
@@ -195,7 +210,7 @@ def request_options(
     return given
 
 
-def _print_result(result: dict[str, Any], rows: EvalRowWriter, *, as_json: bool, hide: tuple[str, ...]) -> None:
+def print_result(result: dict[str, Any], rows: EvalRowWriter, *, as_json: bool, hide: tuple[str, ...]) -> None:
     """Print a result. `hide` lists JSON keys to omit, for compatibility with release 0.1.0."""
     if not as_json:
         _print(result, rows.worst(), rows.predicted)

@@ -53,6 +53,7 @@ MESH_WIDE_ROUTES = frozenset(
         "/variables",
     }
 )
+MESH_WIDE_PREFIXES = ("/variables/", "/detached-runs")
 
 
 def get(node: NodeTarget, path: str, *, timeout_s: float = RESPONSE_TIMEOUT_S) -> Any:
@@ -126,6 +127,9 @@ def post_lines(node: NodeTarget, path: str, chunks: Iterable[bytes], *, prefer: 
 
 
 def _lines(response: http.client.HTTPResponse) -> Iterator[dict[str, Any]]:
+    if response.status == 202:  # accepted for background work: the response is a single object
+        yield json.load(response)
+        return
     if response.status != 200:
         _value(response)
     for line in response:
@@ -143,7 +147,7 @@ def _resolve_node(target: NodeTarget, path: str) -> LocalNode:
     if isinstance(target, LocalNode):
         return target
     path = path.partition("?")[0]
-    return find_any(target) if path in MESH_WIDE_ROUTES or path.startswith("/variables/") else find(target)
+    return find_any(target) if path in MESH_WIDE_ROUTES or path.startswith(MESH_WIDE_PREFIXES) else find(target)
 
 
 class _Connection(http.client.HTTPConnection):

@@ -11,6 +11,7 @@ from typing import Any
 import click
 
 from meshnode.cli.dataset_options import data_argument
+from meshnode.cli.detached import check_detach, submit_detached
 from meshnode.cli.evaluate import EXIT_FAILED, evaluate, request_options
 from meshnode.cli.file_options import FILE
 from meshnode.cli.output import print_json, print_pairs, print_status, reserve_stdout
@@ -29,6 +30,8 @@ def run(
     columns: tuple[str, ...],
     state: Path | None,
     keep: bool | None,
+    detach: bool,
+    name: str | None,
     app: str | None,
     seed: tuple[str, ...],
     key_file: Path | None,
@@ -51,15 +54,21 @@ def run(
     from meshnode.evaluation.options import NO_METRIC
     from meshnode.evaluation.table_export import error_line
 
-    if out is None:
+    check_detach(detach, name, {"--resume": flags["resume"], "--no-keep": keep is False or None})
+    if out is not None:
+        table_format(out)
+    elif not detach:
         raise click.UsageError("specify where to write the rows, for example --out labelled.csv")
-    table_format(out)
     options = request_options(NO_METRIC, state, node=node, in_process=bool(app or seed), **flags)
     dataset = look_at(data, columns, NO_METRIC)
     options["total"] = dataset.total
     config = temporary_node_config(app, seed, key_file) if app or seed else None
     check_outputs({"--out": out}, [*dataset.paths, state, key_file, *config_files(config)])
     reserve_stdout()
+    if detach or out is None:
+        job = submit_detached(program, dataset.examples, options, name=name, node=node, config=config, as_json=as_json)
+        print_status(f"once it is done, write the rows with `meshnode runs export {job['run']} --out {out or 'FILE'}`")
+        return
     in_flight: deque[Mapping[str, Any]] = deque()  # bounded by the evaluation's backpressure
     first_error: str | None = None
 
@@ -87,7 +96,7 @@ def run(
             else:
                 table.commit()
         finally:  # the run id lets the user export the rows elsewhere
-            _report(result, first_error, as_json=as_json, quiet=table.file.is_stream)
+            report(result, first_error, as_json=as_json, quiet=table.file.is_stream)
     if all_failed or result.get("infrastructure_failed"):
         click.get_current_context().exit(EXIT_FAILED)
 
@@ -95,7 +104,8 @@ def run(
 run.params += [parameter for parameter in evaluate.params if parameter.name not in _EVAL_ONLY]
 
 
-def _report(result: dict[str, Any], first_error: str | None, *, as_json: bool, quiet: bool) -> None:
+def report(result: dict[str, Any], first_error: str | None, *, as_json: bool, quiet: bool) -> None:
+    """Print the summary and warnings of a finished run."""
     from meshnode.cli.run_rows import format_failed, format_spend, warn_of_infrastructure_failures
 
     if as_json:

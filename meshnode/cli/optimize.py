@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
@@ -12,10 +11,12 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from meshnode.cli.dataset_options import columns_option, data_argument, metric_option
+from meshnode.cli.detached import check_detach, detach_options, submit_detached
 from meshnode.cli.file_options import FILE
 from meshnode.cli.http_client import get
+from meshnode.cli.optimize_report import report
 from meshnode.cli.options import json_option, node_option, pairs_of
-from meshnode.cli.output import print_json, print_pairs, reserve_stdout
+from meshnode.cli.output import reserve_stdout
 from meshnode.cli.runs import runs_option
 from meshnode.cli.temporary_node import temporary_node_options
 from meshnode.errors import ConfigError, MeshError
@@ -86,6 +87,7 @@ Examples = Iterable[Mapping[str, Any]]
 )
 @click.option("--resume", "run", metavar="RUN", help="Resume a run, skipping completed work.")
 @click.option("--out", metavar="STATE.json", type=FILE, help="Write the best state to this file.")
+@detach_options
 @temporary_node_options("optimise")
 @runs_option
 @node_option
@@ -102,6 +104,8 @@ def optimize(
     base: Path | None,
     random_seed: int,
     out: Path | None,
+    detach: bool,
+    name: str | None,
     app: str | None,
     seed: tuple[str, ...],
     key_file: Path | None,
@@ -116,12 +120,14 @@ def optimize(
     """
     from meshnode.cli.dataset_options import look_at
     from meshnode.cli.file_options import config_files, read_object
-    from meshnode.cli.output_files import check_outputs, write_result
+    from meshnode.cli.output_files import check_outputs
+    from meshnode.cli.temporary_node import temporary_node_config
     from meshnode.core.text.parse_values import json_or_text
     from meshnode.evaluation.store import default_url
 
     if node is not None and (app or seed):
         raise click.BadParameter("uses a running node; leave out --app and --seed", param_hint="--node")
+    check_detach(detach, name, {"--resume": settings["run"], "--out": out, "--runs": url})
     found = look_at(data, columns, metric)
     training = look_at([train], columns, metric) if train is not None else None
     settings |= {
@@ -132,20 +138,22 @@ def optimize(
         "base": read_object(base, "--base", ConfigError) if base is not None else None,
         "seed": random_seed,
         "variables": dict(map(_variable, vary)),
-        "runs": url or default_url(),
     }
+    if detach:
+        client = temporary_node_config(app, seed, key_file) if app or seed else None
+        given = {"metric": metric, "optimize": settings | {"train": list(training.examples) if training else None}}
+        reserve_stdout()
+        with found.in_use():
+            submit_detached(program, found.examples, given, name=name, node=node, config=client, as_json=as_json)
+        return
+    settings["runs"] = url or default_url()
     config = _config(app, seed, key_file, node)
     inputs = [*found.paths, *(training.paths if training else ())]
     check_outputs({"--out": out}, [*inputs, instructions, base, *config_files(config)])
     reserve_stdout()
     with found.in_use(), _bar(program, settings["budget"]) as show:
         result = _work(program, found.examples, settings, config, show)
-    if out is not None:
-        write_result(out, json.dumps(result.state, ensure_ascii=False, indent=2) + "\n")
-    if as_json:
-        print_json(result.to_json())
-    else:
-        _print(result, out)
+    report(result.to_json(), out, as_json=as_json)
 
 
 def _work(
@@ -241,22 +249,3 @@ def _rich_bar(program: str, budget: int) -> Iterator[Show]:
             bar.update(task, completed=progress.done, told=label)
 
         yield show
-
-
-def _print(result: OptimisationResult, out: Path | None) -> None:
-    from meshnode.cli.runs import print_trials
-    from meshnode.optimisation.results import summary
-
-    print_trials([summary(trial) for trial in result.trials])
-    print_pairs(
-        {
-            "score": f"{result.score:.2f} (trial {result.best}; base {result.base_score:.2f})",
-            "trials": len(result.trials),
-            "scored on": f"{result.examples} examples",
-            "demos from": f"{result.train} examples",
-            "program runs": result.evaluated,
-            "time": f"{result.seconds:.2f} s",
-            "run": result.run,
-            **({"state": out} if out is not None else {}),
-        }
-    )

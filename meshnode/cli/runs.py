@@ -11,7 +11,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from meshnode.cli import run_control
 from meshnode.cli.file_options import FILE
+from meshnode.cli.optimize_report import print_trials
 from meshnode.cli.options import json_option
 from meshnode.cli.output import print_json, print_pairs, print_status, print_table, print_text
 from meshnode.core.text.money import amount
@@ -23,7 +25,6 @@ if TYPE_CHECKING:
     from meshnode.usage import Use
 
 POINTS = 200  # points plotted for a long evaluation
-ROWS = 20  # rows in the trial table
 
 runs_option = click.option(
     "--runs", "url", metavar="URL", help="The run store: sqlite:///FILE, file://DIR, postgresql://…"
@@ -36,6 +37,10 @@ node_option = click.option(
 @click.group()
 def runs() -> None:
     """Inspect stored evaluations and optimisations."""
+
+
+for _command in run_control.COMMANDS:
+    runs.add_command(_command)
 
 
 @runs.command("list")
@@ -210,24 +215,6 @@ def prune(older_than: float | None, max_size: str | None, dry_run: bool, url: st
     )
 
 
-def print_trials(trials: list[dict[str, Any]]) -> None:
-    """Print the best trials as a table, best first."""
-    scored = sorted((one for one in trials if "collected" not in one), key=lambda one: (-one["score"], one["number"]))
-    rows = (
-        (
-            one["number"],
-            f"{one['score']:.2f}",
-            one["failed"] or "",
-            one["demos"],
-            " ".join(f"{name}={_short(str(value))}" for name, value in one.get("variables", {}).items()),
-            _short(one.get("instructions", "")),
-            one.get("error") or _origin(one),
-        )
-        for one in scored[:ROWS]
-    )
-    print_table(("#trial", "#score", "#failed", "#demos", "variables", "instructions", "from"), rows)
-
-
 def _usage_summary(use: Use) -> dict[str, Any]:
     from meshnode.models.limits.prices import cost_of
 
@@ -339,13 +326,3 @@ def _score(run: Run) -> str:
 
 def _when(at: float) -> str:
     return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(at))
-
-
-def _short(text: str, width: int = 30) -> str:
-    line = " ".join(text.split())
-    return line if len(line) <= width else line[: width - 1] + "…"
-
-
-def _origin(trial: dict[str, Any]) -> str:
-    parents = ", ".join(map(str, trial["parents"]))
-    return f"{trial['note']} {parents}".strip() if parents else str(trial["note"])

@@ -30,21 +30,30 @@ _rng = random.Random()  # leaves the user's seeded global RNG untouched
 _USED_UP = re.compile(r"the budget of .+? is used up[^\n]*")
 
 
+def account_of_run(run_id: str) -> str:
+    """Return the name of a run's account in the ledger."""
+    return f"run {run_id}"
+
+
+def budget_limit(run_id: str, budget: float) -> Limit:
+    """Return the command that limits a run to `budget` dollars. Raises InvalidInput."""
+    if not 0 < budget < 1e6:
+        raise InvalidInput(f"budget must be a dollar amount above 0 and below a million, got {budget}")
+    return Limit(account_of_run(run_id), Rules(money=round(budget * NANO)))
+
+
 @asynccontextmanager
 async def within_budget(mesh: Mesh, run_id: str, budget: float | None) -> AsyncIterator[None]:
     """Limit this run's model spending to `budget` dollars; None means unlimited."""
     if budget is None:
         yield
         return
-    if not 0 < budget < 1e6:
-        raise InvalidInput(f"budget must be a dollar amount above 0 and below a million, got {budget}")
-    account = f"run {run_id}"
-    await commit_limit(mesh.state, Limit(account, Rules(money=round(budget * NANO))))
+    await commit_limit(mesh.state, budget_limit(run_id, budget))
     try:
         yield
     finally:
         try:
-            await asyncio.shield(commit_limit(mesh.state, Limit(account, NONE)))
+            await asyncio.shield(commit_limit(mesh.state, Limit(account_of_run(run_id), NONE)))
         except MeshError as error:
             log.warning("could not remove the budget of a finished run", run=run_id, error=str(error))
 

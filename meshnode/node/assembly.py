@@ -2,7 +2,7 @@
 
     security -> channels and sockets -> task service -> membership -> replication -> services on the replicated state
 
-Components never see the `Node`, only the `Mesh` facade and a callback for fatal errors.
+Components never see the `Node`, only the `Mesh` facade, the `Engine` protocol and a callback for fatal errors.
 """
 
 from __future__ import annotations
@@ -19,6 +19,8 @@ from meshnode.cluster.security.factory import open_security
 from meshnode.core.node_identity import PEERS_FILE, Identity, load_mesh_id
 from meshnode.core.runtime.task_supervisor import Supervisor
 from meshnode.core.tracing import SpanRecorder
+from meshnode.detached.api import DetachedRuns
+from meshnode.detached.execution import Engine
 from meshnode.errors import MeshError
 from meshnode.mesh import Member, MemberChange
 from meshnode.models.advertisements import EVENT
@@ -66,6 +68,7 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
     spans: SpanRecorder | None
     model_key: str | None  # None: this node has no model gateway
     fail: Callable[[Exception], None]
+    engine: Engine  # executes detached runs
     stack: AsyncExitStack
 
     async def make(self) -> NodeComponents:
@@ -130,6 +133,7 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
             variables=Variables(backend.state, declared, self.name),
             sessions=Sessions(backend.state, declared, node_id, self.name),
             demos=demos,
+            detached=DetachedRuns(self.mesh, self.engine),
             lm_cache=lm_cache,
             models=models,
             ecosystems=ecosystems,
@@ -254,6 +258,7 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
         self.stack.push_async_callback(parts.membership.close)
         await parts.membership.start()
         self.stack.push_async_callback(parts.replication.close)
+        self.stack.push_async_callback(parts.detached.close)
         self.stack.push_async_callback(parts.supervisor.close)
         self.stack.push_async_callback(parts.demos.close)
         parts.demos.resume()

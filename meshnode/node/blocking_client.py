@@ -18,6 +18,7 @@ import msgspec
 import structlog
 
 from meshnode.core.config.node import Config
+from meshnode.detached.blocking_api import BlockingDetachedRuns
 from meshnode.errors import AppError, Closed
 from meshnode.evaluation.scheduler.eligible_nodes import versions_of
 from meshnode.evaluation.store.remote import RemoteRuns
@@ -103,6 +104,11 @@ class BlockingMesh:
     def models(self) -> BlockingModels:
         """The models of the whole mesh: `mesh.models.chat("small", "Why is the sky blue?").text`."""
         return BlockingModels(self._node.models.ask, self._submit)
+
+    @property
+    def detached(self) -> BlockingDetachedRuns:
+        """Runs that outlive this process: `mesh.detached.evaluate("qa", examples).wait()`."""
+        return BlockingDetachedRuns(self._run, self._node.detached)
 
     @property
     def ecosystems(self) -> BlockingEcosystems:

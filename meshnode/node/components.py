@@ -15,6 +15,7 @@ from meshnode.cluster.security.factory import warn_if_open
 from meshnode.core.addresses import split_address
 from meshnode.core.node_identity import begin_founding, end_founding, is_founding, save_mesh_id
 from meshnode.core.runtime.task_supervisor import Supervisor
+from meshnode.detached.api import DetachedRuns
 from meshnode.errors import ConfigError
 from meshnode.models.service import Models
 from meshnode.node.addresses import may_move, new_host_of
@@ -57,6 +58,7 @@ class NodeComponents(msgspec.Struct, frozen=True, kw_only=True):
     variables: Variables
     sessions: Sessions
     demos: Demos
+    detached: DetachedRuns
     lm_cache: LmCache | None  # None: this node holds no cache shard
     models: Models
     ecosystems: Ecosystems
@@ -89,6 +91,9 @@ class NodeComponents(msgspec.Struct, frozen=True, kw_only=True):
         await self.ecosystems.start(self.home.state, self.variables.all)
         self.supervisor.start("models of others", self.models.track_peers)
         self.supervisor.start("own models", self.models.run_advertiser)
+        if config.role == "node":
+            self.supervisor.start("detached runs", self.detached.ownership.watch_records)
+            self.supervisor.start("copies of runs", self.detached.ownership.sweep_copies)
         if config.discover_models:
             self.supervisor.start("models found here", self.models.run_discovery)
         if self.controllers is not None:
@@ -121,6 +126,7 @@ class NodeComponents(msgspec.Struct, frozen=True, kw_only=True):
     async def leave(self) -> None:
         """After the drain: hand over votes and leases, say goodbye, and let the workers become idle."""
         limit_s = self.config.leave_timeout_s
+        await self.detached.ownership.close()
         await asyncio.gather(self._hand_over(), self.models.drain(limit_s))
         await asyncio.gather(self.membership.leave(limit_s), self.work.drain(limit_s), self.ecosystems.drain(limit_s))
 

@@ -60,6 +60,7 @@ from meshnode.workers.deploy.initial_app import load_accepted
 
 if TYPE_CHECKING:
     from meshnode.cluster.security.keyed_mesh import MeshSecurity
+    from meshnode.detached.api import DetachedRuns
     from meshnode.evaluation.results import EvaluationResult, Progress
     from meshnode.models.service import Models
     from meshnode.optimisation.demos import Demos
@@ -166,6 +167,7 @@ class Node:
             spans=self.spans,
             model_key=self.model_key,
             fail=self.fail,
+            engine=self,
             stack=stack,
         )
 
@@ -341,6 +343,11 @@ class Node:
     def demos(self) -> Demos:
         """Demos that the whole mesh chooses: `await node.demos.select("qa", train, k=8)`."""
         return self._running().demos
+
+    @property
+    def detached(self) -> DetachedRuns:
+        """Runs that outlive their client and coordinator: `run = await node.detached.evaluate("qa", examples)`."""
+        return self._running().detached
 
     @property
     def models(self) -> Models:

@@ -67,6 +67,7 @@ class Plan:
     tags: Mapping[str, str] = field(default_factory=dict)
     task_timeout_s: float = 120.0
     checkpoint_every: int = 5
+    wait_out_outages: bool = False
 
 
 async def optimize(
@@ -243,6 +244,7 @@ class Optimizer:
             tags=plan.tags,
             task_timeout_s=plan.task_timeout_s,
             retry_timeouts=False,
+            wait_out_outages=plan.wait_out_outages,
             keep_results=bool(candidate.collect),
             run_id="" if self._history is None else f"{self._history.run_id}.{number}",
             # Hedged requests would waste the rate limit.

@@ -23,7 +23,7 @@ from meshnode.programs.state_validation import TAKES_NONE
 _NO_INPUTS = pack(None)
 
 
-class _Build(Evaluation):
+class BuildOnly(Evaluation):
     """An evaluation that only builds the program: its inputs are not a mapping, so they are rejected."""
 
     def task(self, send: Send) -> RunTask:
@@ -42,7 +42,7 @@ async def takes_state(
         distributed=distributed, state=to_json({"demos": []}), tags=tags, task_timeout_s=timeout_s, retry_timeouts=False
     )
     try:
-        await _Build(mesh, program, [{}], settings).run()
+        await BuildOnly(mesh, program, [{}], settings).run()
     except (AppError, UnknownMethod) as error:
         return TAKES_NONE not in str(error)
     return True

@@ -34,6 +34,7 @@ from meshnode.server.responses import error_response, json_response, mesh_error_
 from meshnode.server.routes import dashboard
 from meshnode.server.routes.demos import DemoRoutes
 from meshnode.server.routes.deploy import AppRoutes
+from meshnode.server.routes.detached_runs import DetachedRunRoutes
 from meshnode.server.routes.ecosystems import EcosystemRoutes
 from meshnode.server.routes.evaluate import EvaluateEndpoint
 from meshnode.server.routes.gossip import GossipRoutes
@@ -98,6 +99,7 @@ def build(
             *AppRoutes(node).routes(),
             *VariableRoutes(node).routes(),
             *RaftRoutes(node).routes(),
+            *DetachedRunRoutes(node).routes(),
             *DemoRoutes(node).routes(),
             *SecurityRoutes(node).routes(),
             *ModelRoutes(node).routes(),

@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Any, Literal, Protocol
 
 from meshnode.core.tracing import SpanRecorder
+from meshnode.detached.api import DetachedRuns
 from meshnode.mesh import Member, Mesh
 from meshnode.state.variables import Variables
 
@@ -83,6 +84,11 @@ class ServedNode(Protocol):
     @property
     def models(self) -> Models:
         """The mesh's models."""
+        ...
+
+    @property
+    def detached(self) -> DetachedRuns:
+        """The mesh's detached runs."""
         ...
 
     @property

@@ -401,15 +401,16 @@ class Runner:
 
         Raises InvalidInput or UnknownMethod.
         """
+        if task.metric is not None:  # before the inputs, so that a task without any can check the metric
+            from meshnode.evaluation import metric_arguments, metrics
+
+            metric = metrics.find(task.metric, metrics.of_app(self._app))
         inputs = unpack(task.inputs)
         if not isinstance(inputs, Mapping):
             kind = type(inputs).__name__
             raise InvalidInput(f"program {task.program!r}: inputs must be a mapping by name, not a {kind}")
         if task.metric is None:
             return inputs, None, True
-        from meshnode.evaluation import metric_arguments, metrics
-
-        metric = metrics.find(task.metric, metrics.of_app(self._app))
         # Unpack again, because the program may mutate its inputs.
         example = metric_arguments.as_fields(unpack(task.example if task.example is not None else task.inputs))
 

@@ -55,6 +55,8 @@ def resume_hint(run: Run) -> str | None:
 
 def claim_run(runs: RunWriter, run_id: str) -> None:
     """Mark a run as owned by this process and refresh its heartbeat."""
+    if not getattr(runs, "is_fenced", False) and runs.load_run(run_id).settings.get("detached"):
+        raise InvalidInput(f"run {run_id} is detached; use `meshnode runs resume {run_id}`, which has --retry-failed")
     runs.end_run(run_id, "running", run_by_us())
 
 

@@ -21,6 +21,7 @@ from sqlalchemy.exc import IntegrityError, SQLAlchemyError
 
 from meshnode.core.backoff import backoff_delay
 from meshnode.errors import InvalidInput
+from meshnode.evaluation.store.copies import PRUNED
 from meshnode.evaluation.store.runs import (
     MAX_INDEX,
     Checkpoint,
@@ -83,6 +84,20 @@ _finished = sa.Table(
     sa.Column("score", sa.Double, nullable=False),
     sa.Column("failed", sa.Boolean, nullable=False),
     sa.Column("outcome", sa.LargeBinary, nullable=False),
+)
+# Tables of detached runs, which `sql_copies` creates. No foreign keys, so that older releases can still delete a run.
+_fences = sa.Table(
+    "meshnode_fences",
+    _tables,
+    sa.Column("run_id", sa.String(64), primary_key=True),
+    sa.Column("fence", sa.BigInteger, nullable=False),
+)
+_parts = sa.Table(
+    "meshnode_parts",
+    _tables,
+    sa.Column("run_id", sa.String(64), primary_key=True),
+    sa.Column("number", sa.Integer, primary_key=True),
+    sa.Column("data", sa.LargeBinary, nullable=False),
 )
 
 #: Step N brings a database from version N to N + 1.
@@ -229,15 +244,11 @@ class SqlRuns(Runs):
     def delete_run(self, run_id: str) -> None:
         """Delete a run and all its data."""
 
-        def delete(connection: Connection) -> None:
-            for table in (_finished, _checkpoints, _points, _runs):
-                connection.execute(table.delete().where(table.c.run_id == run_id))
-
         def find_and_delete(connection: Connection) -> None:
             self._find(connection, run_id)
-            delete(connection)
+            _delete(connection, run_id)
 
-        self._run(find_and_delete, again=delete)
+        self._run(find_and_delete, again=partial(_delete, run_id=run_id))
 
     def shrink(self) -> None:
         """Vacuum an SQLite file. Other databases reclaim space themselves."""
@@ -340,6 +351,15 @@ def _migrate(connection: Connection, migrations: Sequence[Sequence[sa.schema.Exe
         for statement in step:
             connection.execute(statement)
     connection.execute(_version.update().values(version=len(migrations)))
+
+
+def _delete(connection: Connection, run_id: str) -> None:
+    if sa.inspect(connection).has_table(_fences.name):
+        # The tombstone tells the node to delete a detached run's other copy.
+        connection.execute(_fences.update().where(_fences.c.run_id == run_id).values(fence=PRUNED))
+        connection.execute(_parts.delete().where(_parts.c.run_id == run_id))
+    for table in (_finished, _checkpoints, _points, _runs):
+        connection.execute(table.delete().where(table.c.run_id == run_id))
 
 
 def _measure(run_ids: Sequence[str]) -> list[sa.Select[Any]]:

@@ -61,7 +61,7 @@ class EvaluateEndpoint:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Run the evaluation until it finishes or the client disconnects."""
         preferences = _preferences(scope)
-        body = _Body(receive)
+        body = LineBody(receive)
         reply = _Reply(send)
         loop = asyncio.get_running_loop()
         reading = loop.create_task(body.read(), name="evaluate-read")
@@ -88,7 +88,7 @@ class EvaluateEndpoint:
                 async with asyncio.timeout(FINAL_WRITE_TIMEOUT_S):  # a stalled client must not delay shutdown
                     await reply.finish(status_of(error), {"error": {"code": error.code, "message": str(error)}})
 
-    async def _evaluate(self, body: _Body, reply: _Reply, preferences: frozenset[str]) -> tuple[int, dict[str, Any]]:
+    async def _evaluate(self, body: LineBody, reply: _Reply, preferences: frozenset[str]) -> tuple[int, dict[str, Any]]:
         streamed = "rows=streamed" in preferences
         try:
             options = _decode_options(await anext(body.lines(), b""))
@@ -104,7 +104,7 @@ class EvaluateEndpoint:
             }
             result = await self._node.evaluate(
                 options.program,
-                _examples(body, reply),
+                read_examples(body, reply),
                 metric=options.metric,
                 on_progress=reply.note,
                 **{name: value for name, value in given.items() if value is not None},
@@ -121,7 +121,7 @@ class EvaluateEndpoint:
         return 200, {"result": payload}
 
 
-class _Body:
+class LineBody:
     """The request body as lines, read through a bounded queue."""
 
     def __init__(self, receive: Receive) -> None:
@@ -243,11 +243,13 @@ def _decode_options(line: bytes) -> Options:
         ) from None
 
 
-async def _examples(body: _Body, reply: _Reply) -> AsyncIterator[dict[str, Any]]:
+async def read_examples(body: LineBody, reply: _Reply | None = None) -> AsyncIterator[dict[str, Any]]:
+    """Yield the examples that follow the options, pausing while the reply has a backlog."""
     number = 1
     async for line in body.lines():
         number += 1
-        await reply.caught_up()
+        if reply is not None:
+            await reply.caught_up()
         if not line.strip():
             continue
         try:

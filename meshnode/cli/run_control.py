@@ -1,0 +1,161 @@
+"""runs status, wait, cancel, pause, resume and delete: the commands for detached runs."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote
+
+import click
+
+from meshnode.cli.detached import print_run_status
+from meshnode.cli.file_options import FILE
+from meshnode.cli.http_client import get, get_lines, post
+from meshnode.cli.options import json_option, node_option
+from meshnode.cli.output import print_json, print_status, print_table
+from meshnode.errors import MeshError, error_of
+
+RECONNECT_S = 60.0
+RETRY_S = 1.0
+
+
+@click.command()
+@click.argument("run", required=False)
+@node_option
+@json_option
+def status(run: str | None, node: str | None, as_json: bool) -> None:
+    """Show the progress of one detached run, or of all."""
+    if run is not None:
+        print_run_status(get(node, _path(run)), as_json=as_json)
+    elif as_json:
+        print_json(get(node, "/detached-runs"))
+    else:
+        columns = ("run", "name", "program", "status", "#done", "#total", "owner", "reason")
+        print_table(columns, ([one[key.lstrip("#")] for key in columns] for one in get(node, "/detached-runs")))
+
+
+@click.command()
+@click.argument("run")
+@click.option("--out", metavar="STATE.json", type=FILE, help="Write an optimisation's best state to this file.")
+@click.option("--junit", metavar="FILE", type=FILE, help="Write a JUnit report of an evaluation's rows.")
+@click.option("--fail-under", metavar="S", type=float, help="Exit with 3 if the score is below S.")
+@node_option
+@json_option
+def wait(
+    run: str, out: Path | None, junit: Path | None, fail_under: float | None, node: str | None, as_json: bool
+) -> None:
+    """Wait for a detached run and print its result.
+
+    Exits with 1 if the run is paused, cancelled or failed. Ctrl-C ends only the wait.
+    """
+    from meshnode.cli import evaluate, map_run, optimize_report
+    from meshnode.cli.eval_rows import EvalRowWriter
+    from meshnode.cli.output_files import check_outputs
+    from meshnode.evaluation.options import NO_METRIC
+
+    found = get(node, _path(run))
+    is_evaluation = found["kind"] == "evaluation"
+    if (out if is_evaluation else junit) is not None:
+        problem = f"does not apply to an {found['kind']}; `meshnode runs export` writes the rows"
+        raise click.BadParameter(problem, param_hint="--out" if is_evaluation else "--junit")
+    check_outputs({"--out": out, "--junit": junit}, [])
+    with EvalRowWriter(None, junit=junit, all_of_them=as_json) as rows:
+        result = _follow(found, node, rows.take)
+        try:
+            rows.commit()
+        finally:  # a report that cannot be written must not lose the result
+            if found["metric"] == NO_METRIC:
+                map_run.report(result, None, as_json=as_json, quiet=False)
+            elif is_evaluation:
+                evaluate.print_result(result, rows, as_json=as_json, hide=())
+            else:
+                optimize_report.report(result, out, as_json=as_json)
+    evaluate.exit_by_score([result], fail_under)
+
+
+@click.command()
+@click.argument("run")
+@node_option
+@json_option
+def cancel(run: str, node: str | None, as_json: bool) -> None:
+    """End a detached run, keeping its finished rows."""
+    print_run_status(post(node, f"{_path(run)}/cancel"), as_json=as_json)
+
+
+@click.command()
+@click.argument("run")
+@node_option
+@json_option
+def pause(run: str, node: str | None, as_json: bool) -> None:
+    """Stop a detached run until it is resumed."""
+    print_run_status(post(node, f"{_path(run)}/pause"), as_json=as_json)
+
+
+@click.command()
+@click.argument("run")
+@click.option(
+    "--budget-usd", "--budget", "budget", metavar="USD", type=float, help="A new budget, including what is spent."
+)
+@click.option("--retry-failed", is_flag=True, help="Also run the failed rows again, even if the run is done.")
+@node_option
+@json_option
+def resume(run: str, budget: float | None, retry_failed: bool, node: str | None, as_json: bool) -> None:
+    """Continue a paused or failed detached run."""
+    body = {"budget": budget, "retry_failed": retry_failed}
+    print_run_status(post(node, f"{_path(run)}/resume", body), as_json=as_json)
+
+
+@click.command()
+@click.argument("run")
+@node_option
+@json_option
+def delete(run: str, node: str | None, as_json: bool) -> None:
+    """Delete all copies of a detached run."""
+    deleted = post(node, f"{_path(run)}/delete")
+    if as_json:
+        print_json(deleted)
+    else:
+        print_status(f"deleted run {deleted['run']}")
+
+
+COMMANDS = (status, wait, cancel, pause, resume, delete)
+
+
+def _path(run: str) -> str:
+    if not run or "/" in run:
+        raise click.BadParameter("give a run's id or name, or last", param_hint="RUN")
+    return f"/detached-runs/{quote(run, errors='replace')}"
+
+
+def _follow(run: dict[str, Any], node: str | None, take: Callable[[dict[str, Any]], None]) -> dict[str, Any]:
+    """Pass each row to `take` once and return the result, reconnecting if the node goes away."""
+    from meshnode.cli.eval_run import progress_bar
+
+    heard_at, last_index = time.monotonic(), -1
+    failure: dict[str, str] | None = None
+    with progress_bar(run["program"]) as show:
+        while failure is None:
+            lines, is_connected = get_lines(node, f"{_path(run['run'])}/result"), False
+            while failure is None:
+                try:
+                    line = next(lines)
+                except (MeshError, StopIteration, json.JSONDecodeError) as error:
+                    if time.monotonic() - heard_at > RECONNECT_S:
+                        raise MeshError(f"{error}; the run is unaffected, wait for it on another --node") from None
+                    if is_connected:
+                        print_status("lost the connection to the node; reconnecting")
+                    time.sleep(RETRY_S)
+                    break
+                heard_at, is_connected, failure = time.monotonic(), True, line.get("error")
+                if "result" in line:
+                    return dict(line["result"])
+                if now := line.get("status"):
+                    counts = {"done": now["done"], "total": now["total"], "waiting": now["reason"]}
+                    show({"failed": 0, "rate": 0.0, "score": 0.0, **(now["progress"] or {}), **counts})
+                elif "row" in line and line["row"]["index"] > last_index:
+                    last_index = line["row"]["index"]
+                    take(line["row"])
+    raise error_of(failure["code"], failure["message"])

@@ -1,0 +1,262 @@
+"""The asyncio API for detached runs: `node.detached` and its handles."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+import msgspec
+
+from consensus.machines.runs import ACTIVE, Action, ControlRun, RunRecord, Status
+from meshnode.core.text.json_text import from_json
+from meshnode.detached.execution import Engine, execute
+from meshnode.detached.inputs import RESULT
+from meshnode.detached.local_store import LocalStore
+from meshnode.detached.messages import LiveProgress, PollOwner, ReadCopy
+from meshnode.detached.ownership import POLL_S, RunOwnership
+from meshnode.detached.placement import Placement
+from meshnode.detached.submission import Submitter
+from meshnode.errors import InvalidInput, MeshError, MeshTimeout, NoLeader, Unreachable
+from meshnode.evaluation.budget import budget_limit, used_up
+from meshnode.evaluation.dataset import Examples
+from meshnode.evaluation.journal import KIND as EVALUATION
+from meshnode.evaluation.results import EvaluationResult, Row
+from meshnode.evaluation.store.copies import Delta, Section
+from meshnode.evaluation.store.runs import LAST
+from meshnode.evaluation.stored_row import to_row
+from meshnode.mesh import Mesh
+from meshnode.optimisation.history import KIND as OPTIMISATION
+from meshnode.optimisation.results import OptimisationResult
+
+WAIT_S = 0.05  # between looks at the local record
+READ_S = 10.0
+
+
+class RunStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """A snapshot of a detached run.
+
+    reason: why it is waiting, paused or failed. owner, copies: node names. done, total: examples, or the trials of an
+    optimisation. spent_usd, progress: the owner's live figures; None unless it is running.
+    """
+
+    run: str
+    name: str
+    kind: str
+    program: str
+    metric: str
+    status: Status
+    reason: str
+    owner: str
+    epoch: int
+    copies: list[str]
+    created: float
+    by: str
+    done: int
+    total: int
+    score: float | None
+    budget: float | None
+    spent_usd: float | None
+    progress: dict[str, Any] | None
+
+
+class DetachedRuns:
+    """Runs that continue after their client or coordinator is gone."""
+
+    def __init__(self, mesh: Mesh, engine: Engine) -> None:
+        self._mesh = mesh
+        self._placement = Placement(mesh)
+        self._submitter = Submitter(mesh, engine, self._placement)
+        self.store = LocalStore()
+        self.ownership = RunOwnership(mesh, self.store, self._placement, partial(execute, mesh, engine))
+
+    async def evaluate(self, program: str, examples: Examples, **options: Any) -> RunHandle:
+        """Submit an evaluation, and return once it is durable. Takes `name` and the options of `Node.evaluate`.
+
+        Raises InvalidInput, TooLarge, UnknownMethod, AppError, StorageError, Unreachable or NoLeader.
+        """
+        return await self._submit(EVALUATION, program, examples, options)
+
+    async def optimize(self, program: str, examples: Examples, **options: Any) -> RunHandle:
+        """Submit an optimisation, as `evaluate` does. Takes `name` and the options of `Node.optimize`."""
+        return await self._submit(OPTIMISATION, program, examples, options)
+
+    async def get(self, run: str) -> RunHandle:
+        """Return the handle for an id, for the newest run with a name, or for "last". Raises InvalidInput, NoLeader."""
+        records = await self._records()
+        for record in records:
+            if run and run in (record.run_id, record.spec.name, LAST):
+                return self._handle(record.run_id)
+        await self._mesh.state.synced()
+        newest = ", ".join(record.run_id for record in records[:5]) or "none yet"
+        raise InvalidInput(f"this mesh has no detached run {run!r}; the newest: {newest}")
+
+    async def list(self) -> Sequence[RunStatus]:
+        """Return the status of every detached run, newest first."""
+        return await asyncio.gather(*(_status(self._mesh, record) for record in await self._records()))
+
+    async def close(self) -> None:
+        """Stop coordinating and close the store."""
+        await self.ownership.close()
+        await self.store.close()
+
+    async def _submit(self, kind: str, program: str, examples: Examples, options: dict[str, Any]) -> RunHandle:
+        name, by = options.pop("name", None), options.pop("by", None)
+        handle = self._handle(await self._submitter.submit(kind, program, examples, options, name=name, by=by))
+        await handle._wake_owner()
+        return handle
+
+    async def _records(self) -> Sequence[RunRecord]:
+        with suppress(NoLeader):  # the last known state is still useful
+            await self._mesh.state.barrier("linearizable", POLL_S)
+        return [record for record in self._mesh.state.machine.runs if record.status != "deleted"][::-1]
+
+    def _handle(self, run_id: str) -> RunHandle:
+        return RunHandle(self._mesh, self._placement, run_id)
+
+
+class RunHandle:
+    """One detached run. Dropping the handle, or cancelling `wait`, leaves the run alone."""
+
+    def __init__(self, mesh: Mesh, placement: Placement, run_id: str) -> None:
+        self.id = run_id
+        self._mesh = mesh
+        self._placement = placement
+        self._source = mesh.me.node_id  # the node to read from first
+
+    def __repr__(self) -> str:
+        return f"<detached run {self.id}>"
+
+    async def progress(self) -> RunStatus:
+        """Return the run's current status."""
+        return await _status(self._mesh, self._record())
+
+    async def wait(
+        self, timeout_s: float | None = None, *, keep_results: bool = True
+    ) -> EvaluationResult | OptimisationResult:
+        """Wait for the run to end, and return what an attached run returns.
+
+        Raises MeshTimeout, BudgetUsedUp, or MeshError if the run is paused, was cancelled or failed.
+        """
+        try:
+            async with asyncio.timeout(timeout_s):
+                while (record := self._record()).status in ACTIVE:  # noqa: ASYNC110 - records have no change feed
+                    await asyncio.sleep(WAIT_S)
+        except TimeoutError:
+            raise MeshTimeout(f"run {self.id} has not ended after {timeout_s:g} s; it continues") from None
+        if record.status != "done":
+            raise _not_done(record)
+        stored = (await self._read("parts", RESULT - 1)).parts[0].data
+        if record.spec.kind == OPTIMISATION:
+            return from_json(stored, OptimisationResult)
+        result = from_json(stored, EvaluationResult)
+        return msgspec.structs.replace(result, results=[row async for row in self.rows()]) if keep_results else result
+
+    async def rows(self) -> AsyncIterator[Row]:
+        """Yield the rows stored so far, in input order."""
+        after: int | None = -1
+        while after is not None:
+            page = await self._read("rows", after)
+            for finished in page.rows:
+                yield to_row(finished, 0)
+            after = page.last
+
+    async def cancel(self) -> None:
+        """End the run for good. Its finished rows stay."""
+        await self._control("cancel")
+
+    async def pause(self) -> None:
+        """Stop the run until it is resumed."""
+        await self._control("pause")
+
+    async def resume(self, *, budget: float | None = None, retry_failed: bool = False) -> None:
+        """Continue a paused or failed run.
+
+        budget: a new total in dollars, including what is spent. retry_failed: rerun failed rows, even if it is done.
+        """
+        if budget is not None:
+            budget_limit(self.id, budget := float(budget))
+        if (budget or retry_failed) and self._record().spec.kind != EVALUATION:
+            raise InvalidInput("an optimisation takes neither a budget in dollars nor retry_failed; leave them out")
+        await self._control("retry" if retry_failed else "resume", budget)
+
+    async def delete(self) -> None:
+        """Delete all copies of a run that is not active. Nodes that are down delete theirs when they return."""
+        await self._control("delete")
+
+    async def _control(self, action: Action, budget: float | None = None) -> None:
+        await self._mesh.state.propose(ControlRun(self.id, action, budget))
+        await self._wake_owner()
+
+    async def _wake_owner(self) -> None:
+        with suppress(MeshError):  # it also checks periodically
+            await self._mesh.state.barrier("linearizable")
+            await self._mesh.request(self._record().owner, PollOwner(self.id, wake=True), timeout_s=POLL_S)
+
+    def _record(self) -> RunRecord:
+        if (record := self._mesh.state.machine.runs.get(self.id)) is None:
+            raise InvalidInput(f"this node has no record of run {self.id}; try `meshnode runs show {self.id}`")
+        return record
+
+    async def _read(self, section: Section, after: int) -> Delta:
+        record, problem = self._record(), "none of them is alive"
+        holders = {copy.node for copy in record.copies}
+        for member in sorted(
+            self._placement.candidates(), key=lambda one: (one.node_id not in holders, one.node_id != self._source)
+        ):
+            try:
+                if record.has_copy_in((await self._placement.store_of(member)).id):
+                    self._source = member.node_id
+                    return await self._mesh.request(self._source, ReadCopy(self.id, section, after), timeout_s=READ_S)
+            except MeshError as error:
+                problem = str(error)
+        names = ", ".join(_name(self._mesh, copy.node) for copy in record.copies)
+        raise Unreachable(f"run {self.id} is stored on {names}: {problem}; start one of these nodes")
+
+
+async def _status(mesh: Mesh, record: RunRecord) -> RunStatus:
+    live, spec, reason = LiveProgress(record.done, record.score), record.spec, record.reason
+    copies = [_name(mesh, copy.node) for copy in record.copies]
+    if record.status in ACTIVE:
+        try:
+            live = await mesh.request(record.owner, PollOwner(record.run_id), timeout_s=POLL_S) or live
+        except MeshError:
+            reason = f"its coordinator is unreachable; waiting for a node with a copy ({', '.join(copies)})"
+    return RunStatus(
+        run=record.run_id,
+        name=spec.name,
+        kind=spec.kind,
+        program=spec.program,
+        metric=spec.metric,
+        status=record.status,
+        reason=reason if live.details is None else live.details.get("waiting") or "",
+        owner=_name(mesh, record.owner),
+        epoch=record.epoch,
+        copies=copies,
+        created=spec.created_ms / 1000,
+        by=spec.by,
+        done=live.done,
+        total=spec.total,
+        score=live.score,
+        budget=record.budget,
+        spent_usd=live.spent_usd,
+        progress=live.details,
+    )
+
+
+def _name(mesh: Mesh, node: str) -> str:
+    return next((one.name for one in mesh.members() if one.node_id == node), node[:8])
+
+
+def _not_done(record: RunRecord) -> MeshError:
+    run, resume = f"run {record.run_id}", f"meshnode runs resume {record.run_id}"
+    if record.status == "failed":
+        return MeshError(f"{run} failed: {record.reason}; after fixing that, continue with `{resume}`")
+    if record.status != "paused":
+        return MeshError(f"{run} was {record.status}")
+    if (spent := used_up(record.reason)) is not None:
+        option = " --budget-usd USD" if record.run_id in record.reason else ""
+        return type(spent)(f"{run} is paused: {record.reason}; continue with `{resume}{option}`")
+    return MeshError(f"{run} is paused; continue with `{resume}`")

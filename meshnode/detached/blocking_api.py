@@ -1,0 +1,74 @@
+"""Thread-safe blocking wrappers of `meshnode.detached.api`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from meshnode.detached.api import DetachedRuns, RunHandle, RunStatus
+from meshnode.evaluation.dataset import Examples
+from meshnode.evaluation.results import EvaluationResult
+from meshnode.optimisation.results import OptimisationResult
+from meshnode.state.blocking_api import Runner
+
+
+class BlockingDetachedRuns:
+    """Runs that continue after their client or coordinator is gone; see `DetachedRuns`."""
+
+    def __init__(self, run: Runner, runs: DetachedRuns) -> None:
+        self._run = run
+        self._runs = runs
+
+    def evaluate(self, program: str, examples: Examples, **options: Any) -> BlockingRunHandle:
+        """Submit an evaluation, and return once it is durable."""
+        return BlockingRunHandle(self._run, self._run(self._runs.evaluate(program, examples, **options)))
+
+    def optimize(self, program: str, examples: Examples, **options: Any) -> BlockingRunHandle:
+        """Submit an optimisation, and return once it is durable."""
+        return BlockingRunHandle(self._run, self._run(self._runs.optimize(program, examples, **options)))
+
+    def get(self, run: str) -> BlockingRunHandle:
+        """Return the handle for an id, a name or "last"."""
+        return BlockingRunHandle(self._run, self._run(self._runs.get(run)))
+
+    def list(self) -> Sequence[RunStatus]:
+        """Return the status of every detached run, newest first."""
+        return self._run(self._runs.list())
+
+
+class BlockingRunHandle:
+    """One detached run; see `RunHandle`."""
+
+    def __init__(self, run: Runner, handle: RunHandle) -> None:
+        self.id = handle.id
+        self._run = run
+        self._handle = handle
+
+    def __repr__(self) -> str:
+        return repr(self._handle)
+
+    def progress(self) -> RunStatus:
+        """Return the run's current status."""
+        return self._run(self._handle.progress())
+
+    def wait(
+        self, timeout_s: float | None = None, *, keep_results: bool = True
+    ) -> EvaluationResult | OptimisationResult:
+        """Wait for the run to end, and return what an attached run returns."""
+        return self._run(self._handle.wait(timeout_s, keep_results=keep_results))
+
+    def cancel(self) -> None:
+        """End the run for good. Its finished rows stay."""
+        self._run(self._handle.cancel())
+
+    def pause(self) -> None:
+        """Stop the run until it is resumed."""
+        self._run(self._handle.pause())
+
+    def resume(self, *, budget: float | None = None, retry_failed: bool = False) -> None:
+        """Continue a paused or failed run, optionally with a new total budget in dollars."""
+        self._run(self._handle.resume(budget=budget, retry_failed=retry_failed))
+
+    def delete(self) -> None:
+        """Delete all copies of a run that is not active."""
+        self._run(self._handle.delete())

@@ -1,0 +1,134 @@
+"""The owner's side of replication: writes a run to the local store and to one mirror.
+
+A write returns once every listed copy has it. A mirror that fails is removed from the record first, which a stale owner
+cannot do. A new mirror receives live writes while earlier data is backfilled, and is listed once it has everything.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+
+import structlog
+
+from consensus.machines.runs import Copy, RunRecord, SetCopies
+from meshnode.detached.local_store import LocalStore
+from meshnode.detached.messages import WriteCopy
+from meshnode.detached.placement import Placement
+from meshnode.errors import MeshError, StorageError
+from meshnode.evaluation.store.copies import Delta, Section, fence_of
+from meshnode.mesh import Mesh
+
+log = structlog.get_logger("meshnode.detached")
+
+WRITE_S = 10.0
+FENCE_S = 3.0  # short, because after a takeover the mirror is usually the dead owner
+RETRY_S = 1.0
+
+
+@dataclass
+class _Mirror:
+    copy: Copy
+    sequence: int
+    is_listed: bool
+    is_synced: bool = False
+
+
+class CopyWriter:
+    """Writes one run during one epoch. After the first failure, every write raises StorageError."""
+
+    def __init__(self, mesh: Mesh, store: LocalStore, placement: Placement, claimed: RunRecord) -> None:
+        self.store = store
+        self._mesh = mesh
+        self._placement = placement
+        self._run_id, self._epoch = claimed.run_id, claimed.epoch
+        self._own, *others = claimed.copies
+        self._mirror = _Mirror(others[0], 0, is_listed=True) if others else None
+        self._sequence = 0
+        self._writing, self._syncing = asyncio.Lock(), asyncio.Lock()
+        self._failure: str | None = None
+
+    async def fence(self) -> None:
+        """Lock earlier owners out of the listed copies. Call before reading anything."""
+        await self.store.write(self._run_id, fence_of(self._epoch), Delta())
+        await self.write(Delta(), FENCE_S)
+
+    async def write(self, delta: Delta, timeout_s: float = WRITE_S) -> None:
+        """Make a delta durable in every listed copy."""
+        async with self._writing:
+            # The mirror comes first, so that a stale owner fails before it changes its own store.
+            await self._send(self._mirror, delta, timeout_s)
+            await self.store.write(self._run_id, fence_of(self._epoch), delta)
+
+    async def maintain(self) -> None:
+        """Replace lost mirrors until cancelled."""
+        while self._failure is None:
+            try:
+                await self.sync()
+            except MeshError as error:
+                log.warning("cannot make a second copy of a run", run=self._run_id, error=str(error))
+            await asyncio.sleep(RETRY_S)
+
+    async def sync(self) -> None:
+        """Bring a second copy up to date, if any node can hold one."""
+        async with self._syncing:
+            if self._mirror and all(one.node_id != self._mirror.copy.node for one in self._placement.candidates()):
+                await self.write(Delta(), FENCE_S)  # a run that is waiting would not notice the loss
+            if self._mirror is None and not (await self.store.identify()).is_server:
+                await self._recruit()
+            if self._mirror is not None and not self._mirror.is_synced:
+                await self._backfill(self._mirror)
+
+    def close(self) -> None:
+        """Reject further writes."""
+        self._failure = self._failure or f"this node no longer owns run {self._run_id}"
+
+    async def _recruit(self) -> None:
+        if (copy := await self._placement.second(self._own)) is not None:
+            async with self._writing:
+                run = (await self.store.read(self._run_id, "history")).run
+                self._sequence += 1
+                self._mirror = _Mirror(copy, self._sequence, is_listed=False)
+                await self._send(self._mirror, Delta(run, creates=True))
+
+    async def _backfill(self, mirror: _Mirror) -> None:
+        """Copy everything. Even a listed mirror can differ in the writes that were in flight at a takeover."""
+        sections: tuple[Section, ...] = ("parts", "rows", "history")
+        for section in sections:
+            after: int | None = -1
+            while after is not None and self._mirror is mirror:
+                async with self._writing:
+                    page = await self.store.read(self._run_id, section, after)
+                    await self._send(mirror, page)
+                after = page.last
+        async with self._writing:
+            if self._mirror is mirror and not mirror.is_listed:
+                mirror.is_listed = True
+                await self._commit(mirror.sequence, (self._own, mirror.copy))
+            mirror.is_synced = True
+
+    async def _send(self, mirror: _Mirror | None, delta: Delta, timeout_s: float = WRITE_S) -> None:
+        if self._failure is not None:
+            raise StorageError(self._failure)
+        if mirror is None or mirror is not self._mirror:
+            return
+        message = WriteCopy(self._run_id, mirror.copy.store, fence_of(self._epoch, mirror.sequence), delta)
+        try:
+            await self._mesh.request(mirror.copy.node, message, timeout_s=timeout_s)
+        except MeshError as error:
+            log.info("lost a copy of a run", run=self._run_id, error=str(error))
+            self._placement.avoid(mirror.copy.node)
+            self._mirror = None
+            if mirror.is_listed:
+                self._sequence += 1
+                await self._commit(self._sequence, (self._own,))
+
+    async def _commit(self, sequence: int, copies: tuple[Copy, ...]) -> None:
+        try:
+            await self._mesh.state.propose(SetCopies(self._run_id, self._epoch, sequence, copies))
+        except asyncio.CancelledError:  # the list is now unknown
+            self.close()
+            raise
+        except MeshError as error:
+            self._failure = f"cannot confirm the ownership of run {self._run_id}: {error}"
+            raise StorageError(self._failure) from None

@@ -1,0 +1,130 @@
+"""Executes a claimed run by resuming it in the ordinary engine, on a store that writes to both copies."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Coroutine, Mapping, Sequence
+from typing import Any, Protocol, TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from consensus.machines.runs import RunRecord
+from meshnode.core.text.json_text import to_json
+from meshnode.detached import inputs
+from meshnode.detached.copy_writer import CopyWriter
+from meshnode.detached.messages import LiveProgress
+from meshnode.errors import InvalidInput
+from meshnode.evaluation.budget import budget_limit
+from meshnode.evaluation.journal import KIND as EVALUATION
+from meshnode.evaluation.results import EvaluationResult, Progress
+from meshnode.evaluation.store.copies import Delta, Part
+from meshnode.evaluation.store.runs import Checkpoint, Finished, Point, Run, State
+from meshnode.mesh import Mesh
+from meshnode.models.limits.set_limit import commit_limit
+from meshnode.optimisation.results import OptimisationProgress, OptimisationResult
+
+T = TypeVar("T")
+
+BATCH_BYTES = 4 << 20
+
+
+class Engine(Protocol):
+    """A node's entry points for attached runs."""
+
+    @property
+    def mesh_id(self) -> str:
+        """The id of the node's mesh."""
+        ...
+
+    async def evaluate(self, program: str, examples: Any, **options: Any) -> EvaluationResult:
+        """See `Node.evaluate`."""
+        ...
+
+    async def optimize(self, program: str, examples: Any, **options: Any) -> OptimisationResult:
+        """See `Node.optimize`."""
+        ...
+
+
+async def execute(mesh: Mesh, engine: Engine, record: RunRecord, writer: CopyWriter, live: LiveProgress) -> None:
+    """Run the examples that have no row yet, then store the result."""
+    run_id, spec = record.run_id, record.spec
+
+    def on_progress(progress: Progress | OptimisationProgress) -> None:
+        live.details = msgspec.to_builtins(progress)
+        if progress.done and progress.done >= live.done:  # a resumed run counts its stored rows up from 0
+            live.done, live.score = progress.done, progress.score
+        if isinstance(progress, Progress) and progress.spent is not None:
+            live.spent_usd = progress.spent.usd
+
+    if record.budget is not None:  # the account outlives this owner, so spending carries over
+        await commit_limit(mesh.state, budget_limit(run_id, record.budget))
+    options = inputs.decode_options((await writer.store.read(run_id, "parts", inputs.OPTIONS - 1)).parts[0])
+    runs, examples = _ReplicatedRun(writer), inputs.stored_examples(writer.store, run_id)
+    options |= {"run": run_id, "runs": runs, "on_progress": on_progress, "wait_out_outages": True}
+    result: EvaluationResult | OptimisationResult
+    try:
+        if spec.kind == EVALUATION:
+            options |= {"total": spec.total, "keep_results": False, "retry_failed": record.retry_failed}
+            result = await engine.evaluate(spec.program, examples, **options)
+        else:
+            result = await engine.optimize(spec.program, examples, **options)
+    finally:
+        runs.close()
+    if record.epoch > 1:  # the engine timed only this owner's part
+        result = replace(result, seconds=max(result.seconds, time.time() - spec.created_ms / 1000))
+    await writer.write(Delta(parts=[Part(inputs.RESULT, to_json(msgspec.to_builtins(result)))]))
+
+
+class _ReplicatedRun:
+    """The part of `Runs` that resuming uses. Its methods block, and are called from the journal's threads."""
+
+    is_fenced = True  # see `claim_run`
+
+    def __init__(self, writer: CopyWriter) -> None:
+        self._writer = writer
+        self._loop = asyncio.get_running_loop()
+        self._is_closed = False
+
+    def create_run(self, *_args: Any, **_options: Any) -> Run:
+        raise AssertionError("a detached run is created at submission")
+
+    def load_run(self, run_id: str) -> Run:
+        return self._wait(self._writer.store.call(lambda store: store.load_run(run_id)))
+
+    def load_finished(self, run_id: str, *, after: int = -1, limit: int = 500) -> list[Finished]:
+        return self._wait(self._writer.store.call(lambda store: store.load_finished(run_id, after=after, limit=limit)))
+
+    def load_history(self, run_id: str, name: str | None = None) -> list[Point]:
+        return self._wait(self._writer.store.call(lambda store: store.load_history(run_id, name)))
+
+    def load_checkpoint(self, run_id: str) -> Checkpoint | None:
+        return self._wait(self._writer.store.call(lambda store: store.load_checkpoint(run_id)))
+
+    def end_run(self, run_id: str, state: State, summary: Mapping[str, Any] | None = None) -> None:
+        run = replace(self.load_run(run_id), state=state, summary=None if summary is None else dict(summary))
+        self._wait(self._writer.write(Delta(run)))
+
+    def append_metric(self, _run_id: str, name: str, value: float, *, step: int = 0) -> None:
+        self._wait(self._writer.write(Delta(points=[Point(name, value, step, time.time())])))
+
+    def checkpoint(self, _run_id: str, step: int, state: bytes) -> None:
+        self._wait(self._writer.write(Delta(checkpoints=[Checkpoint(step, state)])))
+
+    def add_finished(self, _run_id: str, rows: Sequence[Finished]) -> None:
+        first = size = 0
+        for end, row in enumerate(rows, 1):
+            size += len(row.outcome)
+            if size >= BATCH_BYTES or end == len(rows):
+                self._wait(self._writer.write(Delta(rows=list(rows[first:end]))))
+                first, size = end, 0
+
+    def close(self) -> None:
+        self._is_closed = True
+
+    def _wait(self, work: Coroutine[Any, Any, T]) -> T:
+        if self._is_closed:
+            work.close()
+            raise InvalidInput("this node no longer owns the run")
+        return asyncio.run_coroutine_threadsafe(work, self._loop).result()

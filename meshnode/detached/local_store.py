@@ -1,0 +1,104 @@
+"""Asynchronous access to this node's run store, which is opened on first use."""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path
+from typing import TYPE_CHECKING, TypeVar
+
+from meshnode.errors import Closed, ConfigError, StorageError
+from meshnode.evaluation.store import default_url
+from meshnode.evaluation.store.copies import Delta, Section, StoreInfo
+
+if TYPE_CHECKING:
+    from meshnode.evaluation.store.sql_copies import SqlCopies
+
+T = TypeVar("T")
+
+
+class LocalStore:
+    """Runs the methods of `SqlCopies` in order on one thread. `info` is None until the store is open."""
+
+    def __init__(self) -> None:
+        self.url: str | None = None  # None: the user's default store
+        self.info: StoreInfo | None = None
+        self._store: SqlCopies | None = None
+        self._thread = ThreadPoolExecutor(1, thread_name_prefix="run store")
+        self._is_closed = False
+        self._has_copies: bool | None = None
+
+    async def identify(self) -> StoreInfo:
+        """Open the store and return its identity. Raises ConfigError or StorageError."""
+        if self.info is None:
+            await self.call(lambda _: None)
+        assert self.info is not None
+        return self.info
+
+    async def may_have_copies(self) -> bool:
+        """Whether the store is open or has held a copy. Spares other nodes the memory of the database library."""
+        if self.info is None and self._has_copies is None:
+            self._has_copies = await asyncio.to_thread(self._has_fences)
+        return self.info is not None or bool(self._has_copies)
+
+    async def write(self, run_id: str, fence: int, delta: Delta) -> None:
+        """Apply a fenced write."""
+        await self.call(lambda store: store.write(run_id, fence, delta))
+
+    async def read(self, run_id: str, section: Section, after: int = -1) -> Delta:
+        """Return the next page of a section."""
+        return await self.call(lambda store: store.read(run_id, section, after))
+
+    async def fences(self) -> dict[str, int]:
+        """Return the fence of each copy."""
+        return await self.call(lambda store: store.fences())
+
+    async def discard(self, run_id: str, fence: int) -> None:
+        """Delete a copy, unless it has a higher fence."""
+        await self.call(lambda store: store.discard(run_id, fence))
+
+    async def call(self, work: Callable[[SqlCopies], T]) -> T:
+        """Run a function of the store on its thread."""
+        if self._is_closed:
+            raise Closed("this node is stopping; use another node")
+        return await asyncio.get_running_loop().run_in_executor(self._thread, lambda: work(self._open()))
+
+    async def close(self) -> None:
+        """Finish pending calls and close the store."""
+        self._is_closed = True
+        await asyncio.to_thread(self._thread.shutdown)
+        if self._store is not None:
+            await asyncio.to_thread(self._store.close)
+
+    def _has_fences(self) -> bool:
+        try:
+            url = self.url or default_url()
+            if not url.startswith("sqlite:///"):
+                return url.startswith("postgres")
+            file = Path(url.removeprefix("sqlite:///")).absolute()
+            with closing(sqlite3.connect(f"{file.as_uri()}?mode=rw", uri=True)) as connection:
+                return bool(connection.execute("SELECT 1 FROM meshnode_fences LIMIT 1").fetchall())
+        except (OSError, sqlite3.Error):
+            return False
+
+    def _open(self) -> SqlCopies:
+        if self._store is None:
+            from meshnode.evaluation.store.sql_copies import SqlCopies
+
+            try:
+                url = self.url or default_url()
+                if not url.startswith(("sqlite:///", "postgres")) or url.endswith(":memory:"):
+                    raise ConfigError("detached runs need an SQLite file or PostgreSQL; change MESHNODE_RUNS")
+                store = SqlCopies(url)
+            except OSError as error:
+                raise StorageError(f"cannot open the run store: {error}") from None
+            try:
+                self.info = store.prepare()
+            except BaseException:
+                store.close()
+                raise
+            self._store = store
+        return self._store

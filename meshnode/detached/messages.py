@@ -1,0 +1,68 @@
+"""The requests that nodes exchange about detached runs."""
+
+from __future__ import annotations
+
+from typing import Any, ClassVar
+
+import msgspec
+
+from meshnode.evaluation.store.copies import Delta, Section, StoreInfo
+from meshnode.mesh import Request
+
+
+class IdentifyStore(Request[StoreInfo], array_like=True, frozen=True):
+    """Requests the identity of a node's run store."""
+
+    command: ClassVar[str] = "mesh.detached.store"
+    reply: ClassVar[Any] = StoreInfo
+
+
+class WriteCopy(Request[bool], array_like=True, frozen=True):
+    """A fenced write, durable once acknowledged. It fails if the node no longer uses the store `store`."""
+
+    command: ClassVar[str] = "mesh.detached.write"
+    reply: ClassVar[Any] = bool
+
+    run_id: str
+    store: str
+    fence: int
+    delta: Delta
+
+
+class ReadCopy(Request[Delta], array_like=True, frozen=True):
+    """Requests the page of a section that follows the key `after`."""
+
+    command: ClassVar[str] = "mesh.detached.read"
+    reply: ClassVar[Any] = Delta
+
+    run_id: str
+    section: Section
+    after: int = -1
+
+
+class AbortUpload(Request[bool], array_like=True, frozen=True):
+    """Deletes the copy of a rejected submission. A copy that an owner has written to is unaffected."""
+
+    command: ClassVar[str] = "mesh.detached.abort"
+    reply: ClassVar[Any] = bool
+
+    run_id: str
+
+
+class LiveProgress(msgspec.Struct):
+    """An owner's latest figures. details: the engine's own progress report."""
+
+    done: int = 0
+    score: float | None = None
+    spent_usd: float | None = None
+    details: dict[str, Any] | None = None
+
+
+class PollOwner(Request[LiveProgress | None], array_like=True, frozen=True):
+    """Requests a run's progress; None if the node is not working on it. wake: act on the latest record first."""
+
+    command: ClassVar[str] = "mesh.detached.poll"
+    reply: ClassVar[Any] = LiveProgress | None
+
+    run_id: str
+    wake: bool = False

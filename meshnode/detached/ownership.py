@@ -1,0 +1,274 @@
+"""Claims detached runs, takes them over from silent owners, and repairs and deletes their copies.
+
+Timeouts only decide when a node tries to claim. Safety comes from the record's epoch and the stores' fences.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, Literal, TypeAlias
+
+import structlog
+
+from channels.text import readable
+from consensus.machines.ledger import NONE, Limit
+from consensus.machines.runs import ACTIVE, ClaimRun, ControlRun, Copy, ReportRun, RunRecord
+from meshnode.core.text.redaction import hide_in_text
+from meshnode.detached.copy_writer import CopyWriter
+from meshnode.detached.local_store import LocalStore
+from meshnode.detached.messages import AbortUpload, IdentifyStore, LiveProgress, PollOwner, ReadCopy, WriteCopy
+from meshnode.detached.placement import Placement
+from meshnode.errors import (
+    AppError,
+    BudgetUsedUp,
+    InvalidInput,
+    MeshError,
+    StorageError,
+    TooLarge,
+    WorkerCrashed,
+)
+from meshnode.evaluation.budget import account_of_run
+from meshnode.evaluation.store.copies import PRUNED, fence_of
+from meshnode.mesh import Caller, Mesh
+
+log = structlog.get_logger("meshnode.detached")
+
+TICK_S = 0.5
+POLL_S = 2.0
+TAKEOVER_S = 5.0  # how long an owner may be silent
+RETRY_S = 5.0  # between a node's attempts at a run that it could not continue
+SWEEP_S = 2.0
+LOST_S = 20.0  # how long a node may be away before its copy of an inactive run is replaced
+MAX_REASON = 500
+
+#: Runs the engine to the end, writing through the writer and updating the progress.
+Execute: TypeAlias = Callable[[RunRecord, CopyWriter, LiveProgress], Coroutine[Any, Any, None]]
+Outcome: TypeAlias = Literal["queued", "paused", "done", "failed"]
+
+
+@dataclass
+class _Owned:
+    epoch: int
+    progress: LiveProgress
+    engine: asyncio.Task[None] | None = None
+
+    def is_ended_by(self, record: RunRecord) -> bool:
+        return record.epoch > self.epoch or (record.epoch == self.epoch and record.status != "running")
+
+
+class RunOwnership:
+    """One node's part in all detached runs."""
+
+    def __init__(self, mesh: Mesh, store: LocalStore, placement: Placement, execute: Execute) -> None:
+        self._mesh = mesh
+        self._store = store
+        self._placement = placement
+        self._execute = execute
+        self._tasks: dict[str, asyncio.Task[None]] = {}  # by run: standing by for it, or owning it
+        self._owned: dict[str, _Owned] = {}
+        self._away_since: dict[str, float] = {}
+        self._is_open = False
+        self._is_closed = False
+        mesh.serve(IdentifyStore, lambda _message, _caller: store.identify())
+        mesh.serve(ReadCopy, lambda message, _caller: store.read(message.run_id, message.section, message.after))
+        mesh.serve(WriteCopy, self._on_write)
+        mesh.serve(AbortUpload, self._on_abort)
+        mesh.serve(PollOwner, self._on_poll)
+
+    async def watch_records(self) -> None:
+        """Start and stop work as the records change, until cancelled."""
+        self._is_open = True
+        while True:
+            self._reconcile()
+            await asyncio.sleep(TICK_S)
+
+    async def sweep_copies(self) -> None:
+        """Repair and delete copies, until cancelled."""
+        while True:
+            await asyncio.sleep(SWEEP_S)
+            try:
+                await self._sweep()
+            except MeshError as error:
+                log.debug("cannot check the copies of runs", error=str(error))
+
+    async def close(self) -> None:
+        """Stop all work, so that other nodes take it over. Idempotent."""
+        self._is_closed = True
+        tasks = list(self._tasks.values())
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    # Requests.
+
+    async def _on_write(self, message: WriteCopy, _caller: Caller) -> bool:
+        if (await self._store.identify()).id != message.store:
+            raise StorageError("this node now uses another run store")
+        await self._store.write(message.run_id, message.fence, message.delta)
+        return True
+
+    async def _on_abort(self, message: AbortUpload, _caller: Caller) -> bool:
+        await self._store.discard(message.run_id, fence_of(0))
+        return True
+
+    async def _on_poll(self, message: PollOwner, _caller: Caller) -> LiveProgress | None:
+        if message.wake:
+            await self._mesh.state.barrier("linearizable", POLL_S)
+            self._reconcile()
+        owned = self._owned.get(message.run_id)
+        return None if owned is None else owned.progress
+
+    # Ownership.
+
+    def _reconcile(self) -> None:
+        for record in self._mesh.state.machine.runs:
+            owned = self._owned.get(record.run_id)
+            if owned is None:
+                if record.status in ACTIVE and self._may_hold(record):
+                    self._start(record, self._stand_by)
+            elif owned.engine is not None and owned.is_ended_by(record):
+                owned.engine.cancel()
+                owned.engine = None  # a second cancellation would interrupt its last writes
+
+    def _may_hold(self, record: RunRecord) -> bool:
+        """Whether to stand by. A node that merely shares a listed store does so only if the owner is gone."""
+        if any(copy.node == self._mesh.me.node_id for copy in record.copies):
+            return True
+        info = self._store.info
+        return (info is None or record.has_copy_in(info.id)) and self._state_of(record.owner) != "alive"
+
+    def _state_of(self, node: str) -> str:
+        return next((one.state for one in self._mesh.members() if one.node_id == node), "unknown")
+
+    def _start(self, record: RunRecord, work: Callable[[RunRecord], Coroutine[Any, Any, None]]) -> None:
+        async def attempt() -> None:
+            try:
+                await work(record)
+            except MeshError as error:
+                log.info("cannot work on a run; will retry", run=record.run_id, error=str(error))
+                await asyncio.sleep(RETRY_S if isinstance(error, StorageError) else TICK_S)
+
+        if self._is_open and not self._is_closed and record.run_id not in self._tasks:
+            task = self._tasks[record.run_id] = asyncio.create_task(attempt(), name=f"run {record.run_id}")
+            task.add_done_callback(lambda _: self._tasks.pop(record.run_id))
+
+    async def _stand_by(self, record: RunRecord) -> None:
+        """Watch one epoch's owner, and claim the run once that node is not working on it."""
+        if not record.has_copy_in((await self._store.identify()).id):
+            return
+        clock = asyncio.get_running_loop().time
+        heard_at = clock()
+        while record.owner != self._mesh.me.node_id and self._state_of(record.owner) not in ("dead", "left"):
+            with suppress(MeshError):
+                if await self._mesh.request(record.owner, PollOwner(record.run_id), timeout_s=POLL_S) is not None:
+                    heard_at = clock()
+            if clock() - heard_at > TAKEOVER_S:
+                break
+            await asyncio.sleep(TICK_S)
+            now = self._mesh.state.machine.runs.get(record.run_id)
+            if now is None or now.epoch != record.epoch or now.status not in ACTIVE or not self._may_hold(now):
+                return
+        await self._own(record)
+
+    async def _own(self, seen: RunRecord) -> None:
+        """Claim a run, execute it if it is active, and leave it with two copies."""
+        await self._store.read(seen.run_id, "history")  # do not claim with a broken store
+        own = Copy((await self._store.identify()).id, self._mesh.me.node_id)
+        record = await self._mesh.state.propose(ClaimRun(seen.run_id, seen.epoch, own))
+        assert isinstance(record, RunRecord)
+        writer = CopyWriter(self._mesh, self._store, self._placement, record)
+        owned = self._owned[record.run_id] = _Owned(record.epoch, LiveProgress(record.done, record.score))
+        must_back_off = False
+        try:
+            if record.status == "running":
+                log.info("coordinating a run", run=record.run_id, epoch=record.epoch)
+                status, reason = await self._coordinate(record, writer, owned)
+                reason = readable(hide_in_text(reason))[:MAX_REASON]
+                done, score = owned.progress.done, owned.progress.score
+                await self._mesh.state.propose(ReportRun(record.run_id, record.epoch, status, reason, done, score))
+                must_back_off = status == "queued" and bool(reason)
+            else:
+                await writer.fence()
+                await writer.sync()
+            await self._mesh.state.barrier("linearizable")  # or the outdated record would be claimed again
+        finally:
+            writer.close()
+            del self._owned[record.run_id]
+        if must_back_off:
+            await asyncio.sleep(TAKEOVER_S + RETRY_S)  # the other copy's node may do better
+
+    async def _coordinate(self, record: RunRecord, writer: CopyWriter, owned: _Owned) -> tuple[Outcome, str]:
+        tasks: list[asyncio.Task[None]] = []
+        try:
+            await writer.fence()
+            engine = owned.engine = asyncio.create_task(self._execute(record, writer, owned.progress))
+            tasks += [engine, asyncio.create_task(writer.maintain())]
+            await asyncio.wait([engine])
+            if engine.cancelled():
+                return "queued", ""
+            engine.result()
+            await writer.sync()
+        except BudgetUsedUp as error:
+            return "paused", str(error)
+        except MeshError as error:
+            is_final = type(error) is MeshError or isinstance(error, AppError | InvalidInput | TooLarge | WorkerCrashed)
+            return "failed" if is_final else "queued", str(error)
+        except Exception as error:
+            log.error("a detached run failed", run=record.run_id, exc_info=error)
+            return "failed", f"{type(error).__name__} in the coordinator; see the log of {self._mesh.me.name}"
+        finally:
+            writer.close()
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+        return "done", ""
+
+    # Copies.
+
+    async def _sweep(self) -> None:
+        state = self._mesh.state
+        if not len(state.machine.runs) or not await self._store.may_have_copies():
+            return
+        info, fences = await self._store.identify(), await self._store.fences()
+        alive, now = {one.node_id for one in self._placement.candidates()}, asyncio.get_running_loop().time()
+        holders = {copy.node for record in state.machine.runs for copy in record.copies}
+        self._away_since = {node: self._away_since.get(node, now) for node in holders - alive}
+        for run_id, fence in fences.items():
+            if (record := state.machine.runs.get(run_id)) is None:
+                continue
+            account = account_of_run(run_id)
+            if record.status in ("done", "cancelled", "deleted") and state.machine.ledger.rules(account) is not None:
+                await state.propose(Limit(account, NONE))
+            if record.status == "deleted":
+                await self._store.discard(run_id, PRUNED)
+            elif fence == PRUNED and record.status in ACTIVE and not record.has_copy_in(info.id):
+                await self._store.discard(run_id, PRUNED)  # pruning an outdated copy must not end the run
+            elif fence == PRUNED:
+                await state.propose(ControlRun(run_id, "cancel" if record.status in ACTIVE else "delete"))
+            elif not record.has_copy_in(info.id):
+                if len(record.copies) > 1:  # until then, an outdated copy is better than none
+                    await self._store.discard(run_id, fence_of(record.epoch, record.sequence))
+            elif record.status not in ACTIVE and not info.is_server and await self._needs_repair(record, info.id):
+                self._start(record, self._own)
+                if (repair := self._tasks.get(run_id)) is not None:
+                    await asyncio.wait([repair], timeout=LOST_S)  # one at a time, unless it takes long
+
+    async def _needs_repair(self, record: RunRecord, store: str) -> bool:
+        """Whether this node should replace the other copy of an inactive run, and has somewhere to put it."""
+        me = self._mesh.me.node_id
+        for copy in record.copies:
+            if copy != Copy(store, me) and not await self._is_lost(copy):
+                return False
+        return await self._placement.second(Copy(store, me)) is not None
+
+    async def _is_lost(self, copy: Copy) -> bool:
+        if copy.node in self._away_since:
+            return asyncio.get_running_loop().time() - self._away_since[copy.node] > LOST_S
+        for member in self._mesh.members():
+            if member.node_id == copy.node:
+                with suppress(MeshError):
+                    return (await self._placement.store_of(member)).id != copy.store
+        return False

@@ -1,0 +1,70 @@
+"""Chooses the nodes that hold a run's copies."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection
+
+from consensus.machines.formats import SINCE
+from consensus.machines.runs import Copy, CreateRun
+from meshnode.detached.messages import IdentifyStore
+from meshnode.errors import MeshError
+from meshnode.evaluation.store.copies import StoreInfo
+from meshnode.mesh import Member, Mesh
+
+FORMAT = SINCE[CreateRun]
+IDENTIFY_S = 10.0  # the first request loads the database library
+COOLDOWN_S = 10.0
+
+
+class Placement:
+    """Ranks the nodes and caches the identities of their stores."""
+
+    def __init__(self, mesh: Mesh) -> None:
+        self._mesh = mesh
+        self._stores: dict[str, tuple[int, StoreInfo]] = {}  # by node, with its incarnation
+        self._failed_at: dict[str, float] = {}
+
+    def candidates(self, beside: Collection[Copy] = ()) -> list[Member]:
+        """Return the nodes that can hold a copy: steady ones first, then those on other hosts than `beside`."""
+        members, me = self._mesh.members(), self._mesh.me.node_id
+        taken = {copy.node for copy in beside}
+        hosts = {_host(one) for one in members if one.node_id in taken}
+        return sorted(
+            (one for one in members if one.state == "alive" and one.role == "node" and one.format >= FORMAT),
+            key=lambda one: (_unsteadiness(one), _host(one) in hosts, one.node_id != me, one.name),
+        )
+
+    async def store_of(self, member: Member) -> StoreInfo:
+        """Return the identity of a node's store. Raises MeshError."""
+        known = self._stores.get(member.node_id)
+        if known is None or known[0] != member.incarnation:
+            info = await self._mesh.request(member.node_id, IdentifyStore(), timeout_s=IDENTIFY_S)
+            known = self._stores[member.node_id] = member.incarnation, info
+        return known[1]
+
+    async def second(self, first: Copy) -> Copy | None:
+        """Return the best location for a second copy, or None if no node has another working store."""
+        now = asyncio.get_running_loop().time()
+        self._failed_at = {node: at for node, at in self._failed_at.items() if now - at < COOLDOWN_S}
+        for member in self.candidates([first]):
+            if member.node_id != first.node and member.node_id not in self._failed_at:
+                try:
+                    if (store := (await self.store_of(member)).id) != first.store:
+                        return Copy(store, member.node_id)
+                except MeshError:
+                    self.avoid(member.node_id)
+        return None
+
+    def avoid(self, node: str) -> None:
+        """Skip a node for a while after a failure."""
+        self._stores.pop(node, None)
+        self._failed_at[node] = asyncio.get_running_loop().time()
+
+
+def _host(member: Member) -> str:
+    return member.address.rpartition(":")[0]
+
+
+def _unsteadiness(member: Member) -> int:
+    return {"true": 0, "false": 2}.get(member.tags.get("steady", ""), 1)

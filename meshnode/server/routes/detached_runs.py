@@ -1,0 +1,149 @@
+"""Routes for detached runs. Any node serves any run; RUN is an id, a name or "last".
+
+POST   /detached-runs                          submit JSON lines, as for POST /evaluate; responds 202 with the status
+GET    /detached-runs                          all statuses, newest first
+GET    /detached-runs/RUN                      one status
+GET    /detached-runs/RUN/result               JSON lines: {"status"}…, {"row"}…, then {"result"} or {"error"}
+POST   /detached-runs/RUN/cancel|pause|resume  resume accepts {"budget": USD, "retry_failed": true}
+POST   /detached-runs/RUN/delete               delete all copies
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from typing import Any
+
+import msgspec
+from starlette.requests import Request
+from starlette.responses import Response, StreamingResponse
+from starlette.routing import Route
+
+from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.core.text.json_text import from_json
+from meshnode.detached.api import RunHandle
+from meshnode.errors import InvalidInput, MeshError, UnknownMethod
+from meshnode.evaluation.options import EvaluationOptions
+from meshnode.evaluation.results import EvaluationResult, row_with_its_run
+from meshnode.server.node_protocol import ServedNode
+from meshnode.server.request_body import read_body
+from meshnode.server.responses import json_response, to_json
+from meshnode.server.routes.evaluate import LineBody, read_examples
+
+STATUS_EVERY_S = 0.5
+CHUNK_BYTES = 64 << 10
+
+
+class SubmitOptions(EvaluationOptions, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The first line of a submission. optimize: the options of `Node.optimize`, which make it an optimisation."""
+
+    program: str
+    metric: str
+    state: dict[str, Any] | None = None
+    tags: dict[str, str] | None = None
+    name: str | None = None
+    by: str | None = None
+    optimize: dict[str, Any] | None = None
+
+
+class _ResumeBody(msgspec.Struct, forbid_unknown_fields=True):
+    budget: float | None = None
+    retry_failed: bool = False
+
+
+class DetachedRunRoutes:
+    """Handlers for /detached-runs."""
+
+    def __init__(self, node: ServedNode) -> None:
+        self._node = node
+
+    def routes(self) -> list[Route]:
+        """Return the routes to mount."""
+        return [
+            Route("/detached-runs", self._list),
+            Route("/detached-runs", self._submit, methods=["POST"]),
+            Route("/detached-runs/{run}", self._one),
+            Route("/detached-runs/{run}/result", self._result),
+            Route("/detached-runs/{run}/{action}", self._control, methods=["POST"]),
+        ]
+
+    async def _list(self, _: Request) -> Response:
+        return json_response(await self._node.detached.list())
+
+    async def _submit(self, request: Request) -> Response:
+        body = LineBody(request.receive)
+        reading, work = asyncio.create_task(body.read()), asyncio.create_task(self._upload(body))
+        try:
+            await asyncio.wait([reading, work], return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            reading.cancel()
+            work.cancel()
+            await asyncio.wait([reading, work])
+        if work.cancelled():
+            raise InvalidInput("the client disconnected during the submission")
+        return json_response(await work.result().progress(), 202)
+
+    async def _upload(self, body: LineBody) -> RunHandle:
+        try:
+            given = from_json(await anext(body.lines(), b""), SubmitOptions)
+        except UNDECODABLE as error:
+            raise InvalidInput(f"line 1, the options: {error}; send at least {{program, metric}}") from None
+        options = {name: getattr(given, name) for name in ("metric", "state", "tags", "name", "by")} | given.overrides()
+        if given.optimize is None:
+            return await self._node.detached.evaluate(given.program, read_examples(body), **options)
+        try:  # strings would be read as paths on this node
+            msgspec.convert(given.optimize.get("train"), list[dict[str, Any]] | None)
+            msgspec.convert(given.optimize.get("base"), dict[str, Any] | None)
+        except msgspec.ValidationError:
+            raise InvalidInput("optimize: give train as a list of objects, and base as an object") from None
+        if misplaced := given.optimize.keys() & {"program", "examples", "state", "self"}:
+            raise InvalidInput(f"optimize has no option {min(misplaced)!r}; leave it out")
+        return await self._node.detached.optimize(given.program, read_examples(body), **given.optimize | options)
+
+    async def _one(self, request: Request) -> Response:
+        run = await self._node.detached.get(request.path_params["run"])
+        return json_response(await run.progress())
+
+    async def _control(self, request: Request) -> Response:
+        run = await self._node.detached.get(request.path_params["run"])
+        match request.path_params["action"]:
+            case "cancel":
+                await run.cancel()
+            case "delete":
+                await run.delete()
+            case "pause":
+                await run.pause()
+            case "resume":
+                try:
+                    body = from_json(await read_body(request, 1024) or b"{}", _ResumeBody)
+                except UNDECODABLE as error:
+                    raise InvalidInput(f"body: {error}; send {{budget, retry_failed}} as JSON, or nothing") from None
+                await run.resume(budget=body.budget, retry_failed=body.retry_failed)
+            case other:
+                raise UnknownMethod(f"a run has no action {other!r}; use cancel, pause, resume or delete")
+        return json_response(await run.progress())
+
+    async def _result(self, request: Request) -> Response:
+        run = await self._node.detached.get(request.path_params["run"])
+        return StreamingResponse(self._result_lines(run), media_type="application/x-ndjson")
+
+    async def _result_lines(self, run: RunHandle) -> AsyncIterator[bytes]:
+        waiting = asyncio.create_task(run.wait(keep_results=False))
+        try:
+            while not (await asyncio.wait([waiting], timeout=STATUS_EVERY_S))[0]:
+                if not self._node.serving:  # the client reconnects; an open stream would delay the shutdown
+                    return
+                yield to_json({"status": await run.progress()}) + b"\n"
+            result, chunk = waiting.result(), bytearray()
+            if isinstance(result, EvaluationResult):
+                async for row in run.rows():
+                    chunk += to_json({"row": row_with_its_run(row)}) + b"\n"
+                    if len(chunk) >= CHUNK_BYTES:
+                        yield bytes(chunk)
+                        chunk.clear()
+            summary = {name: value for name, value in result.to_json().items() if name != "results"}
+            yield bytes(chunk) + to_json({"result": summary}) + b"\n"
+        except MeshError as error:
+            yield to_json({"error": {"code": error.code, "message": str(error)}}) + b"\n"
+        finally:
+            waiting.cancel()

@@ -1,0 +1,194 @@
+"""Detached runs on in-process nodes, each with its own SQLite store."""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+import threading
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import meshnode
+from consensus.machines.runs import RunRecord
+from meshnode.cluster.membership.release_info import ReleaseInfo
+from meshnode.detached import inputs, ownership
+from meshnode.detached.api import RunHandle
+from meshnode.errors import InvalidInput, MeshError, MeshTimeout, StorageError, TooLarge, UnknownMethod
+from meshnode.evaluation.store import open_runs
+from meshnode.evaluation.store.pruning import prune
+from meshnode.node import listeners
+from meshnode.optimisation.search_space import Range
+from tests.meshnode.nodes import Nodes, sees_voters
+from tests.waiting import until
+
+EXAMPLES = [{"n": n, "answer": str(n if n % 4 else -1)} for n in range(40)]
+
+
+class Lab:
+    """Nodes whose program blocks from example 20 on, until the gate opens."""
+
+    current: Lab  # for the program, whose own attributes would be copied
+
+    def __init__(self, nodes: Nodes, folder: Path) -> None:
+        self.nodes, self.folder = nodes, folder
+        Lab.current = self
+        self.gate = threading.Event()
+        self.calls: Counter[int] = Counter()
+        self.errors: dict[int, Exception] = {}
+        self.app = meshnode.App()
+        self.app.program("echo")(lambda state=None: echo)
+
+    async def answer(self, example: Any) -> dict[str, str]:
+        self.calls[example["n"]] += 1
+        while example["n"] >= 20 and not self.gate.is_set():  # noqa: ASYNC110 - set from another loop
+            await asyncio.sleep(0.05)
+        if example["n"] in self.errors:
+            raise self.errors[example["n"]]
+        return {"answer": str(example["n"])}
+
+    async def start(self, *names: str, store: str = "", **settings: Any) -> meshnode.Node:
+        for name in names:
+            node = await self.nodes.start(name, app=self.app, workers=1, **settings)
+            node.detached.store.url = f"sqlite:///{self.folder / (store or name)}.db"
+        if len(names) >= 3:
+            for name in names:
+                await sees_voters(self.nodes[name], 3)
+        return self.nodes[names[0]]
+
+    def count(self, store: str, table: str = "finished") -> int:
+        with closing(sqlite3.connect(self.folder / f"{store}.db")) as connection:
+            if not connection.execute("SELECT 1 FROM sqlite_master WHERE name = ?", [f"meshnode_{table}"]).fetchall():
+                return 0
+            return int(connection.execute(f"SELECT count(*) FROM meshnode_{table}").fetchone()[0])
+
+    def is_empty(self, *stores: str) -> bool:
+        return not any(self.count(one, table) for one in stores for table in ("runs", "finished", "parts", "fences"))
+
+    def record(self, run: RunHandle) -> RunRecord:
+        return run._record()
+
+
+async def echo(example: Any, session: Any = None) -> dict[str, str]:
+    return await Lab.current.answer(example)
+
+
+@pytest.fixture
+def lab(nodes: Nodes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Lab]:
+    for name in ("TICK_S", "SWEEP_S", "LOST_S"):
+        monkeypatch.setattr(ownership, name, 0.1)
+    lab = Lab(nodes, tmp_path)
+    yield lab
+    lab.gate.set()
+
+
+@pytest.mark.parametrize(("store", "copies"), [("", 2), ("shared", 1)])
+async def test_another_node_finishes_the_run_of_a_dead_owner(lab: Lab, store: str, copies: int) -> None:
+    owner = await lab.start("a", "b", "c", store=store)
+    submitted = await owner.detached.evaluate("echo", EXAMPLES, name="nightly")
+    assert len((await submitted.progress()).copies) == copies
+    await until(lambda: lab.count(store or "a") == 20)
+    await lab.nodes.crash("a")
+    lab.calls.clear()
+    lab.gate.set()
+    run = await lab.nodes["c"].detached.get("nightly")
+    result = await run.wait()
+    assert [row.prediction["answer"] for row in result.results] == [str(n) for n in range(40)]
+    assert (result.score, result.run, min(lab.calls)) == (75.0, run.id, 20)
+    await until(lambda: len(lab.record(run).copies) == copies)
+    assert lab.count(store or "b") == lab.count(store or "c") == 40
+
+
+async def test_a_lost_copy_of_a_finished_run_is_replaced_and_pruning_removes_all(lab: Lab) -> None:
+    lab.gate.set()
+    run = await (await lab.start("a", "b", "c")).detached.evaluate("echo", EXAMPLES)
+    await run.wait()
+    await lab.nodes.crash("b")
+    await until(lambda: lab.record(run).copies[-1].node == lab.nodes["c"].node_id)
+    assert lab.count("c") == 40
+    with closing(open_runs(f"sqlite:///{lab.folder}/c.db")) as store:
+        assert len(prune(store, older_than_s=0)) == 1
+    await lab.start("returned", store="b")
+    await until(lambda: lab.is_empty("a", "b", "c"))
+    assert not await lab.nodes["a"].detached.list()
+
+
+async def test_pause_resume_retry_and_cancel(lab: Lab) -> None:
+    node = await lab.start("a")
+    lab.errors[3] = ValueError("a bug")
+    run = await node.detached.evaluate("echo", EXAMPLES)
+    await until(lambda: lab.count("a") == 20)
+    with pytest.raises(MeshTimeout, match="it continues"):
+        await run.wait(0.01)
+    await run.pause()
+    with pytest.raises(MeshError, match="is paused"):
+        await run.wait()
+    with pytest.raises(InvalidInput, match="is detached"):
+        await node.evaluate("echo", EXAMPLES, run=run.id, runs=node.detached.store.url)
+    cancelled = await node.detached.evaluate("echo", EXAMPLES[20:])
+    await cancelled.cancel()
+    with pytest.raises(InvalidInput, match="cannot resume a run that is cancelled"):
+        await cancelled.resume()
+    lab.gate.set()
+    await run.resume()
+    assert (await run.wait()).failed == 1
+    lab.errors.clear()
+    lab.calls.clear()
+    await run.resume(retry_failed=True)
+    assert ((await run.wait()).failed, lab.calls) == (0, {3: 1})
+    assert [(one.status, one.done) for one in await node.detached.list()] == [("cancelled", 0), ("done", 40)]
+
+
+async def test_an_optimisation_survives_its_owner(lab: Lab) -> None:
+    owner = await lab.start("a", "b", "c")
+    options = {"budget": 3, "train": EXAMPLES[:4], "instructions": ["x", "y"], "variables": {"k": Range(1, 9)}}
+    await owner.detached.optimize("echo", EXAMPLES, **options)
+    await until(lambda: lab.count("a") == 20)
+    await lab.nodes.running.pop("a").stop()
+    lab.gate.set()
+    result = await (await lab.nodes["c"].detached.get("last")).wait()
+    attached = await lab.nodes["c"].optimize("echo", EXAMPLES, keep=False, **options)
+    assert (result.trials, result.evaluated) == (attached.trials, attached.evaluated - 20)
+
+
+async def test_rejected_submissions_leave_nothing_behind(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+    runs = (await lab.start("a", "b")).detached
+    await until(lambda: len(lab.nodes["a"].members()) == 2)
+    monkeypatch.setattr(inputs, "CHUNK_BYTES", 200)
+    monkeypatch.setattr(inputs, "MAX_INPUT_BYTES", 1 << 20)
+    for given, error, message in [
+        ({"program": "ecko"}, UnknownMethod, "no node has the program 'ecko'"),
+        ({"metric": "nope"}, UnknownMethod, "no metric 'nope'"),
+        ({"metric": lambda *_: 1}, InvalidInput, "only in this process"),
+        ({"examples": lab.folder / "missing.jsonl"}, InvalidInput, "missing.jsonl"),
+        ({"examples": []}, InvalidInput, "empty"),
+        ({"examples": [*EXAMPLES, 7]}, InvalidInput, "example 40"),
+        ({"examples": [{"text": "x" * 600_000}] * 2}, TooLarge, "1 MiB"),
+        ({"name": "a/b"}, InvalidInput, "cannot name"),
+        ({"budget": float("nan")}, InvalidInput, "budget"),
+        ({"on_row": print}, InvalidInput, "no option 'on_row'"),
+    ]:
+        with pytest.raises(error, match=message):
+            await runs.evaluate(**{"program": "echo", "examples": EXAMPLES, **given})
+    with pytest.raises(InvalidInput, match="nope"):
+        await runs.optimize("echo", EXAMPLES, strategy="nope")
+    await lab.nodes["b"].detached.store.call(
+        lambda store: store._run(lambda connection: connection.exec_driver_sql("PRAGMA max_page_count = 1").all())
+    )
+    with pytest.raises(StorageError, match=r"b cannot store the run.*disk is full"):
+        await runs.evaluate("echo", [{"text": "x" * 900_000}])
+    assert lab.is_empty("a", "b")
+    assert not await runs.list()
+    assert not lab.calls
+
+
+async def test_older_voters_are_named(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(listeners, "ReleaseInfo", lambda **_: ReleaseInfo(format=3))
+        await lab.start("old")
+    with pytest.raises(InvalidInput, match=r"upgrade old$"):
+        await (await lab.start("new")).detached.evaluate("echo", EXAMPLES)

@@ -1,0 +1,59 @@
+"""Ownership and fencing hold in seeded histories, and the simulation notices when a rule is removed."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from consensus.machines import runs
+from meshnode.detached.copy_writer import CopyWriter
+from tests.simulation.detached.world import Disk, World, simulate
+from tests.simulation.replication.loop import run
+
+SEEDS = int(os.environ.get("SEEDS", "10"))
+FIRST_SEED = int(os.environ.get("FIRST_SEED", "0"))
+
+apply_fenced, commit = runs._apply_fenced, CopyWriter._commit
+MUTANTS = {
+    "stores ignore fences": (Disk, "accepts", lambda *_: True),
+    "the record ignores epochs": (
+        runs,
+        "_apply_fenced",
+        lambda record, command: apply_fenced(record, replace(command, epoch=record.epoch)),
+    ),
+    "a failed mirror stays listed": (
+        CopyWriter,
+        "_commit",
+        lambda self, sequence, copies: commit(self, sequence, copies) if len(copies) > 1 else asyncio.sleep(0),
+    ),
+}
+
+
+@pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + SEEDS))
+def test_every_row_counts_once(seed: int) -> None:
+    simulate(seed)
+
+
+@pytest.mark.parametrize("mutant", MUTANTS.values(), ids=list(MUTANTS))
+def test_a_removed_rule_is_noticed(mutant: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(*mutant)
+    with pytest.raises(AssertionError, match=r"counted twice|lacks acknowledged"):
+        list(map(simulate, range(200)))
+
+
+@pytest.mark.parametrize("fault", ["crash", "isolate", "pause"])
+@pytest.mark.parametrize("seed", range(3))
+def test_takeover_needs_under_15_simulated_seconds(fault: str, seed: int) -> None:
+    async def scenario() -> None:
+        await world.start()
+        await asyncio.sleep(3)
+        assert len(world.started) == 1
+        await world.fault(fault, world.record.owner, 15)
+        assert len(world.started) >= 2
+
+    world = World(seed)
+    run(world.loop, scenario())
