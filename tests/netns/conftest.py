@@ -34,7 +34,7 @@ from tests.waiting import wait_until
 
 NAMES = ("a", "b", "c")
 MORE = (*NAMES, "d")  # for tests that need four hosts
-_ADDRESS = {name: f"10.77.0.{number}" for number, name in enumerate(MORE, 1)}
+_ADDRESS = {name: f"10.77.0.{number}" for number, name in enumerate((*MORE, "e"), 1)}
 ADDRESS = {name: _ADDRESS[name] for name in NAMES}
 PORT, HTTP_PORT = 7700, 7705
 _NOBODY = "02:00:00:00:00:fe"
