@@ -37,6 +37,7 @@ DEFERRED = {
     "meshnode.errors": ("channels.errors",),
     # Memory budget of an idle node: chardet and SQLAlchemy are large.
     "meshnode.core.text.code_pages": ("chardet",),
+    "meshnode.models.http_client.pool": ("meshnode.models.http_client.httpx_transport",),
     "meshnode.detached.local_store": ("meshnode.evaluation.store",),
     "meshnode.evaluation.store": ("meshnode.evaluation.store",),
     "meshnode.server.mesh_runs": ("meshnode.server.run_queries",),

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from meshnode.errors import InvalidInput
 from meshnode.models.json_bodies import encode, object_of
+from meshnode.models.limits.request_profile import profile_of
+from meshnode.models.limits.token_estimator import TokenEstimator
 from meshnode.models.providers import Provider
 from meshnode.models.request_types import NATIVE_ONLY, PATHS, Answer, Backend, Call
 
@@ -37,4 +39,5 @@ async def _count_tokens(provider: Provider, call: Call) -> Answer:
             return response
     if not isinstance(object_of(call.body).get("messages"), list):
         raise InvalidInput("`messages` must be a list of messages")
-    return Answer(200, encode({"input_tokens": len(call.body) // 4}), headers={ESTIMATED: "true"})
+    tokens = TokenEstimator("anthropic").prompt(profile_of(call))
+    return Answer(200, encode({"input_tokens": tokens}), headers={ESTIMATED: "true"})

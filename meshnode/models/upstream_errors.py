@@ -114,7 +114,7 @@ def with_retry_headers(api: str, status: int, headers: Mapping[str, str], body: 
 def status_of_error(body: bytes) -> int:
     """Return the HTTP status that fits an error that was sent with status 200."""
     error = error_of(body)
-    code = error.get("code") or error.get("status_code")
+    code = error.get("status_code") or error.get("code")
     if isinstance(code, str) and code.isdecimal():
         code = int(code)
     if isinstance(code, int) and 400 <= code < 600:

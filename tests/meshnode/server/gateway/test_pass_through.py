@@ -55,8 +55,10 @@ async def test_count_tokens_is_unmetered_and_marks_estimates(gateway: Gateway) -
     counted = await client.post("messages/count_tokens?beta=true", json={**CHAT, "model": "claude"})
     assert (counted.json(), counted.headers.get("x-meshnode-estimated")) == ({"input_tokens": 7}, None)
     assert stub.asked[0].path == "/v1/messages/count_tokens"
-    estimated = await client.post("messages/count_tokens", json=CHAT)
-    assert estimated.json()["input_tokens"] > 0
+    image = {"type": "image", "source": {"type": "base64", "data": "A" * 100_000}}
+    body = {"model": "m", "messages": [{"role": "user", "content": [image]}]}
+    estimated = await client.post("messages/count_tokens", json=body)
+    assert 1000 < estimated.json()["input_tokens"] < 2000
     assert estimated.headers["x-meshnode-estimated"] == "true"
     assert not any(offer.answered for _, offer in node.models.offers())
 
