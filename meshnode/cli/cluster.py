@@ -185,9 +185,8 @@ def _process_hints(nodes: list[dict[str, Any]], program: str | None) -> dict[str
 
 def _first_program(nodes: list[dict[str, Any]]) -> str | None:
     """The first of the mesh's programs, if it has any."""
-    from meshnode.core.host.node_registry import LocalNode
 
-    programs = get(LocalNode(nodes[0]["http"]), "/programs")
+    programs = get(nodes[0]["http"], "/programs")
     return programs[0]["name"] if programs else None
 
 
@@ -201,6 +200,7 @@ def _container_hints(docker_project: Any, nodes: list[dict[str, Any]], image: st
             f"meshnode cluster up -n {len(nodes) + 1} --docker{project_flags}{_flag('image', image, 'meshnode')}"
         ),
         "dashboard": f"http://{first['http']}/",
+        "sign in": f"{inside} page --token",
         "members": f"{inside} members",
         "set": f"{inside} vars register temperature float 0.7",
         "read": f"{other} vars get temperature",

@@ -15,7 +15,7 @@ from meshnode.errors import MeshError
     "--token",
     "show_token",
     is_flag=True,
-    help="Also print the node's token, which the dashboard needs to make changes.",
+    help="Also print the node's token, which the dashboard needs to sign in and make changes.",
 )
 @click.option("--open", "in_browser", is_flag=True, help="Open the dashboard in the browser.")
 def page(node: str | None, show_token: bool, in_browser: bool) -> None:
@@ -23,7 +23,7 @@ def page(node: str | None, show_token: bool, in_browser: bool) -> None:
     from meshnode.core.host.node_registry import find_any
 
     found = find_any(node)
-    address = f"http://{found.http}/"
+    address = f"{found.url}/"
     print_line(address)
     if show_token:
         if found.token is None:

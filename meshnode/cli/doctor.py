@@ -114,7 +114,7 @@ def _check_host() -> Iterator[DoctorCheck]:
 
 def _check_local_nodes(wanted: str | None, key_file: Path | None) -> Iterator[DoctorCheck]:
     """Check the named node or all local nodes, and probe each member that they cannot reach."""
-    from meshnode.cli.doctor_keys import check_keys, keys_of
+    from meshnode.cli.doctor_keys import check_exposure, check_keys, keys_of
     from meshnode.cli.doctor_models import check_models
     from meshnode.core.host.node_registry import find, running
 
@@ -137,6 +137,7 @@ def _check_local_nodes(wanted: str | None, key_file: Path | None) -> Iterator[Do
         yield DoctorCheck("meshes here", True, result)
     wrong_keys = list(check_keys(keys, key_file))
     yield from wrong_keys
+    yield from chain.from_iterable(_map_concurrently(check_exposure, nodes))
     # Do not probe nodes with mismatched keys: the result would wrongly blame the network.
     known = [*silent, *(nodes if any(not one.ok for one in wrong_keys) else ())]
     probed = {node.gossip for node in known}

@@ -1,4 +1,4 @@
-"""The `doctor` checks for mismatched mesh keys."""
+"""The `doctor` checks for mismatched mesh keys and missing protection."""
 
 from __future__ import annotations
 
@@ -52,6 +52,16 @@ def keys_of(node: LocalNode) -> NodeKeys:
         return NodeKeys(node, accepted, Path(used), _ids(Path(used)))
     except ConfigError as error:
         return NodeKeys(node, accepted, Path(used), unread=str(error))
+
+
+def check_exposure(node: LocalNode) -> list[DoctorCheck]:
+    """Return a hint for each of the node's own security warnings."""
+    try:
+        warnings = get(node, "/security").get("warnings", [])
+    except MeshError:
+        return []  # the health check reports an unresponsive node
+    name = node.name or node.http
+    return [DoctorCheck(f"{name}: {one['subject']}", True, one["problem"], one["advice"]) for one in warnings]
 
 
 def check_keys(nodes: Sequence[NodeKeys], given: Path | None) -> Iterator[DoctorCheck]:

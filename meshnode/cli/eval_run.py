@@ -47,7 +47,7 @@ def evaluate_on_node(
                 result: dict[str, Any] = line["result"]
                 for row in result.pop("results", ()):  # release 0.1.0 sends all rows at the end
                     on_row(row)
-                return result | ({"page": f"http://{target.http}/runs/{result['run']}"} if "run" in result else {})
+                return result | ({"page": f"{target.url}/runs/{result['run']}"} if "run" in result else {})
             elif line["progress"] is not None:
                 run = line["progress"].get("run")
                 show(line["progress"])

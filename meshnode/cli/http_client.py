@@ -14,10 +14,11 @@ from collections.abc import Iterable, Iterator
 from functools import cache
 from types import TracebackType
 from typing import Any, TypeAlias
-from urllib.parse import urlsplit
+from urllib.parse import quote, urlsplit
 
 from meshnode.cli.output import print_status
 from meshnode.core.host.node_registry import LocalNode, find, find_any, running
+from meshnode.core.host.user_directories import unix_user
 from meshnode.errors import MeshError, Unreachable, error_of
 
 #: A resolved node, a `--node` value, or None for a local node.
@@ -43,6 +44,8 @@ MESH_WIDE_ROUTES = frozenset(
         "/events",
         "/members",
         "/models",
+        "/models/keys",
+        "/models/keys/revoke",
         "/models/limits",
         "/models/spent",
         "/programs",
@@ -60,7 +63,7 @@ def get(node: NodeTarget, path: str, *, timeout_s: float = RESPONSE_TIMEOUT_S) -
     """Send a GET and return the JSON response. Raises Unreachable or the node's error."""
     node = _resolve_node(node, path)
     with NodeExchange(node, timeout_s) as exchange:
-        exchange.connection.request("GET", path)
+        exchange.connection.request("GET", path, headers=_authorization(node))
         return _value(exchange.connection.getresponse())
 
 
@@ -75,7 +78,7 @@ def get_text_lines(node: NodeTarget, path: str) -> Iterator[str]:
     """Yield the stripped lines of a streamed response. Raises Unreachable or the node's error."""
     node = _resolve_node(node, path)
     with NodeExchange(node, SILENCE_TIMEOUT_S) as exchange:
-        exchange.connection.request("GET", path)
+        exchange.connection.request("GET", path, headers=_authorization(node))
         response = exchange.connection.getresponse()
         if response.status != 200:
             _value(response)
@@ -178,11 +181,12 @@ def _local_port_hint(target: LocalNode) -> str | None:
 def _remote_port_hint(target: LocalNode) -> str | None:
     """Return a hint with a remote node's likely HTTP port, assuming the default port layout."""
     host, _, port = target.http.rpartition(":")
-    if target.name is not None or int(port) + HTTP_PORT_OFFSET > 65535:
+    if target.name is not None or target.tls or int(port) + HTTP_PORT_OFFSET > 65535:
         return None
     return (
         f"{target.http} hung up without an HTTP response; if it is the gossip address that `meshnode "
-        f"members` shows, HTTP is usually at {host}:{int(port) + HTTP_PORT_OFFSET}"
+        f"members` shows, HTTP is usually at {host}:{int(port) + HTTP_PORT_OFFSET}; if the node uses TLS, write "
+        f"https://{target.http}"
     )
 
 
@@ -198,6 +202,13 @@ class NodeExchange:
     def __enter__(self) -> NodeExchange:
         try:
             self.connection.connect()
+            if self._node.tls:
+                from meshnode.cli.tls_client import start_tls
+
+                self.connection.sock = start_tls(self.connection.sock, self._node, self.connection.host)
+        except MeshError:
+            self.connection.close()
+            raise
         except OSError as error:
             why = _local_port_hint(self._node)
             raise Unreachable(
@@ -263,7 +274,7 @@ def _shut_down(connection: socket.socket) -> None:
 
 
 def _authorization(node: LocalNode) -> dict[str, str]:
-    return {"Authorization": f"Bearer {node.token}"} if node.token else {}
+    return {"Authorization": f"Bearer {node.token}", "From": quote(unix_user())} if node.token else {}
 
 
 def _value(response: http.client.HTTPResponse) -> Any:
@@ -283,7 +294,8 @@ def _error(value: Any, status: int) -> MeshError:
         return MeshError(f"the node returned HTTP {status}")
     message = str(error.get("message"))
     if error.get("code") == "unauthorized":
-        message = "this node requires its token; save it in a file and set MESHNODE_TOKEN_FILE"
+        alternative = " or a valid personal key with read access" if "personal key" in message else ""
+        message = f"this node requires its token{alternative}; save it in a file and set MESHNODE_TOKEN_FILE"
     return error_of(str(error.get("code")), message)
 
 

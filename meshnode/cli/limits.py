@@ -2,20 +2,14 @@
 
 from __future__ import annotations
 
-import re
-import time
-from datetime import datetime
 from typing import Any
 
 import click
 
 from meshnode.cli.http_client import get, post
-from meshnode.cli.options import json_option, node_option
+from meshnode.cli.options import json_option, node_option, unix_time_of
 from meshnode.cli.output import print_json, print_status, print_table
 from meshnode.core.text.money import amount, dollars
-
-_AGO = re.compile(r"(\d+(?:\.\d+)?)\s*([mhdw])")
-_SECONDS = {"m": 60, "h": 3600, "d": 86_400, "w": 7 * 86_400}
 
 
 @click.command()
@@ -117,13 +111,4 @@ def _format_limits(rules: dict[str, Any]) -> str:
 
 
 def _since(text: str | None) -> float:
-    if text is None:
-        return 0.0
-    if found := _AGO.fullmatch(text.strip()):
-        return time.time() - float(found[1]) * _SECONDS[found[2]]
-    try:
-        return datetime.fromisoformat(text).timestamp()
-    except ValueError:
-        raise click.BadParameter(
-            f"{text!r} is not a date or duration; write 2026-12-01, 12h or 7d", param_hint="--since"
-        ) from None
+    return 0.0 if text is None else unix_time_of(text, "--since")

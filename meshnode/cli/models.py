@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from meshnode.cli.api_keys import key
 from meshnode.cli.http_client import get, post
 from meshnode.cli.limits import limit
 from meshnode.cli.options import json_option, node_option
@@ -47,7 +48,7 @@ def env(ctx: click.Context, node: str | None, as_json: bool) -> None:
     from meshnode.models.gateway_address import GatewayAddress
 
     found = find_gateway(node or _parent_node_option(ctx))
-    base = f"http://{found.http}"
+    base = found.url
     variables = {
         "OPENAI_BASE_URL": f"{base}/v1",
         "OPENAI_API_KEY": found.model_key or "",
@@ -81,14 +82,21 @@ def reload(ctx: click.Context, node: str | None, as_json: bool) -> None:
         print_status(summary or "no model has changed")
 
 
+models.add_command(key)
 models.add_command(limit)
 
 
 def find_gateway(wanted: str | None) -> LocalNode:
     """Find a node and its gateway API key. Raises MeshError if the key is unknown."""
-    from meshnode.core.host.node_registry import find_any
+    from meshnode.core.host.node_registry import find_any, model_key_from_environment
 
     found = find_any(wanted)
+    found = found._replace(model_key=found.model_key or model_key_from_environment())
+    if found.model_key is None and found.pid is not None:
+        raise MeshError(
+            "this node's shared key is off; save a personal key (`meshnode models key add NAME`) in a file and set "
+            "MESHNODE_MODEL_KEY_FILE"
+        )
     if found.model_key is None:
         raise MeshError(
             "this node's model key is not known here: `meshnode models env` on its own machine prints it; put it into "

@@ -86,8 +86,20 @@ _OPTIONS = (
     click.option(
         "--http-bind",
         metavar="ADDR",
-        help="The HTTP listen address [127.0.0.1]. Anyone who can reach it has read access.",
+        help="The HTTP listen address [127.0.0.1]. Beyond loopback, add --http-read token.",
     ),
+    click.option("--http-read", metavar="open|token", help="Whether reads over HTTP need a credential [open]."),
+    click.option(
+        "--http-host",
+        "http_hosts",
+        metavar="NAME",
+        multiple=True,
+        help="A host name that requests without a credential may use, such as a browser's; repeatable.",
+    ),
+    click.option(
+        "--tls-cert", "tls_cert_file", metavar="FILE", type=PATH, help="Serve HTTPS with this PEM certificate chain."
+    ),
+    click.option("--tls-key", "tls_key_file", metavar="FILE", type=PATH, help="The private key of --tls-cert."),
     click.option(
         "--token-file",
         metavar="FILE",
@@ -125,7 +137,7 @@ _OPTIONS = (
         "--model-key-file",
         metavar="FILE",
         type=PATH,
-        help="A file with the model gateway's API key [a per-user key].",
+        help="A file with the gateway's shared API key, or the word off [a per-user key].",
     ),
     click.option(
         "--model-origin",
@@ -159,6 +171,7 @@ def load(
     tags: Sequence[str] = (),
     model_urls: Sequence[str] = (),
     model_origins: Sequence[str] | None = None,
+    http_hosts: Sequence[str] | None = None,
     insecure: int = 0,
     **settings: Any,
 ) -> Config:
@@ -172,6 +185,7 @@ def load(
         tags=_pairs(tags, "--tag", "gpu=yes") if tags else None,
         model_urls=_pairs(model_urls, "--model", "small=http://127.0.0.1:8000/v1") if model_urls else None,
         model_origins=model_origins or None,
+        http_hosts=http_hosts or None,
         insecure=min(insecure, 2) or None,
         **settings,
     )

@@ -2,19 +2,45 @@
 
 from __future__ import annotations
 
+import os
 import re
-from collections.abc import Iterable
+import time
+from collections.abc import Callable, Iterable
+from datetime import datetime
+from typing import Any, TypeVar
 
 import click
 
+_DURATION = re.compile(r"(\d+(?:\.\d+)?)\s*([smhdw])")
+_UNITS_S = {"s": 1, "m": 60, "h": 3600, "d": 86_400, "w": 7 * 86_400}
 _OPTION = re.compile(r"--?[a-z][\w-]*(=.*)?", re.IGNORECASE | re.DOTALL)
 
-node_option = click.option(
-    "--node",
-    metavar="NAME|HOST:HTTPPORT",
-    help="The node to contact. Needed only for a remote node, or to choose among local ones.",
-)
+C = TypeVar("C", bound=Callable[..., Any])
+
 json_option = click.option("--json", "as_json", is_flag=True, help="Print one JSON value on stdout.")
+
+
+def node_option(command: C) -> C:
+    """Add `--node`, and `--tls-ca`, which the HTTP client reads from the environment."""
+    command = click.option(
+        "--tls-ca",
+        metavar="FILE",
+        expose_value=False,
+        callback=_export_ca_file,
+        help="The CA certificate for --node https://… [the system's].",
+    )(command)
+    return click.option(
+        "--node",
+        metavar="NAME|HOST:HTTPPORT|URL",
+        help="The node to contact. Needed only for a remote node, or to choose among local ones.",
+    )(command)
+
+
+def _export_ca_file(_context: click.Context, _parameter: click.Parameter, file: str | None) -> None:
+    if file is not None:
+        from meshnode.core.host.node_registry import CA_VARIABLE
+
+        os.environ[CA_VARIABLE] = file
 
 
 class DashValueCommand(click.Command):
@@ -54,3 +80,15 @@ def pairs_of(texts: Iterable[str], flag: str, example: str) -> dict[str, str]:
             raise click.BadParameter(f"{text!r} is not K=V; for example: {example}", param_hint=flag)
         found[key.strip()] = value
     return found
+
+
+def unix_time_of(text: str, flag: str, *, future: bool = False) -> float:
+    """Parse an ISO date, or a duration before now (after now, with `future`). Raises BadParameter."""
+    if found := _DURATION.fullmatch(text.strip()):
+        return time.time() + float(found[1]) * _UNITS_S[found[2]] * (1 if future else -1)
+    try:
+        return datetime.fromisoformat(text).timestamp()
+    except ValueError:
+        raise click.BadParameter(
+            f"{text!r} is not a date or duration; write 2026-12-01, 12h or 7d", param_hint=flag
+        ) from None

@@ -97,7 +97,7 @@ def _schedule_forced_exit() -> None:
 
 
 async def _run(node: Node, stop_requested: asyncio.Event) -> None:
-    with registered(node.ready, node.token, node.model_key if node.ready["http"] else None):
+    with registered(node.ready, node.token, node.model_key, node.shared_key.file if node.shared_key else None):
         if node.config.ready_file is not None:
             write_ready_file(node.config.ready_file, node.ready)
         _greet(node)
@@ -151,9 +151,11 @@ def _greet(node: Node) -> None:
     if not sys.stderr.isatty():
         return  # the JSON log has the same information
     ready = node.ready
-    print_status(f"{ready['name']} is ready. Others join with: meshnode start --seed {ready['gossip']}")
+    key = f" --mesh-key {node.config.key_file}" if node.config.key_file else ""
+    print_status(f"{ready['name']} is ready. Others join with: meshnode start --seed {ready['gossip']}{key}")
     if ready["http"]:
-        print_status(f"Dashboard: http://{ready['http']}/. Ctrl-C leaves the mesh.")
+        scheme = "https" if node.config.tls_cert_file else "http"
+        print_status(f"Dashboard: {scheme}://{ready['http']}/. Ctrl-C leaves the mesh.")
 
 
 def _log_startup_hints(node: Node) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
+import ssl
 from collections.abc import Iterator
 from typing import Any
 
@@ -20,11 +21,21 @@ class AsgiServer:
     close_timeout_s: the grace period for requests in flight at `close`. options: passed to `uvicorn.Config`.
     """
 
-    def __init__(self, app: ASGIApp, listener: socket.socket, *, close_timeout_s: float, **options: Any) -> None:
+    def __init__(
+        self,
+        app: ASGIApp,
+        listener: socket.socket,
+        *,
+        close_timeout_s: float,
+        tls: ssl.SSLContext | None = None,
+        **options: Any,
+    ) -> None:
         host, port = listener.getsockname()[:2]
         self.address = join_address(host, port)
         self._listener = listener
         config = uvicorn.Config(app, ws="none", lifespan="off", log_config=None, access_log=False, **options)
+        config.load()
+        config.ssl = tls
         self._server = _EventDrivenServer(config, close_timeout_s)
         self._task: asyncio.Task[None] | None = None
 

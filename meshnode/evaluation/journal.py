@@ -8,7 +8,6 @@ SIGKILL.
 from __future__ import annotations
 
 import asyncio
-import getpass
 import hashlib
 import os
 from collections.abc import AsyncIterator, Callable, Mapping
@@ -17,6 +16,7 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
+from meshnode.core.host.user_directories import unix_user
 from meshnode.errors import AppError, InvalidInput, TooLarge, UnknownMethod
 from meshnode.evaluation.metrics import Metric
 from meshnode.evaluation.results import EvaluationResult, Row
@@ -212,11 +212,7 @@ def resume_run(
 
 def user_at_host() -> str:
     """Return USER@HOST for the current process."""
-    try:
-        name = getpass.getuser()
-    except (KeyError, OSError):  # no passwd entry, as in containers
-        name = str(os.getuid())
-    return f"{name}@{os.uname().nodename.split('.')[0]}"
+    return f"{unix_user()}@{os.uname().nodename.split('.')[0]}"
 
 
 def delete_if_empty(runs: Runs, run_id: str) -> None:

@@ -95,7 +95,8 @@ class GatewayAddress(msgspec.Struct, frozen=True):
     def key_for(self, *, user: str = "", program: str = "", run: str = "", mark: str = "") -> str:
         """Return the API key with an attribution suffix, used for limits and spend reports."""
         attribution = {"user": user, "program": program, "run": run, "mark": mark}
-        return f"{self.key}/{urlencode({name: value for name, value in attribution.items() if value})}".rstrip("/")
+        suffix = urlencode({name: value for name, value in attribution.items() if value})
+        return f"{self.key}/{suffix}" if suffix else self.key
 
     def __repr__(self) -> str:
         return f"Reach({self.base!r})"  # without the key: it may end up in a log

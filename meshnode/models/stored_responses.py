@@ -83,7 +83,7 @@ class IssuedIds:
     def track(self, response: Answer, model: str) -> None:
         """Record the ids in a response before the client sees them."""
         if response.body is None:
-            response.through(lambda chunks: _ObservedStream(chunks, partial(self._record, model)))
+            response.through(lambda chunks: ObservedStream(chunks, partial(self._record, model)))
         elif response.status < 300:
             self._record(model, response.body)
 
@@ -95,7 +95,9 @@ class IssuedIds:
                 self._models.popitem(last=False)
 
 
-class _ObservedStream:
+class ObservedStream:
+    """A stream that passes each chunk to `observe` before returning it."""
+
     def __init__(self, source: Chunks, observe: Callable[[bytes], None]) -> None:
         self._source = source
         self._observe = observe

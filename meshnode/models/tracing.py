@@ -1,7 +1,7 @@
 """Traces model requests using OpenTelemetry's generative AI conventions (`gen_ai.client.inference`).
 
 A program's requests join the trace of its run and evaluation. Prompts and responses are never recorded, because anyone
-with read access to the mesh can see spans.
+with read access to the mesh can see spans. Nor are response ids, which give access to stored conversations.
 """
 
 from __future__ import annotations
@@ -42,7 +42,6 @@ class _Choice(msgspec.Struct):
 class _ResponseMetadata(msgspec.Struct):
     """The metadata of a buffered response."""
 
-    id: str | None = None
     model: str | None = None
     choices: list[_Choice] = []
     stop_reason: str | None = None
@@ -132,7 +131,6 @@ def _response_attributes(body: bytes) -> dict[str, Any]:
         return {}
     reasons = [response.stop_reason, *(choice.finish_reason for choice in response.choices)]
     return {
-        "gen_ai.response.id": response.id,
         "gen_ai.response.model": response.model,
         "gen_ai.response.finish_reasons": ",".join(filter(None, reasons)),
     }

@@ -26,7 +26,6 @@ from meshnode.mesh import Member, MemberChange
 from meshnode.models.advertisements import EVENT
 from meshnode.models.cache.service import LmCache
 from meshnode.models.cache.store import Store
-from meshnode.models.gateway_address import GatewayAddress
 from meshnode.models.service import Models
 from meshnode.models.worker_socket import WorkerSocket
 from meshnode.node.components import NodeComponents
@@ -36,6 +35,7 @@ from meshnode.node.direct_links import LinkNegotiator
 from meshnode.node.dispatch import Dispatch
 from meshnode.node.events import NodeEvents
 from meshnode.node.facade import NodeMesh
+from meshnode.node.http_setup import NodeHttp
 from meshnode.node.listeners import BoundSockets, bind, record_of
 from meshnode.node.member_directory import MemberDirectory
 from meshnode.node.membership_log import MembershipLog
@@ -66,7 +66,7 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
     dispatch: Dispatch
     mesh: NodeMesh
     spans: SpanRecorder | None
-    model_key: str | None  # None: this node has no model gateway
+    http: NodeHttp | None  # None: this node serves no HTTP
     fail: Callable[[Exception], None]
     engine: Engine  # executes detached runs
     stack: AsyncExitStack
@@ -108,8 +108,8 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
         models = await self._models(membership, lm_cache)
         work.price_by(models.price)
         environment = await self._worker_socket(models, lm_cache)
-        if bound.http is not None and self.model_key is not None:
-            environment = {**environment, **GatewayAddress.at(bound.http, self.model_key).environment}
+        if bound.http is not None and self.http is not None:
+            environment = {**environment, **self.http.worker_gateway(bound.http, self.stack).environment}
         ecosystems = Ecosystems(
             self.mesh,
             self.app,

@@ -24,6 +24,7 @@ from meshnode.node.events import NodeEvents
 from meshnode.node.state_backend import NodeStateBackend
 from meshnode.node.task_service import TaskService
 from meshnode.optimisation.demos import Demos
+from meshnode.server.exposure import exposures
 from meshnode.server.health import model_health
 from meshnode.state.replication.service import Replication
 from meshnode.state.sessions import Sessions
@@ -79,6 +80,8 @@ class NodeComponents(msgspec.Struct, frozen=True, kw_only=True):
             begin_founding(config.data_dir)
         save_mesh_id(config.data_dir, mesh_id)
         warn_if_open(self.config, self.secured)
+        for exposure in exposures(config):
+            log.warning(f"{exposure.problem}; {exposure.advice}")
         if self.secured is not None:
             self.supervisor.start("certificates", self.secured.watch_certificates)
         if may_move(self.config):

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import socket
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping
 from contextlib import AsyncExitStack
 from dataclasses import asdict
@@ -44,7 +43,7 @@ from meshnode.node.dispatch import Dispatch
 from meshnode.node.drain import Drain, drain_timeout_s
 from meshnode.node.events import NodeEvents
 from meshnode.node.facade import NodeMesh
-from meshnode.node.http_setup import server_of
+from meshnode.node.http_setup import NodeHttp
 from meshnode.node.member_directory import MemberDirectory
 from meshnode.node.quorum_diagnosis import lost_quorum
 from meshnode.optimisation.optimizer import optimize
@@ -52,7 +51,6 @@ from meshnode.optimisation.search_space import by_name, domains
 from meshnode.programs.app import check_app
 from meshnode.programs.state_validation import check_values
 from meshnode.programs.tasks.tool_calls import call_tool
-from meshnode.server.gateway.api_key import model_key
 from meshnode.server.health import state_health, write_health
 from meshnode.server.mesh_runs import MeshRuns
 from meshnode.server.status.peer_handlers import register_status_handlers
@@ -96,8 +94,9 @@ class Node:
         self.identity = identity or load_identity(self.config.data_dir)
         self.name = self.config.name or f"{os.uname().nodename.split('.')[0]}-{self.identity.node_id[:4]}"
         self.token = node_token(self.config.token_file)
-        self.model_key = model_key(self.config.model_key_file) if self.config.http else None
-        register_secret(self.token, self.model_key, *secret_values(self.config.model_dump(mode="json")))
+        self._http = NodeHttp(self.config) if self.config.http else None
+        self.shared_key = None if self._http is None else self._http.shared_key
+        register_secret(self.token, *secret_values(self.config.model_dump(mode="json")))
         self.directory = MemberDirectory()
         self.spans = SpanRecorder(self.name) if self.config.spans else None
         self.dispatch = Dispatch(self.spans)
@@ -136,8 +135,9 @@ class Node:
             self._parts = await self._assembly(self._stack).make()
             await self._stack.enter_async_context(self._failed_writes.retrying())
             MeshRuns(self, "peer").serve()
-            if self._parts.http_listener is not None and self.model_key is not None:
-                await self._serve_http(self._parts.http_listener, self.model_key, self._stack)
+            if self._parts.http_listener is not None and self._http is not None:
+                register_status_handlers(self)
+                await self._http.serve(self, self._parts.http_listener, self.token, self._stack)
             self.dispatch.admit = self._admission.joining
             await self._parts.join()
             self.dispatch.admit = None
@@ -165,17 +165,11 @@ class Node:
             dispatch=self.dispatch,
             mesh=self.mesh,
             spans=self.spans,
-            model_key=self.model_key,
+            http=self._http,
             fail=self.fail,
             engine=self,
             stack=stack,
         )
-
-    async def _serve_http(self, listener: socket.socket, model_key: str, stack: AsyncExitStack) -> None:
-        register_status_handlers(self)
-        server = server_of(self, listener, token=self.token, model_key=model_key)
-        stack.push_async_callback(server.close)
-        await server.start()
 
     async def leave(self) -> None:
         """Reject new work, finish running work within `drain_timeout_s`, and leave; `stop` then frees everything."""
@@ -226,6 +220,11 @@ class Node:
         return self.identity.node_id
 
     @property
+    def model_key(self) -> str | None:
+        """The gateway's shared API key; None if it is switched off or the node serves no HTTP."""
+        return None if self.shared_key is None else self.shared_key.current()
+
+    @property
     def mesh_id(self) -> str:
         """The id of the node's mesh."""
         return self._running().membership.mesh_id or ""
@@ -257,6 +256,7 @@ class Node:
             "gossip": me.address,
             "http": self._running().http,
             "channels": dict(me.channels),
+            **({"tls_fingerprint": self._http.tls.fingerprint} if self._http and self._http.tls else {}),
         }
 
     def members(self) -> list[Member]:

@@ -1,7 +1,8 @@
 """Access control middleware for every HTTP route.
 
-1. All methods except GET and HEAD need `Authorization: Bearer TOKEN` on any path, so new routes are protected.
-2. The `Host` header must name this machine, which blocks DNS rebinding. IP literals cannot be rebound and pass.
+1. A request needs a credential for its route's access level (`access_rules`).
+2. Without a valid credential, the `Host` header must name this machine, which blocks DNS rebinding. IP literals cannot
+   be rebound and pass.
 3. Cross-site browser requests are rejected, except link navigation.
 4. Responses forbid framing, MIME sniffing, caching and cross-origin use.
 
@@ -12,15 +13,23 @@ browser chat clients work (CORS, fetch.spec.whatwg.org).
 from __future__ import annotations
 
 import asyncio
-import hmac
 import ipaddress
 import socket
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from typing import Any, Protocol
 
 import msgspec
+from starlette.routing import BaseRoute
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+from consensus.machines.api_keys import ApiKey
+from meshnode.core.audit import acting_as
+from meshnode.errors import MeshError
+from meshnode.server.access_rules import SAFE_METHODS, Access, required_access
+from meshnode.server.credentials import Credentials, Principal
+from meshnode.server.gateway.authentication import GatewayKeys, Rejected, actor_of, has_credential
+from meshnode.server.gateway.error_formats import Refused, status_of
 
 HEADERS = {
     "cache-control": "no-store",
@@ -28,14 +37,16 @@ HEADERS = {
     "cross-origin-opener-policy": "same-origin",
     "cross-origin-resource-policy": "same-origin",
     "referrer-policy": "no-referrer",
+    "x-accel-buffering": "no",  # nginx would hold back streams
     "x-content-type-options": "nosniff",
     "x-frame-options": "DENY",
 }
-SAFE_METHODS = frozenset({"GET", "HEAD"})
 
 
 class GatewayApp(Protocol):
     """The model gateway under /v1, which checks its own API key."""
+
+    keys: GatewayKeys
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle an ASGI request."""
@@ -54,23 +65,25 @@ class AccessControl:
     """Access control around an ASGI app and, optionally, the model gateway (`gateway`).
 
     hosts: allowed host names besides localhost and IP literals. origins: the gateway's CORS origins, such as
-    "http://localhost:3000".
+    "http://localhost:3000". routes: the app's routes. open_reads: whether reads need no credential.
     """
 
     def __init__(
         self,
         app: ASGIApp,
+        credentials: Credentials,
         *,
-        token: str,
+        routes: Sequence[BaseRoute] = (),
+        open_reads: bool = True,
         hosts: Iterable[str] = (),
         gateway: GatewayApp | None = None,
         origins: Iterable[str] = (),
     ) -> None:
-        if not token:
-            raise AssertionError("a server without a token would let anyone change its state")
         self._app = app
-        self._token = token.encode()
-        self._hosts = {"localhost"} | {host.lower() for host in hosts if host}
+        self._credentials = credentials
+        self._routes = routes
+        self._open_reads = open_reads
+        self._hosts = {"localhost"} | {_hostname(host) for host in hosts if host}
         self._has_full_name = False
         self._gateway = gateway
         self._origins = {origin.lower() for origin in origins}
@@ -84,11 +97,10 @@ class AccessControl:
         if self._gateway is not None and scope["path"].startswith("/v1/"):
             await self._handle_gateway(self._gateway, headers, scope, receive, send)
             return
-        refusal = self._check_request(scope["method"], headers)
-        if refusal is not None:
-            if refusal[0] == 401 and self._gateway is not None and self._gateway.lacks_prefix(scope["path"]):
-                refusal = 404, "unknown_command", f"the model API is under /v1: http://{headers.one('host')}/v1"
-            await _refuse(send, *refusal)
+        try:
+            principal = scope["user"] = self._authorize(scope, headers)
+        except MeshError as error:
+            await self._reject(scope, headers, send, error)
             return
 
         async def send_with_headers(message: Message) -> None:
@@ -98,7 +110,65 @@ class AccessControl:
                 message["headers"] = [*message["headers"], *(pair for pair in extra if pair[0] not in present)]
             await send(message)
 
-        await self._app(scope, receive, send_with_headers)
+        with acting_as(actor_of(scope, "anonymous" if principal is None else principal.actor)):
+            if principal is None or principal.personal is None:
+                await self._app(scope, receive, send_with_headers)
+            else:
+                await self._serve_until_revoked(principal.personal, scope, receive, send_with_headers)
+
+    def _authorize(self, scope: Scope, headers: _Headers) -> Principal | None:
+        """Return the sender of an allowed request, or None if it is anonymous. Raises MeshError."""
+        access = required_access(self._routes, scope)
+        is_open = access == "public" or (access == "read" and self._open_reads)
+        principal = None
+        try:
+            principal = self._credentials.identify(headers.raw)
+        except Rejected as error:
+            if not is_open:
+                problem = "is not valid" if error.actor == "anonymous" else "has expired"
+                raise Rejected(error.code, f"this credential {problem}; {_requirement(access)}", error.actor) from None
+        except MeshError:
+            if not is_open:
+                raise
+        if (refusal := self._check_origin(scope["method"], headers, any_host=principal is not None)) is not None:
+            raise Refused(*refusal)
+        if is_open:
+            return principal
+        if principal is None:
+            raise Refused("unauthorized", _requirement(access))
+        if not (principal.is_admin if access == "admin" else principal.can_read):
+            code = "unauthorized" if principal.personal is None or principal.is_session else "forbidden"
+            raise Rejected(code, f"this credential has no such access; {_requirement(access)}", principal.actor)
+        return principal
+
+    async def _reject(self, scope: Scope, headers: _Headers, send: Send, error: MeshError) -> None:
+        if error.code in ("unauthorized", "forbidden") and self._gateway and self._gateway.lacks_prefix(scope["path"]):
+            base = f"{scope['scheme']}://{headers.one('host')}/v1"
+            error = Refused("unknown_command", f"the model API is under /v1: {base}")
+        elif isinstance(error, Rejected):
+            self._credentials.keys.audit_rejection(scope, error)
+        await _refuse(send, status_of(error), error.code, str(error))
+
+    async def _serve_until_revoked(self, key: ApiKey, scope: Scope, receive: Receive, send: Send) -> None:
+        """Serve a request, but end its stream once the key is revoked or expired: /tap, for one, never ends."""
+        cutoff = asyncio.timeout(None)
+
+        async def send_while_current(message: Message) -> None:
+            if cutoff.when() is not None:
+                await asyncio.sleep(0)  # let the cancellation arrive
+            elif message.get("more_body") and not self._credentials.keys.is_current(key):
+                cutoff.reschedule(0)
+            else:
+                await send(message)
+
+        try:
+            async with cutoff:
+                await self._app(scope, receive, send_while_current)
+        except TimeoutError:
+            if not cutoff.expired():
+                raise
+        if cutoff.when() is not None:
+            await send({"type": "http.response.body", "body": b""})
 
     async def _learn_full_name(self, host: str) -> None:
         """Allow this machine's FQDN once a request uses a name like "host-a.example.com", as monitoring does.
@@ -115,11 +185,12 @@ class AccessControl:
     ) -> None:
         origin = headers.one("origin")
         if origin is None or origin.lower() not in self._origins:
-            refusal = self._check_origin(scope["method"], headers)
+            # The gateway serves nothing without a valid key, so a request that presents one can use any host name.
+            refusal = self._check_origin(scope["method"], headers, any_host=has_credential(headers.raw))
             if refusal is None:
                 await gateway(scope, receive, send)
                 return
-            _, code, message = refusal
+            code, message = refusal
             if origin is not None and code != "wrong_host":
                 message += f"; to let this origin use the models, start the node with --model-origin {origin}"
             await gateway.refuse(scope, send, code, message)
@@ -144,49 +215,42 @@ class AccessControl:
 
         await gateway(scope, receive, send_allowed)
 
-    def _check_request(self, method: str, headers: _Headers) -> tuple[int, str, str] | None:
-        refusal = self._check_origin(method, headers)
-        if refusal is None and method not in SAFE_METHODS and not self._has_token(headers.one("authorization")):
-            return (
-                401,
-                "unauthorized",
-                "this request needs `Authorization: Bearer TOKEN`; the CLI finds a local node's token automatically",
-            )
-        return refusal
-
-    def _check_origin(self, method: str, headers: _Headers) -> tuple[int, str, str] | None:
-        """Return the error for a disallowed host, origin or site, regardless of credentials."""
+    def _check_origin(self, method: str, headers: _Headers, *, any_host: bool) -> tuple[str, str] | None:
+        """Return the error code and message for a disallowed host, origin or site."""
         host = headers.one("host")
-        if host is None or not self._is_ours(host):
-            return 421, "wrong_host", "the Host header does not name this node; use its IP address or localhost"
+        if host is None or not (any_host or self._is_ours(host)):
+            return "wrong_host", (
+                "the Host header does not name this node; send a credential, use its IP address or localhost, or "
+                "start it with --http-host NAME"
+            )
         origin = headers.one("origin")
         if origin is not None and origin.lower() not in (f"http://{host.lower()}", f"https://{host.lower()}"):
-            return 403, "cross_origin", "requests from pages of other origins are refused"
+            return "cross_origin", "requests from pages of other origins are refused"
         if headers.one("sec-fetch-site") in ("cross-site", "same-site") and not (
             method in SAFE_METHODS and headers.one("sec-fetch-mode") == "navigate"
         ):
-            return 403, "cross_site", "requests from pages of other sites are refused"
+            return "cross_site", "requests from pages of other sites are refused"
         return None
 
     def _is_ours(self, host: str) -> bool:
         name = _hostname(host)
         return name in self._hosts or name.endswith(".localhost") or _is_ip(name)
 
-    def _has_token(self, authorization: str | None) -> bool:
-        scheme, _, given = (authorization or "").partition(" ")
-        # Compare in constant time to prevent timing attacks.
-        return scheme.lower() == "bearer" and hmac.compare_digest(given.strip().encode("latin-1"), self._token)
+
+def _requirement(access: Access) -> str:
+    alternative = "" if access == "admin" else " or a personal key with read access"
+    return f"this request needs `Authorization: Bearer TOKEN` with the node token{alternative}"
 
 
 class _Headers:
     def __init__(self, raw: Iterable[tuple[bytes, bytes]]) -> None:
-        self._values: dict[bytes, bytes] = {}
+        self.raw: dict[bytes, bytes] = {}
         for name, value in raw:  # ASGI header names are lowercase
-            self._values[name] = self._values[name] + b", " + value if name in self._values else value
+            self.raw[name] = self.raw[name] + b", " + value if name in self.raw else value
 
     def one(self, name: str) -> str | None:
         """Return a header's value. Duplicates are joined, so that one cannot mask the other."""
-        value = self._values.get(name.encode())
+        value = self.raw.get(name.encode())
         return None if value is None else value.decode("latin-1")
 
 

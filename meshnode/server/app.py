@@ -1,4 +1,4 @@
-"""The node's HTTP API. Reads are open; state-changing requests need the token.
+"""The node's HTTP API. Changes need the token, and reads a credential unless `http_read` is open.
 
 `build(node, token=…)` returns an ASGI app, which `http_server` serves on the node's event loop. Handlers never block
 the loop. All authorization happens in `access_control`.
@@ -26,12 +26,16 @@ from meshnode.core.text.json_text import from_json
 from meshnode.core.text.redaction import hide_secrets
 from meshnode.errors import InvalidInput, MeshError, OutcomeUnknown
 from meshnode.server.access_control import AccessControl, GatewayApp
+from meshnode.server.access_rules import AccessRoute
+from meshnode.server.credentials import Credentials
+from meshnode.server.gateway.authentication import GatewayKeys
 from meshnode.server.health import why_not_ready
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.prometheus import exporter
 from meshnode.server.request_body import read_body
 from meshnode.server.responses import error_response, json_response, mesh_error_response
 from meshnode.server.routes import dashboard
+from meshnode.server.routes.api_keys import ApiKeyRoutes
 from meshnode.server.routes.demos import DemoRoutes
 from meshnode.server.routes.deploy import AppRoutes
 from meshnode.server.routes.detached_runs import DetachedRunRoutes
@@ -43,6 +47,7 @@ from meshnode.server.routes.programs import ProgramRoutes
 from meshnode.server.routes.raft import RaftRoutes
 from meshnode.server.routes.reload import ReloadEndpoint
 from meshnode.server.routes.security import SecurityRoutes
+from meshnode.server.routes.sign_in import SignInRoutes
 from meshnode.server.routes.status_stream import EventsEndpoint
 from meshnode.server.routes.tap import TapRoutes
 from meshnode.server.routes.variables import VariableRoutes
@@ -80,11 +85,12 @@ def build(
     extra_routes: routes of higher layers, served behind the same access control.
     """
     routes = _Routes(node)
+    credentials = Credentials(token, GatewayKeys() if gateway is None else gateway.keys)
     mesh_status = LiveMeshStatus(node)
     app = Starlette(
         routes=[
-            Route("/healthz", routes.live),
-            Route("/readyz", routes.ready),
+            AccessRoute("public", "/healthz", routes.live),
+            AccessRoute("public", "/readyz", routes.ready),
             Route("/health", routes.health),
             *GossipRoutes(node).routes(),
             Route("/status", routes.status),
@@ -102,6 +108,8 @@ def build(
             *DetachedRunRoutes(node).routes(),
             *DemoRoutes(node).routes(),
             *SecurityRoutes(node).routes(),
+            *SignInRoutes(credentials).routes(),
+            *ApiKeyRoutes(node).routes(),
             *ModelRoutes(node).routes(),
             *EcosystemRoutes(node).routes(),
             *extra_routes,
@@ -114,7 +122,9 @@ def build(
     )
     return AccessControl(
         _RequireJoined(node, app),
-        token=token,
+        credentials,
+        routes=app.routes,
+        open_reads=node.config.http_read == "open",
         hosts=[socket.gethostname(), str(node.ready.get("name") or ""), *hosts],
         gateway=gateway,
         origins=origins,

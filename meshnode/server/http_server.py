@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import socket
+import ssl
 
 from starlette.types import ASGIApp
 
@@ -19,11 +20,12 @@ CLOSE_TIMEOUT_S = 1
 class HttpServer(AsgiServer):
     """Serves an app with the node's HTTP protocol and connection limit."""
 
-    def __init__(self, app: ASGIApp, listener: socket.socket) -> None:
+    def __init__(self, app: ASGIApp, listener: socket.socket, tls: ssl.SSLContext | None = None) -> None:
         super().__init__(
             app,
             listener,
             close_timeout_s=CLOSE_TIMEOUT_S,
+            tls=tls,
             http=HttpServerProtocol,
             log_level="error",  # log crashes, but not every malformed request
             proxy_headers=False,

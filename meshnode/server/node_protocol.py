@@ -13,6 +13,7 @@ from meshnode.state.variables import Variables
 if TYPE_CHECKING:
     from meshnode.core.config.node import Config
     from meshnode.models.service import Models
+    from meshnode.server.gateway.api_key import SharedKey
 
 
 class Events(Protocol):
@@ -69,6 +70,11 @@ class ServedNode(Protocol):
     @property
     def config(self) -> Config:
         """The node's configuration."""
+        ...
+
+    @property
+    def shared_key(self) -> SharedKey | None:
+        """The gateway's shared key, or None if the node serves no HTTP."""
         ...
 
     @property

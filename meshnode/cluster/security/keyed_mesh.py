@@ -19,6 +19,7 @@ from meshnode.cluster.security.datagram_encryption import SealedEnvelope
 from meshnode.cluster.security.keyfile import KeyFile, load_keys
 from meshnode.cluster.security.keyring import KeyRing
 from meshnode.cluster.security.peer_allowlist import PeerAllowlist
+from meshnode.core.audit import audit
 from meshnode.core.host import failed_writes
 from meshnode.core.host.atomic_files import write_atomic
 from meshnode.core.node_identity import Identity
@@ -100,6 +101,7 @@ class MeshSecurity:
             membership.submit_claim(revocation)
         expelled = self.allowlist.review()
         log.info("mesh keys reloaded", keys=self.ring.key_ids(), disconnected=len(expelled))
+        audit("mesh_key.reload", target=str(self._path), keys=self.ring.key_ids())
         return {**self.describe(), "disconnected": expelled}
 
     def revoke(self, statement: bytes) -> dict[str, Any]:
@@ -112,6 +114,7 @@ class MeshSecurity:
         claim = read_revocation(statement, self._ca)
         assert self._membership is not None, "revoke requires a running node"
         self._membership.submit_claim(statement)
+        audit("certificate.revoke", target=claim.node_id)
         if (failure := self._save_revocations()) is not None:
             raise StorageError(f"{claim.node_id} is revoked, but {failure}; fix that and revoke it again")
         return {"revoked": claim.node_id}

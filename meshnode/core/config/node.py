@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import ipaddress
 import json
+import re
 from collections.abc import Callable, Mapping
 from contextvars import ContextVar
 from pathlib import Path
@@ -73,8 +74,10 @@ class Config(BaseSettings):
     insecure: 1 disables encryption, even with a key. 2 also allows that on a non-loopback address.
     direct_links: send small calls and replicated writes over direct TCP links, to peers that also enable them.
     gossip_profile, gossip_transport: gossip timing, and "tcp" where UDP is blocked; must match on all nodes.
-    http_bind: the HTTP listen address. Anyone who reaches it can read the node's state; changes need the token.
-    token_file: a file with that token. None: a new token at each start.
+    http_bind: the HTTP listen address. http_read: "token" requires a credential for reads, as changes always do.
+    http_hosts: further host names that requests without a credential may use.
+    tls_cert_file, tls_key_file: a PEM certificate chain and its key, to serve HTTPS instead of HTTP.
+    token_file: a file with the node token, which allows changes over HTTP. None: a new token at each start.
     page_edits: let the dashboard change variables, with the token.
     spans: record a span per operation for `meshnode tap` and OpenTelemetry; sampled under load.
     otlp: the URL of an OpenTelemetry collector for the spans; requires the `otel` extra.
@@ -121,6 +124,10 @@ class Config(BaseSettings):
     direct_links: bool = False
     http: bool = True
     http_bind: str = Field("127.0.0.1", min_length=1)
+    http_read: Literal["open", "token"] = "open"
+    http_hosts: Annotated[tuple[str, ...], NoDecode] = ()
+    tls_cert_file: Path | None = None
+    tls_key_file: Path | None = None
     token_file: Path | None = None
     page_edits: bool = False
     spans: bool = True
@@ -165,7 +172,7 @@ class Config(BaseSettings):
             raise ValueError("input should not be true or false")
         return normalize_setting(info.field_name or "", value)
 
-    @field_validator("seeds", "model_origins", mode="before")
+    @field_validator("seeds", "model_origins", "http_hosts", mode="before")
     @classmethod
     def _split_list(cls, value: Any) -> Any:
         return tuple(part.strip() for part in value.split(",") if part.strip()) if isinstance(value, str) else value
@@ -239,6 +246,14 @@ class Config(BaseSettings):
             scheme, separator, host = origin.partition("://")
             if not (separator and scheme and host) or "/" in host:
                 raise ValueError(f"{origin!r} is not an origin; write SCHEME://HOST:PORT without a path")
+        return value
+
+    @field_validator("http_hosts")
+    @classmethod
+    def _check_http_hosts(cls, value: tuple[str, ...]) -> tuple[str, ...]:
+        for host in value:
+            if not re.fullmatch(r"[\w.-]+(:\d+)?", host, re.ASCII):
+                raise ValueError(f"{host!r} is not a host name; write for example llm.example.com")
         return value
 
     @field_validator("advertise")

@@ -12,7 +12,7 @@ from meshnode.core.text.redaction import read_secret, url_secrets
 from meshnode.core.text.toml_files import read_toml
 from meshnode.errors import ConfigError
 
-_FILE_SETTINGS = ("key_file", "token_file", "model_key_file")
+_FILE_SETTINGS = ("key_file", "token_file", "model_key_file", "tls_key_file")
 
 
 @dataclass(repr=False)

@@ -24,7 +24,7 @@ from meshnode.errors import ConfigError
 PREFIX = "MESHNODE_"
 CONFIG_FILE = "MESHNODE_CONFIG_FILE"
 #: MESHNODE_ variables that are not node settings.
-NON_SETTING_VARIABLES = frozenset({CONFIG_FILE, "MESHNODE_RUNTIME_DIR", "MESHNODE_RUNS"})
+NON_SETTING_VARIABLES = frozenset({CONFIG_FILE, "MESHNODE_RUNTIME_DIR", "MESHNODE_RUNS", "MESHNODE_TLS_CA_FILE"})
 #: Container variables (docker/README.md), which may also be set in a node's environment.
 _CONTAINER_VARIABLES = frozenset(f"{PREFIX}{name}" for name in ("APP_DIR", "APP_MOUNT", "IMAGE", "KEY", "PAGE_PORT"))
 #: The flag name of each setting whose flag is named differently.
@@ -38,6 +38,9 @@ FLAGS = {
     "variables_url": "variables",
     "model_urls": "model",
     "model_origins": "model-origin",
+    "http_hosts": "http-host",
+    "tls_cert_file": "tls-cert",
+    "tls_key_file": "tls-key",
 }
 TESTS_PREFIX = "MESHNODE_TEST_"
 SYSTEM_FILE = Path("/etc/meshnode/meshnode.toml")

@@ -27,6 +27,9 @@ from meshnode.core.text.text_files import read_text
 from meshnode.errors import ConfigError, MeshError
 
 MIN_TOKEN = 20
+MAX_TOKEN = 16_384  # it must fit into the request headers
+SHARED_KEY_OFF = "off"
+CA_VARIABLE = "MESHNODE_TLS_CA_FILE"
 NO_NODE = "no node is running here; start one: meshnode start"
 
 
@@ -34,6 +37,7 @@ class LocalNode(NamedTuple):
     """A node's address and credentials. `http` is "host:port". Without `token`, access is read-only.
 
     model_key: the API key of its model gateway, or None if unknown.
+    tls_fingerprint: the SHA-256 hash of a local node's TLS certificate.
     """
 
     http: str
@@ -44,13 +48,22 @@ class LocalNode(NamedTuple):
     gossip: str | None = None
     mesh_id: str | None = None
     model_key: str | None = None
+    tls: bool = False
+    tls_fingerprint: str | None = None
+
+    @property
+    def url(self) -> str:
+        """The base URL, without a trailing slash."""
+        return f"{'https' if self.tls else 'http'}://{self.http}"
 
 
 @contextlib.contextmanager
-def registered(ready: Mapping[str, Any], token: str, model_key: str | None = None) -> Iterator[Path]:
+def registered(
+    ready: Mapping[str, Any], token: str, model_key: str | None = None, model_key_file: Path | None = None
+) -> Iterator[Path]:
     """Register a node for the duration of the block. `ready` is the `--ready-file` record."""
     path = _nodes_dir() / f"{ready['node_id']}.json"
-    secret = {"token": token, "model_key": model_key}
+    secret = {"token": token, "model_key": model_key, "model_key_file": model_key_file and str(model_key_file)}
     write_private(path, {**ready, **secret, "started": process_start(int(ready["pid"]))})
     try:
         yield path
@@ -68,14 +81,17 @@ def running() -> list[LocalNode]:
         if not is_running(record.get("pid"), record.get("started")):
             path.unlink(missing_ok=True)
         elif record.get("http"):
-            names = ("token", "name", "node_id", "pid", "gossip", "mesh_id", "model_key")
+            names = ("token", "name", "node_id", "pid", "gossip", "mesh_id", "model_key", "tls_fingerprint")
             values = {field: record.get(field) for field in names}
-            found.append(LocalNode(record["http"], **values))
+            if record.get("model_key_file"):  # the key may have been rotated since the node started
+                with contextlib.suppress(ConfigError):
+                    values["model_key"] = read_shared_key(Path(record["model_key_file"]))
+            found.append(LocalNode(record["http"], tls=bool(values["tls_fingerprint"]), **values))
     return sorted(found, key=lambda node: (node.name or "", node.http))
 
 
 def find(wanted: str | None) -> LocalNode:
-    """Resolve `--node`: a name, an id or HOST:HTTPPORT. None selects the only local node.
+    """Resolve `--node`: a name, an id, HOST:HTTPPORT or a URL. None selects the only local node.
 
     Credentials for a remote node come from MESHNODE_TOKEN_FILE and MESHNODE_MODEL_KEY_FILE. Raises MeshError unless
     exactly one node matches.
@@ -84,7 +100,7 @@ def find(wanted: str | None) -> LocalNode:
     if wanted is None:
         matches = nodes
     elif ":" in wanted:
-        return next((node for node in nodes if _same_address(node.http, wanted)), None) or _remote(wanted)
+        return _at_address(wanted, nodes)
     else:
         matches = [node for node in nodes if wanted in (node.name, node.node_id)]
     if len(matches) == 1:
@@ -184,19 +200,37 @@ def _same_address(one: str, other: str) -> bool:
     return normal(one) == normal(other)
 
 
-def _remote(address: str) -> LocalNode:
-    try:
+def _at_address(wanted: str, nodes: list[LocalNode]) -> LocalNode:
+    scheme, address = _split_url(wanted)
+    for node in nodes:
+        if _same_address(node.http, address):
+            # A URL means what it does in a browser: its scheme applies, and the certificate needs a trusted issuer.
+            return node._replace(tls=scheme == "https", tls_fingerprint=None) if scheme else node
+    model_key = model_key_from_environment()
+    token = _token_from_environment("MESHNODE_TOKEN_FILE") or model_key  # a personal key may have read access
+    return LocalNode(address, token, model_key=model_key, tls=scheme == "https")
+
+
+def _split_url(wanted: str) -> tuple[str, str]:
+    """Return the scheme, which may be empty, and "host:port". Raises ConfigError."""
+    scheme, _, address = wanted.removesuffix("/").rpartition("://")
+    scheme, default_ports = scheme.lower(), {"": None, "http": 80, "https": 443}
+    with contextlib.suppress(ValueError):
         parts = urlsplit(f"//{address}")
-        is_valid = bool(parts.hostname and parts.port and parts.netloc == address)
-    except ValueError:
-        is_valid = False
-    if not is_valid:
-        raise ConfigError(f"--node {address}: write a name or HOST:HTTPPORT, for example 127.0.0.1:7705")
-    return LocalNode(
-        address,
-        _token_from_environment("MESHNODE_TOKEN_FILE"),
-        model_key=_token_from_environment("MESHNODE_MODEL_KEY_FILE"),
+        if scheme in default_ports and parts.hostname and parts.netloc == address and "@" not in address:
+            if parts.port:
+                return scheme, address
+            if scheme and parts.port is None:
+                return scheme, f"{address.removesuffix(':')}:{default_ports[scheme]}"
+    raise ConfigError(
+        f"--node {wanted}: write a name or HOST:HTTPPORT, for example 127.0.0.1:7705, or https://HOST:PORT"
     )
+
+
+def model_key_from_environment() -> str | None:
+    """Return the API key in MESHNODE_MODEL_KEY_FILE, if any. Raises ConfigError."""
+    key = _token_from_environment("MESHNODE_MODEL_KEY_FILE")
+    return None if key == SHARED_KEY_OFF else key
 
 
 def _token_from_environment(variable: str) -> str | None:
@@ -216,7 +250,18 @@ def node_token(path: Path | None, called: str = "token file") -> str:
     """Read the node's token from its file, or generate one. Raises ConfigError for a weak token."""
     if path is None:
         return secrets.token_urlsafe(32)
-    token = read_token(path, called)
+    return _checked_token(read_token(path, called), path, called)
+
+
+def read_shared_key(path: Path) -> str | None:
+    """Read the gateway's shared key; None if it is switched off. Raises ConfigError for a weak key."""
+    key = read_token(path, "model key file")
+    return None if key == SHARED_KEY_OFF else _checked_token(key, path, "model key file")
+
+
+def _checked_token(token: str, path: Path, called: str) -> str:
+    if len(token) > MAX_TOKEN:
+        raise ConfigError(f"{called} {path}: a token has at most {MAX_TOKEN} characters; use a shorter one")
     if len(token) < MIN_TOKEN or not token.isascii() or not token.isprintable() or " " in token:
         raise ConfigError(
             f"{called} {path}: a token has at least {MIN_TOKEN} printable ASCII characters and no "

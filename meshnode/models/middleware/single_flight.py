@@ -78,6 +78,8 @@ def key_of(call: Call, upstream: bytes) -> bytes:
     """Return a 32-byte hash of everything that can affect the response."""
     digest = blake2b(digest_size=32, person=b"meshnode.models")
     kind = f"{call.form} {call.stream}".encode()
+    if call.form == "responses":  # a stored response belongs to one user
+        kind += repr(call.origin.user).encode()
     for part in (call.model.encode(), upstream, kind, call.body, _encode(sorted(call.headers.items()))):
         digest.update(len(part).to_bytes(8, "big"))
         digest.update(part)

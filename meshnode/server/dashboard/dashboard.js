@@ -238,7 +238,9 @@ function connect() {
   source.onerror = () => {
     showLink(source.readyState === EventSource.CLOSED ? "lost" : "opening", "connection lost, reconnecting");
     // EventSource does not reconnect after an error response (too many viewers, a proxy).
-    if (source.readyState === EventSource.CLOSED) setTimeout(connect, 3000);
+    if (source.readyState !== EventSource.CLOSED) return;
+    void checkSession();
+    setTimeout(connect, 3000);
   };
 }
 

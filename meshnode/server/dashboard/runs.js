@@ -8,6 +8,7 @@ const POLL_MS = 3000;
 async function request(path, given = {}) {
   const query = new URLSearchParams({ ...(node ? { node } : {}), ...given });
   const response = await fetch(`/data${path}${query.size ? `?${query}` : ""}`);
+  if (response.status === 401) showSignIn();
   const reported = await response.json();
   if (!response.ok) throw new Error(reported.error.message);
   return reported;

@@ -2,7 +2,9 @@
 
     app               the routes under /v1, as an ASGI app
     error_formats     errors in each vendor's format
-    api_key           the gateway's API key, which grants no other access
+    api_key           the shared API key and its file
+    authentication    checks shared and personal keys
+    response_owners   keeps stored responses private to their user
     loopback_server   a private gateway for nodes without an HTTP server
 
 `meshnode.server.access_control` checks hosts and origins first. Request and response bodies pass through unchanged,

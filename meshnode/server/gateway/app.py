@@ -7,13 +7,11 @@ is cancelled if its client disconnects or stops reading (`meshnode.server.http_p
 from __future__ import annotations
 
 import asyncio
-import hmac
 import time
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any, Protocol
-from urllib.parse import parse_qsl, quote, unquote
+from urllib.parse import quote, unquote
 
 import msgspec
 import structlog
@@ -24,6 +22,7 @@ from meshnode.errors import Closed, InvalidInput, MeshError, RemoteError, TooLar
 from meshnode.models.advertisements import no_such_model
 from meshnode.models.request_types import ANTHROPIC_FORMS, INPUT_ONLY, PATHS, Answer, Call, Form, Origin
 from meshnode.models.response_status import reports_error
+from meshnode.server.gateway.authentication import GatewayKeys, KeyHolder, Rejected
 from meshnode.server.gateway.error_formats import Refused, Vendor, as_events, error_body, error_event, status_of
 from meshnode.server.http_protocol import connection_tasks
 
@@ -45,6 +44,8 @@ _PLAIN = (b"cache-control", b"no-store"), (b"x-content-type-options", b"nosniff"
 _JSON = (b"content-type", b"application/json")
 #: The mesh has already retried, and client retries would multiply the attempts.
 _NO_RETRY = (b"x-should-retry", b"false")
+#: Without this, nginx buffers a stream until its buffer is full.
+_UNBUFFERED = (b"x-accel-buffering", b"no")
 _EVENTS = (b"content-type", b"text/event-stream; charset=utf-8")
 
 log = structlog.get_logger("meshnode.door")
@@ -79,12 +80,10 @@ class _RoutingFields(msgspec.Struct):
 
 
 _decode_routing_fields = msgspec.json.Decoder(_RoutingFields).decode
-_ANONYMOUS = Origin()
-_ORIGIN_FIELDS = frozenset({"user", "program", "run", "mark"})
 
 
 class ModelGateway:
-    """The model gateway. Clients send `key` as `Authorization: Bearer` or `x-api-key`.
+    """The model gateway. Clients send one of `keys` as `Authorization: Bearer` or `x-api-key`.
 
     is_open: whether the node has joined its mesh, and so knows the available models.
     admits: whether to accept a request of this origin; a draining node accepts only those of its running tasks.
@@ -93,7 +92,7 @@ class ModelGateway:
     def __init__(
         self,
         models: Models,
-        key: str,
+        keys: GatewayKeys,
         *,
         is_open: Callable[[], bool] = lambda: True,
         admits: Callable[[Origin], bool] = lambda _: True,
@@ -101,7 +100,7 @@ class ModelGateway:
         self._admits = admits
         self._models = models
         self._is_open = is_open
-        self._key = key.encode()
+        self.keys = keys
         self._created_at = int(time.time())
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -115,6 +114,8 @@ class ModelGateway:
         try:
             await self._handle(scope, headers, receive, writer)
         except MeshError as error:
+            if isinstance(error, Rejected):
+                self.keys.audit_rejection(scope, error)
             await writer.fail(error)
         except asyncio.CancelledError:
             # Either the server is shutting down, or the client disconnected and will not see this.
@@ -137,51 +138,43 @@ class ModelGateway:
     async def _handle(
         self, scope: Scope, headers: Mapping[bytes, bytes], receive: Receive, writer: _ResponseWriter
     ) -> None:
-        origin = self._check_key(headers)
+        holder = self.keys.authenticate(headers)
         if not self._is_open():
             raise Closed("this node is joining its mesh; retry shortly", retry_after_s=1.0)
-        if not self._admits(origin):
+        if not self._admits(holder.origin):
             raise Closed("this node is leaving the mesh; retry on another node", retry_after_s=1.0)
         path, method = scope["path"], scope["method"]
         form = writer.form
         if form is not None and method == "POST":
-            call = _call(form, await _read(receive), headers, origin)
+            call = _call(form, await _read(receive), headers, holder.origin)
+            holder.require_model(call.model)
             await writer.relay(await self._models.ask(call), call)
         elif path == "/v1/models" and method in ("GET", "HEAD"):
-            await writer.send_json(200, msgspec.json.encode(self._list()))
+            await writer.send_json(200, msgspec.json.encode(self._list(holder)))
         elif path.startswith("/v1/models/") and method in ("GET", "HEAD"):
-            await writer.send_json(200, msgspec.json.encode(self._one(unquote(path.removeprefix("/v1/models/")))))
+            await writer.send_json(
+                200, msgspec.json.encode(self._one(holder, unquote(path.removeprefix("/v1/models/"))))
+            )
         elif form is not None or path == "/v1/models":
             raise Refused("wrong_method", f"{path} requires {'GET' if form is None else 'POST'}, not {method}")
         else:
             available = ", ".join([PREFIX + "models", *_FORMS])
             raise Refused("unknown_command", f"{path} is not supported; available: {available}")
 
-    def _check_key(self, headers: Mapping[bytes, bytes]) -> Origin:
-        """Check the API key and return the attribution in its suffix ("KEY/user=alice"). Raises Refused."""
-        scheme, _, bearer = headers.get(b"authorization", b"").partition(b" ")
-        values = [headers.get(b"x-api-key", b""), bearer.strip() if scheme.lower() == b"bearer" else b""]
-        given = [key.partition(b"/")[0] for key in values]
-        # Compare in constant time to prevent timing attacks.
-        if not (hmac.compare_digest(given[0], self._key) | hmac.compare_digest(given[1], self._key)):
-            why = "this is not the node's model key" if any(given) else "the API key is missing"
-            raise Refused("unauthorized", f"{why}; `meshnode models env` on the node's machine prints it")
-        return _origin(values[0].partition(b"/")[2] or values[1].partition(b"/")[2])
-
-    def _list(self) -> dict[str, Any]:
+    def _list(self, holder: KeyHolder) -> dict[str, Any]:
         """List models with both OpenAI's and Anthropic's fields; each SDK ignores the other's."""
-        found = [self._described(name) for name in self._names()]
+        found = [self._described(name) for name in self._names(holder)]
         ends = {"first_id": found[0]["id"], "last_id": found[-1]["id"]} if found else {}
         return {"object": "list", "data": found, "has_more": False, **ends}
 
-    def _one(self, name: str) -> dict[str, Any]:
-        names = self._names()
+    def _one(self, holder: KeyHolder, name: str) -> dict[str, Any]:
+        names = self._names(holder)
         if name not in names:
             raise no_such_model(name, names)
         return self._described(name)
 
-    def _names(self) -> list[str]:
-        return sorted({offer.model for _, offer in self._models.offers()})
+    def _names(self, holder: KeyHolder) -> list[str]:
+        return sorted({offer.model for _, offer in self._models.offers() if holder.may_use(offer.model)})
 
     def _described(self, name: str) -> dict[str, Any]:
         created_at = datetime.fromtimestamp(self._created_at, UTC).isoformat()
@@ -222,7 +215,7 @@ class _ResponseWriter:
             return
         chunks, chunk = answer.chunks, b""
         try:
-            await self._begin(answer.status, [_EVENTS, *_PLAIN, *headers])
+            await self._begin(answer.status, [_EVENTS, _UNBUFFERED, *_PLAIN, *headers])
             async for chunk in chunks:
                 await self._send({"type": "http.response.body", "body": chunk, "more_body": True})
         except MeshError:
@@ -258,19 +251,6 @@ class _ResponseWriter:
     async def _begin(self, status: int, headers: list[tuple[bytes, bytes]]) -> None:
         self._has_begun = True
         await self._send({"type": "http.response.start", "status": status, "headers": headers})
-
-
-def _origin(suffix: bytes) -> Origin:
-    """Parse the key's attribution suffix. Raises Refused, because a typo would otherwise bypass limits."""
-    if not suffix:
-        return _ANONYMOUS
-    with suppress(ValueError):  # too many fields
-        values = dict(parse_qsl(suffix.decode("latin-1"), keep_blank_values=True, max_num_fields=8))
-        if values.keys() <= _ORIGIN_FIELDS:
-            return Origin(**{name: value[:100] for name, value in values.items()})
-    raise Refused(
-        "unauthorized", "invalid suffix after the API key; allowed are /user=NAME, &program=NAME and &run=NAME"
-    )
 
 
 def _call(form: Form, body: bytes, headers: Mapping[bytes, bytes], origin: Origin) -> Call:

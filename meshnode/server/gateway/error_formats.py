@@ -21,6 +21,7 @@ Vendor: TypeAlias = Literal["openai", "anthropic"]
 #: HTTP status for each gateway-specific error code.
 _STATUSES: Mapping[str, int] = {
     "unauthorized": 401,
+    "forbidden": 403,
     "cross_origin": 403,
     "cross_site": 403,
     "wrong_method": 405,

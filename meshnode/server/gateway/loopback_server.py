@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-import secrets
 import socket
 
 from starlette.types import Receive, Scope, Send
 
 from meshnode.models.gateway_address import GatewayAddress
 from meshnode.server.access_control import AccessControl
+from meshnode.server.credentials import Credentials
+from meshnode.server.gateway.api_key import new_key
 from meshnode.server.gateway.app import ModelGateway, Models
+from meshnode.server.gateway.authentication import GatewayKeys
 from meshnode.server.http_server import HttpServer
 
 
@@ -18,13 +20,17 @@ def loopback_gateway(models: Models, listener: socket.socket) -> tuple[HttpServe
 
     listener: a socket bound to loopback. Connections queue on it until the server starts.
     """
-    key = f"sk-mesh-{secrets.token_urlsafe(32)}"
-    gateway = ModelGateway(models, key)
+    key = new_key()
+    server = gateway_server(ModelGateway(models, GatewayKeys(key)), listener)
+    return server, GatewayAddress.at(server.address, key)
+
+
+def gateway_server(gateway: ModelGateway, listener: socket.socket) -> HttpServer:
+    """Return a plain HTTP server with only the gateway's routes."""
 
     async def nothing_else(scope: Scope, receive: Receive, send: Send) -> None:
         del receive
         await gateway.refuse(scope, send, "unknown_command", "this server only provides the model API under /v1")
 
     listener.listen()
-    server = HttpServer(AccessControl(nothing_else, token=secrets.token_urlsafe(32), gateway=gateway), listener)
-    return server, GatewayAddress.at(server.address, key)
+    return HttpServer(AccessControl(nothing_else, Credentials(new_key(), gateway.keys), gateway=gateway), listener)

@@ -12,6 +12,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
+from meshnode.server.access_rules import AccessRoute
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.routes.runs import RunRoutes
 
@@ -23,6 +24,7 @@ POLICY = (
 _HTML, _CSS, _SCRIPT = "text/html; charset=utf-8", "text/css; charset=utf-8", "text/javascript; charset=utf-8"
 _SCRIPTS = (
     "page.js",
+    "sign-in.js",
     "state.js",
     "mesh.js",
     "models.js",
@@ -50,7 +52,7 @@ _FILES = {
 
 def routes(node: ServedNode | None = None) -> list[Route]:
     """Return the static file routes and, given a node, the run data routes."""
-    files = [Route(path, _sender(name, media_type)) for path, (name, media_type) in _FILES.items()]
+    files = [AccessRoute("public", path, _sender(name, media_type)) for path, (name, media_type) in _FILES.items()]
     if node is None:
         return files
     return [*RunRoutes(node).routes(), *files]

@@ -18,6 +18,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
+from meshnode.core.audit import audit
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.errors import InvalidInput
 from meshnode.mesh import Mesh
@@ -74,12 +75,17 @@ class AppRoutes:
         content = await read_body(request, MAX_BODY_BYTES)
         body = await asyncio.to_thread(_decoded, content, PushBody)  # large, so decode off the event loop
         files = [file_of(one.path, one.data, executable=one.executable) for one in body.files]
-        return json_response(_with_others(self._node.mesh, await push(self._node.mesh, files, body.to, body.tags)))
+        return self._report("app.push", await push(self._node.mesh, files, body.to, body.tags))
 
     async def rollback(self, request: Request) -> Response:
         """Roll the selected hosts back to their previous app."""
         body = _decoded(await read_body(request, MAX_BODY_BYTES) or b"{}", HostSelection)
-        return json_response(_with_others(self._node.mesh, await roll_back(self._node.mesh, body.to, body.tags)))
+        return self._report("app.rollback", await roll_back(self._node.mesh, body.to, body.tags))
+
+    def _report(self, action: str, hosts: list[HostResult]) -> Response:
+        versions = {one["host"]: one.get("version", "failed") for one in hosts}
+        audit(action, target=", ".join(versions), versions=versions)
+        return json_response(_with_others(self._node.mesh, hosts))
 
 
 def _decoded(content: bytes, kind: Any) -> Any:

@@ -20,6 +20,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from consensus.machines.ledger import NANO, NONE, Account, Limit, Rules
+from meshnode.core.audit import audit
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.errors import InvalidInput, MeshError
 from meshnode.mesh import Request as Question
@@ -90,7 +91,9 @@ class LimitRoutes:
         account = f"{scopes[0]} {given[scopes[0]]}"
         state = self._node.mesh.state
         if given.get("end"):
-            return json_response(_rules(await end(self._node.mesh, account)))
+            remaining = _rules(await end(self._node.mesh, account))
+            audit("limit.remove", target=account, **remaining)
+            return json_response(remaining)
         rules = read_rules(given)
         if rules == NONE:
             raise InvalidInput("specify a limit: requests or tokens per minute, parallel calls, or a budget")
@@ -99,6 +102,7 @@ class LimitRoutes:
         await state.synced()
         known = state.machine.ledger.get(account)
         limited = await commit_limit(state, Limit(account, rules if known is None else rules.over(known.ordered)))
+        audit("limit.set", target=account, **_rules(limited.rules))
         return json_response(_rules(limited.rules))
 
     async def spent(self, request: Request) -> Response:

@@ -18,6 +18,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
+from meshnode.core.audit import audit
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.errors import InvalidInput, MeshError
 from meshnode.models.advertisements import Offer
@@ -62,7 +63,9 @@ class ModelRoutes:
 
         Also clears cooldowns, listing the affected models as "retried". In-flight requests are unaffected.
         """
-        return json_response(await self._node.models.reload())
+        changes = await self._node.models.reload()
+        audit("models.reload", target=str(self._node.ready["name"]), changes=changes)
+        return json_response(changes)
 
     async def check(self, request: Request) -> Response:
         """Probe the given endpoints concurrently."""

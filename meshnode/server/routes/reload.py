@@ -7,6 +7,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
+from meshnode.core.audit import audit
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.errors import InvalidInput
 from meshnode.server.node_protocol import ServedNode
@@ -44,4 +45,7 @@ class ReloadEndpoint:
         except UNDECODABLE as error:
             raise InvalidInput(f'body: {error}; send {{"all": true}} or nothing') from None
         mesh = self._node.mesh
-        return json_response({"reloaded": await reload_all(mesh) if body.all else [await reload(mesh)]})
+        reloaded = await reload_all(mesh) if body.all else [await reload(mesh)]
+        versions = {one["node"]: one.get("version", "failed") for one in reloaded}
+        audit("app.reload", target=", ".join(versions), versions=versions)
+        return json_response({"reloaded": reloaded})

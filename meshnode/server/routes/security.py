@@ -11,6 +11,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from meshnode.errors import InvalidInput
+from meshnode.server.exposure import exposures
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.request_body import read_body
 from meshnode.server.responses import json_response
@@ -39,8 +40,9 @@ class SecurityRoutes:
         ]
 
     async def show(self, _: Request) -> Response:
-        """Return the encryption status and key ids."""
-        return json_response(self._node.security())
+        """Return the encryption status, the key ids and any warnings about the configuration."""
+        warnings = exposures(self._node.config)
+        return json_response({**self._node.security(), **({"warnings": warnings} if warnings else {})})
 
     async def reload(self, _: Request) -> Response:
         """Read the mesh key file again."""

@@ -14,6 +14,7 @@ from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
 from starlette.routing import Route
 
+from meshnode.core.audit import audit
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.text.json_text import from_json
 from meshnode.core.text.parse_values import parse_typed
@@ -121,10 +122,13 @@ class VariableRoutes:
             case "set":
                 value = await self._value(name, body.value)
                 version = await variables.set(name, value, metadata=body.metadata, timeout_s=body.timeout_s)
+                audit("variable.set", target=name, version=version)
                 return json_response({"name": name, "value": value, "version": version})
             case "cas":
                 expected, value = await self._value(name, body.expected), await self._value(name, body.value)
                 swapped = await variables.cas(name, expected, value, metadata=body.metadata, timeout_s=body.timeout_s)
+                if swapped:
+                    audit("variable.set", target=name)
                 return json_response({"name": name, "swapped": swapped})
             case "register":
                 await variables.register(
@@ -137,9 +141,11 @@ class VariableRoutes:
                     description=body.description,
                     timeout_s=body.timeout_s,
                 )
+                audit("variable.register", target=name)
                 return json_response({"name": name, "registered": True})
             case "unregister":
                 await variables.unregister(name, timeout_s=body.timeout_s)
+                audit("variable.unregister", target=name)
                 return json_response({"name": name, "registered": False})
 
     async def _value(self, name: str, text: str) -> Any:

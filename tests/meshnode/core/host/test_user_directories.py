@@ -13,7 +13,7 @@ import pytest
 from meshnode.core.host.node_registry import runtime_dir
 from meshnode.core.host.socket_directories import require_socket_directory
 from meshnode.errors import ConfigError
-from meshnode.server.gateway.api_key import model_key
+from meshnode.server.gateway.api_key import SharedKey
 
 
 def test_a_user_without_a_passwd_entry_must_set_home(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -25,7 +25,7 @@ def test_a_user_without_a_passwd_entry_must_set_home(monkeypatch: pytest.MonkeyP
         monkeypatch.delenv(name, raising=False)
     with pytest.raises(ConfigError, match=rf"user {os.getuid()} has no home directory; set HOME"):
         runtime_dir()
-    assert model_key(None), "the default key file must not prevent startup"
+    assert SharedKey(None).current(), "the default key file must not prevent startup"
 
 
 def test_no_writable_directory_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,7 +9,11 @@ import pytest
 
 from meshnode.core.text.redaction import HIDDEN, hide_in_text
 from meshnode.errors import ConfigError
-from meshnode.server.gateway.api_key import model_key
+from meshnode.server.gateway.api_key import SharedKey
+
+
+def model_key(path: Path | None) -> str | None:
+    return SharedKey(path).current()
 
 
 @pytest.fixture(autouse=True)

@@ -15,6 +15,7 @@ from meshnode.server import http_protocol
 from meshnode.server.app import build
 from meshnode.server.gateway import app
 from meshnode.server.gateway.app import ModelGateway
+from meshnode.server.gateway.authentication import GatewayKeys
 from meshnode.server.http_server import HttpServer, listen
 from tests.meshnode.server.gateway.standin import Pieces, StandIn
 from tests.meshnode.server.standin import PATIENCE_S, TOKEN
@@ -33,7 +34,7 @@ async def models() -> StandIn:
 
 @pytest.fixture
 async def server(models: StandIn) -> AsyncIterator[HttpServer]:
-    app = build(StandInNode(), token=TOKEN, gateway=ModelGateway(models, KEY), origins=[PAGE])
+    app = build(StandInNode(), token=TOKEN, gateway=ModelGateway(models, GatewayKeys(KEY)), origins=[PAGE])
     server = HttpServer(app, listen("127.0.0.1", 0))
     await server.start()
     yield server
@@ -210,7 +211,7 @@ async def test_buffered_response_is_converted_to_a_stream(client: httpx.AsyncCli
 
 
 async def test_joining_node_returns_503(models: StandIn) -> None:
-    app = build(StandInNode(), token=TOKEN, gateway=ModelGateway(models, KEY, is_open=lambda: False))
+    app = build(StandInNode(), token=TOKEN, gateway=ModelGateway(models, GatewayKeys(KEY), is_open=lambda: False))
     transport = httpx.ASGITransport(app)
     async with httpx.AsyncClient(transport=transport, base_url="http://localhost", verify=False) as client:
         answer = await client.post("/v1/messages", json=CHAT, headers={"x-api-key": KEY})

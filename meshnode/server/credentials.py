@@ -1,0 +1,77 @@
+"""Identifies the sender of an API request by the node token, a gateway key or a dashboard session cookie.
+
+A session cookie is "EXPIRY:USER:SIGNATURE". It grants only read access and contains no key, because browsers send a
+cookie to every port of a host. The signature covers the hash of the user's key and is keyed with the node token. So
+revoking the key ends the session, and nodes that share a token behind a load balancer share their sessions.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+import time
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from starlette.requests import cookie_parser
+
+from consensus.machines.api_keys import ApiKey
+from meshnode.server.gateway.authentication import GatewayKeys, bearer_of, has_credential
+
+SESSION_LIFETIME_S = 12 * 3600
+
+
+class Principal(NamedTuple):
+    """An authenticated sender, available to routes as `request.user`. actor: its name in the audit log."""
+
+    actor: str
+    can_read: bool = False
+    is_admin: bool = False
+    personal: ApiKey | None = None
+    is_session: bool = False
+
+
+def session_cookie_name(host: bytes) -> str:
+    """Return the cookie name for a Host header. It differs by port, since nodes on one host have separate sessions."""
+    return f"meshnode-{hashlib.sha256(host.lower()).hexdigest()[:8]}"
+
+
+class Credentials:
+    """All credentials that a node accepts."""
+
+    def __init__(self, token: str, keys: GatewayKeys) -> None:
+        if not token:
+            raise AssertionError("a server without a token would let anyone change its state")
+        self.keys = keys
+        self._token = token.encode()
+
+    def identify(self, headers: Mapping[bytes, bytes]) -> Principal | None:
+        """Return the sender, or None without a credential. Raises as `GatewayKeys.authenticate` does."""
+        if hmac.compare_digest(bearer_of(headers), self._token):
+            return Principal("node-token", can_read=True, is_admin=True)
+        if has_credential(headers):
+            holder = self.keys.authenticate(headers)
+            key = holder.personal
+            return Principal(holder.actor, can_read=key is not None and key.can_read, personal=key)
+        cookies = cookie_parser(headers.get(b"cookie", b"").decode("latin-1"))
+        cookie = cookies.get(session_cookie_name(headers.get(b"host", b"")))
+        return self._from_session(cookie) if cookie else None
+
+    def new_session(self, principal: Principal) -> str:
+        """Return a session cookie for a principal with read access."""
+        return self._signed(str(int(time.time()) + SESSION_LIFETIME_S), principal.personal)
+
+    def _from_session(self, cookie: str) -> Principal | None:
+        expiry, _, rest = cookie.partition(":")
+        user = rest.partition(":")[0]
+        key = self.keys.personal().of_user(user) if user else None
+        if not hmac.compare_digest(cookie.encode(), self._signed(expiry, key).encode()):
+            return None
+        if int(expiry) <= time.time() or (key is not None and not self.keys.is_current(key)):
+            return None
+        return Principal(f"user:{user}" if user else "node-token", can_read=True, personal=key, is_session=True)
+
+    def _signed(self, expiry: str, key: ApiKey | None) -> str:
+        user, digest = ("", b"") if key is None else (key.user, key.digest)
+        signature = hmac.digest(self._token, f"session:{expiry}:{user}:".encode() + digest, "sha256")
+        return f"{expiry}:{user}:{signature.hex()}"

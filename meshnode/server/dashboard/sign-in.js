@@ -1,0 +1,58 @@
+// Sign-in for nodes that require a credential for reads. The node sets a read-only session cookie,
+// so other scripts fetch as usual, and the credential itself is not stored.
+"use strict";
+
+// Show the sign-in form if the node rejects this browser, or a sign-out button if it has a session.
+async function checkSession() {
+  try {
+    const response = await fetch("/sign-in");
+    if (response.status === 401) showSignIn();
+    else if (response.ok) showSignOut((await response.json()).actor);
+  } catch {
+    // Each page reports an unreachable node itself.
+  }
+}
+
+function showSignIn() {
+  if ($("sign-in")) return;
+  const field = make("input", { id: "sign-in-key", type: "password", autocomplete: "current-password", required: "" });
+  const error = make("p", { id: "sign-in-error", class: "error", role: "alert" });
+  const form = make("form", {},
+    make("h3", { id: "sign-in-title" }, "Sign in"),
+    make("label", {}, "API key or token ", field),
+    make("p", { class: "aside" }, "Use a personal API key with read access, or the token that ", make("code", {}, "meshnode page --token"), " prints."),
+    error,
+    make("div", { class: "buttons" }, make("button", { type: "submit" }, "Sign in")));
+  form.addEventListener("submit", async (event) => {
+    event.preventDefault();
+    setText(error, await signIn(field.value.trim()));
+  });
+  const dialog = make("dialog", { id: "sign-in", "aria-labelledby": "sign-in-title" }, form);
+  dialog.addEventListener("close", () => dialog.showModal());
+  for (const content of document.querySelectorAll("main, #trouble, #link, #sign-out")) content.style.display = "none";
+  document.body.append(dialog);
+  dialog.showModal();
+}
+
+// Start a session and reload the page. Returns the error message, if any.
+async function signIn(credential) {
+  const invalid = "This key or token is invalid, expired or revoked.";
+  if (!/^[!-~]+$/.test(credential)) return invalid;
+  try {
+    const response = await fetch("/sign-in", { method: "POST", headers: { authorization: `Bearer ${credential}` } });
+    if (!response.ok) return response.status === 401 ? invalid : (await response.json()).error.message;
+  } catch {
+    return "The node is not responding.";
+  }
+  location.reload();
+  return "";
+}
+
+function showSignOut(actor) {
+  if (!actor || $("sign-out")) return;
+  const button = make("button", { id: "sign-out", type: "button", class: "quiet", title: `Signed in as ${actor}` }, "Sign out");
+  button.addEventListener("click", () => fetch("/sign-out", { method: "POST" }).finally(() => location.reload()));
+  $("theme").before(button);
+}
+
+void checkSession();

@@ -1,0 +1,50 @@
+"""Dashboard sign-in: exchanges a credential with read access for a session cookie."""
+
+from __future__ import annotations
+
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from meshnode.server.access_rules import AccessRoute
+from meshnode.server.credentials import SESSION_LIFETIME_S, Credentials, session_cookie_name
+from meshnode.server.responses import json_response
+
+
+class SignInRoutes:
+    """Handlers for /sign-in and /sign-out."""
+
+    def __init__(self, credentials: Credentials) -> None:
+        self._credentials = credentials
+
+    def routes(self) -> list[Route]:
+        """Return the routes to mount."""
+        return [
+            Route("/sign-in", self.show),
+            AccessRoute("session", "/sign-in", self.sign_in, "POST"),
+            AccessRoute("session", "/sign-out", self.sign_out, "POST"),
+        ]
+
+    async def show(self, request: Request) -> Response:
+        """Return the sender's identity, or null for an anonymous reader."""
+        return json_response({"actor": None if request.user is None else request.user.actor})
+
+    async def sign_in(self, request: Request) -> Response:
+        """Start a session. A session cannot renew itself."""
+        response = await self.show(request)
+        if not request.user.is_session:
+            _set_cookie(request, response, self._credentials.new_session(request.user), SESSION_LIFETIME_S)
+        return response
+
+    async def sign_out(self, request: Request) -> Response:
+        """Delete the browser's session cookie."""
+        response = json_response({"actor": None})
+        _set_cookie(request, response, "", 0)
+        return response
+
+
+def _set_cookie(request: Request, response: Response, value: str, lifetime_s: int) -> None:
+    # Behind a proxy that terminates TLS, only the Origin header shows the browser's scheme.
+    is_tls = request.scope["scheme"] == "https" or request.headers.get("origin", "").startswith("https://")
+    name = session_cookie_name(request.headers.get("host", "").encode("latin-1"))
+    response.set_cookie(name, value, max_age=lifetime_s, secure=is_tls, httponly=True, samesite="strict")
