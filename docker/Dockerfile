@@ -41,7 +41,7 @@ RUN groupadd --system --gid 10001 meshnode \
     && install -d /app
 COPY --from=build /opt/meshnode /opt/meshnode
 # Binding an address that other containers can reach requires a mesh key. HTTP stays on the container's
-# loopback address; MESHNODE_HTTP_BIND=0.0.0.0 opens it for reading (changes need the node's token).
+# loopback address; to open it, set MESHNODE_HTTP_BIND=0.0.0.0 and MESHNODE_HTTP_READ=token.
 ENV PATH=/opt/meshnode/bin:$PATH \
     PYTHONUNBUFFERED=1 \
     MESHNODE_BIND=0.0.0.0 \
@@ -53,7 +53,7 @@ VOLUME /var/lib/meshnode
 EXPOSE 7700/udp 7700 7701 7702 7703 7704 7705
 # Liveness check: the event loop responds. The start period covers the time a node spends waiting for its seeds.
 HEALTHCHECK --interval=10s --timeout=5s --start-period=40s --retries=3 \
-    CMD ["python3", "-c", "import os, urllib.request as r; r.urlopen('http://127.0.0.1:%d/healthz' % (int(os.environ.get('MESHNODE_PORT', 7700)) + 5), timeout=4)"]
+    CMD ["python3", "-c", "import os, ssl, urllib.request as r; e = os.environ.get; r.urlopen('%s://127.0.0.1:%d/healthz' % ('https' if e('MESHNODE_TLS_CERT_FILE') else 'http', int(e('MESHNODE_PORT', 7700)) + 5), timeout=4, context=ssl._create_unverified_context())"]
 # Exec form, so that SIGTERM reaches the node, which drains, leaves the mesh and exits 0.
 ENTRYPOINT ["meshnode"]
 CMD ["start"]

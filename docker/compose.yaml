@@ -1,6 +1,6 @@
 # A seed node (founder), any number of other nodes, and the embedded model. See docker/README.md.
 #
-#   docker/up 4                     build the image, make a mesh key, start the founder and four joiners
+#   docker/up 4                     build the image, make the secrets, start the founder and four joiners
 #   docker/down                     remove the containers and their data
 #
 # Both scripts wrap `docker compose` (or docker-compose 1.28 and later), which you can also use directly.
@@ -15,7 +15,7 @@ x-node: &node
       BASE_IMAGE: ${BASE_IMAGE:-python:3.12-slim}
       EXTRAS: ${EXTRAS:-}
   command: start
-  secrets: [mesh_key]
+  secrets: [mesh_key, node_token]
   volumes:
     - ${MESHNODE_APP_DIR:-../examples}:${MESHNODE_APP_MOUNT:-/app/examples}:ro
   # Only the data volume and temporary mounts are writable.
@@ -33,6 +33,8 @@ x-settings: &settings
   MESHNODE_WORKERS: ${MESHNODE_WORKERS:-1}
   # Needed for Prometheus and for the port below, which is published only on the host's loopback address.
   MESHNODE_HTTP_BIND: 0.0.0.0
+  MESHNODE_HTTP_READ: token
+  MESHNODE_TOKEN_FILE: /run/secrets/node_token
   LM_BASE: ${LM_BASE:-http://model:8000/v1}
   LM_MODEL: ${LM_MODEL:-tiny}
 
@@ -76,6 +78,8 @@ services:
     profiles: [observe]
     image: ${PROMETHEUS_IMAGE:-prom/prometheus:v3.1.0}
     command: --config.file=/etc/prometheus/compose.yml --storage.tsdb.path=/prometheus
+    secrets: [node_token]
+    group_add: ["10001"] # may read the token
     volumes: ["./prometheus:/etc/prometheus:ro", "prometheus-data:/prometheus"]
     ports: ["127.0.0.1:${PROMETHEUS_PORT:-9090}:9090"]
 
@@ -99,6 +103,8 @@ services:
 secrets:
   mesh_key:
     file: ${MESHNODE_KEY:-./mesh.key}
+  node_token:
+    file: ${NODE_TOKEN_FILE:-./node.token}
 
 volumes:
   founder-data:

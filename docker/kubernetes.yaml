@@ -1,6 +1,7 @@
 # Three meshnodes in Kubernetes: a headless service that gives each a name, and a StatefulSet that gives each a disk.
 #
-#   meshnode keygen && kubectl create secret generic meshnode --from-file=mesh.key
+#   meshnode keygen && (umask 077; openssl rand -hex 32 > node.token; openssl rand -hex 32 > model.key)
+#   kubectl create secret generic meshnode --from-file=mesh.key --from-file=node.token --from-file=model.key
 #   kubectl apply -f docker/kubernetes.yaml
 #   kubectl exec meshnode-0 -- meshnode members
 #
@@ -66,8 +67,13 @@ spec:
             - {name: MESHNODE_BOOTSTRAP_EXPECT, value: "3"}
             - {name: MESHNODE_JOIN_TIMEOUT_S, value: "300"}
             - {name: MESHNODE_KEY_FILE, value: /etc/meshnode/mesh.key}
-            # The probes and Prometheus connect to the pod's address; writes require the node's token.
+            # All pods accept the same token and shared API key. Put `off` in model.key to allow only personal keys.
+            - {name: MESHNODE_TOKEN_FILE, value: /etc/meshnode/node.token}
+            - {name: MESHNODE_MODEL_KEY_FILE, value: /etc/meshnode/model.key}
+            # The probes connect to the pod's address. Everything else, including Prometheus, needs a credential.
             - {name: MESHNODE_HTTP_BIND, value: 0.0.0.0}
+            - {name: MESHNODE_HTTP_READ, value: token}
+            - {name: MESHNODE_HTTP_HOSTS, value: meshnode} # add the names that browsers use
           ports:
             - {name: gossip, containerPort: 7700, protocol: UDP}
             - {name: writes, containerPort: 7700}

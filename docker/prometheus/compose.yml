@@ -4,6 +4,7 @@ global:
 rule_files: [alerts.yml]
 scrape_configs:
   - job_name: meshnode
+    authorization: {credentials_file: /run/secrets/node_token}
     dns_sd_configs:
       - names: [founder, node]
         type: A

@@ -141,6 +141,7 @@ def _run(
         **{setting: value for setting, value in environment.items() if value is not None},
         "MESHNODE_KEY_FILE": f"{_KEY_DIRECTORY}/{_KEY_NAME}",
         "MESHNODE_HTTP_BIND": "0.0.0.0",  # published on this machine's loopback address only
+        "MESHNODE_HTTP_READ": "token",
     }
     arguments = [
         *("--name", container, "--hostname", name, "--network", project.network),

@@ -24,6 +24,7 @@ APP = Path(__file__).with_name("app.py")
 Container: TypeAlias = Any  # our docker/ folder hides the library's types from mypy
 #: A busy engine can be slow to respond.
 CLIENT = {"timeout": 300}
+TOKEN = "made-up-token-of-the-compose-test"
 KEY_PATH = "/etc/meshnode/mesh.key"
 
 
@@ -61,7 +62,7 @@ class Node:
             return None
         connection = http.client.HTTPConnection(address, HTTP, timeout=15)
         try:
-            connection.request("GET", path)
+            connection.request("GET", path, headers={"Authorization": f"Bearer {TOKEN}"})
             response = connection.getresponse()
             content = response.read()
             return json.loads(content) if response.status == 200 else None

@@ -13,7 +13,7 @@ import pytest
 from testcontainers.core.docker_client import DockerClient
 
 from tests.docker.conftest import ROOT, lacking
-from tests.docker.containers import Node, new_key
+from tests.docker.containers import TOKEN, Node, new_key
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.docker, pytest.mark.timeout(1200)]
@@ -32,6 +32,9 @@ def compose(engine: DockerClient, project: str, tmp_path: Path) -> Iterator[Comp
     key = tmp_path / "mesh.key"
     key.write_bytes(new_key(tmp_path))
     key.chmod(0o444)  # in the container it is another user's
+    token = tmp_path / "node.token"
+    token.write_text(TOKEN)
+    token.chmod(0o444)
     found = subprocess.run(["sh", str(ROOT / "docker" / "compose")], capture_output=True, text=True)
     if found.returncode:
         lacking(found.stderr.strip())
@@ -39,6 +42,7 @@ def compose(engine: DockerClient, project: str, tmp_path: Path) -> Iterator[Comp
         **os.environ,
         "COMPOSE_PROJECT_NAME": project,
         "MESHNODE_KEY": str(key),
+        "NODE_TOKEN_FILE": str(token),
         "MESHNODE_PAGE_PORT": "0",
     }
 

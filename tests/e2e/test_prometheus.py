@@ -267,7 +267,7 @@ def test_scrape_passes_promtool(told: Scrapes, promtool: str) -> None:
 
 def test_alerts_are_valid_and_fire_when_they_should(promtool: str) -> None:
     run_check(promtool, "check", "config", "prometheus.yml", folder=ALERTS.parent)
-    run_check(promtool, "check", "config", "compose.yml", folder=ALERTS.parent)
+    run_check(promtool, "check", "config", "--syntax-only", "compose.yml", folder=ALERTS.parent)
     run_check(promtool, "test", "rules", "alerts_test.yml", folder=ALERTS.parent)
     tests = (ALERTS.parent / "alerts_test.yml").read_text()
     untested = {name for name in re.findall(r"alert: (\w+)", ALERTS.read_text()) if f"alertname: {name}" not in tests}

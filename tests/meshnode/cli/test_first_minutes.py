@@ -21,7 +21,9 @@ from tests.ports import free_base
 
 async def test_init_writes_a_working_app_and_overwrites_nothing(meshnode: CommandLine, tmp_path: Path) -> None:
     made = await meshnode.run("init")
-    assert (made.code, "meshnode start --app app:app" in made.err) == (0, True)
+    assert (made.code, "meshnode start --app app:app --mesh-key mesh.key" in made.err) == (0, True)
+    assert (tmp_path / "mesh.key").stat().st_mode & 0o077 == 0
+    assert (tmp_path / ".gitignore").read_text() == "mesh.key\n"
     scored = await meshnode.run("eval", "sums", "dev.jsonl", "--metric", "exact", "--app", "app:app", "--json")
     assert (scored.json["score"], scored.json["failed"]) == (80.0, 0)
     for line in (tmp_path / "README.md").read_text().splitlines():

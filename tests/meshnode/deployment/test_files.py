@@ -91,6 +91,9 @@ def test_manifest_is_consistent_and_its_settings_load(monkeypatch: pytest.Monkey
     assert config.seeds == tuple(f"{name}-{number}.{name}:7700" for number in range(replicas))
     assert config.bootstrap_expect == replicas
     assert (config.name, config.advertise, config.http_bind) == ("meshnode-1", "10.1.2.3", "0.0.0.0")
+    for file in (config.key_file, config.token_file, config.model_key_file):  # one Secret for all pods
+        assert file.parent == Path("/etc/meshnode")
+        assert f"--from-file={file.name}" in (FILES / "kubernetes.yaml").read_text()
     assert pod["enableServiceLinks"] is False
     monkeypatch.setenv("MESHNODE_PORT", "tcp://10.0.0.1:7700")  # the value that service links would inject
     with pytest.raises(ConfigError, match="MESHNODE_PORT"):
