@@ -234,7 +234,7 @@ def test_progress_is_the_top_vote_count_of_the_latest_phase() -> None:
     core, _ = started(RING.follower(1))
     assert core.vote_progress() == (1, 0)
     core.step("v0", RING.vote("v0", 1, Phase.NOTARIZE, DIGEST))
-    assert core.heard() == (1, 1)
+    assert core.vote_progress() == (1, 1)
 
 
 def test_a_restarted_leader_with_another_value_proposes_nothing() -> None:

@@ -247,7 +247,7 @@ def test_a_damaged_snapshot_is_refused_and_the_machine_stays_as_it_was() -> None
     for size in range(0, len(whole), 7):
         with pytest.raises(SnapshotRefused):
             machine.restore([whole[:size]])
-    with pytest.raises(SnapshotRefused, match="follows"):
+    with pytest.raises(SnapshotRefused, match="trailing data"):
         machine.restore([whole, b"\0\0\0\0"])
     assert machine.digest() == before
     machine.restore([whole])

@@ -58,7 +58,7 @@ async def test_progress_reports_are_rate_limited(monkeypatch: pytest.MonkeyPatch
     assert follower.source == "source"
 
 
-@pytest.mark.parametrize(("limit", "value"), [("KEPT_OWN", 2), ("KEPT_OWN_BYTES", 2 * len(OPEN))])
+@pytest.mark.parametrize(("limit", "value"), [("MAX_LOCAL_ENTRIES", 2), ("MAX_LOCAL_BYTES", 2 * len(OPEN))])
 async def test_local_write_buffer_is_bounded(monkeypatch: pytest.MonkeyPatch, limit: str, value: int) -> None:
     monkeypatch.setattr(module, limit, value)
     applied: list[int] = []
