@@ -19,18 +19,18 @@ def certificate_error(certificate: Certificate, the_round: Round, verify: Verify
     if len(signers) < the_round.quorum:
         return f"{len(signers)} signatures, {the_round.quorum} of {the_round.n} validators are needed"
     if len(certificate.value_digest) != len(DUMMY):
-        return "the value's digest is no SHA-256"
+        return "the value's digest is not a SHA-256 hash"
     if (certificate.phase == Phase.DUMMY) != (certificate.value_digest == DUMMY):
-        return "the phase does not fit the value"
+        return "the phase does not match the value"
     if certificate.phase not in (Phase.NOTARIZE, Phase.DUMMY, Phase.FINALIZE) or not 1 <= certificate.iteration < 2**31:
-        return "a certificate is for a notarization, a dummy or a finalization, from iteration 1 on"
+        return "a certificate must be for a notarization, a dummy or a finalization, in iteration 1 or later"
     ballot = the_round.ballot(certificate.iteration, certificate.phase, certificate.value_digest).encode()
     for signer, signature in certificate.signatures:
         key = the_round.validators.get(signer)
         if key is None:
-            return f"{signer} is no validator of this round"
+            return f"{signer} is not a validator of this round"
         if not verify(key, signature, ballot):
-            return f"the signature of {signer} does not fit"
+            return f"the signature of {signer} is invalid"
     return None
 
 

@@ -384,7 +384,7 @@ class Machine:
                 return _encoder.encode(result)
             command = decode(_command_decoder, data)
         except MALFORMED:  # msgspec's error text varies between versions
-            return _encoder.encode(refuse("command", "malformed", "this version can't read it").refusal)
+            return _encoder.encode(refuse("command", "malformed", "this release cannot decode it").refusal)
         early = formats.too_early(self.format, command)
         if early is not None:
             return _encoder.encode(early)
@@ -448,7 +448,7 @@ class Machine:
             return None
         if self.sessions.get(command.declaration.session) is not None:
             return None
-        return refuse(command.declaration.name, "session", "the session that shall own it does not live").refusal
+        return refuse(command.declaration.name, "session", "its owning session has ended").refusal
 
     @staticmethod
     def _chunks(

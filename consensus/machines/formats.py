@@ -74,5 +74,5 @@ def too_early(now: int, command: Any) -> Refusal | None:
     needed = SINCE.get(type(command), FIRST)
     if needed <= now:
         return None
-    message = f"it needs format {needed} of the shared state, which has {now}: upgrade all nodes; see `meshnode status`"
+    message = f"it needs state format {needed}, but the mesh uses {now}: upgrade all nodes; see `meshnode status`"
     return refuse("mesh", "format", message).refusal

@@ -287,17 +287,17 @@ class Ledger:
     def _check(self, command: Command) -> None:
         if isinstance(command, Take):
             if len(command.wants) > MAX_WANTS or len(command.node) > MAX_NAME_LENGTH:
-                raise refuse("limits", "limit", f"a node asks for at most {MAX_WANTS} shares at once")
+                raise refuse("limits", "limit", f"a node may request at most {MAX_WANTS} quota shares per command")
             return
         account, rules = command.account, command.rules
         shown = account[:MAX_NAME_LENGTH]
         if not 0 < len(account) <= MAX_NAME_LENGTH:
-            raise refuse(shown, "name", f"what a limit is for has 1 to {MAX_NAME_LENGTH} characters")
+            raise refuse(shown, "name", f"the name of a limit must have 1 to {MAX_NAME_LENGTH} characters")
         check_text(shown, account)
         if not all(0 <= amount <= LARGEST for amount in (rules.requests, rules.tokens, rules.parallel, rules.money)):
-            raise refuse(shown, "limit", "a limit is above 0, and below 2**50")
+            raise refuse(shown, "limit", "a limit must be above 0 and below 2**50")
         if rules != NONE and account not in self._state.accounts and len(self) >= MAX_ACCOUNTS:
-            raise refuse(shown, "limit", f"there are {MAX_ACCOUNTS} limits already; end some of them")
+            raise refuse(shown, "limit", f"there are {MAX_ACCOUNTS} limits already; remove some first")
 
     def _limit(self, command: Limit) -> Limited:
         accounts = self._state.accounts

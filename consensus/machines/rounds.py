@@ -154,7 +154,7 @@ class RoundState(msgspec.Struct, array_like=True, frozen=True):
     def value_error(self, value: bytes, verify: Verify) -> str | None:
         """Return a one-line reason why `value` is not a valid decision, or None. Deterministic."""
         if self.phase in ("candidates", "commitments"):
-            return "not all have committed to their scores yet"
+            return "some validators have not committed to their scores yet"
         the_round, merged = self.round, self.merged
         promised = {one.node_id: one for one in self.commitments}
         about = set_digest(merged)
@@ -224,7 +224,9 @@ class Rounds:
 
     def _next(self, index: int, command: Command) -> RoundState:
         if self._verify is None:
-            raise refuse("round", "verify", "this machine can't check signatures, so it takes part in no round")
+            raise refuse(
+                "round", "verify", "this state machine cannot verify signatures, so it does not support rounds"
+            )
         if isinstance(command, OpenRound):
             return self._open(index, command)
         state = self._by_id.get(command.round)
@@ -245,11 +247,11 @@ class Rounds:
     def _open(self, index: int, command: OpenRound) -> RoundState:
         check_text("round", command.id)
         if not 0 < len(command.id) <= MAX_NAME_LENGTH or not 0 < len(command.mesh_id) <= MAX_NAME_LENGTH:
-            raise refuse("round", "name", f"ids have 1 to {MAX_NAME_LENGTH} characters")
+            raise refuse("round", "name", f"ids must have 1 to {MAX_NAME_LENGTH} characters")
         if not 1 <= len(command.validators) <= MAX_VALIDATORS:
-            raise refuse(command.id, "validators", f"a round has 1 to {MAX_VALIDATORS} validators")
+            raise refuse(command.id, "validators", f"a round must have 1 to {MAX_VALIDATORS} validators")
         if any(len(key) != KEY_BYTES or len(node) > MAX_NAME_LENGTH for node, key in command.validators.items()):
-            raise refuse(command.id, "validators", f"a validator is a node's id and its key of {KEY_BYTES} bytes")
+            raise refuse(command.id, "validators", f"each validator needs a node id and a key of {KEY_BYTES} bytes")
         if (problem := command.rules.error()) is not None:
             raise refuse(command.id, "rules", problem)
         known = self._by_id.get(command.id)
@@ -257,7 +259,9 @@ class Rounds:
             ordered = dict(sorted(command.validators.items()))
             return RoundState(command.id, command.mesh_id, ordered, command.rules, index)
         if (known.mesh_id, known.validators, known.rules) != (command.mesh_id, command.validators, command.rules):
-            raise refuse(command.id, "conflict", "a round of this id has other validators or rules")
+            raise refuse(
+                command.id, "conflict", "a round with this id already exists with different validators or rules"
+            )
         return known
 
 
@@ -267,15 +271,15 @@ def _submit(state: RoundState, command: Submit, verify: Verify) -> RoundState:
     _expect(state, "candidates", command.node_id)
     limit = candidates_each(len(state.validators))
     if len(command.candidates) > limit or len({one.digest for one in command.candidates}) != len(command.candidates):
-        raise refuse(state.id, "limit", f"a validator submits at most {limit} candidates, each once")
+        raise refuse(state.id, "limit", f"a validator may submit at most {limit} candidates, without duplicates")
     if sum(one.size for one in command.candidates) > MAX_SUBMISSION_BYTES:
         raise refuse(state.id, "limit", f"the candidates have more than {MAX_SUBMISSION_BYTES} bytes")
     the_round = state.round
     if not verify(state.validators[command.node_id], command.signature, command.signed_bytes(the_round)):
-        raise refuse(state.id, "signature", f"the signature of {command.node_id} does not fit")
+        raise refuse(state.id, "signature", f"the signature of {command.node_id} is invalid")
     for candidate in command.candidates:
         if candidate.node_id != command.node_id:
-            raise refuse(state.id, "signature", "a validator submits its own candidates only")
+            raise refuse(state.id, "signature", "a validator may submit only its own candidates")
         if (problem := candidate_error(candidate, the_round, verify)) is not None:
             raise refuse(state.id, "signature", problem)
     return msgspec.structs.replace(
@@ -291,9 +295,9 @@ def _commit(state: RoundState, commitment: Commitment, verify: Verify) -> RoundS
         return _repeated(state, known, [commitment])
     _expect(state, "commitments", commitment.node_id)
     if len(commitment.hash) != KEY_BYTES:
-        raise refuse(state.id, "signature", "the commitment is no SHA-256")
+        raise refuse(state.id, "signature", "the commitment is not a SHA-256 hash")
     if not verify(state.validators[commitment.node_id], commitment.signature, commitment.signed_bytes(state.round)):
-        raise refuse(state.id, "signature", f"the signature of {commitment.node_id} does not fit")
+        raise refuse(state.id, "signature", f"the signature of {commitment.node_id} is invalid")
     return msgspec.structs.replace(state, commitments=(*state.commitments, commitment))
 
 
@@ -312,19 +316,21 @@ def _show(state: RoundState, reveal: Reveal, verify: Verify) -> RoundState:
 
 def _proceed(state: RoundState, phase: Phase) -> RoundState:
     if phase not in _AFTER:
-        raise refuse(state.id, "phase", f"a round does not leave {phase} by being told")
+        raise refuse(state.id, "phase", f"phase {phase} cannot be ended by a Proceed command")
     if state.phase != phase:
         return state
     quorum = state.round.quorum
     if state.spoken < quorum:
-        raise refuse(state.id, "quorum", f"{state.spoken} validators have spoken, {quorum} are needed to go on")
+        raise refuse(
+            state.id, "quorum", f"{state.spoken} validators have responded, but {quorum} are needed to proceed"
+        )
     return msgspec.structs.replace(state, phase=_AFTER[phase])
 
 
 def _settle(state: RoundState, command: Settle, verify: Verify) -> RoundState:
     if state.phase == "decided":
         if command.value != state.value:
-            raise refuse(state.id, "conflict", "the round has decided something else")
+            raise refuse(state.id, "conflict", "the round has already decided a different value")
         return state
     if (problem := state.value_error(command.value, verify)) is not None:
         raise refuse(state.id, "value", problem)
@@ -345,12 +351,12 @@ def _advance_if_complete(state: RoundState) -> RoundState:
 
 def _expect(state: RoundState, phase: Phase, node_id: str) -> None:
     if node_id not in state.validators:
-        raise refuse(state.id, "validator", f"{node_id} is no validator of this round")
+        raise refuse(state.id, "validator", f"{node_id} is not a validator of this round")
     if state.phase != phase:
-        raise refuse(state.id, "phase", f"the round takes no {phase} now, it is at {state.phase}")
+        raise refuse(state.id, "phase", f"the round does not accept {phase} in phase {state.phase}")
 
 
 def _repeated(state: RoundState, known: Iterable[object], given: Iterable[object]) -> RoundState:
     if list(known) != list(given):
-        raise refuse(state.id, "conflict", "this validator has said something else before")
+        raise refuse(state.id, "conflict", "this validator has already submitted a different value")
     return state

@@ -157,14 +157,16 @@ class Sessions:
         known = self._by_id.get(command.id)
         shown = command.id[:MAX_NAME_LENGTH]
         if type(command) is Renew and known is None:
-            raise refuse(shown, "session", "no such session lives; it was stopped, or expired")
+            raise refuse(shown, "session", "no such session; it was stopped or has expired")
         if type(command) is not Start:
             return
         if not 0 < len(command.id) <= MAX_NAME_LENGTH or not 0 < len(command.owner) <= MAX_NAME_LENGTH:
-            raise refuse(shown, "name", f"a session's id and owner have 1 to {MAX_NAME_LENGTH} characters")
+            raise refuse(shown, "name", f"a session's id and owner must have 1 to {MAX_NAME_LENGTH} characters")
         check_text(shown, command.id + command.owner)
         if not MIN_TTL_MS <= command.ttl_ms <= MAX_TTL_MS:
-            raise refuse(shown, "limit", f"a time to live is {MIN_TTL_MS} to {MAX_TTL_MS} ms, not {command.ttl_ms}")
+            raise refuse(
+                shown, "limit", f"the time to live must be {MIN_TTL_MS} to {MAX_TTL_MS} ms, not {command.ttl_ms}"
+            )
         metadata = checked_metadata(shown, command.metadata)
         if known is None and len(self._by_id) >= MAX_SESSIONS:
             raise refuse(shown, "limit", f"there are {MAX_SESSIONS} sessions already")
@@ -173,7 +175,7 @@ class Sessions:
             command.ttl_ms,
             metadata,
         ):
-            raise refuse(shown, "conflict", f"this session of {known.owner} was started otherwise")
+            raise refuse(shown, "conflict", f"this session of {known.owner} already exists with different settings")
 
     def _end(self, index: int, session: Session, what: Literal["stopped", "expired"]) -> SessionChange:
         del self._by_id[session.id]

@@ -64,7 +64,7 @@ class Declaration(msgspec.Struct, array_like=True, frozen=True):
 class Refusal(msgspec.Struct, array_like=True, frozen=True, tag="refused"):
     """The reason a command was rejected. `rule` is a short, stable code; `message` is human-readable.
 
-    Results are cached in client sessions and snapshots, so the message must be identical on all replicas and releases.
+    Results are cached in client sessions and snapshots, so the message must be deterministic. Code reads only `rule`.
 
     Rules: type, finite, ge, le, choices, max_length, name, declaration, history, metadata, unknown, conflict, limit,
     session, malformed.
@@ -132,28 +132,28 @@ def checked_declaration(declaration: Declaration) -> Declaration:
         raise refuse(
             _short_repr(name),
             "name",
-            f"a name has at most {MAX_NAME_LENGTH} letters, digits and _ . / : -, a letter first",
+            f"a name must start with a letter and have at most {MAX_NAME_LENGTH} letters, digits and _ . / : -",
         )
     if kind not in KINDS:
-        raise refuse(name, "declaration", f"{_short_repr(kind)} is none of the types {', '.join(KINDS)}")
+        raise refuse(name, "declaration", f"{_short_repr(kind)} is not one of the types {', '.join(KINDS)}")
     ge, le = (_checked_bound(declaration, rule) for rule in ("ge", "le"))
     if ge is not None and le is not None and ge > le:
         raise refuse(name, "declaration", f"ge={ge} is above le={le}")
     choices = declaration.choices
     if choices and kind not in ("choice", "module"):
-        raise refuse(name, "declaration", f"choices are for types choice and module, this is a {kind}")
+        raise refuse(name, "declaration", f"choices apply only to the types choice and module, not {kind}")
     if kind == "choice" and not choices:
-        raise refuse(name, "declaration", "a choice needs choices")
+        raise refuse(name, "declaration", "a variable of type choice needs choices")
     if len(choices) > MAX_CHOICES or len(set(choices)) != len(choices):
         raise refuse(name, "declaration", f"choices must be distinct, and at most {MAX_CHOICES}")
     for choice in choices:
         if len(choice) > MAX_NAME_LENGTH:
-            raise refuse(name, "declaration", f"a choice has at most {MAX_NAME_LENGTH} characters")
+            raise refuse(name, "declaration", f"a choice may have at most {MAX_NAME_LENGTH} characters")
         check_text(name, choice)
     if declaration.max_length is not None and (kind != "str" or not 0 <= declaration.max_length <= MAX_TEXT_LENGTH):
-        raise refuse(name, "declaration", f"max_length is for type str, from 0 to {MAX_TEXT_LENGTH}")
+        raise refuse(name, "declaration", f"max_length applies only to type str, and must be 0 to {MAX_TEXT_LENGTH}")
     if not 1 <= declaration.history <= MAX_HISTORY:
-        raise refuse(name, "history", f"{declaration.history} changes can't be kept, only 1 to {MAX_HISTORY}")
+        raise refuse(name, "history", f"history must be 1 to {MAX_HISTORY} changes, not {declaration.history}")
     if len(declaration.description) > MAX_METADATA_LENGTH:
         raise refuse(name, "declaration", f"the description has more than {MAX_METADATA_LENGTH} characters")
     check_text(name, declaration.description)
@@ -164,13 +164,13 @@ def checked_declaration(declaration: Declaration) -> Declaration:
 def checked_metadata(subject: str, metadata: Mapping[str, str]) -> dict[str, str]:
     """Validate metadata and return it sorted by key. Raises RefusedByRule."""
     if len(metadata) > MAX_METADATA_KEYS:
-        raise refuse(subject, "metadata", f"{len(metadata)} keys are more than {MAX_METADATA_KEYS}")
+        raise refuse(subject, "metadata", f"{len(metadata)} keys exceed the limit of {MAX_METADATA_KEYS}")
     for key, value in metadata.items():
         if type(key) is not str or type(value) is not str or len(key) + len(value) > MAX_METADATA_LENGTH:
             raise refuse(
                 subject,
                 "metadata",
-                f"{_short_repr(key)} needs text of at most {MAX_METADATA_LENGTH} characters with its key",
+                f"{_short_repr(key)} must be a string of at most {MAX_METADATA_LENGTH} characters, including the key",
             )
         check_text(subject, key + value)
     return dict(sorted(metadata.items()))
@@ -205,14 +205,16 @@ def _check_string(declaration: Declaration, value: str) -> None:
     if kind == "str":
         limit = longest_text(declaration)
         if len(value) > limit:
-            raise refuse(name, "max_length", f"{len(value)} characters are more than {limit}")
+            raise refuse(name, "max_length", f"{len(value)} characters exceed the limit of {limit}")
     elif declaration.choices:
         if value not in declaration.choices:
             raise refuse(
-                name, "choices", f"{_short_repr(value)} is none of {', '.join(map(_short_repr, declaration.choices))}"
+                name,
+                "choices",
+                f"{_short_repr(value)} is not one of {', '.join(map(_short_repr, declaration.choices))}",
             )
     elif len(value) > MAX_NAME_LENGTH or not _MODULE.fullmatch(value):
-        raise refuse(name, "type", f"{_short_repr(value)} is no dotted name of a module")
+        raise refuse(name, "type", f"{_short_repr(value)} is not a dotted module name")
 
 
 def _checked_bound(declaration: Declaration, rule: str) -> float | int | None:
@@ -220,7 +222,7 @@ def _checked_bound(declaration: Declaration, rule: str) -> float | int | None:
     if bound is None:
         return None
     if declaration.kind not in ("float", "int"):
-        raise refuse(declaration.name, "declaration", f"{rule} is for numbers, this is a {declaration.kind}")
+        raise refuse(declaration.name, "declaration", f"{rule} applies only to numbers, not to type {declaration.kind}")
     free = Declaration(declaration.name, declaration.kind, 0)
     try:
         checked_value(free, bound)

@@ -387,7 +387,7 @@ class Variables:
             raise refuse(name, "limit", f"there are {MAX_VARIABLES} variables already")
         differing = None if known is None else difference(known.declaration, declaration)
         if differing is not None:
-            raise refuse(name, "conflict", f"it is declared otherwise: {differing}")
+            raise refuse(name, "conflict", f"it is already declared differently: {differing}")
         return declaration
 
     def _checked_write(self, command: Set | Compare) -> tuple[Variable, Value, dict[str, str]]:
@@ -482,7 +482,7 @@ def _size(value: Value, metadata: dict[str, str]) -> int:
 
 
 def _size_limit_error(name: str) -> RefusedByRule:
-    return refuse(name, "limit", f"all variables together may hold {MAX_TOTAL_BYTES} bytes of text, no more")
+    return refuse(name, "limit", f"all variables together may hold at most {MAX_TOTAL_BYTES} bytes of text")
 
 
 def _is_plain_writer(writer: str) -> bool:
@@ -492,4 +492,6 @@ def _is_plain_writer(writer: str) -> bool:
 def _check_writer(subject: str, writer: str) -> None:
     check_text(subject[:MAX_NAME_LENGTH], writer)
     if len(writer) > MAX_NAME_LENGTH:
-        raise refuse(subject[:MAX_NAME_LENGTH], "metadata", f"a writer has at most {MAX_NAME_LENGTH} characters")
+        raise refuse(
+            subject[:MAX_NAME_LENGTH], "metadata", f"a writer's name may have at most {MAX_NAME_LENGTH} characters"
+        )

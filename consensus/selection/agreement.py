@@ -31,7 +31,7 @@ class Rules(msgspec.Struct, array_like=True, frozen=True):
     def error(self) -> str | None:
         """Return a one-line reason why the rules are invalid, or None."""
         if not 1 <= self.k <= MAX_CHOSEN:
-            return f"k lies between 1 and {MAX_CHOSEN}"
+            return f"k must be between 1 and {MAX_CHOSEN}"
         return "the purpose has more than 128 characters" if len(self.purpose) > 128 else self.weights.error()
 
 
@@ -66,11 +66,11 @@ def candidate_error(candidate: Candidate, the_round: Round, verify: Verify) -> s
     """Return a one-line reason why the candidate is invalid, or None."""
     key = the_round.validators.get(candidate.node_id)
     if key is None:
-        return f"{candidate.node_id} is no validator of this round"
+        return f"{candidate.node_id} is not a validator of this round"
     if (problem := demo_error(candidate.demo) or trace_error(candidate.trace)) is not None:
         return problem
     if not verify(key, candidate.signature, candidate.signed_bytes(the_round)):
-        return f"the signature of {candidate.node_id} does not fit"
+        return f"the signature of {candidate.node_id} is invalid"
     return None
 
 
@@ -94,7 +94,7 @@ def read(value: bytes) -> Agreement:
     try:
         return decode(_decoder, value)
     except MALFORMED:
-        raise ValueError("this is no agreement") from None
+        raise ValueError("cannot decode the agreement") from None
 
 
 def agreement_error(
@@ -115,11 +115,11 @@ def agreement_error(
     if msgspec.msgpack.encode(agreement) != value:
         return "the encoding is not the shortest one"  # two encodings of one agreement would be two values
     if rules is not None and agreement.rules != rules:
-        return "it chooses by other rules than the round's"
+        return "the agreement uses different selection rules than the round"
     if (problem := agreement.rules.error()) is not None:
         return problem
     if agreement.candidates_digest != set_digest(merged):
-        return "it is about other candidates"
+        return "the agreement refers to other candidates"
     nodes = [reveal.node_id for reveal in agreement.reveals]
     if nodes != sorted(set(nodes)):
         return "a validator's scores appear twice or out of order"

@@ -67,7 +67,7 @@ def demo_error(demo: bytes) -> str | None:
     try:
         fields = _demo_decoder.decode(demo)
     except MALFORMED:
-        return "a demo is a JSON object of plain values, or of such objects"
+        return "a demo must be a JSON object of plain values or nested objects"
     return None if fields and {} not in fields.values() else "a demo needs at least one field"
 
 
@@ -78,7 +78,7 @@ def trace_error(trace: bytes) -> str | None:
     try:
         _trace_decoder.decode(trace)
     except MALFORMED:
-        return "a trace is a JSON list of objects of plain values, or of such objects"
+        return "a trace must be a JSON list of objects with plain values or nested objects"
     return None
 
 

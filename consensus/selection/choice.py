@@ -47,11 +47,13 @@ class Weights(msgspec.Struct, array_like=True, frozen=True):
     def error(self) -> str | None:
         """Return a one-line reason why the parameters are invalid, or None."""
         if any(not 0 <= weight <= MAX_WEIGHT for weight in (self.quality, self.diversity, self.cost)):
-            return f"weights are whole numbers from 0 to {MAX_WEIGHT}"
+            return f"weights must be integers from 0 to {MAX_WEIGHT}"
         if not 0 < self.near_duplicate <= SCALE or not 0 <= self.min_quality <= SCALE:
-            return f"near_duplicate and min_quality lie between 0 and {SCALE}"
+            return f"near_duplicate and min_quality must be between 0 and {SCALE}"
         return (
-            None if 1 <= self.cost_limit_tokens <= MAX_WEIGHT else f"cost_limit_tokens lies between 1 and {MAX_WEIGHT}"
+            None
+            if 1 <= self.cost_limit_tokens <= MAX_WEIGHT
+            else f"cost_limit_tokens must be between 1 and {MAX_WEIGHT}"
         )
 
 

@@ -67,19 +67,19 @@ def reveal_error(
     """Return a one-line reason why the reveal is invalid, or None. `size` is the number of candidates."""
     key = the_round.validators.get(reveal.node_id)
     if key is None:
-        return f"{reveal.node_id} is no validator of this round"
+        return f"{reveal.node_id} is not a validator of this round"
     if commitment is None or commitment.node_id != reveal.node_id:
-        return f"{reveal.node_id} committed to nothing"
+        return f"{reveal.node_id} has made no commitment"
     if reveal.candidates_digest != candidates_digest or len(reveal.scores) != size:
-        return "the scores are about other candidates"
+        return "the scores refer to other candidates"
     if any(not 0 <= score <= SCALE for score in reveal.scores):
         return f"a score lies outside 0 to {SCALE}"
     if len(reveal.salt) != SALT_BYTES:
         return f"the salt has {len(reveal.salt)} bytes, not {SALT_BYTES}"
     if reveal.commitment_hash(the_round) != commitment.hash:
-        return "the scores are not those that were committed to"
+        return "the scores do not match the commitment"
     if not verify(key, reveal.signature, reveal.signed_bytes(the_round)):
-        return f"the signature of {reveal.node_id} does not fit"
+        return f"the signature of {reveal.node_id} is invalid"
     return None
 
 

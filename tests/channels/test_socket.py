@@ -77,10 +77,10 @@ async def test_throttled_socket_receives_everything_in_order(pair: Pair) -> None
     rests = 0
 
     class Loop(LoopSocket):
-        def _rested(self) -> None:
+        def _unthrottle(self) -> None:
             nonlocal rests
             rests += 1
-            super()._rested()
+            super()._unthrottle()
 
     def take(frame: bytes) -> None:
         taken.append(frame)

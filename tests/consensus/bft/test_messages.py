@@ -71,14 +71,14 @@ whole = RING.certificate(2, Phase.FINALIZE, DIGEST)
     [
         (msgspec.structs.replace(whole, signatures=whole.signatures[:2]), "2 signatures, 3 of 4"),
         (msgspec.structs.replace(whole, signatures=whole.signatures[:1] * 3), "twice"),
-        (msgspec.structs.replace(whole, value_digest=digest_of(b"other")), "does not fit"),
-        (msgspec.structs.replace(whole, iteration=3), "does not fit"),
-        (msgspec.structs.replace(whole, iteration=2**40), "from iteration 1 on"),
-        (msgspec.structs.replace(whole, phase=Phase.PROPOSE), "a certificate is for"),
-        (msgspec.structs.replace(whole, phase=Phase.DUMMY), "does not fit the value"),
-        (msgspec.structs.replace(whole, value_digest=DUMMY), "does not fit the value"),
-        (msgspec.structs.replace(whole, value_digest=b"short"), "no SHA-256"),
-        (msgspec.structs.replace(whole, signatures=(*whole.signatures, ("x", b"y" * 64))), "x is no validator"),
+        (msgspec.structs.replace(whole, value_digest=digest_of(b"other")), "is invalid"),
+        (msgspec.structs.replace(whole, iteration=3), "is invalid"),
+        (msgspec.structs.replace(whole, iteration=2**40), "in iteration 1 or later"),
+        (msgspec.structs.replace(whole, phase=Phase.PROPOSE), "a certificate must be for"),
+        (msgspec.structs.replace(whole, phase=Phase.DUMMY), "does not match the value"),
+        (msgspec.structs.replace(whole, value_digest=DUMMY), "does not match the value"),
+        (msgspec.structs.replace(whole, value_digest=b"short"), "not a SHA-256"),
+        (msgspec.structs.replace(whole, signatures=(*whole.signatures, ("x", b"y" * 64))), "x is not a validator"),
     ],
 )
 def test_invalid_certificate_reports_the_reason(broken: Certificate, why: str) -> None:
@@ -87,4 +87,4 @@ def test_invalid_certificate_reports_the_reason(broken: Certificate, why: str) -
 
 def test_certificate_from_another_round_is_invalid() -> None:
     other = Round("mesh", "another round", RING.round.validators)
-    assert "does not fit" in str(certificate_error(whole, other, verify))
+    assert "is invalid" in str(certificate_error(whole, other, verify))

@@ -81,5 +81,5 @@ def test_result_text_is_independent_of_the_python_version(value: str, shown: str
         answer = decode_result(outcome.result)
         if sequence > 1:
             assert isinstance(answer, Refusal)
-            told = f"mode: {shown} is none of 'a'" if sequence == 2 else f"choices is ('a',), not ('a', {shown})"
+            told = f"mode: {shown} is not one of 'a'" if sequence == 2 else f"choices is ('a',), not ('a', {shown})"
             assert told in answer.message

@@ -120,7 +120,7 @@ def test_several_sessions_expire_in_the_order_of_their_time(replica: Replica) ->
 
 def test_a_variable_owned_by_a_dead_session_is_refused(replica: Replica) -> None:
     command = Register(Declaration("v", "int", 0, session="nobody"))
-    with pytest.raises(RefusedByRule, match="does not live"):
+    with pytest.raises(RefusedByRule, match="has ended"):
         replica.machine.check(command)
     answer = replica.run(command)
     assert isinstance(answer, Refusal)

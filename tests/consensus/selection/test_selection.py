@@ -137,14 +137,14 @@ def test_a_reveal_that_opens_its_commitment_counts() -> None:
 @pytest.mark.parametrize(
     ("reveal", "promised", "reason"),
     [
-        (vector("v0", (1, 2)), None, "nothing"),
-        (vector("v0", (1, 2)), commitment(vector("v1", (1, 2))), "nothing"),
-        (vector("v0", (1, 3)), commitment(vector("v0", (1, 2))), "committed to"),
+        (vector("v0", (1, 2)), None, "no commitment"),
+        (vector("v0", (1, 2)), commitment(vector("v1", (1, 2))), "no commitment"),
+        (vector("v0", (1, 3)), commitment(vector("v0", (1, 2))), "match the commitment"),
         (vector("v0", (1,)), commitment(vector("v0", (1,))), "other candidates"),
         (vector("v0", (1, SCALE + 1)), commitment(vector("v0", (1, SCALE + 1))), "outside"),
         (vector("v0", (-1, 1)), commitment(vector("v0", (-1, 1))), "outside"),
         (vector("v0", (1, 2), b"short"), commitment(vector("v0", (1, 2), b"short")), "salt"),
-        (vector("x", (1, 2)), commitment(vector("x", (1, 2))), "no validator"),
+        (vector("x", (1, 2)), commitment(vector("x", (1, 2))), "not a validator"),
         (
             msgspec.structs.replace(vector("v0", (1, 2)), signature=b"x" * 64),
             commitment(vector("v0", (1, 2))),
@@ -233,7 +233,7 @@ def test_value_with_invalid_text_or_excessive_nesting_is_rejected(harm: bytes) -
     assert value[2:5] == b"\xa2qa", "the purpose"
     wrong = agreement_error(value[:2] + harm + value[5:], (), make_round(), None, lambda reveal: None)
     assert wrong is not None
-    assert wrong.startswith("this is no agreement")
+    assert wrong.startswith("cannot decode the agreement")
 
 
 # Selection.

@@ -69,7 +69,7 @@ async def test_rejected_variables_are_reported_and_the_rest_copied(
         copied = await meshnode.run("vars", "copy", "--to", url, "--json")
         assert await stored.get("b", consistency="linearizable") == 2
     assert (copied.code, [one["result"] for one in copied.json]) == (1, ["refused", "copied"])
-    assert "declared otherwise" in copied.json[0]["why"]
+    assert "declared differently" in copied.json[0]["why"]
 
 
 @pytest.mark.parametrize(

@@ -189,7 +189,7 @@ async def test_a_mesh_too_small_to_outvote_a_liar_says_so(nodes: Nodes) -> None:
     assert len(chosen.demos) == 2
     with pytest.raises(meshnode.InvalidInput, match="empty"):
         await one.demos.select("colour", [], k=2)
-    with pytest.raises(meshnode.InvalidInput, match="k lies"):
+    with pytest.raises(meshnode.InvalidInput, match="k must be"):
         await one.demos.select("colour", examples(3), k=0)
 
 
