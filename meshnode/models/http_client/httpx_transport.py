@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from typing import Any
 
 import httpx2
+from socksio import SOCKSError
 
 from meshnode.errors import ConfigError, MeshError, MeshTimeout, RemoteError, TooLarge, Unreachable
 from meshnode.models.billable import mark_reached
@@ -20,7 +21,7 @@ from meshnode.models.http_client.responses import (
     is_event_stream,
 )
 
-_ERRORS = (httpx2.HTTPError, OSError)
+_ERRORS = (httpx2.HTTPError, SOCKSError, OSError)
 
 
 class HttpxTransport:
@@ -34,8 +35,8 @@ class HttpxTransport:
         self._readers: set[asyncio.Task[None]] = set()
         try:
             self._client = httpx2.AsyncClient(
-                # The endpoint's middleware limits concurrency and all other waits.
-                timeout=httpx2.Timeout(None, connect=connect_timeout_s),
+                # `request` limits the time to connect; the endpoint's middleware limits other waits and concurrency.
+                timeout=httpx2.Timeout(None),
                 limits=httpx2.Limits(max_connections=None, max_keepalive_connections=None, keepalive_expiry=IDLE_S),
             )
         except (ValueError, httpx2.InvalidURL):
@@ -46,10 +47,14 @@ class HttpxTransport:
     async def request(self, method: str, url: str, headers: Mapping[str, str], body: bytes) -> UpstreamResponse:
         """Send a request once; see `HttpConnectionPool.post`."""
         is_sent = False
+        connecting = asyncio.timeout(self._connect_timeout_s)  # the library's own omits the proxy handshake
 
         async def trace(event: str, details: Mapping[str, Any]) -> None:
             nonlocal is_sent
             if event.endswith("send_request_body.started") and details["request"].method != b"CONNECT":
+                if connecting.expired():
+                    raise TimeoutError
+                connecting.reschedule(None)
                 is_sent = True
                 mark_reached(a_model=True)
 
@@ -63,7 +68,8 @@ class HttpxTransport:
             raise RemoteError(f"the model server's URL is invalid: {error}", code="bad_answer") from None
         origin = f"{request.url.scheme}://{request.url.netloc.decode()}"
         try:
-            response = await self._client.send(request, stream=True)
+            async with connecting:
+                response = await self._client.send(request, stream=True)
         except _ERRORS as error:
             raise (_broken(origin, error) if is_sent else self._connect_error(origin, error)) from None
         status, received = response.status_code, dict(response.headers)
@@ -82,9 +88,9 @@ class HttpxTransport:
         await self._client.aclose()
 
     def _connect_error(self, origin: str, error: BaseException) -> MeshError:
-        if isinstance(error, httpx2.TimeoutException):
+        if isinstance(error, TimeoutError):
             return MeshTimeout(f"{origin}: no connection within {self._connect_timeout_s:g} s")
-        if isinstance(error, httpx2.ProxyError):
+        if isinstance(error, httpx2.ProxyError | SOCKSError):
             return Unreachable(f"the proxy refused to connect to {origin}: {error}")
         while not isinstance(error, ssl.SSLError) and (cause := error.__cause__ or error.__context__) is not None:
             error = cause

@@ -96,7 +96,10 @@ class _LimitedBackend:
             if self._learner.should_sample(clock()):
                 self._learn_limits(answer)
         else:
-            self._release(admission)
+            if answer.usage is None:
+                self._release(admission)
+            else:
+                self._settle(call, admission, answer.usage)  # a failure that the server bills
             if answer.status == 429 and answer.headers.get(SHOULD_RETRY) != "false":
                 self._learn_limits(answer)
         return answer

@@ -15,7 +15,7 @@ from meshnode.models.json_bodies import encode
 from meshnode.models.middleware.timeouts import stream_timer
 from meshnode.models.request_types import Answer, Pieces, Usage
 from meshnode.models.response_status import StreamStatus, embedded_error
-from meshnode.models.token_usage import usage_in
+from meshnode.models.token_usage import UsageCountingStream, usage_in
 from meshnode.models.upstream_errors import error_of, status_of_error, with_retry_headers
 
 #: Opening events and pings are withheld this long at most, so that the client's own timeouts do not expire.
@@ -67,8 +67,10 @@ async def open_stream(reply: UpstreamResponse, api: str) -> Answer | CheckedStre
         raise
     if error is None:
         return stream
+    counted = UsageCountingStream(stream, show=True)
+    await anext(counted)  # the withheld events, which may report billed usage
     await stream.aclose()
-    return _error_response(reply, api, error)
+    return _error_response(reply, api, error, None if counted.usage.estimated else counted.usage)
 
 
 def _error_response(reply: UpstreamResponse, api: str, body: bytes, usage: Usage | None = None) -> Answer:
@@ -163,4 +165,4 @@ def as_openai(answer: Answer) -> Answer:
         "param": None,
         "code": error.get("code"),
     }
-    return Answer(answer.status, encode({"error": fields}), headers=answer.headers)
+    return Answer(answer.status, encode({"error": fields}), headers=answer.headers, usage=answer.usage)

@@ -16,7 +16,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from meshnode.errors import ConfigError, RemoteError, Unreachable
+from meshnode.errors import ConfigError, MeshTimeout, RemoteError, Unreachable
 from meshnode.models.http_client import HttpConnectionPool
 from tests.meshnode.models.stub import Stub, chunk, completion, events, raw, silence, whole
 from tests.waiting import until
@@ -182,3 +182,12 @@ async def test_plain_http_uses_the_proxy_except_on_loopback(monkeypatch: pytest.
         for base, expected in [("http://models.invalid/v1", b"proxied"), (local.base, b"direct")]:
             async with aclosing(HttpConnectionPool(base, {})) as pool:
                 assert expected in (await pool.post("x", b"{}")).body
+
+
+async def test_connect_timeout_covers_the_proxy_handshake(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with Stub(silence) as proxy:
+        monkeypatch.setenv("https_proxy", f"http://127.0.0.1:{proxy.port}")
+        monkeypatch.setenv("no_proxy", "")
+        async with aclosing(HttpConnectionPool(f"https://127.0.0.1:{proxy.port}", {}, connect_timeout_s=0.1)) as pool:
+            with pytest.raises(MeshTimeout, match="no connection within"):
+                await pool.post("x", b"{}")

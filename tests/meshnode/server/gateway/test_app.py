@@ -221,7 +221,7 @@ async def test_joining_node_returns_503(models: StandIn) -> None:
 
 
 async def test_unknown_path_lists_the_supported_ones(client: httpx.AsyncClient) -> None:
-    answer = await client.post("completions", json=CHAT)
+    answer = await client.post("audio/speech", json=CHAT)
     assert answer.status_code == 404
     assert "/v1/chat/completions" in answer.json()["error"]["message"]
     assert (await client.get("chat/completions")).status_code == 405

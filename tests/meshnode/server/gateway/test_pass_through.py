@@ -95,3 +95,13 @@ async def test_span_records_the_error_and_joins_only_a_valid_trace(gateway: Gate
         await client.post("chat/completions", json=CHAT, headers={"traceparent": f"00-{trace}-{'cd' * 8}-01"})
         span = [span for span in node.spans.ring if span.name == "chat m"][-1]
         assert (span.error, span.trace == trace) == ("400", is_valid)
+
+
+async def test_usage_of_a_failed_response_counts_as_spend(gateway: Gateway) -> None:
+    client, stub, _ = gateway
+    failure = {"error": {"code": 400, "message": "no"}, "usage": {"prompt_tokens": 9, "completion_tokens": 2}}
+    stub.answer_by(whole(200, failure), events(failure), whole(200, {"error": failure["error"]}))
+    for stream in (False, True, False):
+        assert (await client.post("chat/completions", json={**CHAT, "stream": stream})).status_code == 400
+    (spent,) = (await client.get(client.base_url.join("/models/spent"))).json()
+    assert spent["calls"] == 2
