@@ -39,6 +39,7 @@ DEFERRED = {
     "meshnode.core.text.code_pages": ("chardet",),
     "meshnode.models.http_client.pool": ("meshnode.models.http_client.httpx_transport",),
     "meshnode.detached.local_store": ("meshnode.evaluation.store",),
+    "meshnode.models.limits.price_list": ("genai_prices",),
     "meshnode.evaluation.store": ("meshnode.evaluation.store",),
     "meshnode.server.mesh_runs": ("meshnode.server.run_queries",),
     # Worker start-up: every worker process would load the node's logging, evaluation or model client.

@@ -19,6 +19,7 @@ from meshnode.models.advertisements import GetOffers
 from meshnode.models.limits import spend_records
 from meshnode.models.limits.service import GetQuotaWaiters
 from meshnode.models.limits.set_limit import commit_limit
+from meshnode.models.limits.spend_replication import mesh_spend, replica_candidates
 from meshnode.models.retry_waiters import GetRetryWaiters
 
 log = structlog.get_logger("meshnode.evaluation")
@@ -65,14 +66,13 @@ async def spent_on(mesh: Mesh, run_id: str) -> Spent | None:
     (offered,) = await asyncio.gather(here, return_exceptions=True)
     if isinstance(offered, BaseException):  # e.g. a mesh without models; must not fail the evaluation
         return None
-    responses = await asyncio.gather(
-        *(mesh.request(one.node_id, request, timeout_s=POLL_S) for one in offered if one.offers),
-        return_exceptions=True,
-    )
-    # Older nodes ignore the filter and report all runs.
-    sums = [
-        one for records in responses if not isinstance(records, BaseException) for one in records if one.name == run_id
-    ]
+    nodes = {one.node_id for one in offered if one.offers}
+    if nodes:  # the first replica has the records of nodes that have left
+        nodes.update(member.node_id for member in replica_candidates(mesh)[:1])
+    try:
+        sums = await mesh_spend(mesh, {*nodes, mesh.me.node_id}, request, POLL_S)
+    except MeshError:
+        return None
     if not sums:
         return None
     return Spent(

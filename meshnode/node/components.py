@@ -94,6 +94,7 @@ class NodeComponents(msgspec.Struct, frozen=True, kw_only=True):
         await self.ecosystems.start(self.home.state, self.variables.all)
         self.supervisor.start("models of others", self.models.track_peers)
         self.supervisor.start("own models", self.models.run_advertiser)
+        self.supervisor.start("spend replication", self.models.replicate_spend)
         if config.role == "node":
             self.supervisor.start("detached runs", self.detached.ownership.watch_records)
             self.supervisor.start("copies of runs", self.detached.ownership.sweep_copies)

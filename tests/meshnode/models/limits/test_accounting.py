@@ -139,3 +139,11 @@ async def test_totals_count_each_request_once_as_nodes_leave_and_return(tmp_path
                 laptop.models.spending.record("m", Origin(), Usage(1, 2), 100)
                 assert await total(laptop, server) == stored + 100
             assert await total(server) == stored + 100
+
+
+async def test_running_node_copies_its_spend_to_a_peer() -> None:
+    async with mesh({}, {}) as (spender, peer):
+        spender.models.spending.record("m", Origin(user="alice"), Usage(1, 2), 100)
+        await until(lambda: not peer.models.spending.database.is_empty)
+        (total,) = await mesh_spend(peer.mesh, [peer.node_id], Spent("user"), 10)
+        assert (total.name, total.calls, total.money) == ("alice", 1, 100)
