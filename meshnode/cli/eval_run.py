@@ -151,12 +151,13 @@ def _rich_bar(program: str) -> Iterator[Show]:
 
         def show(progress: dict[str, Any]) -> None:
             failed = f", {progress['failed']} failed" if progress["failed"] else ""
+            score = f"score {progress['score']:.2f}" if progress.get("scored", True) else "running"
             bar.update(
                 task,
                 completed=progress["done"],
                 total=progress["total"],
                 rate=f"{progress['rate']:.1f}/s",
-                score=progress.get("waiting") or f"score {progress['score']:.2f}{failed}",
+                score=progress.get("waiting") or score + failed,
             )
 
         yield show

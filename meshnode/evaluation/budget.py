@@ -25,6 +25,7 @@ from meshnode.models.retry_waiters import GetRetryWaiters
 log = structlog.get_logger("meshnode.evaluation")
 
 POLL_S = 2.0
+SERVER_FAILING = "waiting: "  # starts the wait reason while a model server returns errors
 SLOW_S = 25.0  # rows per second; faster runs report no wait reason
 SAMPLED_NODES = 16  # nodes per poll; repeated sampling soon finds a congested one
 _rng = random.Random()  # leaves the user's seeded global RNG untouched
@@ -106,7 +107,7 @@ async def _waiting(mesh: Mesh) -> str | None:
     if limit := await _top_reason(mesh, sampled, GetQuotaWaiters()):
         return f"waiting for {limit}"
     refusal = await _top_reason(mesh, sampled, GetRetryWaiters())
-    return f"waiting: {refusal}" if refusal else None
+    return f"{SERVER_FAILING}{refusal}" if refusal else None
 
 
 async def _top_reason(mesh: Mesh, nodes: list[str], request: Request[dict[str, int]]) -> str | None:

@@ -27,11 +27,11 @@ from meshnode.core.serialization import pack, unpack
 from meshnode.core.task_context import TaskContext
 from meshnode.core.text.redaction import hide_in_text
 from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError, MeshTimeout, WorkerCrashed
-from meshnode.evaluation.budget import report_wait_reasons, spent_on, used_up, within_budget
+from meshnode.evaluation.budget import SERVER_FAILING, report_wait_reasons, spent_on, used_up, within_budget
 from meshnode.evaluation.dataset import Examples, as_mapping, batches, size_of
 from meshnode.evaluation.journal import Journal, open_journal
 from meshnode.evaluation.metrics import Metric
-from meshnode.evaluation.options import EvaluationOptions
+from meshnode.evaluation.options import NO_METRIC, EvaluationOptions
 from meshnode.evaluation.outages import OutageRetries
 from meshnode.evaluation.results import EvaluationResult, Progress, Row, Spent
 from meshnode.evaluation.row_aggregator import RowAggregator
@@ -315,7 +315,8 @@ class Evaluation:
             retries = self._plan.retries + self._outages.retries
             progress = self._tally.progress(self._loop.time(), self._total, retries, run=run)
             waiting = self._fleet.wait_reason or self._outages.reason or self._waiting
-            self._on_progress(replace_in(progress, waiting=waiting, spent=self._spent))
+            scored = self._settings.metric != NO_METRIC
+            self._on_progress(replace_in(progress, waiting=waiting, spent=self._spent, scored=scored))
 
     def _crowded(self) -> str | None:
         names = sorted(self._fleet.names[node] for node in self._plan.crowded())
@@ -396,6 +397,8 @@ class Evaluation:
         if failed.attempts > 1:
             what += f" (tried {failed.attempts} times)"
         error = TaskError(type(failed.reason).__name__, what)
+        if isinstance(failed.reason, MeshTimeout) and (self._waiting or "").startswith(SERVER_FAILING):
+            error = TaskError(error.type, f"{failed.reason}; it was {self._waiting}", code=MeshTimeout.code)
         self._finish(Row(failed.index, 0.0, None, error, self._fleet.names[failed.node]))
 
     def starve(self, starved: Starved) -> None:

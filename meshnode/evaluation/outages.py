@@ -26,7 +26,7 @@ def is_infrastructure_failure(error: TaskError | None) -> bool:
     """Whether an error comes from a server or the network, and so says nothing about the program's quality."""
     if error is None:
         return False
-    if error.type == "MeshTimeout" and not error.traceback:
+    if error.type == "MeshTimeout" and not error.traceback and not error.code:
         return False  # the example's own timeout: the program may be stuck
     if error.type == "RemoteError" and not error.code:  # earlier releases record no code
         return _MODEL_ENDPOINT.match(error.message) is not None

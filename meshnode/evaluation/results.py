@@ -128,6 +128,7 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True):
     run: the id for resuming.
     waiting: why rows are slow, such as "waiting for the limit of gpt: 500 a minute".
     spent: mesh model usage so far, refreshed every few seconds.
+    scored: False for a run without a metric.
     """
 
     done: int
@@ -143,6 +144,7 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True):
     waiting: str | None = None
     infrastructure_failed: int = 0
     spent: Spent | None = None
+    scored: bool = True
 
 
 def percent(total: float, count: int) -> float:

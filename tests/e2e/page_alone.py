@@ -19,6 +19,7 @@ DEFAULT_RESPONSES = {
     "/models/spent": [],
     "/models/limits": {"limits": [], "waiting": {}},
     "/data/runs": [],
+    "/detached-runs": [],
 }
 
 

@@ -2,10 +2,11 @@
 "use strict";
 
 // Return the differences that make two runs' scores incomparable; empty if they are comparable.
-function differing({ runs: [before, after], pairs }) {
+function differing({ runs: [before, after], pairs, infrastructure_failed: infrastructure }) {
   const found = [];
   if (before.metric && after.metric && before.metric !== after.metric) found.push(`metric (${isolate(before.metric)} and ${isolate(after.metric)})`); // runs from the first release record no metric
-  if (!pairs) found.push("data (no examples in common)");
+  else if (before.metric === NO_METRIC) found.push("outputs at most (neither has a metric)");
+  if (!pairs) found.push(`data (no examples in common${infrastructure ? " without an infrastructure failure" : ""})`);
   // Different programs are comparable if the metric and data match.
   if (found.length && before.program !== after.program) found.unshift(`program (${isolate(before.program)} and ${isolate(after.program)})`);
   return found;
@@ -27,6 +28,7 @@ function drawComparison(found) {
     ["before", found.before.toFixed(2)], ["after", found.after.toFixed(2)], ["difference", `${sign}${found.difference.toFixed(2)}`],
     ["95 % interval", `${found.low.toFixed(2)} to ${found.high.toFixed(2)}`], ["better", String(found.better)], ["worse", String(found.worse)],
     ["examples", `${found.pairs}${found.only_first + found.only_second ? ` of ${found.pairs + found.only_first + found.only_second}` : ""}`],
+    ...(found.infrastructure_failed ? [["left out: infrastructure failures", String(found.infrastructure_failed)]] : []),
   ]);
   set($("versus-chart"), "hidden", differ.length > 0);
   if (!differ.length) {

@@ -257,6 +257,7 @@ function start() {
   }
   initRequestForm();
   void pollCosts();
+  void pollDetachedRuns();
   $("filter").addEventListener("input", draw);
   $("details-close").addEventListener("click", () => pick(null));
   $("editor-cancel").addEventListener("click", () => $("editor").close());

@@ -31,7 +31,7 @@ function drawEvaluations() {
       const [top, bar, under, why] = item.children;
       setText(top.firstChild.firstChild, one.program);
       set(top.firstChild.firstChild, "href", runNodes.has(one.run) ? addressOfRun(one.run) : null);
-      setText(top.lastChild, one.state === "running" ? (one.done === undefined ? "starting" : `score ${one.score}`) : `${one.state}${one.done === undefined ? "" : `, score ${one.score}`}`);
+      setText(top.lastChild, one.scored === false ? one.state : one.state === "running" ? (one.done === undefined ? "starting" : `score ${one.score}`) : `${one.state}${one.done === undefined ? "" : `, score ${one.score}`}`);
       if (one.total) bar.value = one.done / one.total;
       else if (one.state === "running") bar.removeAttribute("value");
       else bar.value = 1;

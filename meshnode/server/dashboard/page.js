@@ -3,6 +3,9 @@
 "use strict";
 
 const BRIEF = 160; // maximum length of inline text, in characters
+const NO_METRIC = "(none)"; // as in meshnode/evaluation/options.py
+
+let token = ""; // the node's token, once the user has entered it
 
 const $ = (id) => document.getElementById(id);
 
@@ -76,6 +79,13 @@ function count(value) {
 
 const formatNumber = new Intl.NumberFormat().format;
 const usd = (value) => (value === 0 ? "$0" : `$${value >= 0.1 ? value.toFixed(2) : value.toPrecision(2)}`);
+
+// Format a run's cost. Unpriced calls are listed separately, because "$0" would imply they were free.
+// Runs from the first releases do not record how many calls were unpriced.
+function spentOf({ usd: known, unpriced_calls: unpriced }) {
+  if (unpriced && known) return `${usd(known)}, and ${formatNumber(unpriced)} ${unpriced === 1 ? "call" : "calls"} of unknown price`;
+  return unpriced || (unpriced === undefined && !known) ? "price unknown" : usd(known);
+}
 
 function bytes(value) {
   if (value === null || value === undefined) return "–";

@@ -32,6 +32,7 @@ function showCommands(inTerminal, inNotebook) {
 // --- all runs ---------------------------------------------------------------------------------------------------
 
 async function showList() {
+  void pollDetachedRuns();
   const runs = await request("/runs", { limit: 500 }), picked = [];
   $("list").hidden = false;
   $("list-none").hidden = runs.length > 0;
@@ -85,9 +86,9 @@ const formatModelUsage = (models) => models.map((one) => `${isolate(one.model)}:
 
 // --- one run ----------------------------------------------------------------------------------------------------
 
-// A named DSPy run stores forward calls without scores.
+// `meshnode run` and named DSPy runs store predictions without scores.
 function isScored(run) {
-  return run.kind !== "dspy";
+  return run.kind !== "dspy" && run.metric !== NO_METRIC;
 }
 
 async function showRun(id) {
@@ -163,7 +164,7 @@ async function showRun(id) {
     pick(run.summary.best ?? 0);
   } else await refresh();
   void initCompareForm(run);
-  while (runStatusOf(run) === "running") {
+  while (["queued", "running", "paused"].includes(runStatusOf(run))) {
     await new Promise((wake) => setTimeout(wake, POLL_MS));
     if (document.hidden) continue;
     run = await request(`/runs/${id}`);
@@ -186,13 +187,6 @@ function labelRow(element, index, row) {
   setText(output, row ? row.error ?? row.output ?? "" : "…");
 }
 
-// Format a run's cost. Unpriced calls are listed separately, because "$0" would imply they were free.
-// Runs from the first releases do not record how many calls were unpriced.
-function spentOf({ usd: known, unpriced_calls: unpriced }) {
-  if (unpriced && known) return `${usd(known)}, and ${formatNumber(unpriced)} ${unpriced === 1 ? "call" : "calls"} of unknown price`;
-  return unpriced || (unpriced === undefined && !known) ? "price unknown" : usd(known);
-}
-
 function drawAbout(run) {
   setText($("about-title"), run.program);
   setText($("where"), run.run_id);
@@ -203,6 +197,7 @@ function drawAbout(run) {
   const displayed = [["score", isScored(run) ? run.score.toFixed(2) : "–"]];
   if (run.trials.length) displayed.push(["baseline", String(run.summary.base_score ?? "–")], ["trials", String(run.trials.length)]);
   else displayed.push(["examples", formatNumber(run.done)], ["failed", String(run.failed)]);
+  if (run.summary.infrastructure_failed) displayed.push(["infrastructure failures", String(run.summary.infrastructure_failed)]);
   displayed.push(["metric", run.metric ?? "–"], ["duration", run.summary.seconds === undefined ? "–" : seconds(run.summary.seconds)], ["started", new Date(run.created * 1000).toLocaleString()]);
   if (run.by) displayed.push(["by", run.by]);
   if (run.summary.spent) displayed.push(["spent", spentOf(run.summary.spent)]);

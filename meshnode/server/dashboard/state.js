@@ -15,7 +15,6 @@ const history = Object.fromEntries(CHANNELS.map((name) => [name, []])); // {at, 
 const recentEvents = []; // {at, text, tone, whole, by}, newest first
 const shown = new Set([...CHANNELS, "models"]);
 let picked = null; // id of the selected node
-let token = "";
 let before = null; // the previous snapshot of `detectEvents`
 
 // --- member lookup --------------------------------------------------------------------------------------------------

@@ -32,6 +32,7 @@ _SCRIPTS = (
     "ecosystems.js",
     "advice.js",
     "evaluations.js",
+    "detached.js",
     "editor.js",
     "dashboard.js",
     "rows.js",

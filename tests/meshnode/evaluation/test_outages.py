@@ -80,6 +80,21 @@ async def test_evaluation_waits_out_an_outage_and_reports_why(monkeypatch):
     assert rows(await run) == rows(await evaluate(as_mesh(mesh), "qa", examples(40)))
 
 
+@pytest.mark.parametrize(("reason", "expected"), [(None, 0), ("waiting: m on a fails (500)", 1)])
+async def test_timeout_counts_as_infrastructure_while_the_model_server_fails(monkeypatch, reason, expected):
+    async def report_reason(_mesh, _done, _crowded, report):
+        report(reason)
+
+    async def time_out(_task):
+        raise MeshTimeout("program 'qa' ran too long")
+
+    monkeypatch.setattr("meshnode.evaluation.coordinator.report_wait_reasons", report_reason)
+    mesh, (node,) = mesh_of(1, double)
+    node.answer = time_out
+    result = await evaluate(as_mesh(mesh), "qa", examples(1))
+    assert (result.failed, result.infrastructure_failed) == (1, expected)
+
+
 async def test_evaluation_waits_for_a_node():
     mesh, (node,) = mesh_of(1, double)
     mesh.kill(node)

@@ -1,0 +1,89 @@
+// Detached runs panel of both pages: unfinished runs with progress, ETA, spend and a cancel button.
+"use strict";
+
+const DETACHED_POLL_MS = 2000;
+const watchedRuns = new Set(); // a run that ends while the page is open stays listed
+
+const isUnfinished = (run) => ["queued", "running", "paused"].includes(run.status);
+
+function formatEta(left) {
+  const minutes = Math.round(left / 60);
+  if (left < 90) return `${Math.ceil(left)} s`;
+  return minutes < 90 ? `${minutes} min` : `${Math.floor(minutes / 60)} h ${minutes % 60} min`;
+}
+
+function describeProgress(run) {
+  const { failed, infrastructure_failed: infrastructure, seconds_left: left } = run.progress ?? {};
+  return [
+    `${formatNumber(run.done)} of ${formatNumber(run.total)} ${run.kind === "evaluation" ? "rows" : "trials"}`,
+    failed && `${formatNumber(failed)} failed${infrastructure ? ` (${formatNumber(infrastructure)} infrastructure)` : ""}`,
+    left && `about ${formatEta(left)} left`,
+    run.spent_usd !== null && `spent ${run.progress?.spent ? spentOf(run.progress.spent) : usd(run.spent_usd)}`,
+    run.budget !== null && `budget ${usd(run.budget)}`,
+    run.status === "running" && `coordinator ${isolate(run.owner)}`,
+    run.by && `by ${isolate(run.by)}`,
+  ].filter(Boolean).join(" · ");
+}
+
+function drawDetachedRuns(runs) {
+  for (const run of runs.filter(isUnfinished)) watchedRuns.add(run.run);
+  const shown = runs.filter((run) => watchedRuns.has(run.run));
+  $("detached").hidden = !shown.length;
+  sync($("detached-runs"), shown, (run) => run.run, (run) => {
+    const title = run.name || run.run;
+    const cancel = make("button", { type: "button", class: "quiet", "aria-label": `Cancel ${title}` }, "Cancel");
+    cancel.addEventListener("click", () => confirmCancel(run));
+    const link = make("a", { href: `/runs/${encodeURIComponent(run.run)}` }, `${isolate(run.program)}: ${title}`);
+    return make("li", {}, make("div", { class: "row" }, make("b", {}, link), make("span", { class: "pill" }), cancel),
+      make("progress", { max: run.total, "aria-label": `Progress of ${title}` }), make("div", { class: "aside" }), make("div", { class: "aside" }));
+  }, (item, run) => {
+    const [top, bar, details, reason] = item.children, [, status, cancel] = top.children;
+    setText(status, run.status);
+    set(status, "data-state", { done: "good", failed: "bad" }[run.status]);
+    cancel.hidden = !isUnfinished(run);
+    bar.value = run.done;
+    setText(details, describeProgress(run));
+    showText(reason, run.reason);
+  });
+}
+
+function confirmCancel(run) {
+  const field = make("input", { type: "password", autocomplete: "off", required: "" });
+  const error = make("p", { class: "error", role: "alert" }), keep = make("button", { type: "button", class: "quiet" }, "Keep run");
+  const form = make("form", {},
+    make("h3", { id: "cancel-run-title" }, `Cancel ${run.name || run.run}?`),
+    make("p", { class: "aside" }, "Its finished rows stay. A cancelled run cannot be resumed."),
+    make("label", {}, "Token ", field),
+    make("p", { class: "aside" }, "Run ", make("code", {}, "meshnode page --token"), " to get this node's token. It is stored only in this tab."),
+    error, make("div", { class: "buttons" }, keep, make("button", { type: "submit" }, "Cancel run")));
+  const dialog = make("dialog", { "aria-labelledby": "cancel-run-title" }, form);
+  field.value = token;
+  keep.addEventListener("click", () => dialog.close());
+  dialog.addEventListener("close", () => dialog.remove());
+  form.addEventListener("submit", async (event) => {
+    event.preventDefault();
+    token = field.value.trim();
+    try {
+      const response = await fetch(`/detached-runs/${encodeURIComponent(run.run)}/cancel`, { method: "POST", headers: { authorization: `Bearer ${token}`, "content-type": "application/json" }, body: "{}" });
+      if (response.status === 401) token = "";
+      if (response.ok) dialog.close();
+      else setText(error, response.status === 401 ? "Invalid token for this node." : (await response.json()).error.message);
+    } catch {
+      setText(error, "The node is not responding.");
+    }
+    await refreshDetachedRuns();
+  });
+  document.body.append(dialog);
+  dialog.showModal();
+}
+
+async function refreshDetachedRuns() {
+  const runs = await fetch("/detached-runs").then((response) => (response.ok ? response.json() : null)).catch(() => null);
+  $("detached-stale").hidden = runs !== null;
+  if (runs) drawDetachedRuns(runs);
+}
+
+async function pollDetachedRuns() {
+  if (!document.hidden) await refreshDetachedRuns();
+  setTimeout(pollDetachedRuns, DETACHED_POLL_MS);
+}
