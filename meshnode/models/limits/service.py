@@ -18,6 +18,7 @@ import structlog
 from channels.rng import chance
 from channels.transport import ChannelName
 from consensus.machines.ledger import NANO, NONE, By, Kind, Ledger, Limit, Per, Rules, Take, Taken
+from meshnode.core.audit import Actor, acting_as, audit
 from meshnode.core.text.money import dollars
 from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError, NoLeader, Overloaded
 from meshnode.mesh import Caller, Mesh, Request
@@ -319,6 +320,8 @@ class LimitService:
         if (NONE if known is None else known.configured) != rules:
             try:
                 await self.set(account, rules, "configuration")
+                with acting_as(Actor("configuration")):
+                    audit("limit.remove" if rules == NONE else "limit.set", target=account, rules=str(rules))
                 # Wait for the local replica to apply the limit, or requests could bypass it.
                 await self._mesh.state.barrier("linearizable", PROPOSE_S)
             except MeshError as error:

@@ -76,7 +76,11 @@ class ResponseOwners:
             return await self._models.ask(call)
         user, ids = call.origin.user, _references(call.body)
         if self._has_other_owner(user, ids) or await self._query_peers(user, ids):
-            raise Rejected("forbidden", "this stored response belongs to another user; start a new conversation")
+            raise Rejected(
+                "forbidden",
+                "this stored response belongs to another user; start a new conversation",
+                f"user:{user}" if user else "shared-key",
+            )
         response = await self._models.ask(call)
         parser = SseParser()
 
