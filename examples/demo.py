@@ -1,11 +1,11 @@
-"""`make demo`: five nodes evaluate a program together; one is killed mid-run and no work is lost.
+"""`make demo`: five nodes evaluate a program together; its coordinator is killed mid-run and no work is lost.
 
 Everything runs on this machine over real sockets:
 
 1. Build a dataset from the standard library's docstrings (docstrings.py).
 2. Serve the embedded model over the OpenAI API with 150 ms latency, or use LM_BASE, LM_KEY and LM_MODEL.
 3. Start five node processes with app.py, using the first as the seed.
-4. Evaluate "module_of" from a client node, and kill the seed node with SIGKILL at 40 %.
+4. Submit "module_of" as a detached run, and kill the node that coordinates it with SIGKILL at 40 %.
 5. Repeat the evaluation locally. Exit with code 1 if the scores differ.
 6. If DSPy is installed, replace the killed node, then evaluate, compile and save a DSPy program (dspy_demo.py).
 7. Call two model servers through the gateway and kill one of them mid-run (models_demo.py).
@@ -23,22 +23,23 @@ import tempfile
 import time
 from collections import Counter
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
+
+import msgspec
 
 import meshnode
 from examples import docstrings, dspy_app, dspy_demo, models_demo
 from examples.app import app, prompt
 from examples.docstrings import Example
 from examples.model import Model, ModelError
-from examples.processes import ROOT, Failed, Process, Processes
+from examples.processes import ROOT, Failed, Process, Processes, wait_for_voters
 from examples.report import Report
 from meshnode.core.logs import configure_logs
+from meshnode.evaluation.results import EvaluationResult, Progress
 from meshnode.models.gateway_address import past_proxies
 
-if TYPE_CHECKING:
-    from meshnode.evaluation.results import EvaluationResult, Progress
-
 KILL_AT = 0.4
+STALL_S = 120.0
 PROGRAM = "module_of"
 APP = "examples.app:app"
 
@@ -73,14 +74,14 @@ def main(arguments: list[str] | None = None) -> int:
 
 def _options(arguments: list[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m examples.demo", description=(__doc__ or "").split("\n")[0])
-    parser.add_argument("--nodes", type=int, default=5, metavar="N", help="number of nodes, at least 2 [5]")
+    parser.add_argument("--nodes", type=int, default=5, metavar="N", help="number of nodes, at least 3 [5]")
     parser.add_argument("--examples", type=int, metavar="N", help="only the first N examples [all]")
     parser.add_argument(
         "--latency", type=float, default=0.15, metavar="S", help="latency of the embedded model in seconds [0.15]"
     )
     options = parser.parse_args(arguments)
-    if options.nodes < 2 or (options.examples is not None and options.examples < 10):
-        parser.error("the demo kills a node mid-run, so it needs at least 2 nodes and 10 examples")
+    if options.nodes < 3 or (options.examples is not None and options.examples < 10):
+        parser.error("the demo kills the coordinator mid-run, so it needs at least 3 nodes and 10 examples")
     return options
 
 
@@ -101,40 +102,56 @@ async def _run(
     began = time.monotonic()
     nodes = await _start_nodes(processes, options.nodes)
     await _wait_alive(nodes)
+    await wait_for_voters(nodes[0], 3)
     report.mesh(len(nodes), time.monotonic() - began, nodes[0].ready["gossip"])
 
-    first = nodes[0]
-
-    def kill_at_40_percent(progress: Progress) -> None:
-        is_due = progress.done >= KILL_AT * len(dev) and first.name in progress.nodes  # kill it while it is busy
-        if is_due and first.popen.poll() is None:
-            first.kill()
-            report.killed(first.name, first.popen.pid, progress.done)
-
-    config = meshnode.Config(name="client", port=0, role="client", seeds=(first.ready["gossip"],), app=APP)
+    config = meshnode.Config(name="client", port=0, role="client", seeds=(nodes[0].ready["gossip"],), app=APP)
     async with meshnode.Node(config, app=app) as node:
-        with report.progress("on the mesh", len(dev)) as bar:
-
-            def on_progress(progress: Progress) -> None:
-                bar(progress)
-                kill_at_40_percent(progress)
-
-            mesh = await node.evaluate(PROGRAM, dev, metric="exact", distributed=True, on_progress=on_progress)
-        report.shares(mesh, [node.name for node in nodes], killed=first.name)
+        mesh, killed = await _evaluate_and_kill(node, nodes, dev, report)
+        report.shares(mesh, [node.name for node in nodes], killed=killed.name)
+        nodes.remove(killed)
         with report.progress("locally", len(dev)) as bar:
             local = await node.evaluate(PROGRAM, dev, metric="exact", distributed=False, on_progress=bar)
     report.results(mesh, local)
     if not report.verdict(mesh, local, differing=_differing(mesh, local)):
         return 1
-    seed = nodes[1].ready["gossip"]
+    seed = nodes[0].ready["gossip"]
     if dspy_app.is_installed():
         replacement = await _start_node(processes, options.nodes + 1, "--seed", seed)
-        await _wait_alive([replacement, *nodes[1:]])
+        await _wait_alive([replacement, *nodes])
         train = docstrings.load()[0]
         saved = directory / "compiled.json"
         if not await asyncio.to_thread(dspy_demo.run, replacement.ready["gossip"], train, dev, saved, report):
             return 1
     return 0 if not models_demo.is_installed() or await models_demo.run(processes, seed, report) else 1
+
+
+async def _evaluate_and_kill(
+    client: meshnode.Node, nodes: list[Process], dev: list[Example], report: Report
+) -> tuple[EvaluationResult, Process]:
+    """Submit a detached run and kill its coordinator. Return the result and the killed process."""
+    run = await client.detached.evaluate(PROGRAM, dev, metric="exact")
+    report.submitted(run.id, (await run.progress()).copies)
+    killed, done, advanced_at = None, 0, time.monotonic()
+    with report.progress("on the mesh", len(dev)) as bar:
+        while (status := await run.progress()).status in ("queued", "running"):
+            if status.done > done and status.progress is not None:
+                done, advanced_at = status.done, time.monotonic()
+                bar(latest := msgspec.convert(status.progress, Progress))
+                if killed is None and done >= KILL_AT * len(dev):
+                    killed = next(node for node in nodes if node.name == status.owner)
+                    killed.kill()
+                    report.killed(killed.name, killed.popen.pid, done)
+            elif time.monotonic() - advanced_at > STALL_S:
+                raise Failed(f"no progress for {STALL_S:g} s: {status.reason}")
+            await asyncio.sleep(0.05)
+        result = await run.wait()
+        assert isinstance(result, EvaluationResult)
+        if killed is None or status.owner == killed.name:
+            raise Failed("the run ended before its coordinator was killed; use more --examples or --latency")
+        bar(msgspec.structs.replace(latest, done=result.examples, score=result.score))
+    report.took_over(status.owner, result.resumed)
+    return result, killed
 
 
 def _data(directory: Path, limit: int | None, report: Report) -> list[Example]:

@@ -16,6 +16,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any
 
+from meshnode.cli.http_client import get
+
 ROOT = Path(__file__).resolve().parent.parent
 GRACE_S = 5.0
 
@@ -61,6 +63,15 @@ class Process:
         return "\n".join(f"    {line}" for line in lines) or "    (no output)"
 
 
+async def wait_for_voters(node: Process, count: int, timeout_s: float = 120.0) -> None:
+    """Wait until the node's mesh has this many Raft voters; three survive the loss of one. Raises Failed."""
+    deadline = time.monotonic() + timeout_s
+    while len((await asyncio.to_thread(get, node.ready["http"], "/status"))["voters"]) < count:
+        if time.monotonic() > deadline:
+            raise Failed(f"the mesh has fewer than {count} voters after {timeout_s:g} s")
+        await asyncio.sleep(0.1)
+
+
 class Processes:
     """A context manager that starts processes and stops them all on exit."""
 
@@ -75,6 +86,7 @@ class Processes:
             popen = subprocess.Popen(
                 [sys.executable, "-m", module, *arguments, "--ready-file", str(ready_file)],
                 cwd=ROOT,
+                env={**os.environ, "MESHNODE_RUNS": f"sqlite:///{self._directory / name}.db"},  # as on separate hosts
                 stdin=subprocess.DEVNULL,
                 stdout=out,
                 stderr=subprocess.STDOUT,

@@ -28,7 +28,9 @@ class Report:
 
     def title(self, nodes: int) -> None:
         """Print the heading."""
-        self._console.print(f"\n[bold]meshnode[/bold]: {nodes} nodes evaluate one program; one is killed mid-run\n")
+        self._console.print(
+            f"\n[bold]meshnode[/bold]: {nodes} nodes evaluate one program; the coordinator is killed mid-run\n"
+        )
 
     def data(self, examples: int, modules: int, chance: float) -> None:
         """Describe the task. `chance` is the score of always predicting the most frequent module."""
@@ -51,7 +53,15 @@ class Report:
 
     def killed(self, name: str, pid: int, done: int) -> None:
         """Report which node was killed, and when."""
-        self._line("", f"[red]{name} (pid {pid}) got SIGKILL[/red] after {done} examples; it was the seed node")
+        self._line("", f"[red]{name} (pid {pid}) got SIGKILL[/red] after {done} examples; it coordinated the run")
+
+    def submitted(self, run: str, copies: Sequence[str]) -> None:
+        """Report where a detached run is stored."""
+        self._line("submitted", f"detached run {run}, stored on {' and '.join(copies)}")
+
+    def took_over(self, name: str, resumed: int) -> None:
+        """Report which node finished the run."""
+        self._line("", f"{name} took over, and reused {resumed} stored rows")
 
     @contextlib.contextmanager
     def progress(self, label: str, total: int) -> Iterator[Callable[[Progress], None]]:

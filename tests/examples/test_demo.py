@@ -30,14 +30,15 @@ def place() -> Iterator[Path]:
         yield Path(directory)
 
 
-def test_demo_survives_a_killed_node_and_cleans_up(written: Path, place: Path) -> None:
-    command = [sys.executable, "-m", "examples.demo", "--nodes", "3", "--examples", "80", "--latency", "0.1"]
+def test_demo_survives_a_killed_coordinator_and_cleans_up(written: Path, place: Path) -> None:
+    command = [sys.executable, "-m", "examples.demo", "--nodes", "3", "--examples", "80", "--latency", "0.5"]
     environment = {**os.environ, "DOCSTRINGS": str(written), "TMPDIR": str(place), "MESHNODE_PORT": "1"}
     environment.pop("LM_BASE", None)
     ran = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=500)
     out = " ".join(ran.stdout.split())
     assert ran.returncode == 0, ran.stdout + ran.stderr
-    assert re.search(r"node-1 \(pid \d+\) got SIGKILL after \d+ examples", out)
+    assert re.search(r"node-1 \(pid \d+\) got SIGKILL after \d+ examples; it coordinated the run", out)
+    assert re.search(r"node-[23] took over, and reused [1-9]\d+ stored rows", out)
     shares = re.search(r"node-1 (\d+) \d+\.\d % killed node-2 (\d+) \d+\.\d % node-3 (\d+) ", out)
     assert shares, out
     assert int(shares[1]) > 0
@@ -78,7 +79,7 @@ def test_unreachable_model_is_reported_before_nodes_start(
 def test_too_few_nodes_is_a_usage_error(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit, match="2"):
         demo.main(["--nodes", "1"])
-    assert "at least 2 nodes" in capsys.readouterr().err
+    assert "at least 3 nodes" in capsys.readouterr().err
 
 
 def environment_of(process: psutil.Process) -> dict[str, str]:
