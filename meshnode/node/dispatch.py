@@ -78,15 +78,17 @@ class Dispatch:
         if not kind.command.startswith(OURS) or kind.command in self._responders:
             raise AssertionError(f"{kind.command!r} must begin with {OURS!r} and be served once")
         decode = msgspec.msgpack.Decoder(kind).decode
+        is_async = inspect.iscoroutinefunction(responder)
 
         def answer(incoming: Incoming) -> Reply:
             try:
                 message = decode(incoming.body)
             except UNDECODABLE as error:
                 raise FaultError(Fault("malformed", f"{incoming.command}: {error}")) from None
-            return self._encode_result(
-                responder(message, Caller(incoming.peer, incoming.deadline, incoming.context)), _encode
-            )
+            caller = Caller(incoming.peer, incoming.deadline, incoming.context)
+            if is_async:
+                return self._respond(responder, message, caller)
+            return self._encode_result(responder(message, caller), _encode)
 
         self._responders[kind.command] = answer
         self._channel_by_command[kind.command] = kind.channel
@@ -276,6 +278,10 @@ class Dispatch:
         if hasattr(answer, "__aiter__"):
             return self._parts(answer, encode)
         return encode(answer)
+
+    async def _respond(self, responder: Callable[[Any, Caller], Any], message: Any, caller: Caller) -> bytes:
+        """Create the responder's coroutine on the first step, so that a request dropped earlier leaks none."""
+        return await self._later(responder(message, caller), _encode)
 
     async def _later(self, answer: Awaitable[Any], encode: Callable[[Any], bytes]) -> bytes:
         try:

@@ -6,8 +6,10 @@ import asyncio
 from collections.abc import AsyncIterator
 from typing import Any, ClassVar
 
+import msgspec
+
 from channels.memory import Network
-from channels.transport import ChannelName
+from channels.transport import ChannelName, Incoming
 from meshnode.errors import from_fault
 from meshnode.mesh import Caller, Request
 from meshnode.node.dispatch import Dispatch
@@ -54,3 +56,13 @@ async def test_abandoned_stream_is_cancelled_and_frees_the_channel() -> None:
     finally:
         for channels in opened.values():
             await channels.close()
+
+
+def test_request_dropped_before_it_starts_leaks_no_coroutine(recwarn) -> None:
+    async def respond(_message: Count, _caller: Caller) -> int:
+        return 0
+
+    dispatch = Dispatch()
+    dispatch.serve(Count, respond)
+    dispatch.handle(Incoming("inference", "peer", Count.command, msgspec.msgpack.encode(Count()), 0.0)).close()
+    assert not recwarn.list
