@@ -10,7 +10,7 @@ app = meshnode.App()
 @app.program("reverse")
 def reverse():
     def run(inputs, session=None):
-        time.sleep(0.1)  # stands for a model's latency
+        time.sleep(inputs.get("latency_s", 0.1))  # stands for a model's latency
         return {"answer": inputs["text"][::-1]}
 
     return run

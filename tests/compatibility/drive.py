@@ -11,7 +11,8 @@ from app import app
 
 import meshnode
 
-DATA = [{"text": str(number), "answer": str(number)[::-1]} for number in range(150)]
+#: More examples than the mesh has slots, so every node is busy when it stops. Slow ones occupy the slots with less CPU.
+DATA = [{"text": str(number), "answer": str(number)[::-1], "latency_s": 0.5} for number in range(100, 130)]
 
 
 async def main(name, seeds):
