@@ -45,9 +45,20 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
 
 def run(loop: VirtualLoop, work: Coroutine[Any, Any, None]) -> None:
-    """Like `asyncio.run`; cancel the remaining tasks after completion or livelock."""
+    """Like `asyncio.run`; cancel the remaining tasks after completion or livelock. Fail if a callback raised."""
+    errors: list[BaseException] = []
+
+    def record(_: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+        if "handle" in context:
+            errors.append(context["exception"])
+        else:
+            loop.default_exception_handler(context)
+
+    loop.set_exception_handler(record)
     try:
         loop.run_until_complete(work)
+        if errors:
+            raise errors[0]
     finally:
         with contextlib.suppress(Busy):
             while tasks := asyncio.all_tasks(loop):  # one that is cancelled may begin others

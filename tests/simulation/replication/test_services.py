@@ -57,7 +57,7 @@ def trust_the_snapshot_alone(patch: Patch) -> None:
 
 
 def ignore_entries_after_the_commit_hint(patch: Patch) -> None:
-    patch.setattr(restart, "_values_and_limits", lambda _: None)
+    patch.setattr(restart, "_enforced_state", lambda _: None)
 
 
 def run_blackouts() -> None:
