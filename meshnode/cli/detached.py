@@ -14,6 +14,8 @@ if TYPE_CHECKING:
 
 F = TypeVar("F", bound=Callable[..., Any])
 
+UPLOAD_S = 3600.0  # the node responds only once it has all the data
+
 
 def detach_options(command: F) -> F:
     """Add --detach and --name."""
@@ -60,7 +62,8 @@ def submit_detached(
 
     options = {**options, "name": name, "by": user_at_host()}
     if config is None:
-        [status] = post_lines(node, "/detached-runs", request_chunks({"program": program, **options}, examples))
+        chunks = request_chunks({"program": program, **options}, examples)
+        [status] = post_lines(node, "/detached-runs", chunks, timeout_s=UPLOAD_S)
     elif config.seeds:
         status = _submit_as_client(program, examples, options, config)
     else:

@@ -107,15 +107,17 @@ def post_for_lines(node: NodeTarget, path: str, body: Any, *, timeout_s: float) 
         yield from _lines(exchange.connection.getresponse())
 
 
-def post_lines(node: NodeTarget, path: str, chunks: Iterable[bytes], *, prefer: str = "") -> Iterator[dict[str, Any]]:
+def post_lines(
+    node: NodeTarget, path: str, chunks: Iterable[bytes], *, prefer: str = "", timeout_s: float | None = None
+) -> Iterator[dict[str, Any]]:
     """Upload JSON lines while yielding the response's JSON lines; the last has a "result".
 
-    prefer: the `Prefer` header, which older nodes ignore.
+    prefer: the `Prefer` header, which older nodes ignore. timeout_s: the read timeout.
 
     Raises errors from `chunks` or from the node. Closing the iterator disconnects, which cancels the request.
     """
     node = _resolve_node(node, path)
-    with NodeExchange(node, SILENCE_TIMEOUT_S) as exchange:
+    with NodeExchange(node, timeout_s or SILENCE_TIMEOUT_S) as exchange:
         connection = exchange.connection
         connection.putrequest("POST", path)
         for name, value in {"Transfer-Encoding": "chunked", "Prefer": prefer, **_authorization(node)}.items():

@@ -21,6 +21,14 @@ PAGE_ROWS = 1000
 PAGE_BYTES = 4 << 20
 
 _identity = sa.Table("meshnode_store", sa.MetaData(), sa.Column("id", sa.String(32), primary_key=True))
+_LABEL = sa.text(
+    "SELECT set_config('application_name', :label, true), "
+    "set_config('idle_in_transaction_session_timeout', '30s', true)"
+)
+_TERMINATE = sa.text(
+    "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = current_user "
+    'AND datname = current_database() AND starts_with(application_name, :run) AND application_name < :label COLLATE "C"'
+)
 
 
 class SqlCopies(sql.SqlRuns):
@@ -48,6 +56,8 @@ class SqlCopies(sql.SqlRuns):
         fences = sql._fences
 
         def write(connection: Connection) -> None:
+            if connection.dialect.name == "postgresql":
+                _preempt_stale_writers(connection, run_id, fence, is_takeover=delta == Delta())
             if delta.creates:
                 connection.execute(self._upsert(fences).on_conflict_do_nothing(), {"run_id": run_id, "fence": fence})
             advance = fences.update().where(fences.c.run_id == run_id, fences.c.fence <= fence).values(fence=fence)
@@ -111,3 +121,15 @@ class SqlCopies(sql.SqlRuns):
             insert = self._upsert(table)
             values = {column.name: insert.excluded[column.name] for column in table.c if not column.primary_key}
             connection.execute(insert.on_conflict_do_update(index_elements=list(table.primary_key), set_=values), rows)
+
+
+def _preempt_stale_writers(connection: Connection, run_id: str, fence: int, *, is_takeover: bool) -> None:
+    """Label this transaction, and at a takeover abort those of the run's earlier owners.
+
+    An owner that froze or was cut off during a write would otherwise hold its row locks until TCP gives up.
+    """
+    run = f"meshnode {run_id} "
+    label = f"{run}{fence:016x}"
+    connection.execute(_LABEL, {"label": label})
+    if is_takeover:
+        connection.execute(_TERMINATE, {"run": run, "label": label})
