@@ -82,6 +82,8 @@ def run(
         row = parse_row(fields, in_flight.popleft())
         if first_error is None and row.error is not None:
             first_error = f"row {row.index}: {error_line(row)}"
+            if row.error.type == "KeyError":
+                first_error += f"; if an input is missing, use --map NAME=COLUMN with one of: {', '.join(row.example)}"
         table.add(row)
 
     with closing(TableOutput(out, scored=False)) as table:
