@@ -17,9 +17,10 @@ async def told(*sums: SpendTotal) -> dict[str, Any]:
 
     async def request(_: str, question: Any, *, timeout_s: float) -> Any:
         del timeout_s
-        return [NodeOffers("a", [Offer("tiny", 1)])] if isinstance(question, GetOffers) else list(sums)
+        by_source = {str(number): [one] for number, one in enumerate(sums)}
+        return [NodeOffers("a", [Offer("tiny", 1)])] if isinstance(question, GetOffers) else by_source
 
-    mesh: Any = SimpleNamespace(me=SimpleNamespace(node_id="a"), request=request)
+    mesh: Any = SimpleNamespace(me=SimpleNamespace(node_id="a"), request=request, members=list)
     spent = await spent_on(mesh, "r1")
     result = EvaluationResult(
         score=0, examples=0, failed=0, results=[], nodes={}, retries=0, seconds=0, mode="local", spent=spent
