@@ -69,6 +69,8 @@ def submit_detached(
     else:
         raise click.BadParameter("needs a running node; leave out --app, or add --seed", param_hint="--detach")
     print_run_status(status, as_json=as_json)
+    if "warning" in status:
+        print_status(f"warning: {status['warning']}")
     if not as_json:
         print_status(f"get the result with `meshnode runs wait {status['run']}`")
     return status

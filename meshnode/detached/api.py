@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -65,9 +65,9 @@ class RunStatus(msgspec.Struct, frozen=True, kw_only=True):
 class DetachedRuns:
     """Runs that continue after their client or coordinator is gone."""
 
-    def __init__(self, mesh: Mesh, engine: Engine) -> None:
+    def __init__(self, mesh: Mesh, engine: Engine, voters: Callable[[], Collection[str]]) -> None:
         self._mesh = mesh
-        self._placement = Placement(mesh)
+        self._placement = Placement(mesh, voters)
         self._submitter = Submitter(mesh, engine, self._placement)
         self.store = LocalStore()
         self.ownership = RunOwnership(mesh, self.store, self._placement, partial(execute, mesh, engine))

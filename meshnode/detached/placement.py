@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 
 from consensus.machines.formats import SINCE
 from consensus.machines.runs import Copy, CreateRun
@@ -20,19 +20,26 @@ COOLDOWN_S = 10.0
 class Placement:
     """Ranks the nodes and caches the identities of their stores."""
 
-    def __init__(self, mesh: Mesh) -> None:
+    def __init__(self, mesh: Mesh, voters: Callable[[], Collection[str]] = tuple) -> None:
+        self._voters = voters
         self._mesh = mesh
         self._stores: dict[str, tuple[int, StoreInfo]] = {}  # by node, with its incarnation
         self._failed_at: dict[str, float] = {}
 
     def candidates(self, beside: Collection[Copy] = ()) -> list[Member]:
-        """Return the nodes that can hold a copy: steady ones first, then those on other hosts than `beside`."""
-        members, me = self._mesh.members(), self._mesh.me.node_id
+        """Return the nodes that can hold a copy: by the tag `steady`, on other hosts than `beside`, voters first."""
+        members, me, voters = self._mesh.members(), self._mesh.me.node_id, self._voters()
         taken = {copy.node for copy in beside}
         hosts = {_host(one) for one in members if one.node_id in taken}
         return sorted(
             (one for one in members if one.state == "alive" and one.role == "node" and one.format >= FORMAT),
-            key=lambda one: (_unsteadiness(one), _host(one) in hosts, one.node_id != me, one.name),
+            key=lambda one: (
+                _unsteadiness(one),
+                _host(one) in hosts,
+                one.node_id not in voters,
+                one.node_id != me,
+                one.name,
+            ),
         )
 
     async def store_of(self, member: Member) -> StoreInfo:

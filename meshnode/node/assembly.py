@@ -133,7 +133,7 @@ class Assembly(msgspec.Struct, frozen=True, kw_only=True):
             variables=Variables(backend.state, declared, self.name),
             sessions=Sessions(backend.state, declared, node_id, self.name),
             demos=demos,
-            detached=DetachedRuns(self.mesh, self.engine),
+            detached=DetachedRuns(self.mesh, self.engine, lambda: replication.status().voters),
             lm_cache=lm_cache,
             models=models,
             ecosystems=ecosystems,

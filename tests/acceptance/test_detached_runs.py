@@ -153,7 +153,7 @@ async def test_an_outage_is_waited_out_and_the_budget_survives_a_takeover(cluste
         cluster.meshnode("eval", "chat", data, "--metric", "exact", "--budget-usd", "0.3", "--detach", "--node", "a")
         wait_until(lambda: "500" in get(last.http, "/detached-runs/last")["reason"], "the reason for waiting")
         is_down = False
-        wait_until(lambda: len(answered) >= 10, "some spending")
+        wait_until(lambda: get(last.http, "/detached-runs/last")["done"] >= 20, "20 cents of spending")
         first.kill()
         open_gate(tmp_path, 60)
         paused = cluster.meshnode("runs", "wait", "last", "--node", "c", check=False)

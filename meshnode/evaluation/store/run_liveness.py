@@ -11,7 +11,7 @@ import time
 
 from meshnode.errors import InvalidInput, StorageError
 from meshnode.evaluation.store.run_owner import run_by, run_by_us
-from meshnode.evaluation.store.runs import Run, RunWriter
+from meshnode.evaluation.store.runs import Run, RunWriter, is_managed_by_mesh
 
 EVERY_S = 60.0
 SILENT_S = 300.0  # allows for late heartbeats and clock skew
@@ -55,7 +55,7 @@ def resume_hint(run: Run) -> str | None:
 
 def claim_run(runs: RunWriter, run_id: str) -> None:
     """Mark a run as owned by this process and refresh its heartbeat."""
-    if not getattr(runs, "is_fenced", False) and runs.load_run(run_id).settings.get("detached"):
+    if not getattr(runs, "is_fenced", False) and is_managed_by_mesh(runs.load_run(run_id)):
         raise InvalidInput(f"run {run_id} is detached; use `meshnode runs resume {run_id}`, which has --retry-failed")
     runs.end_run(run_id, "running", run_by_us())
 

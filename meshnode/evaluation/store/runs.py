@@ -187,6 +187,11 @@ def runs_in_mesh(mesh_id: str) -> Iterator[None]:
         _current_mesh.reset(token)
 
 
+def is_managed_by_mesh(run: Run) -> bool:
+    """Return whether this is a detached run of the current mesh. One that outlived its mesh is an ordinary run."""
+    return bool(run.settings.get("detached")) and run.settings.get(MESH) == _current_mesh.get()
+
+
 def new_run(program: str, kind: str, settings: Mapping[str, Any] | None, run_id: str) -> Run:
     """Build a new run record. Generated ids start with a timestamp, so they sort by age."""
     now = time.time()

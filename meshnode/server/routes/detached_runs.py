@@ -81,7 +81,10 @@ class DetachedRunRoutes:
             await asyncio.wait([reading, work])
         if work.cancelled():
             raise InvalidInput("the client disconnected during the submission")
-        return json_response(await work.result().progress(), 202)
+        status = msgspec.structs.asdict(await work.result().progress())
+        if self._node.config.data_dir is None and self._node.mesh.me.node_id in self._node.status()["voters"]:
+            status["warning"] = "this voter has no --data-dir, so the run may not resume if all nodes stop"
+        return json_response(status, 202)
 
     async def _upload(self, body: LineBody) -> RunHandle:
         try:

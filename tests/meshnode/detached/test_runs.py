@@ -192,3 +192,12 @@ async def test_older_voters_are_named(lab: Lab, monkeypatch: pytest.MonkeyPatch)
         await lab.start("old")
     with pytest.raises(InvalidInput, match=r"upgrade old$"):
         await (await lab.start("new")).detached.evaluate("echo", EXAMPLES)
+
+
+async def test_steady_nodes_get_the_copies(lab: Lab) -> None:
+    laptop = await lab.start("laptop", tags={"steady": "false"})
+    await lab.start("desk")
+    await lab.start("server", tags={"steady": "true"})
+    await sees_voters(laptop, 3)
+    run = await laptop.detached.evaluate("echo", EXAMPLES)
+    assert (await run.progress()).copies == ["server", "desk"]
