@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from meshnode.evaluation.store import open_runs
+from tests.commands import COMMANDS
 from tests.e2e.conftest import PATIENCE_S, ROOT, Cluster
 from tests.e2e.lm_app import examples
 from tests.e2e.model_server import ModelServer
@@ -83,10 +84,8 @@ def test_another_node_resumes_after_the_coordinator_is_killed(cluster: Cluster, 
 
 def test_local_evaluation_is_stored_and_resumed(cluster: Cluster, model: ModelServer, data: Path) -> None:
     arguments = ("eval", "word_of", str(data), "--metric", "exact", "--app", APP)
-    killed = subprocess.Popen(
-        [sys.executable, "-m", "meshnode", *arguments, "--keep"],
-        cwd=ROOT, env=cluster.environment, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
-    )  # fmt: skip
+    with (cluster.folder / "killed.log").open("wb") as log:
+        killed = COMMANDS.start(*arguments, "--keep", out=log, err=log, env=cluster.environment, cwd=ROOT)
     wait_until(lambda: model.asked >= COUNT // 3, "a third of the questions")
     killed.kill()
     killed.wait(PATIENCE_S)

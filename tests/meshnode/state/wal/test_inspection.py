@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import subprocess
-import sys
 from pathlib import Path
 
 import msgspec
@@ -19,6 +18,7 @@ from consensus.raft.configuration import Configuration
 from meshnode.state.wal.errors import DirectoryUnusable
 from meshnode.state.wal.inspection import LogDumpLine, describe, inspect
 from meshnode.state.wal.log import open_log
+from tests.commands import COMMANDS, ROOT
 
 CONFIGURATION = messages.configuration_entry(1, Configuration()).data
 
@@ -40,9 +40,7 @@ async def directory(tmp_path: Path) -> Path:
 
 
 def meshnode(*arguments: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        [sys.executable, "-m", "meshnode", "wal", "inspect", *arguments], capture_output=True, text=True, check=False
-    )
+    return COMMANDS.run("wal", "inspect", *arguments, env=os.environ, cwd=ROOT, timeout_s=150)
 
 
 def test_log_is_dumped_in_readable_form(directory: Path) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -19,6 +18,7 @@ from meshnode.core.node_identity import load_identity, save_mesh_id
 from meshnode.state.wal import LogDamaged, open_or_repair
 from meshnode.state.wal.raft_store import open_raft_store
 from meshnode.state.wal.repair import repair, salvage_state
+from tests.commands import COMMANDS, ROOT
 
 THREE = Configuration(("a", "b", "c"))
 
@@ -118,7 +118,7 @@ async def test_a_crash_while_a_log_is_repaired_leaves_the_damaged_or_the_repaire
 
 
 def meshnode(*words: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run([sys.executable, "-m", "meshnode", *words], capture_output=True, text=True)
+    return COMMANDS.run(*words, env=os.environ, cwd=ROOT, timeout_s=150)
 
 
 async def test_sole_voter_reports_the_loss_and_the_repair_command(tmp_path: Path) -> None:
