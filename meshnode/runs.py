@@ -62,7 +62,7 @@ def load(run: str = LAST, *, runs: str | None = None, node: str | None = None) -
     Raises InvalidInput if there is no such run, StorageError and Unreachable.
     """
     if node is not None:
-        return _load_from_mesh(run, _address(node, runs))
+        return _load_from_mesh(run, _find_node(node, runs))
     store = open_runs(runs or default_url())
     try:
         local = find(store, run)
@@ -81,7 +81,7 @@ def load(run: str = LAST, *, runs: str | None = None, node: str | None = None) -
 def newest(limit: int = 20, *, runs: str | None = None, node: str | None = None) -> list[Run]:
     """Return the newest runs of a store, or of a node's mesh: id, kind, program, state, settings and summary."""
     if node is not None:
-        listed = http_query(_address(node, runs), "/data/runs", {"limit": str(limit), "whole": "1"})
+        listed = http_query(_find_node(node, runs), "/data/runs", {"limit": str(limit), "whole": "1"})
         return msgspec.json.decode(listed, type=list[Run])
     store = open_runs(runs or default_url())
     try:
@@ -95,21 +95,21 @@ def find(store: Runs, run: str) -> KeptRun:
     return KeptRun(store, resolve_run(store, run))
 
 
-def _address(node: str, runs: str | None) -> str:
+def _find_node(node: str, runs: str | None) -> node_registry.LocalNode:
     if runs is not None:
         raise ConfigError("a run store and a node exclude each other; give one of them")
-    return node_registry.find(node).http
+    return node_registry.find(node)
 
 
-def _load_from_mesh(run: str, address: str) -> KeptRun:
-    store = RemoteRuns(lambda params: http_query(address, f"/data/runs/{params.pop('run')}/records", params))
+def _load_from_mesh(run: str, node: node_registry.LocalNode) -> KeptRun:
+    store = RemoteRuns(lambda params: http_query(node, f"/data/runs/{params.pop('run')}/records", params))
     return KeptRun(store, store.load_run(check_run_id(run)))
 
 
 def _load_through_local_nodes(run: str) -> KeptRun | None:
     for node in {node.mesh_id: node for node in node_registry.running()}.values():
         with suppress(MeshError):
-            return _load_from_mesh(run, node.http)
+            return _load_from_mesh(run, node)
     return None
 
 

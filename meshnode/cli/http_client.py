@@ -205,7 +205,7 @@ class NodeExchange:
         try:
             self.connection.connect()
             if self._node.tls:
-                from meshnode.cli.tls_client import start_tls
+                from meshnode.core.host.tls_client import start_tls
 
                 self.connection.sock = start_tls(self.connection.sock, self._node, self.connection.host)
         except MeshError:

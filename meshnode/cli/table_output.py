@@ -88,7 +88,7 @@ class TableOutput:
         columns = self._columns()
         self._spool.seek(0)
         for line in self._spool:
-            groups = from_json(line)
+            groups: dict[str, dict[str, Any]] = from_json(line)
             yield {name: groups[group].get(field) for name, (group, field) in columns.items()}
 
     def _batches(self) -> Iterator[dict[str, list[Any]]]:

@@ -10,6 +10,8 @@ from urllib.parse import urlencode
 
 import msgspec
 
+from meshnode.core.host.node_registry import LocalNode
+from meshnode.core.host.tls_client import start_tls
 from meshnode.errors import InvalidInput, UnknownMethod, Unreachable, error_of
 from meshnode.evaluation.store.runs import MAX_INDEX, Checkpoint, Finished, Point, Run, RunReader, Scored
 
@@ -91,11 +93,15 @@ def read_records(store: RunReader, run: Run, params: Mapping[str, str]) -> Any:
     raise InvalidInput("kind: must be run, history, checkpoint, scores or rows")
 
 
-def http_query(address: str, path: str, params: Mapping[str, str]) -> bytes:
+def http_query(node: LocalNode, path: str, params: Mapping[str, str]) -> bytes:
     """Send a run query to a node's HTTP port. Raises Unreachable or the node's error."""
+    headers = {"Authorization": f"Bearer {node.token}"} if node.token else {}
     try:
-        with closing(http.client.HTTPConnection(address, timeout=TIMEOUT_S)) as connection:
-            connection.request("GET", f"{path}?{urlencode(params, safe=',', errors='replace')}")
+        with closing(http.client.HTTPConnection(node.http, timeout=TIMEOUT_S)) as connection:
+            connection.connect()
+            if node.tls:
+                connection.sock = start_tls(connection.sock, node, connection.host)
+            connection.request("GET", f"{path}?{urlencode(params, safe=',', errors='replace')}", headers=headers)
             response = connection.getresponse()
             body = response.read()
         if response.status == 200 and "json" in response.getheader("content-type", ""):
@@ -103,9 +109,9 @@ def http_query(address: str, path: str, params: Mapping[str, str]) -> bytes:
         error = msgspec.json.decode(body)["error"]
         code, message = error["code"], error["message"]
     except (OSError, http.client.HTTPException, msgspec.DecodeError, LookupError, TypeError):
-        raise Unreachable(f"no node answers at {address}; is it running, and is this its HTTP port?") from None
+        raise Unreachable(f"no node answers at {node.url}; check that it runs, its HTTP port and the scheme") from None
     if response.status == 404:
-        raise UnknownMethod(f"the node at {address} is too old to serve stored runs; upgrade it")
+        raise UnknownMethod(f"the node at {node.url} is too old to serve stored runs; upgrade it")
     raise error_of(code, message)
 
 

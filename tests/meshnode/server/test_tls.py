@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 from cryptography.hazmat.primitives import serialization
 
-from meshnode import Config, Node
+from meshnode import Config, Node, runs
 from meshnode.cli.http_client import get
 from meshnode.core.host.node_registry import CA_VARIABLE, find, registered
-from meshnode.errors import ConfigError, Unreachable
+from meshnode.errors import ConfigError, InvalidInput, Unreachable
 from tests.certificates import write_certificate
 
 
@@ -50,6 +50,8 @@ async def test_the_client_verifies_the_node(tmp_path: Path, monkeypatch: pytest.
             await asyncio.to_thread(get, node.ready["http"], "/status")
         with registered(node.ready, node.token):
             assert (await asyncio.to_thread(get, "a", "/status"))["name"] == "a"
+            with pytest.raises(InvalidInput, match="there is no run"):
+                await asyncio.to_thread(runs.load, "unknown", node="a")
             for target, message in ((url, "--tls-ca"), (find("a")._replace(tls_fingerprint="00"), "does not have")):
                 with pytest.raises(Unreachable, match=message):
                     await asyncio.to_thread(get, target, "/status")

@@ -1,4 +1,4 @@
-"""TLS for the command line's HTTP client."""
+"""TLS for HTTP clients of a node."""
 
 from __future__ import annotations
 
