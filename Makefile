@@ -12,7 +12,7 @@ export PYTHONDONTWRITEBYTECODE :=
 
 .PHONY: demo demo-llm llm install test pytest acceptance docker-test seeds lint ruff mypy bench soak clean
 
-demo: $(DEMO_READY)  ## five nodes evaluate a program together; one is killed in mid-run
+demo: $(DEMO_READY)  ## five nodes evaluate a program together; the coordinator is killed mid-run
 	$(BIN)/python -m examples.demo
 
 demo-llm: llm  ## the demo, with a real language model behind the gateway

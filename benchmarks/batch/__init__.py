@@ -1,0 +1,1 @@
+"""Benchmarks of detached runs; see `__main__`."""
