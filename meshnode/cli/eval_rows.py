@@ -95,7 +95,7 @@ class EvalRowWriter:
     def take(self, row: dict[str, Any]) -> None:
         """Process the next row."""
         self.count += 1
-        example = next(self._examples, None) if self._examples is not None else None
+        example = next(self._examples, None) if self._examples is not None else row.pop("example", None)
         if self._spool is not None:
             # Keep the `--json` fields the same as in earlier releases.
             self._spool.write(

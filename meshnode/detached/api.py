@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from consensus.machines.runs import ACTIVE, Action, ControlRun, RunRecord, Status
+from consensus.machines.runs import ACTIVE, UNFINISHED, Action, ControlRun, RunRecord, Status
 from meshnode.core.text.json_text import from_json
 from meshnode.detached.execution import Engine, execute
 from meshnode.detached.inputs import RESULT
@@ -25,7 +25,7 @@ from meshnode.evaluation.dataset import Examples
 from meshnode.evaluation.journal import KIND as EVALUATION
 from meshnode.evaluation.results import EvaluationResult, Row
 from meshnode.evaluation.store.copies import Delta, Section
-from meshnode.evaluation.store.runs import LAST
+from meshnode.evaluation.store.runs import LAST, Finished
 from meshnode.evaluation.stored_row import to_row
 from meshnode.mesh import Mesh
 from meshnode.optimisation.history import KIND as OPTIMISATION
@@ -156,11 +156,16 @@ class RunHandle:
 
     async def rows(self) -> AsyncIterator[Row]:
         """Yield the rows stored so far, in input order."""
+        async for finished in self.stored_rows():
+            yield to_row(finished, 0)
+
+    async def stored_rows(self) -> AsyncIterator[Finished]:
+        """Yield the rows in their stored form, which includes the inputs."""
         after: int | None = -1
         while after is not None:
             page = await self._read("rows", after)
             for finished in page.rows:
-                yield to_row(finished, 0)
+                yield finished
             after = page.last
 
     async def cancel(self) -> None:
@@ -219,11 +224,12 @@ class RunHandle:
 async def _status(mesh: Mesh, record: RunRecord) -> RunStatus:
     live, spec, reason = LiveProgress(record.done, record.score), record.spec, record.reason
     copies = [_name(mesh, copy.node) for copy in record.copies]
-    if record.status in ACTIVE:
+    if record.status in UNFINISHED:  # the owner of a run that was just paused has not reported yet
         try:
             live = await mesh.request(record.owner, PollOwner(record.run_id), timeout_s=POLL_S) or live
         except MeshError:
-            reason = f"its coordinator is unreachable; waiting for a node with a copy ({', '.join(copies)})"
+            if record.status in ACTIVE:
+                reason = f"its coordinator is unreachable; waiting for a node with a copy ({', '.join(copies)})"
     return RunStatus(
         run=record.run_id,
         name=spec.name,

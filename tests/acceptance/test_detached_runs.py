@@ -141,6 +141,8 @@ async def test_an_outage_is_waited_out_and_the_budget_survives_a_takeover(cluste
     async def respond(request: Any, write: Any) -> None:
         if is_down:
             await whole(500, {"error": {"message": "down"}})(request, write)
+        elif request.method == "GET":  # a health check, which is free
+            await whole(200, {"data": [{"id": "gpt"}]})(request, write)
         else:
             answered.append(request)
             await completion("hello")(request, write)  # 2 output tokens, which cost a cent below

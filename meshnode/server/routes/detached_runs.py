@@ -24,7 +24,8 @@ from meshnode.core.text.json_text import from_json
 from meshnode.detached.api import RunHandle
 from meshnode.errors import InvalidInput, MeshError, UnknownMethod
 from meshnode.evaluation.options import EvaluationOptions
-from meshnode.evaluation.results import EvaluationResult, row_with_its_run
+from meshnode.evaluation.results import EvaluationResult, plain, row_with_its_run
+from meshnode.evaluation.stored_row import to_row, to_stored_row
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.request_body import read_body
 from meshnode.server.responses import json_response, to_json
@@ -139,8 +140,11 @@ class DetachedRunRoutes:
                 yield to_json({"status": await run.progress()}) + b"\n"
             result, chunk = waiting.result(), bytearray()
             if isinstance(result, EvaluationResult):
-                async for row in run.rows():
-                    chunk += to_json({"row": row_with_its_run(row)}) + b"\n"
+                async for finished in run.stored_rows():
+                    row = row_with_its_run(to_row(finished, 0))
+                    if finished.score < 1:  # for the table of the worst rows
+                        row["example"] = plain(to_stored_row(finished).example)
+                    chunk += to_json({"row": row}) + b"\n"
                     if len(chunk) >= CHUNK_BYTES:
                         yield bytes(chunk)
                         chunk.clear()
