@@ -151,7 +151,7 @@ class RunHandle:
         stored = (await self._read("parts", RESULT - 1)).parts[0].data
         if record.spec.kind == OPTIMISATION:
             return from_json(stored, OptimisationResult)
-        result = from_json(stored, EvaluationResult)
+        result: EvaluationResult = from_json(stored, EvaluationResult)
         return msgspec.structs.replace(result, results=[row async for row in self.rows()]) if keep_results else result
 
     async def rows(self) -> AsyncIterator[Row]:
@@ -226,7 +226,8 @@ async def _status(mesh: Mesh, record: RunRecord) -> RunStatus:
     copies = [_name(mesh, copy.node) for copy in record.copies]
     if record.status in UNFINISHED:  # the owner of a run that was just paused has not reported yet
         try:
-            live = await mesh.request(record.owner, PollOwner(record.run_id), timeout_s=POLL_S) or live
+            polled = await mesh.request(record.owner, PollOwner(record.run_id), timeout_s=POLL_S)
+            live = polled or live
         except MeshError:
             if record.status in ACTIVE:
                 reason = f"its coordinator is unreachable; waiting for a node with a copy ({', '.join(copies)})"

@@ -89,7 +89,7 @@ class DetachedRunRoutes:
 
     async def _upload(self, body: LineBody) -> RunHandle:
         try:
-            given = from_json(await anext(body.lines(), b""), SubmitOptions)
+            given: SubmitOptions = from_json(await anext(body.lines(), b""), SubmitOptions)
         except UNDECODABLE as error:
             raise InvalidInput(f"line 1, the options: {error}; send at least {{program, metric}}") from None
         options = {name: getattr(given, name) for name in ("metric", "state", "tags", "name", "by")} | given.overrides()
@@ -119,7 +119,7 @@ class DetachedRunRoutes:
                 await run.pause()
             case "resume":
                 try:
-                    body = from_json(await read_body(request, 1024) or b"{}", _ResumeBody)
+                    body: _ResumeBody = from_json(await read_body(request, 1024) or b"{}", _ResumeBody)
                 except UNDECODABLE as error:
                     raise InvalidInput(f"body: {error}; send {{budget, retry_failed}} as JSON, or nothing") from None
                 await run.resume(budget=body.budget, retry_failed=body.retry_failed)
