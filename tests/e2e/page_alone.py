@@ -20,6 +20,7 @@ DEFAULT_RESPONSES = {
     "/models/limits": {"limits": [], "waiting": {}},
     "/data/runs": [],
     "/detached-runs": [],
+    "/sign-in": {"actor": None},
 }
 
 
