@@ -29,7 +29,7 @@ function showSignIn() {
   });
   const dialog = make("dialog", { id: "sign-in", "aria-labelledby": "sign-in-title" }, form);
   dialog.addEventListener("close", () => dialog.showModal());
-  for (const content of document.querySelectorAll("main, #trouble, #link, #sign-out")) content.style.display = "none";
+  for (const content of document.querySelectorAll("main, footer, .where, #trouble, #link, #sign-out")) content.style.display = "none";
   document.body.append(dialog);
   dialog.showModal();
 }

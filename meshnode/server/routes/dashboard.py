@@ -53,7 +53,9 @@ _FILES = {
 
 def routes(node: ServedNode | None = None) -> list[Route]:
     """Return the static file routes and, given a node, the run data routes."""
-    files = [AccessRoute("public", path, _sender(name, media_type)) for path, (name, media_type) in _FILES.items()]
+    files: list[Route] = [
+        AccessRoute("public", path, _sender(name, media_type)) for path, (name, media_type) in _FILES.items()
+    ]
     if node is None:
         return files
     return [*RunRoutes(node).routes(), *files]

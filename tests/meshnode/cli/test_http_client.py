@@ -38,5 +38,5 @@ def test_a_local_gossip_address_suggests_the_http_port(gossip: int, monkeypatch:
 
 def test_a_remote_gossip_address_suggests_the_default_http_port(gossip: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http_client, "running", list)
-    with pytest.raises(Unreachable, match=f"without an HTTP response; .* usually at 127.0.0.1:{gossip + 5}$"):
+    with pytest.raises(Unreachable, match=f"without an HTTP response; .* usually at 127.0.0.1:{gossip + 5};"):
         http_client.get(LocalNode(f"127.0.0.1:{gossip}"), "/status")

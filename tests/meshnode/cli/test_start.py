@@ -170,6 +170,7 @@ async def test_a_fatal_node_error_propagates(meshnode: CommandLine) -> None:
         def __init__(self) -> None:
             self.config = Config()
             self.token = "t"
+            self.model_key = self.shared_key = None
             self.ready = {"name": "a", "node_id": "aa", "pid": os.getpid(), "gossip": "g:1", "http": None}
 
         async def wait_left(self) -> None:
