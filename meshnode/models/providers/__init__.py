@@ -3,9 +3,11 @@
     openai       OpenAI, Azure and compatible servers: bodies pass through unchanged
     anthropic    Messages requests pass through; chat completions are translated
     gemini       chat completions and embeddings are translated
+    litellm      Bedrock, Vertex AI and others, through the optional LiteLLM library
 
 A plugin registers an entry point in the group `meshnode.providers`: a function that takes the endpoint's
 `ModelSettings` and API key and returns a `Provider`. Select it with `api = "NAME"` in the model's config section.
+A provider that sets `extended_chat = True` receives the chat extensions described in `meshnode.models.translation`.
 """
 
 from __future__ import annotations
@@ -18,6 +20,7 @@ from meshnode.core.config.models import ModelSettings
 from meshnode.errors import ConfigError
 from meshnode.models.providers.anthropic import Anthropic
 from meshnode.models.providers.gemini import Gemini
+from meshnode.models.providers.litellm import LiteLLM
 from meshnode.models.providers.openai import OpenAI
 from meshnode.models.request_types import Answer, Call, Form
 
@@ -59,7 +62,13 @@ class Findable(Protocol):
 
 
 ProviderFactory: TypeAlias = Callable[[ModelSettings, str | None], Provider]
-_BUILT_IN: dict[str, ProviderFactory] = {"openai": OpenAI, "azure": OpenAI, "anthropic": Anthropic, "gemini": Gemini}
+_BUILT_IN: dict[str, ProviderFactory] = {
+    "openai": OpenAI,
+    "azure": OpenAI,
+    "anthropic": Anthropic,
+    "gemini": Gemini,
+    "litellm": LiteLLM,
+}
 
 
 def provider_of(settings: ModelSettings, key: str | None = None) -> Provider:

@@ -10,7 +10,7 @@ from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.sse import SseParser
 from meshnode.errors import RemoteError
 from meshnode.models.billable import mark_reached
-from meshnode.models.http_client import ResponseBodyStream, UpstreamResponse
+from meshnode.models.http_client import UpstreamResponse
 from meshnode.models.json_bodies import encode
 from meshnode.models.middleware.timeouts import stream_timer
 from meshnode.models.request_types import Answer, Pieces, Usage
@@ -82,7 +82,7 @@ def _error_response(reply: UpstreamResponse, api: str, body: bytes, usage: Usage
 class CheckedStream(Pieces):
     """Yields whole events, and raises RemoteError if the stream ends early or after it has yielded an error event."""
 
-    def __init__(self, source: ResponseBodyStream) -> None:
+    def __init__(self, source: Pieces) -> None:
         self._source = source
         self._parser = SseParser()
         self._status = StreamStatus()

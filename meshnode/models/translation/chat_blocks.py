@@ -72,7 +72,7 @@ class ChatBlocks:
             self._add_delta(choice.get("delta") or {}, (choice.get("logprobs") or {}).get("content") or [])
 
     def _add_delta(self, delta: Mapping[str, Any], logprobs: list[Any]) -> None:
-        if delta.get("images") or delta.get("audio"):
+        if delta.get("images") or (delta.get("audio") or {}).get("data"):
             raise ValueError("generated images and audio are only available through chat completions")
         if thoughts := delta.get("reasoning_content") or delta.get("reasoning"):
             self._last("reasoning").fragments.append(thoughts)

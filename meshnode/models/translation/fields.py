@@ -76,3 +76,11 @@ RESPONSES_TO_CHAT = FieldPolicy(
     "stream_options truncation",
     rejected="access_programs background background_options conversation moderation previous_response_id prompt",
 )
+CHAT_TO_LITELLM = FieldPolicy(
+    copied="messages max_tokens max_completion_tokens stop temperature top_p top_k n seed frequency_penalty "
+    "presence_penalty logit_bias logprobs top_logprobs tools tool_choice parallel_tool_calls response_format "
+    "reasoning_effort thinking input dimensions encoding_format",
+    translated="model stream stream_options",
+    ignored=_CHAT_HINTS + "cache_control safety_identifier user",
+    rejected="audio function_call functions modalities moderation web_search_options",
+)

@@ -77,10 +77,6 @@ class ResponsesOfChat(Translator):
             return [*events, self._status("incomplete", incomplete_details={"reason": reason})]
         return [*events, self._status("completed")]
 
-    def fail(self, message: str) -> list[dict[str, Any]]:
-        """Return the event that marks the response as failed."""
-        return [*self._begin(), self._status("failed", error={"code": "server_error", "message": message})]
-
     def _begin(self) -> list[dict[str, Any]]:
         if self._count:
             return []
@@ -93,7 +89,7 @@ class ResponsesOfChat(Translator):
     def _items(self, *, final: bool) -> Iterator[dict[str, Any]]:
         for step, block, text in self._chat.steps(final=final):
             if step == "start":
-                call = "ctc_" if self._tool(block).is_custom else "fc_"
+                call = {"custom": "ctc_", "tool_search": "tsc_"}.get(self._tool(block).kind, "fc_")
                 self._item_id = {"reasoning": ITEM_PREFIX, "call": call}.get(block.kind, "msg_") + uuid.uuid4().hex
                 yield self._event("output_item.added", output_index=block.index, item=self._item(block, done=False))
             events = self._call_events(step, block, text) if block.kind == "call" else _part_events(step, block, text)
@@ -107,7 +103,9 @@ class ResponsesOfChat(Translator):
 
     def _call_events(self, step: str, block: OutputBlock, text: str) -> Iterator[tuple[str, dict[str, Any]]]:
         tool = self._tool(block)
-        if tool.is_custom:
+        if tool.kind == "tool_search":
+            return
+        if tool.kind == "custom":
             if step == "stop":  # the input can only be unwrapped from complete JSON
                 yield "custom_tool_call_input.delta", {"delta": _custom_input(block.text)}
                 yield "custom_tool_call_input.done", {"input": _custom_input(block.text)}
@@ -130,8 +128,11 @@ class ResponsesOfChat(Translator):
         if block.kind != "call":
             return {"type": "message", **item, "role": "assistant", "content": parts}
         tool = self._tool(block)
-        item |= {"call_id": block.call_id, **only(tool._asdict(), "name", "namespace")}
-        if tool.is_custom:
+        item["call_id"] = block.call_id
+        if tool.kind == "tool_search":
+            return {"type": "tool_search_call", **item, "execution": "client", "arguments": json_object(text) or {}}
+        item |= only(tool._asdict(), "name", "namespace")
+        if tool.kind == "custom":
             return {"type": "custom_tool_call", **item, "input": _custom_input(text)}
         return {"type": "function_call", **item, "arguments": text}
 

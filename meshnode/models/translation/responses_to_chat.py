@@ -80,6 +80,14 @@ def _messages(items: list[dict[str, Any]]) -> list[dict[str, Any]]:
                 assistant().setdefault("tool_calls", []).append(call)
             case "function_call_output" | "custom_tool_call_output":
                 messages.append({"role": "tool", "tool_call_id": item["call_id"], "content": _parts(item["output"])})
+            case "tool_search_call" if item.get("execution") == "client":
+                call = tool_call(item["call_id"], "tool_search", item["arguments"], extras.get(item["call_id"]))
+                assistant().setdefault("tool_calls", []).append(call)
+            case "tool_search_output" if item.get("execution") == "client":
+                found = f"Tools found: {', '.join(ResponsesTools(item).declared) or 'none'}"
+                messages.append({"role": "tool", "tool_call_id": item["call_id"], "content": found})
+            case "additional_tools" | "tool_search_call" | "tool_search_output":
+                pass  # ResponsesTools collects the tools that these declare
             case "reasoning":
                 text = "".join(part["text"] for part in item.get("content") or item.get("summary") or ())
                 extras |= restore_reasoning(assistant(), text, item.get("encrypted_content"))

@@ -31,10 +31,6 @@ class Translator(ABC):
     def end(self) -> list[dict[str, Any]]:
         """Return the events to emit after a complete source ends."""
 
-    def fail(self, _message: str, /) -> list[dict[str, Any]]:
-        """Return the events to emit before the stream raises an error."""
-        return []
-
 
 class TranslatedStream:
     """A stream whose events pass through a translator. last: an optional terminator to append.
@@ -69,7 +65,6 @@ class TranslatedStream:
                     self._feed(piece, output)
             except MeshError as error:
                 self._ended, self._error = True, error  # raised after the output that precedes it
-                output += map(event_of, self._translator.fail(str(error)))
                 await self._source.aclose()
         if any(output) or not self._ended:
             return b"".join(output) or KEEP_ALIVE

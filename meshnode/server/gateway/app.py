@@ -38,7 +38,7 @@ _PASSED_ON = (b"anthropic-version", b"anthropic-beta", b"openai-beta")
 #: Prefixes of response headers forwarded to the client.
 _PASSED_BACK = (
     "retry-after", "x-ratelimit-", "anthropic-ratelimit-", "request-id", "x-request-id", "x-should-retry", "openai-",
-    "x-meshnode-cache", "x-meshnode-estimated", "age",
+    "x-meshnode-cache", "x-meshnode-estimated", "x-meshnode-ignored-tools", "age",
 )  # fmt: skip
 _PLAIN = (b"cache-control", b"no-store"), (b"x-content-type-options", b"nosniff")
 _JSON = (b"content-type", b"application/json")

@@ -1,0 +1,153 @@
+"""Translated streams satisfy the official SDKs' accumulators, and a failure never ends like a success."""
+
+from __future__ import annotations
+
+import json
+from contextlib import asynccontextmanager
+
+import pytest
+
+from meshnode.errors import RemoteError
+from tests.lazy import anthropic, openai
+from tests.meshnode.models.stub import Stub, chunk, events, whole
+from tests.meshnode.models.test_providers import MESSAGE, call, endpoint, only_chat
+
+
+def delta(**fields):
+    return chunk(choices=[{"index": 0, "delta": fields}])
+
+
+def fragment(index, arguments, name=None, **fields):
+    return delta(tool_calls=[{"index": index, "function": {"name": name, "arguments": arguments}, **fields}])
+
+
+def block(index, start, *deltas):
+    yield {"type": "content_block_start", "index": index, "content_block": start}
+    yield from ({"type": "content_block_delta", "index": index, "delta": one} for one in deltas)
+    yield {"type": "content_block_stop", "index": index}
+
+
+def candidate(*parts, **fields):
+    return {"candidates": [{"content": {"parts": list(parts)}, **fields}]}
+
+
+OPENING = [delta(reasoning_content="Hmm."), chunk("Hi")]
+#: Each stream has reasoning, the text "Hi", and the calls f(x=1) and g(). Only its last event completes it.
+STREAMS = {
+    "openai interleaved": [
+        *OPENING,
+        fragment(0, '{"x"', "f", id="a"),
+        fragment(1, "", "g", id="b"),
+        fragment(0, ":1}"),
+        chunk(),
+    ],
+    "openai same index": [*OPENING, fragment(0, '{"x":1}', "f", id="a"), fragment(0, "{}", "g", id="b"), chunk()],
+    "openai no ids": [*OPENING, fragment(0, '{"x":1}', "f"), fragment(0, "{}", "g"), chunk()],
+    "anthropic": [
+        {"type": "message_start", "message": {**MESSAGE, "content": [], "stop_reason": None}},
+        *block(
+            0,
+            {"type": "thinking", "thinking": ""},
+            {"type": "thinking_delta", "thinking": "Hmm."},
+            {"type": "signature_delta", "signature": "s"},
+        ),
+        *block(1, {"type": "redacted_thinking", "data": "d"}),
+        *block(2, {"type": "text", "text": ""}, {"type": "text_delta", "text": "Hi"}),
+        *block(
+            3,
+            {"type": "tool_use", "id": "a", "name": "f", "input": {}},
+            {"type": "input_json_delta", "partial_json": '{"x":1}'},
+        ),
+        *block(
+            4,
+            {"type": "tool_use", "id": "b", "name": "g", "input": {}},
+            {"type": "input_json_delta", "partial_json": ""},
+        ),
+        {"type": "message_delta", "delta": {"stop_reason": "tool_use"}, "usage": {"output_tokens": 7}},
+        {"type": "message_stop"},
+    ],
+    "gemini": [
+        candidate({"text": "Hmm.", "thought": True}, {"text": "Hi"}),
+        candidate({"functionCall": {"name": "f", "args": {"x": 1}}, "thoughtSignature": "s"}),
+        candidate({"functionCall": {"name": "g"}}),
+        candidate(finishReason="STOP"),
+    ],
+}
+TRANSLATIONS = [
+    (name, form)
+    for name in STREAMS
+    for form in ("chat", "messages", "responses")
+    if (name.split()[0], form) not in (("openai", "chat"), ("anthropic", "messages"))
+]
+
+
+@asynccontextmanager
+async def translated(name, form, stream):
+    api = name.split()[0]
+    async with endpoint(api, only_chat(events(*stream)) if api == "openai" else events(*stream)) as (_, send):
+        yield await send(call(form, stream=True, input="hi"))
+
+
+async def accumulate(form: str, body: bytes):
+    """Read a stream with its vendor's SDK, and return the text and the tool calls."""
+    sdk = anthropic.AsyncAnthropic if form == "messages" else openai.AsyncOpenAI
+    async with (
+        Stub(whole(200, body, {"content-type": "text/event-stream"})) as stub,
+        sdk(base_url=stub.base, api_key="made-up") as client,
+    ):
+        if form == "messages":
+            async with client.messages.stream(model="m", messages=[], max_tokens=9) as stream:
+                message = await stream.get_final_message()
+                assert message.stop_reason == "tool_use"
+                return await stream.get_final_text(), [(one.name, one.input) for one in message.content[-2:]]
+        if form == "chat":
+            async with client.chat.completions.stream(model="m", messages=[]) as stream:
+                message = (await stream.get_final_completion()).choices[0].message
+            assert message.role == "assistant"
+            text, calls = message.content, [one.function for one in message.tool_calls]
+        else:
+            async with client.responses.stream(model="m", input="hi") as stream:
+                response = await stream.get_final_response()
+            text, calls = response.output_text, response.output[-2:]
+    return text, [(one.name, json.loads(one.arguments)) for one in calls]
+
+
+@pytest.mark.parametrize(("name", "form"), TRANSLATIONS)
+async def test_sdk_accumulates_the_stream(name, form) -> None:
+    async with translated(name, form, STREAMS[name]) as response:
+        assert await accumulate(form, await response.read()) == ("Hi", [("f", {"x": 1}), ("g", {})])
+
+
+@pytest.mark.parametrize("ending", [[], [{"type": "error", "error": {"message": "out of memory"}}, "[DONE]"]])
+@pytest.mark.parametrize(("name", "form"), TRANSLATIONS)
+async def test_failed_stream_raises_without_closing_events(name, form, ending) -> None:
+    received = bytearray()
+
+    async def read() -> None:
+        async with translated(name, form, [*STREAMS[name][:-1], *ending]) as response:
+            async for piece in response.chunks:
+                received.extend(piece)
+
+    with pytest.raises(RemoteError, match="out of memory" if ending else "stream"):
+        await read()
+    assert b"Hi" in received
+    assert not [end for end in (b"[DONE]", b"message_stop", b"response.completed") if end in received]
+
+
+@pytest.mark.parametrize(("form", "reason"), [("chat", b"content_filter"), ("messages", b"refusal")])
+async def test_blocked_prompt_is_reported(form, reason) -> None:
+    async with translated("gemini", form, [{"promptFeedback": {"blockReason": "SAFETY"}}]) as response:
+        assert reason in await response.read()
+
+
+@pytest.mark.parametrize(
+    ("name", "stream"),
+    [
+        ("gemini", [candidate({"text": "Hi"}), candidate(finishReason="MALFORMED_FUNCTION_CALL")]),
+        ("openai", [fragment(0, "{oops", "f", id="a"), chunk()]),
+    ],
+)
+async def test_malformed_tool_call_is_an_error(name, stream) -> None:
+    async with translated(name, "messages", stream) as response:
+        with pytest.raises(RemoteError):
+            await response.read()
