@@ -10,7 +10,7 @@ INSTALL := sh .ci/venv $(PYTHON) $(VENV)
 # module, which takes two thirds of a node's startup time.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: demo demo-llm llm install test pytest acceptance docker-test seeds lint ruff mypy bench soak clean
+.PHONY: demo demo-llm llm install test pytest acceptance clients replay docker-test seeds lint ruff mypy bench soak clean
 
 demo: $(DEMO_READY)  ## five nodes evaluate a program together; the coordinator is killed mid-run
 	$(BIN)/python -m examples.demo
@@ -36,6 +36,24 @@ pytest: $(READY)
 
 acceptance: $(READY)  ## long scenarios with real processes
 	$(BIN)/python -m pytest -n 2 --dist loadfile tests/acceptance
+
+# Third-party clients have their own environment, because their pinned versions may conflict with ours.
+CLIENTS := .make/clients
+
+clients: $(CLIENTS)/venv/.ready $(CLIENTS)/js/.ready  ## real clients against each upstream protocol; needs Node.js
+	sh .ci/loopback-only $(CLIENTS)/venv/bin/python -m tests.clients $(ARGS)
+
+replay: $(CLIENTS)/venv/.ready  ## recorded vendor traffic: make replay CASSETTES=../pydantic-ai
+	sh .ci/loopback-only $(CLIENTS)/venv/bin/python -m tests.clients.replay $(CASSETTES)
+
+$(CLIENTS)/venv/.ready: pyproject.toml tests/clients/requirements.txt
+	sh .ci/venv $(PYTHON) $(@D) -e . -r tests/clients/requirements.txt
+	@touch $@
+
+$(CLIENTS)/js/.ready: tests/clients/package.json
+	mkdir -p $(@D) && cp $< $(@D)
+	npm install --prefix $(@D) --ignore-scripts --no-audit --no-fund
+	@touch $@
 
 docker-test: $(READY)  ## nodes in containers; needs a Docker engine, or: sh .ci/docker make docker-test
 	$(BIN)/python -m pytest -m docker tests/docker
@@ -77,7 +95,7 @@ soak: $(READY)  ## long, bounded runs: make soak SEEDS=50000
 		$(BIN)/python -m pytest -q -n 2 --dist load $(SEEDED)
 
 clean:
-	rm -rf $(VENV) .mypy_cache .pytest_cache .ruff_cache .hypothesis build dist
+	rm -rf $(VENV) $(CLIENTS) .mypy_cache .pytest_cache .ruff_cache .hypothesis build dist
 
 $(DEMO_READY): pyproject.toml .ci/venv .ci/install.py
 	$(INSTALL) -e '.[dspy,examples]' openai

@@ -1,0 +1,1 @@
+"""Third-party clients and recorded vendor traffic against the gateway. `make clients` provides their environment."""
