@@ -45,6 +45,9 @@ class Alone:
         self.state = InstantState()
         self.subscribed: dict[type[Any], Callable[[str, Any], None]] = {}
 
+    def members(self) -> list[Member]:
+        return [self.me]
+
     def serve(self, kind: Any, responder: Any) -> None:
         del kind, responder
 

@@ -39,5 +39,5 @@ async def test_build_timeout_is_an_app_error(one_worker: WorkerPool) -> None:
 
 @pytest.mark.parametrize("limit", [0, -1, "5", float("nan"), float("inf")])
 def test_invalid_timeout_is_rejected_at_declaration(limit: float) -> None:
-    with pytest.raises(AppError, match="program 'qa': timeout_s is a number of seconds"):
+    with pytest.raises(AppError, match="program 'qa': timeout_s must be a number of seconds"):
         App().program("qa", timeout_s=limit)

@@ -36,7 +36,7 @@ def test_the_display_name_omits_credentials(url: str, name: str, server: str) ->
     ],
 )
 def test_an_invalid_url_is_rejected_with_an_example(url: str) -> None:
-    with pytest.raises(ConfigError, match=r"write redis://|a prefix has"):
+    with pytest.raises(ConfigError, match=r"write redis://|a prefix may have"):
         read_url(url)
 
 

@@ -11,7 +11,7 @@ import httpx
 import pytest
 
 from consensus.machines.values import MAX_TEXT_LENGTH
-from meshnode.errors import Unreachable
+from meshnode.errors import UnknownMethod, Unreachable
 from meshnode.mesh import Member
 from meshnode.models.limits.spend_records import SpendTotal, Spent
 from meshnode.server.http_server import HttpServer
@@ -231,7 +231,8 @@ async def test_cas_accepts_maximum_length_strings(node: StandIn, client: httpx.A
 
 async def test_spend_can_be_filtered_by_run(node: StandIn, client: httpx.AsyncClient) -> None:
     async def request(peer: str, message: Any, *, timeout_s: float) -> Any:
-        assert isinstance(message, Spent)
+        if not isinstance(message, Spent):
+            raise UnknownMethod("an older release does not report spend by source")
         assert (message.by, message.only) == ("run", "mine")
         return [
             SpendTotal("mine", 3, 9, 9, 0, unpriced=3),
