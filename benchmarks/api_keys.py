@@ -18,7 +18,7 @@ from statistics import median
 
 from consensus.machines.api_keys import AddKey, ApiKey, ApiKeys
 from meshnode.server.gateway.api_key import SharedKey, new_key
-from meshnode.server.gateway.authentication import GatewayKeys, Rejected, bearer_of, new_personal_key
+from meshnode.server.gateway.authentication import CredentialError, GatewayKeys, bearer_of, new_personal_key
 
 KEYS = 10_000
 ROUNDS = 9
@@ -50,7 +50,7 @@ def main() -> None:
             keys.authenticate(headers).require_model("small")
 
         def reject(headers: dict[bytes, bytes]) -> None:
-            with suppress(Rejected):
+            with suppress(CredentialError):
                 keys.authenticate(headers)
 
         baseline = microseconds(lambda sent: hmac.compare_digest(bearer_of(sent), shared.encode()), [shared] * KEYS)

@@ -272,6 +272,9 @@ OURS: Mapping[str, Known] = {
         _C.SETTING, "Another process is using the port.", "Stop that process, or choose another port: `--port 0`."
     ),
     "Refused": Known(_C.REQUEST, "The peer rejected the request without acting on it.", "The message says why."),
+    "CredentialError": Known(
+        _C.REQUEST, "The credential is invalid or insufficient.", "Use a valid API key or node token."
+    ),
     "UnknownCommand": Known(_C.ABSENT, "The peer has no handler of that name.", "Check the name."),
     "Malformed": Known(_C.REQUEST, "The peer could not decode what was sent.", "Run the same version on both sides."),
     "ConsensusError": Known(_C.PROGRAM, "Another consensus error occurred.", "Read the message."),

@@ -28,7 +28,7 @@ from meshnode.core.audit import acting_as
 from meshnode.errors import MeshError
 from meshnode.server.access_rules import SAFE_METHODS, Access, required_access
 from meshnode.server.credentials import Credentials, Principal
-from meshnode.server.gateway.authentication import GatewayKeys, Rejected, actor_of, has_credential
+from meshnode.server.gateway.authentication import CredentialError, GatewayKeys, actor_of, has_credential
 from meshnode.server.gateway.error_formats import Refused, status_of
 
 HEADERS = {
@@ -123,10 +123,12 @@ class AccessControl:
         principal = None
         try:
             principal = self._credentials.identify(headers.raw)
-        except Rejected as error:
+        except CredentialError as error:
             if not is_open:
                 problem = "is not valid" if error.actor == "anonymous" else "has expired"
-                raise Rejected(error.code, f"this credential {problem}; {_requirement(access)}", error.actor) from None
+                raise CredentialError(
+                    error.code, f"this credential {problem}; {_requirement(access)}", error.actor
+                ) from None
         except MeshError:
             if not is_open:
                 raise
@@ -138,14 +140,14 @@ class AccessControl:
             raise Refused("unauthorized", _requirement(access))
         if not (principal.is_admin if access == "admin" else principal.can_read):
             code = "unauthorized" if principal.personal is None or principal.is_session else "forbidden"
-            raise Rejected(code, f"this credential has no such access; {_requirement(access)}", principal.actor)
+            raise CredentialError(code, f"this credential has no such access; {_requirement(access)}", principal.actor)
         return principal
 
     async def _reject(self, scope: Scope, headers: _Headers, send: Send, error: MeshError) -> None:
         if error.code in ("unauthorized", "forbidden") and self._gateway and self._gateway.lacks_prefix(scope["path"]):
             base = f"{scope['scheme']}://{headers.one('host')}/v1"
             error = Refused("unknown_command", f"the model API is under /v1: {base}")
-        elif isinstance(error, Rejected):
+        elif isinstance(error, CredentialError):
             self._credentials.keys.audit_rejection(scope, error)
         await _refuse(send, status_of(error), error.code, str(error))
 

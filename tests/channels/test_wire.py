@@ -42,7 +42,7 @@ async def test_a_taken_port_is_named_and_nothing_stays_bound(zeromq: Mesh) -> No
     holder = socket.socket()
     holder.bind(("127.0.0.1", taken))
     holder.listen()
-    with holder, pytest.raises(AddressInUse, match=rf"127\.0\.0\.1:{taken} \(real_time\) is taken.*choose another"):
+    with holder, pytest.raises(AddressInUse, match=rf"127\.0\.0\.1:{taken} \(real_time\) is in use.*choose another"):
         await open_channels("b", base_port=taken - 4, handler=echo)
     with socket.socket() as again:
         again.bind(("127.0.0.1", taken - 3))

@@ -26,6 +26,8 @@ KNOWN = (
 #: Errors about modules that the reader supplies.
 OWN = re.compile(r'module named "app"|missing-imports')
 RUN = ("variables.md", "sessions.md", "handlers.md")
+#: Values in the audit log that look like attributes of `app`.
+AUDIT_ACTIONS = {"app.push", "app.rollback", "app.reload"}
 
 
 def python(page: Path) -> list[Piece]:
@@ -62,6 +64,7 @@ def test_names_within_text_exist_and_the_reference_has_all() -> None:
         (page.name, name, attribute)
         for page in PAGES
         for piece in code(page)
+        if piece.text not in AUDIT_ACTIONS
         for name, attribute in re.findall(r"(?<![\w./-])(node|mesh|app)\.(?!py\b|key\b)([A-Za-z]\w*)", piece.text)
     }
     assert [each for each in sorted(named) if each[2] not in known[each[1]]] == []

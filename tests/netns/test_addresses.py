@@ -197,7 +197,7 @@ def test_doctor_diagnoses_a_wrong_advertised_address_locally_and_remotely(hosts:
             side_by_side.submit(problem, hosts, "a", f"{ADDRESS['b']}:{PORT}"),
         )
         here, there = (one.result() for one in looking)
-    assert f"10.77.0.77:{PORT} does not answer" in here["found"]
+    assert f"10.77.0.77:{PORT} is unreachable from here" in here["found"]
     assert "--advertise" in here["advice"]
     assert f"10.77.0.77:{PORT} is unreachable from here" in there["found"]
     assert f"--advertise {ADDRESS['b']}" in there["advice"]

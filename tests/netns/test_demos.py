@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -62,8 +63,8 @@ def test_partition_causes_local_selection_until_a_new_round(four: Lab) -> None:
         nonlocal held
         held += 1
         choosing = SelectCommand(four, "a", 8, held)
-        wait_until(lambda: any(word in choosing.stderr() for word in ("candidates: ", "alone: ")), "a to begin")
-        if "alone: " not in choosing.stderr():
+        wait_until(lambda: re.search("candidates: |selecting locally: ", choosing.stderr()), "a to begin")
+        if "selecting locally: " not in choosing.stderr():
             return choosing
         choosing.result()  # not all programs were known there yet
         return None
@@ -77,7 +78,7 @@ def test_partition_causes_local_selection_until_a_new_round(four: Lab) -> None:
         assert side["reason"]
         assert side["proof"] is None
         assert len(side["demos"]) == 2
-    assert "alone: " in within_a.stderr()
+    assert "selecting locally: " in within_a.stderr()
     four.heal()
     wait_until(four.converged, "both sides to meet again", PATIENCE_S)
 

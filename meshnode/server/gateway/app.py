@@ -22,7 +22,7 @@ from meshnode.errors import Closed, InvalidInput, MeshError, RemoteError, TooLar
 from meshnode.models.advertisements import no_such_model
 from meshnode.models.request_types import ANTHROPIC_FORMS, INPUT_ONLY, PATHS, Answer, Call, Form, Origin
 from meshnode.models.response_status import reports_error
-from meshnode.server.gateway.authentication import GatewayKeys, KeyHolder, Rejected
+from meshnode.server.gateway.authentication import CredentialError, GatewayKeys, KeyHolder
 from meshnode.server.gateway.error_formats import Refused, Vendor, as_events, error_body, error_event, status_of
 from meshnode.server.http_protocol import connection_tasks
 
@@ -114,7 +114,7 @@ class ModelGateway:
         try:
             await self._handle(scope, headers, receive, writer)
         except MeshError as error:
-            if isinstance(error, Rejected):
+            if isinstance(error, CredentialError):
                 self.keys.audit_rejection(scope, error)
             await writer.fail(error)
         except asyncio.CancelledError:

@@ -27,7 +27,7 @@ _PERSONAL_PREFIX = b"sk-mesh-user-"
 _ORIGIN_FIELDS = frozenset({"user", "program", "run", "mark"})
 
 
-class Rejected(Refused):
+class CredentialError(Refused):
     """An invalid or insufficient credential. `actor` is its owner, if known."""
 
     def __init__(self, code: str, message: str, actor: str = "anonymous") -> None:
@@ -51,10 +51,12 @@ class KeyHolder(NamedTuple):
         return self.personal is None or not self.personal.models or model in self.personal.models
 
     def require_model(self, model: str) -> None:
-        """Raise Rejected unless the key allows this model."""
+        """Raise CredentialError unless the key allows this model."""
         if self.personal is not None and not self.may_use(model):
             allowed = ", ".join(self.personal.models)
-            raise Rejected("forbidden", f"this API key may not use {model[:100]}; it allows {allowed}", self.actor)
+            raise CredentialError(
+                "forbidden", f"this API key may not use {model[:100]}; it allows {allowed}", self.actor
+            )
 
 
 _UNATTRIBUTED = KeyHolder(Origin())
@@ -102,7 +104,7 @@ class GatewayKeys:
         self._rejections = RejectionLog()
 
     def authenticate(self, headers: Mapping[bytes, bytes]) -> KeyHolder:
-        """Check `x-api-key` and `Authorization: Bearer`; one valid key suffices. Raises Rejected or MeshError."""
+        """Check `x-api-key` and `Authorization: Bearer`; one valid key suffices. Raises CredentialError or MeshError."""
         holder = None
         for value in (headers.get(b"x-api-key"), bearer_of(headers)):
             if value and (found := self._identify(value)) is not None:
@@ -111,14 +113,14 @@ class GatewayKeys:
                 if holder is None or holder is _UNATTRIBUTED:
                     holder = found
         if holder is None:
-            raise Rejected("unauthorized", self._why_unknown(headers))
+            raise CredentialError("unauthorized", self._why_unknown(headers))
         return holder
 
     def is_current(self, key: ApiKey) -> bool:
         """Return whether a personal key is neither revoked nor expired."""
         return self.personal().with_digest(key.digest) is not None and not key.is_expired(time.time())
 
-    def audit_rejection(self, scope: Scope, error: Rejected) -> None:
+    def audit_rejection(self, scope: Scope, error: CredentialError) -> None:
         """Audit a rejected request, if it presented a credential."""
         if has_credential(dict(scope["headers"])):
             target = f"{scope['method']} {scope['path']}"
@@ -140,7 +142,9 @@ class GatewayKeys:
         if personal is None:
             return None
         if personal.is_expired(time.time()):
-            raise Rejected("unauthorized", "this API key has expired; request a new one", f"user:{personal.user}")
+            raise CredentialError(
+                "unauthorized", "this API key has expired; request a new one", f"user:{personal.user}"
+            )
         labels = _parse_suffix(suffix) if suffix else _UNATTRIBUTED.origin
         return KeyHolder(Origin(user=personal.user, program=labels.program, run=labels.run), personal)
 
@@ -152,11 +156,11 @@ class GatewayKeys:
 
 
 def _parse_suffix(suffix: bytes) -> Origin:
-    """Parse a key's attribution suffix. Raises Rejected, because a typo would otherwise bypass limits."""
+    """Parse a key's attribution suffix. Raises CredentialError, because a typo would otherwise bypass limits."""
     with suppress(ValueError):  # too many fields
         values = dict(parse_qsl(suffix.decode("latin-1"), keep_blank_values=True, max_num_fields=8))
         if values.keys() <= _ORIGIN_FIELDS:
             return Origin(**{name: value[:100] for name, value in values.items()})
-    raise Rejected(
+    raise CredentialError(
         "unauthorized", "invalid suffix after the API key; allowed are /user=NAME, &program=NAME and &run=NAME"
     )

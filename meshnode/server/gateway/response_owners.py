@@ -23,7 +23,7 @@ from meshnode.mesh import Caller, Mesh, Request
 from meshnode.models.request_types import Answer, Call
 from meshnode.models.stored_responses import ObservedStream
 from meshnode.server.gateway.app import Models, Offer
-from meshnode.server.gateway.authentication import Rejected
+from meshnode.server.gateway.authentication import CredentialError
 
 MAX_IDS = 100_000
 MAX_ID_LENGTH = 2048
@@ -71,12 +71,12 @@ class ResponseOwners:
         return self._models.offers()
 
     async def ask(self, call: Call) -> Answer:
-        """Send a request. Raises Rejected if it refers to another user's response."""
+        """Send a request. Raises CredentialError if it refers to another user's response."""
         if call.form != "responses":
             return await self._models.ask(call)
         user, ids = call.origin.user, _references(call.body)
         if self._has_other_owner(user, ids) or await self._query_peers(user, ids):
-            raise Rejected(
+            raise CredentialError(
                 "forbidden",
                 "this stored response belongs to another user; start a new conversation",
                 f"user:{user}" if user else "shared-key",

@@ -25,6 +25,16 @@ async def stub():
         yield server
 
 
+async def send_across_restart(request):
+    """Resend once if the request was pending on the old connection when the sender noticed the restart."""
+    try:
+        return await request()
+    except meshnode.Unreachable as error:
+        if "restarted before responding" not in str(error):
+            raise
+    return await request()
+
+
 @pytest.mark.parametrize("step", [(TaskService, "start"), (NodeStateBackend, "open")], ids=["assembling", "joining"])
 async def test_a_starting_node_rejects_work_with_a_retryable_error(step, stub, tmp_path, monkeypatch, caplog):
     app = meshnode.App()
@@ -55,7 +65,7 @@ async def test_a_starting_node_rejects_work_with_a_retryable_error(step, stub, t
                 lambda: peer.call("box", "ping"),
             ):
                 with pytest.raises(meshnode.Unreachable, match="box is starting") as rejected:
-                    await request()
+                    await send_across_restart(request)
                 assert rejected.value.retry_after_s > 0
         finally:
             resume.set()

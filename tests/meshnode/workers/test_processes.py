@@ -391,8 +391,9 @@ async def test_a_worker_process_imports_little(tmp_path: Path, monkeypatch: pyte
         loaded = set(answer(await pool.run(task("modules"))))
     assert "msgspec" in loaded
     assert not loaded & {"typer", "pydantic", "starlette", "rich", "structlog", "uvicorn", "httpx", "numpy"}
+    allowed = {f"meshnode.core.runtime{module}" for module in ("", ".thread_interrupt", ".garbage_collection")}
     assert not {
         name
-        for name in loaded - {"meshnode.core.runtime", "meshnode.core.runtime.thread_interrupt"}
+        for name in loaded - allowed
         if name.startswith(("meshnode.node", "meshnode.core.runtime", "meshnode.cli", "meshnode.core.config.node"))
     }
