@@ -104,7 +104,7 @@ class GatewayKeys:
         self._rejections = RejectionLog()
 
     def authenticate(self, headers: Mapping[bytes, bytes]) -> KeyHolder:
-        """Check `x-api-key` and `Authorization: Bearer`; one valid key suffices. Raises CredentialError or MeshError."""
+        """Check `x-api-key` and `Authorization: Bearer`; one valid key suffices. Raises MeshError."""
         holder = None
         for value in (headers.get(b"x-api-key"), bearer_of(headers)):
             if value and (found := self._identify(value)) is not None:
