@@ -81,9 +81,13 @@ ruff: $(READY)
 mypy: $(READY)
 	$(BIN)/mypy
 
-bench: $(READY)  ## benchmarks, each with a baseline measured in the same run
+bench: $(READY) .make/peers/.ready  ## benchmarks, each with a baseline measured in the same run
 	$(INSTALL) -e '.[bench]'
 	$(BIN)/python -m benchmarks
+
+.make/peers/.ready: benchmarks/peers.txt
+	sh .ci/venv $(PYTHON) $(@D) -r $<
+	@touch $@
 
 # Tests with hundreds of nodes use all the CPU, so the other tests run afterwards.
 CROWD := tests/netns/test_many_hosts.py

@@ -28,7 +28,7 @@ ALL: dict[str, tuple[list[str], str]] = {
     "workers": ([], "worker processes"),
     "ecosystems": (["1"], "a call through several roles vs. a single program"),
     "demos": (["--quick"], "quality and cost of consensus demo selection"),
-    "models": (["--seconds", "3"], "model gateway vs. nginx and LiteLLM's proxy"),
+    "models": (["--seconds", "1"], "model gateway vs. nginx, smg and vllm-router"),
     "api_keys": ([], "API key check with 10,000 keys"),
     "spans": ([], "tracing overhead"),
 }

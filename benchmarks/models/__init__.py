@@ -1,1 +1,1 @@
-"""Model gateway overhead, compared with LiteLLM's proxy and nginx."""
+"""The model gateway, compared with other gateways and routers in front of the same simulated servers."""

@@ -1,64 +1,115 @@
-"""A model server that responds immediately, so that only proxy overhead is measured.
+"""A model server that responds immediately, so that only a gateway's overhead is measured.
 
-`python -m benchmarks.models.stub` prints its address. A streamed response lasts 5 ms.
+`python -m benchmarks.models.stub` prints its address. A stream has `max_tokens` tokens, at `TOKENS_PER_S`.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
+from collections.abc import Callable
+from typing import Any
+
+import httptools
 
 from meshnode.core.runtime.event_loop import run
 
-CHOICE = {"index": 0, "finish_reason": "stop", "message": {"role": "assistant", "content": "hello there"}}
-USAGE = {"prompt_tokens": 9, "completion_tokens": 9, "total_tokens": 18}
-HEAD = {"id": "1", "created": 1, "model": "tiny"}
-WHOLE = json.dumps({**HEAD, "object": "chat.completion", "choices": [CHOICE], "usage": USAGE}).encode()
-ANSWER = b"HTTP/1.1 200 OK\r\ncontent-type: application/json\r\ncontent-length: %d\r\n\r\n%s" % (len(WHOLE), WHOLE)
+TOKENS_PER_S = 30
+MARKER = "^"  # occurs once in each token and nowhere else, so that clients can count tokens without parsing
+_PHASES = 8  # streams take turns in groups, which needs one timer for all
+_ID = {"id": "chatcmpl-6f1d2c0a9b8e47d3a5c4f0e1d2b3a495", "created": 1, "model": "small"}
+_USAGE = {"prompt_tokens": 9, "completion_tokens": 9, "total_tokens": 18}
 
 
-def chunk(delta: dict[str, str], reason: str | None = None) -> bytes:
-    choice = {"index": 0, "delta": delta, "finish_reason": reason}
-    return event(json.dumps({**HEAD, "object": "chat.completion.chunk", "choices": [choice]}))
+def json_response(value: Any, status: str = "200 OK") -> bytes:
+    body = json.dumps(value)
+    return f"HTTP/1.1 {status}\r\ncontent-type: application/json\r\ncontent-length: {len(body)}\r\n\r\n{body}".encode()
 
 
-def event(data: str) -> bytes:
+def _event(data: str) -> bytes:
     text = f"data: {data}\n\n".encode()
-    return b"%x\r\n%s\r\n" % (len(text), text)
+    return b"%x\r\n%b\r\n" % (len(text), text)
 
 
-BEGINS = b"HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\ntransfer-encoding: chunked\r\n\r\n" + chunk(
-    {"role": "assistant", "content": "hello"}
-)
-ENDS = chunk({"content": " there"}) + chunk({}, "stop") + event("[DONE]") + b"0\r\n\r\n"
+def _chunk(**fields: Any) -> bytes:
+    return _event(json.dumps({**_ID, "object": "chat.completion.chunk", **fields}))
 
 
-class Answering(asyncio.Protocol):
-    """One connection. To stay cheap, it parses only enough HTTP to find the end of a request."""
+def _delta(delta: dict[str, str], reason: str | None = None) -> bytes:
+    return _chunk(choices=[{"index": 0, "delta": delta, "logprobs": None, "finish_reason": reason}])
 
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+
+_CHOICE = {"index": 0, "finish_reason": "stop", "message": {"role": "assistant", "content": f"hello there{MARKER}"}}
+_COMPLETION = json_response({**_ID, "object": "chat.completion", "choices": [_CHOICE], "usage": _USAGE})
+_STREAM_HEAD = b"HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\ntransfer-encoding: chunked\r\n\r\n"
+_TOKEN = _delta({"content": f" token{MARKER}"})
+_STREAM_END = _delta({}, "stop") + _chunk(choices=[], usage=_USAGE) + _event("[DONE]") + b"0\r\n\r\n"
+#: What routers request before they use a server.
+_PROBES = {
+    b"/health": json_response({}),
+    b"/version": json_response({"version": "0.11.0"}),
+    b"/v1/models": json_response({"object": "list", "data": [{"id": "small", "object": "model", "owned_by": "vllm"}]}),
+}
+
+
+class ChatConnection(asyncio.Protocol):
+    """A connection to a simulated vLLM server. `on_chat(transport, body)` writes the response to a chat request."""
+
+    def __init__(self, on_chat: Callable[[asyncio.Transport, bytes], None]) -> None:
+        self._on_chat = on_chat
+        self._parser = httptools.HttpRequestParser(self)
+
+    def connection_made(self, transport: Any) -> None:
         self._transport = transport
-        self._request = b""
 
     def data_received(self, data: bytes) -> None:
-        self._request += data
-        head, blank, body = self._request.partition(b"\r\n\r\n")
-        length = head.lower().partition(b"content-length:")[2].partition(b"\r\n")[0]
-        if not blank or len(body) < int(length or 0):
-            return
-        self._request = b""
-        write = self._transport.write  # type: ignore[attr-defined] # it is one that writes
-        if b'"stream":true' in body.replace(b" ", b""):
-            write(BEGINS)
-            asyncio.get_running_loop().call_later(0.005, write, ENDS)
+        try:
+            self._parser.feed_data(data)
+        except (httptools.HttpParserError, httptools.HttpParserUpgrade):
+            self._transport.close()  # smg probes for gRPC
+
+    def on_message_begin(self) -> None:
+        self._path, self._body = b"", []
+
+    def on_url(self, part: bytes) -> None:
+        self._path += part
+
+    def on_body(self, part: bytes) -> None:
+        self._body.append(part)
+
+    def on_message_complete(self) -> None:
+        if self._path == b"/v1/chat/completions":
+            self._on_chat(self._transport, b"".join(self._body))
         else:
-            write(ANSWER)
+            self._transport.write(_PROBES.get(self._path) or json_response({}, "404 Not Found"))
 
 
 async def serve() -> None:
-    server = await asyncio.get_running_loop().create_server(Answering, "127.0.0.1", 0)
+    loop = asyncio.get_running_loop()
+    phases: list[dict[asyncio.Transport, int]] = [{} for _ in range(_PHASES)]  # tokens left, by stream
+    tick = 0
+
+    def on_chat(transport: asyncio.Transport, body: bytes) -> None:
+        if len(body) < 1000 and b'"stream"' in body and (request := json.loads(body))["stream"]:
+            transport.write(_STREAM_HEAD + _TOKEN)
+            phases[tick % _PHASES][transport] = (request.get("max_tokens") or request["max_completion_tokens"]) - 1
+        else:
+            transport.write(_COMPLETION)
+
+    server = await loop.create_server(lambda: ChatConnection(on_chat), "127.0.0.1", 0, backlog=4096)
     print("{}:{}".format(*server.sockets[0].getsockname()), flush=True)
-    await server.serve_forever()
+    started = loop.time()
+    while True:
+        await asyncio.sleep(started + (tick + 1) / (_PHASES * TOKENS_PER_S) - loop.time())
+        tick += 1
+        streams = phases[tick % _PHASES]
+        for transport, left in list(streams.items()):
+            if not transport.is_closing():
+                transport.write(_TOKEN if left > 1 else _TOKEN + _STREAM_END)
+            if left > 1 and not transport.is_closing():
+                streams[transport] = left - 1
+            else:
+                del streams[transport]
 
 
 if __name__ == "__main__":
