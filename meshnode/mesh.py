@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
 MemberState: TypeAlias = Literal["alive", "suspect", "dead", "left"]
 Role: TypeAlias = Literal["node", "client"]
+VoterMode: TypeAlias = Literal["auto", "always", "never"]
 
 R = TypeVar("R")
 E = TypeVar("E", bound="Event")
@@ -32,6 +33,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     format: the newest state machine format that it supports (consensus/machines/formats.py).
     app: the version of the user code in its workers; empty if unknown.
     home: the id of its state backend; empty for the mesh itself, "?" for a backend not yet reached.
+    voter: its `voter` setting; None for an older release, which reports none of the four traits that follow it.
     """
 
     name: str
@@ -50,6 +52,11 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     app: str = ""
     home: str = ""
     direct_links: bool = False
+    voter: VoterMode | None = None
+    battery: bool = False
+    batch_job: bool = False
+    diskless: bool = False
+    outbound_only: bool = False
 
 
 class MemberChange(msgspec.Struct, frozen=True):

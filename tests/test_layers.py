@@ -38,6 +38,7 @@ DEFERRED = {
     # Memory budget of an idle node: chardet and SQLAlchemy are large.
     "meshnode.core.text.code_pages": ("chardet",),
     "meshnode.models.http_client.pool": ("meshnode.models.http_client.httpx_transport",),
+    "meshnode.core.host.host_traits": ("psutil",),
     "meshnode.detached.local_store": ("meshnode.evaluation.store",),
     "meshnode.models.limits.price_list": ("genai_prices",),
     "meshnode.evaluation.store": ("meshnode.evaluation.store",),

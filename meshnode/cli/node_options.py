@@ -39,6 +39,11 @@ _OPTIONS = (
     click.option("--worker-threads", metavar="N", type=int, help="Concurrent tasks per worker [8]."),
     click.option("--role", metavar="node|client", help="A client runs no work and never votes [node]."),
     click.option(
+        "--voter",
+        metavar="auto|always|never",
+        help="Whether this node votes on shared state [auto: unless the mesh has a steadier host].",
+    ),
+    click.option(
         "--data-dir",
         metavar="DIR",
         type=PATH,

@@ -11,6 +11,7 @@ from meshnode.detached.messages import IdentifyStore
 from meshnode.errors import MeshError
 from meshnode.evaluation.store.copies import StoreInfo
 from meshnode.mesh import Member, Mesh
+from meshnode.state.replication.steadiness import STEADY, rank
 
 FORMAT = SINCE[CreateRun]
 IDENTIFY_S = 10.0  # the first request loads the database library
@@ -27,14 +28,14 @@ class Placement:
         self._failed_at: dict[str, float] = {}
 
     def candidates(self, beside: Collection[Copy] = ()) -> list[Member]:
-        """Return the nodes that can hold a copy: by the tag `steady`, on other hosts than `beside`, voters first."""
+        """Return the nodes that can hold a copy: steadiest first, then other hosts than `beside`, then voters."""
         members, me, voters = self._mesh.members(), self._mesh.me.node_id, self._voters()
         taken = {copy.node for copy in beside}
         hosts = {_host(one) for one in members if one.node_id in taken}
         return sorted(
             (one for one in members if one.state == "alive" and one.role == "node" and one.format >= FORMAT),
             key=lambda one: (
-                _unsteadiness(one),
+                rank(one) or STEADY,
                 _host(one) in hosts,
                 one.node_id not in voters,
                 one.node_id != me,
@@ -71,7 +72,3 @@ class Placement:
 
 def _host(member: Member) -> str:
     return member.address.rpartition(":")[0]
-
-
-def _unsteadiness(member: Member) -> int:
-    return {"true": 0, "false": 2}.get(member.tags.get("steady", ""), 1)

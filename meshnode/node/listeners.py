@@ -23,6 +23,7 @@ from meshnode.cluster.membership.messages import Record
 from meshnode.cluster.membership.release_info import NOT_REACHED, ReleaseInfo
 from meshnode.cluster.membership.udp_transport import open_socket
 from meshnode.core.addresses import join_address, split_address
+from meshnode.core.host.host_traits import has_battery, is_batch_job
 from meshnode.errors import ConfigError, from_fault
 from meshnode.models.cache import TAG as LM_CACHE_TAG
 from meshnode.node.addresses import GOSSIP, HTTP, advertised_port, host_of, http_address
@@ -116,6 +117,10 @@ def record_of(
             format=formats.NEWEST,
             home="" if config.variables_url is None else NOT_REACHED,
             direct_links=config.direct_links,
+            voter=config.voter,
+            battery=has_battery(),
+            batch_job=is_batch_job(),
+            diskless=config.data_dir is None,
         ).add_to(_tags_of(config)),
         programs=programs,
         key=public_key,

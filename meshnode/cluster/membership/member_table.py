@@ -76,6 +76,11 @@ class MemberEntry:
             app=about.app,
             home=about.home,
             direct_links=about.direct_links,
+            voter=about.voter,
+            battery=about.battery,
+            batch_job=about.batch_job,
+            diskless=about.diskless,
+            outbound_only=about.outbound_only,
         )
 
 

@@ -1,4 +1,4 @@
-"""A node's advertised release, state format, app version, state backend and initial slot count.
+"""A node's advertised release, state format, app version, state backend, initial slot count and host traits.
 
 These are sent as one tag of the record, such as "0.2.0 3 5be0c1d2a9f4  8". New record fields would break signatures,
 because the first release drops unknown fields before verifying. A node without the tag runs that release. New values
@@ -13,11 +13,15 @@ from functools import lru_cache
 import msgspec
 
 from consensus.machines.formats import FIRST
+from meshnode.mesh import VoterMode
 
 TAG = "meshnode.release"
 _UNTAGGED_RELEASE = "0.1.0"  # the release that sends no tag
 _MAX_TAG_LENGTH = 64
 _DIRECT_LINKS = "d"
+# The last field has one letter for the voter mode, and one for each trait that applies.
+_VOTER_LETTERS: dict[VoterMode, str] = {"auto": "a", "always": "y", "never": "n"}
+_TRAIT_LETTERS = {"battery": "b", "batch_job": "j", "diskless": "m", "outbound_only": "o"}
 NOT_REACHED = "?"  # an external state backend that this node has not reached yet
 
 
@@ -35,12 +39,18 @@ class ReleaseInfo(msgspec.Struct, frozen=True):
     home: str = ""
     slots: int = 0
     direct_links: bool = False
+    voter: VoterMode | None = None
+    battery: bool = False
+    batch_job: bool = False
+    diskless: bool = False
+    outbound_only: bool = False
 
     def add_to(self, tags: Mapping[str, str]) -> dict[str, str]:
         """Return `tags` with the release tag added."""
         text = f"{self.release} {self.format} {self.app} {self.home} {self.slots or ''}"
-        if self.direct_links:
-            text += f" {_DIRECT_LINKS}"
+        letters = _VOTER_LETTERS[self.voter] if self.voter is not None else ""
+        letters += "".join(letter for trait, letter in _TRAIT_LETTERS.items() if getattr(self, trait))
+        text += f" {_DIRECT_LINKS if self.direct_links else ''} {letters}"
         return {**tags, TAG: text.rstrip()}
 
 
@@ -50,10 +60,17 @@ def parse_release_info(text: str) -> ReleaseInfo:
     release, *rest = text.split(" ") if 0 < len(text) <= _MAX_TAG_LENGTH and text.isprintable() else [""]
     known = rest[0] if rest else ""
     understood = int(known) if known.isascii() and known.isdecimal() else FIRST
-    app, home, slots = (*rest[1:4], "", "", "")[:3]
+    app, home, slots, links, letters = (*rest[1:6], "", "", "", "", "")[:5]
     counted = int(slots) if slots.isascii() and slots.isdecimal() else 0
     return ReleaseInfo(
-        release or _UNTAGGED_RELEASE, max(FIRST, understood), app, home, counted, rest[4:5] == [_DIRECT_LINKS]
+        release or _UNTAGGED_RELEASE,
+        max(FIRST, understood),
+        app,
+        home,
+        counted,
+        links == _DIRECT_LINKS,
+        next((mode for mode, letter in _VOTER_LETTERS.items() if letter in letters), None),
+        **{trait: letter in letters for trait, letter in _TRAIT_LETTERS.items()},
     )
 
 

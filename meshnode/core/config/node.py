@@ -53,6 +53,7 @@ class Config(BaseSettings):
     role: a "node" runs tasks and votes. A "client" joins, calls and evaluates but runs no tasks. It votes only
         in a mesh that it bootstrapped, until nodes join.
     voters: the number of nodes that vote on shared state; must be odd.
+    voter: whether this node is one of them. "auto": unless the mesh has a steadier host.
     bootstrap_expect: the number of nodes that bootstrap a mesh together, each with the others as seeds. None: a
         node bootstraps if it has no seeds or is its own first seed.
     worker_memory_mb: a worker process above this limit is killed and its tasks are retried. None: no limit.
@@ -113,6 +114,7 @@ class Config(BaseSettings):
     certificate_file: Path | None = None
     insecure: int = Field(0, ge=0, le=2)
     voters: int = Field(5, ge=1, le=15)
+    voter: Literal["auto", "always", "never"] = "auto"
     bootstrap_expect: int | None = Field(None, ge=1, le=99)
     join_timeout_s: float = Field(30.0, gt=0)
     drain_timeout_s: float = Field(120.0, ge=0)

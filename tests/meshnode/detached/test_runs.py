@@ -195,9 +195,9 @@ async def test_older_voters_are_named(lab: Lab, monkeypatch: pytest.MonkeyPatch)
 
 
 async def test_steady_nodes_get_the_copies(lab: Lab) -> None:
-    laptop = await lab.start("laptop", tags={"steady": "false"})
+    laptop = await lab.start("laptop", voter="never")
     await lab.start("desk")
-    await lab.start("server", tags={"steady": "true"})
-    await sees_voters(laptop, 3)
+    await lab.start("server", voter="always")
+    await until(lambda: len(laptop.members()) == 3, "all to join")
     run = await laptop.detached.evaluate("echo", EXAMPLES)
     assert (await run.progress()).copies == ["server", "desk"]

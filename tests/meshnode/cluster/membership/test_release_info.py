@@ -24,6 +24,9 @@ from tests.simulation.membership import make_record
         ReleaseInfo("0.3.0", 3, "5be0c1d2a9f4", "c0ffee"),
         ReleaseInfo("0.3.0", 3, "", "?"),
         ReleaseInfo("0.3.0", 3, "", "", 8),
+        ReleaseInfo("0.3.0", 4, voter="never"),
+        ReleaseInfo("0.3.0", 4, voter="always", battery=True, outbound_only=True),
+        ReleaseInfo("0.3.0.dev12", 4, "5be0c1d2a9f4", "c0ffeec0ffee", 65536, True, "auto", True, True, True, True),
     ],
 )
 def test_release_info_round_trips(about: ReleaseInfo) -> None:
@@ -34,7 +37,7 @@ def test_release_info_round_trips(about: ReleaseInfo) -> None:
 
 
 def test_unknown_trailing_fields_are_ignored() -> None:
-    assert parse_release_info("9.9 12 app home more of it") == ReleaseInfo("9.9", 12, "app", "home")
+    assert parse_release_info("9.9 12 app home more of 17 it") == ReleaseInfo("9.9", 12, "app", "home")
     assert parse_release_info("") == ReleaseInfo()
 
 

@@ -1,0 +1,50 @@
+"""Ranks members by how likely they are to stay in the mesh. Votes and the copies of detached runs go to the steadiest.
+
+    0    steady: none of the traits below, or `--voter always`
+    1    has a battery: it sleeps, but returns with its log
+    2    is outbound-only: other voters reach it only through a relay
+    4    has no data directory: its log ends with its process
+    8    is a batch job: it ends without notice, often together with others
+
+The weights add up, so that the worst trait decides.
+"""
+
+from __future__ import annotations
+
+from meshnode.mesh import Member
+
+STEADY = 0
+NEVER = 16  # a client, or `--voter never`
+_BATTERY, _OUTBOUND_ONLY, _DISKLESS, _BATCH_JOB = 1, 2, 4, 8
+
+
+def traits(member: Member) -> dict[str, int]:
+    """Return the weight of each trait that makes a member unsteady, by its description, worst first."""
+    found = (
+        (member.batch_job, "is a batch job", _BATCH_JOB),
+        (member.diskless, "has no data directory", _DISKLESS),
+        (member.outbound_only, "is outbound-only", _OUTBOUND_ONLY),
+        (member.battery, "has a battery", _BATTERY),
+    )
+    return {description: weight for applies, description, weight in found if applies}
+
+
+def rank(member: Member) -> int | None:
+    """Return a member's rank; lower is steadier. None if its release does not report its traits."""
+    if member.role == "client" or member.voter == "never":
+        return NEVER
+    if member.voter is None:
+        return None
+    return STEADY if member.voter == "always" else sum(traits(member).values())
+
+
+def can_take_over(successor: Member, leaver: Member) -> bool:
+    """Whether the last voter may hand its vote to `successor` when it stops.
+
+    A voter with a log on disk can resume after a restart. It must not give the only vote to a host that may never
+    return, because the mesh would then have no leader until an operator recovers it.
+    """
+    theirs, own = rank(successor), rank(leaver)
+    if theirs is None or own is None:
+        return theirs != NEVER
+    return theirs != NEVER and (leaver.diskless or leaver.batch_job or theirs <= max(own, _BATTERY))
